@@ -76,7 +76,7 @@ def _consensus(data: Path, settings: dict[str, Any], *, seconds: int) -> Iterato
     )
     consensus.start()
     try:
-        eventually(lambda: consensus.status().ready, what="a leader")
+        eventually(lambda: consensus.status().ready, description="a leader")
         yield InProcessNode(consensus, limiter)
     finally:
         consensus.stop(transfer_leadership=False, timeout_s=_WAIT_S)

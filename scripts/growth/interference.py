@@ -107,7 +107,7 @@ def back_up(cluster: LocalCluster, file: Path, callers: int) -> BackupImpact:
 
 
 def _leader(cluster: LocalCluster) -> int:
-    return eventually(cluster.leader, what=f"a leader in {cluster.directory}")
+    return eventually(cluster.leader, description=f"a leader in {cluster.directory}")
 
 
 @contextmanager

@@ -29,7 +29,7 @@ def start(cluster: LocalCluster) -> Start:
     eventually(
         lambda: node.log.exists() and b"now=serving" in node.log.read_bytes(),
         timeout_s=60,
-        what="the node to start serving",
+        description="the node to start serving",
     )
     seconds = time.monotonic() - began
     time.sleep(_SETTLED_S)

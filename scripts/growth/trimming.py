@@ -63,7 +63,7 @@ def measure(cluster: LocalCluster, *, callers: int, seconds: float, rounds: int)
         eventually(
             lambda: log.read_bytes().count(_RECLAIMED) > count,
             timeout_s=_WAIT_S,
-            what="disk space to be reclaimed",
+            description="disk space to be reclaimed",
         )
     took_s = time.monotonic() - began
     measurements = max(silences), events, took_s, size_bytes / 1e6, tree_bytes(state) / 1e6

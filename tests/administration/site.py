@@ -72,7 +72,9 @@ class Node:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.process.pid, signal_number)
             eventually(
-                lambda: not self.runs(), timeout_s=EXIT_TIMEOUT_S, what=f"{self.name} to exit"
+                lambda: not self.runs(),
+                timeout_s=EXIT_TIMEOUT_S,
+                description=f"{self.name} to exit",
             )
 
     def status(self) -> NodeStatus | None:
@@ -109,8 +111,8 @@ class Site:
 
     def free_machine(self) -> int:
         """Return the first unused machine, even if it was used before."""
-        taken = {node.machine for node in [*self.members.values(), *self.strays]}
-        return next(machine for machine in range(MACHINES) if machine not in taken)
+        in_use = {node.machine for node in [*self.members.values(), *self.strays]}
+        return next(machine for machine in range(MACHINES) if machine not in in_use)
 
     def node(self, name: str, *arguments: str, machine: int | None = None) -> Node:
         """Create a node with an empty disk, without starting it."""
@@ -144,7 +146,7 @@ class Site:
                     return node
             return None
 
-        return eventually(find_leader, timeout_s=SETTLE_TIMEOUT_S, what="a leader")
+        return eventually(find_leader, timeout_s=SETTLE_TIMEOUT_S, description="a leader")
 
     def wait_acknowledged(self, node: Node) -> None:
         """Wait until a restarted member has acknowledged a new entry to the leader.
@@ -152,7 +154,7 @@ class Site:
         Until then, rolling back its disk loses nothing that was promised.
         """
         started = eventually(
-            node.status, timeout_s=SETTLE_TIMEOUT_S, what=f"the status of {node.name}"
+            node.status, timeout_s=SETTLE_TIMEOUT_S, description=f"the status of {node.name}"
         )
 
         def has_acknowledged() -> bool:
@@ -166,7 +168,7 @@ class Site:
         eventually(
             has_acknowledged,
             timeout_s=SETTLE_TIMEOUT_S,
-            what=f"an entry acknowledged by {node.name}",
+            description=f"an entry acknowledged by {node.name}",
         )
 
     def settle(self) -> None:

@@ -62,8 +62,8 @@ def swap_while_another_is_down(site: Site, rng: Random) -> None:
     down = site.members[_removable_member(site, rng)]
     down.end()
     add(site, rng)
-    gone = rng.choice(sorted(set(site.members) - {down.name}))
-    site.leave_running(_remove(site, gone))
+    removed_name = rng.choice(sorted(set(site.members) - {down.name}))
+    site.leave_running(_remove(site, removed_name))
     down.start()
 
 
@@ -117,31 +117,31 @@ def clone_the_cluster(site: Site, rng: Random) -> None:
     """Clone the whole cluster and start the clones alongside the original."""
     for node in site.members.values():
         node.end()
-    twins = []
+    clones = []
     for node in site.members.values():
-        twins.append(
-            site.node(node.name, *node.arguments, machine=site.free_machine() + len(twins))
+        clones.append(
+            site.node(node.name, *node.arguments, machine=site.free_machine() + len(clones))
         )
-        copy_disk(node.data, twins[-1].data)
+        copy_disk(node.data, clones[-1].data)
     for node in site.members.values():
         node.start()
     site.settle()
-    for twin in twins:
-        _must_not_serve(site, twin)
-    for twin in twins:
-        twin.end(signal.SIGKILL)
+    for clone in clones:
+        _must_not_serve(site, clone)
+    for clone in clones:
+        clone.end(signal.SIGKILL)
 
 
 def clone_a_member(site: Site, rng: Random) -> None:
     """Start a clone of a member, as when testing a backup; the original must keep serving."""
     node = site.members[rng.choice(sorted(site.members))]
     node.end()
-    twin = site.node(node.name, *node.arguments)
-    copy_disk(node.data, twin.data)
+    clone = site.node(node.name, *node.arguments)
+    copy_disk(node.data, clone.data)
     node.start()
     site.settle()
-    _must_not_serve(site, twin)
-    twin.end(signal.SIGKILL)
+    _must_not_serve(site, clone)
+    clone.end(signal.SIGKILL)
 
 
 CHANGES = (add, remove_and_leave_running, replace, swap_while_another_is_down)
@@ -168,7 +168,7 @@ def _write(site: Site) -> None:
 
 
 def _add(site: Site, node: Node) -> None:
-    eventually(node.status, timeout_s=CHANGE_TIMEOUT_S, what=f"the status of {node.name}")
+    eventually(node.status, timeout_s=CHANGE_TIMEOUT_S, description=f"the status of {node.name}")
     with _client(site) as client:
         members.add(client, node.peer_address)
     site.members[node.name] = node
@@ -197,7 +197,9 @@ def _must_not_serve(site: Site, node: Node) -> None:
     site.new_lines()
     node.start()
     eventually(
-        is_rejected, timeout_s=CHANGE_TIMEOUT_S, what=f"{node.name} on {node.data} to be rejected"
+        is_rejected,
+        timeout_s=CHANGE_TIMEOUT_S,
+        description=f"{node.name} on {node.data} to be rejected",
     )
     _write(site)
     status = node.status()

@@ -50,7 +50,7 @@ def run_steps(directory: Path, walk: Iterator[Step], rng: Random) -> list[str]:
                     eventually(
                         lambda before=before: writers.acknowledged_count > before,
                         timeout_s=WRITES_WITHIN_S,
-                        what="a write by the long-lived client",
+                        description="a write by the long-lived client",
                     )
             except BaseException as error:
                 error.add_note(f"after {', '.join(done)}")

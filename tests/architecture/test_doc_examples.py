@@ -49,13 +49,13 @@ def test_examples_run(page, cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", f"page-{page}-{os.getpid()}")
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
     monkeypatch.chdir(tmp_path)
-    ran = markdown.run(
+    executed = markdown.run(
         snippets(page),
         directory=tmp_path,
         environment=os.environ,
         replacements=dict.fromkeys(EXAMPLE_ENDPOINTS, cluster.endpoints),
     )
-    assert ran > 0, f"{page} has no runnable example"
+    assert executed > 0, f"{page} has no runnable example"
 
 
 @pytest.mark.parametrize("snippet", NOT_RUN, ids=lambda snippet: snippet.location)

@@ -36,8 +36,10 @@ def anchors(page):
 
 def missing_files(page):
     """Return the repository paths that a page mentions but that do not exist."""
-    named = {span.partition("::")[0] for span in SPAN.findall(prose(page))}
-    paths = {path.rstrip("/") for path in named if path.startswith(DIRECTORIES) and "<" not in path}
+    mentioned = {span.partition("::")[0] for span in SPAN.findall(prose(page))}
+    paths = {
+        path.rstrip("/") for path in mentioned if path.startswith(DIRECTORIES) and "<" not in path
+    }
     return sorted(path for path in paths if not (ROOT / path).exists())
 
 

@@ -50,14 +50,14 @@ def calls(text):
 def mismatch(call, parameters):
     """Return why the call does not match the parameters, or "" if it does."""
     by_name = {parameter.name: parameter for parameter in parameters}
-    in_order = [
+    positional = [
         parameter.name
         for parameter in parameters
         if parameter.kind is parameter.POSITIONAL_OR_KEYWORD
     ]
-    if len(call.args) > len(in_order):
-        return f"takes {len(in_order)} arguments by position"
-    for argument, name in zip(call.args, in_order, strict=False):
+    if len(call.args) > len(positional):
+        return f"takes {len(positional)} arguments by position"
+    for argument, name in zip(call.args, positional, strict=False):
         if isinstance(argument, ast.Name) and argument.id in by_name and argument.id != name:
             return f"{argument.id} is read as {name}"
     open_ended = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
@@ -68,7 +68,7 @@ def mismatch(call, parameters):
                 return f"has no {keyword.arg}"
         elif isinstance(keyword.value, ast.Constant) and keyword.value.value == known.default:
             # A keyword with its default value reads as a signature, so its position matters too.
-            read_as = in_order[position : position + 1] or [keyword.arg]
+            read_as = positional[position : position + 1] or [keyword.arg]
             if read_as != [keyword.arg]:
                 return f"{keyword.arg} in this position is read as {read_as[0]}"
     return ""

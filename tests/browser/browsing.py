@@ -43,7 +43,7 @@ def client(cluster):
 
 
 @pytest.fixture
-def visit(chromium, console):
+def open_console(chromium, console):
     """A function that opens a page of the console in a new context, or in a given one."""
     errors, contexts = [], []
 

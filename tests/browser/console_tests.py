@@ -51,8 +51,8 @@ def links(html):
     return {unescape(link) for link in re.findall(r'href="(/[^"]*)"', html)}
 
 
-def test_every_link_works_without_javascript(visit, walker):
-    page = visit(f"/agent?id={walker}", java_script_enabled=False)
+def test_every_link_works_without_javascript(open_console, walker):
+    page = open_console(f"/agent?id={walker}", java_script_enabled=False)
     page.get_by_label("Earlier", exact=True).click()
     expect(page.locator(".steps")).to_contain_text("29 of 30")
     seen, pending = set(), ["/", f"/agent?id={walker}"]
@@ -70,9 +70,9 @@ def test_every_link_works_without_javascript(visit, walker):
     assert {path for path, _ in seen} >= {"/", "/agent", "/key", "/similar", "/run", "/change"}
 
 
-def test_stepping_and_dragging_show_the_state_at_the_selected_commit(visit, client, walker):
+def test_stepping_and_dragging_show_the_state_at_the_selected_commit(open_console, client, walker):
     commits = [event.commit_ts for event in client.replay(walker)]
-    page = visit(f"/agent?id={walker}")
+    page = open_console(f"/agent?id={walker}")
     expect(page.locator(".steps")).to_contain_text("30 of 30")
     for key, number in (("ArrowLeft", 29), ("ArrowLeft", 28), ("ArrowRight", 29)):
         page.keyboard.press(key)
@@ -93,22 +93,22 @@ def test_stepping_and_dragging_show_the_state_at_the_selected_commit(visit, clie
     expect(page.locator(".event")).to_have_attribute("data-at", str(at))
     assert at in commits[1:-1]
     assert query_parameter(page, "at")
-    then = client.snapshot(walker, at=at).records
-    expect(page.locator(".state tbody").first).to_contain_text(f"v{then['tally'].version}")
+    earlier = client.snapshot(walker, at=at).records
+    expect(page.locator(".state tbody").first).to_contain_text(f"v{earlier['tally'].version}")
     page.locator("[data-open='step/']").click()
-    expect(page.locator(".key-group tr")).to_have_count(1 + len(then) - 1)
+    expect(page.locator(".key-group tr")).to_have_count(1 + len(earlier) - 1)
 
 
-def test_keyboard_navigation_reaches_everything_and_keeps_focus(visit, client, walker):
+def test_keyboard_navigation_reaches_everything_and_keeps_focus(open_console, client, walker):
     def tab_to(name):
-        wanted = page.get_by_role("link", name=name).first
+        link = page.get_by_role("link", name=name).first
         for _ in range(20):
             page.keyboard.press("Tab")
-            if wanted.evaluate("link => link === document.activeElement"):
+            if link.evaluate("link => link === document.activeElement"):
                 return
         raise AssertionError(f"{name} is too far away")
 
-    page = visit(f"/agent?id={walker}")
+    page = open_console(f"/agent?id={walker}")
     tab_to("step 29")
     page.keyboard.press("ArrowDown")
     expect(page.locator(".steps")).to_contain_text("29 of 30")
@@ -128,8 +128,8 @@ def test_keyboard_navigation_reaches_everything_and_keeps_focus(visit, client, w
     assert [label.name for label in client.list_labels(walker)] == ["found"]
 
 
-def test_timeline_zooms_in_and_out(visit, walker):
-    page = visit(f"/agent?id={walker}")
+def test_timeline_zooms_in_and_out(open_console, walker):
+    page = open_console(f"/agent?id={walker}")
     box = page.locator(".timeline").bounding_box()
     page.mouse.move(box["x"] + box["width"] / 2, box["y"] + 50)
     page.mouse.wheel(0, -100)
@@ -146,8 +146,8 @@ def test_timeline_zooms_in_and_out(visit, walker):
     expect(page.locator(".whole")).to_have_count(0)
 
 
-def test_board_shows_pinned_keys_live(visit, client, walker):
-    page = visit(f"/key?id={walker}&key=step/1")
+def test_board_shows_pinned_keys_live(open_console, client, walker):
+    page = open_console(f"/key?id={walker}&key=step/1")
     page.get_by_role("link", name="Pin to the board").click()
     expect(page.locator(".card")).to_have_count(1)
     page.goto(f"/key?id={walker}&key=tally")
@@ -162,10 +162,13 @@ def test_board_shows_pinned_keys_live(visit, client, walker):
     expect(page.locator(".card")).to_have_count(1)
 
 
-def test_many_tabs_are_live_at_once(visit, client, agent_id):
+def test_many_tabs_are_live_at_once(open_console, client, agent_id):
     client.put(agent_id, "count", 0, reason="the first")
-    first = visit(f"/agent?id={agent_id}")
-    tabs = [first, *(visit(f"/agent?id={agent_id}", context=first.context) for _ in range(7))]
+    first = open_console(f"/agent?id={agent_id}")
+    tabs = [
+        first,
+        *(open_console(f"/agent?id={agent_id}", context=first.context) for _ in range(7)),
+    ]
     for tab in tabs:
         expect(tab.locator(".headline")).to_contain_text("the first")
     client.put(agent_id, "count", 1, reason="the second")
@@ -174,8 +177,8 @@ def test_many_tabs_are_live_at_once(visit, client, agent_id):
         expect(tab.locator(".headline")).to_contain_text("the second")
 
 
-def test_new_commits_are_counted_while_viewing_history(visit, client, walker):
-    page = visit(f"/agent?id={walker}")
+def test_new_commits_are_counted_while_viewing_history(open_console, client, walker):
+    page = open_console(f"/agent?id={walker}")
     page.keyboard.press("ArrowLeft")
     expect(page.locator(".steps")).to_contain_text("29 of 30")
     client.put(walker, "tally", 0, reason="meanwhile")
@@ -185,8 +188,8 @@ def test_new_commits_are_counted_while_viewing_history(visit, client, walker):
     expect(page.locator(".headline")).to_contain_text("meanwhile")
 
 
-def test_writes_record_actor_and_reason(visit, client, walker):
-    page = visit(f"/agent?id={walker}")
+def test_writes_record_actor_and_reason(open_console, client, walker):
+    page = open_console(f"/agent?id={walker}")
     page.get_by_role("link", name="Label…").click()
     fill(page, "Set label", Label="good")
     expect(page.locator(".flag.label")).to_contain_text("good")
@@ -209,10 +212,10 @@ def test_writes_record_actor_and_reason(visit, client, walker):
 
 
 @pytest.mark.parametrize("name", ["..", "a/../b", "a?b#c%2F", "x" * 1024, "記憶", HOSTILE])
-def test_stored_data_is_escaped(visit, client, name):
+def test_stored_data_is_escaped(open_console, client, name):
     client.put(name, HOSTILE, {HOSTILE: HOSTILE}, actor=HOSTILE, reason=HOSTILE, run_id=HOSTILE)
     quoted, key = quote(name, safe=""), quote(HOSTILE, safe="")
-    page = visit(f"/agent?id={quoted}")
+    page = open_console(f"/agent?id={quoted}")
     expect(page.locator(".headline")).to_contain_text(HOSTILE)
     assert page.locator("h1").inner_text() == name
     page.locator(".state a").first.click()
@@ -228,8 +231,8 @@ def test_stored_data_is_escaped(visit, client, name):
         assert page.locator("main script, main img").count() == 0
 
 
-def test_cross_site_requests_are_rejected(visit, client, walker):
-    page = visit("/")
+def test_cross_site_requests_are_rejected(open_console, client, walker):
+    page = open_console("/")
     path = f"/change?do=delete&id={walker}&key=tally"
     fields = {"version": "30", "reason": "because"}
     for headers in ({"origin": "http://evil.example"}, {"origin": "null"}):
@@ -239,7 +242,7 @@ def test_cross_site_requests_are_rejected(visit, client, walker):
     assert client.get(walker, "tally") == {"steps": 30}
 
 
-def test_wrong_decision_can_be_found_and_fixed(visit, client, agent_id):
+def test_wrong_decision_can_be_found_and_fixed(open_console, client, agent_id):
     """The tutorial `docs/tutorials/3-wrong-decision.md`."""
 
     def decide(tx, agent):
@@ -254,7 +257,7 @@ def test_wrong_decision_can_be_found_and_fixed(visit, client, agent_id):
     client.put(shop, "policy", {"limit": 1000, "currency": "EUR"}, reason="import of policy.csv")
     client.transact(lambda tx: decide(tx, shop), actor="clerk", reason="request 7 was open")
 
-    page = visit("/")
+    page = open_console("/")
     page.get_by_role("link", name=shop, exact=True).click()
     expect(page.locator(".selection")).to_contain_text("limit 100 → 1000")
     expect(page.locator(".selection")).to_contain_text("import of policy.csv")
@@ -281,7 +284,7 @@ def test_wrong_decision_can_be_found_and_fixed(visit, client, agent_id):
     assert client.get(shop, "decision/7") == {"refund": False, "limit": 100}
 
 
-def test_pages_stay_small_with_large_values_and_many_keys(visit, client, agent_id):
+def test_pages_stay_small_with_large_values_and_many_keys(open_console, client, agent_id):
     client.put(agent_id, "page", "The quick brown fox. " * 45_000)
     client.put(agent_id, "photo", bytes(1_000_000))
     for start in range(0, 3000, 1000):
@@ -291,7 +294,7 @@ def test_pages_stay_small_with_large_values_and_many_keys(visit, client, agent_i
     filled = f"/agent?at={tx.commit_ts}&"
     for number in range(150):
         client.put(agent_id, "count", number, reason=f"counted to {number}")
-    page = visit("/")
+    page = open_console("/")
     requests = []
     page.on("request", lambda request: requests.append(request))
     addresses = (
@@ -307,10 +310,10 @@ def test_pages_stay_small_with_large_values_and_many_keys(visit, client, agent_i
         response = page.goto(f"{path}id={agent_id}")
         assert response.ok
         assert len(response.body()) < 100_000
-        shown = {
+        visible = {
             sent.url for sent in requests if sent.resource_type not in ("fetch", "eventsource")
         }
-        assert len(shown) <= 5, shown
+        assert len(visible) <= 5, visible
 
 
 def paths(agent):
@@ -356,10 +359,12 @@ CONTRAST = """() => {
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_pages_fit_the_window_and_have_enough_contrast(visit, client, walker, scheme, tmp_path):
+def test_pages_fit_the_window_and_have_enough_contrast(
+    open_console, client, walker, scheme, tmp_path
+):
     """The screenshots stay in pytest's temporary directory for manual review."""
     client.label(walker, "noon")
-    page = visit("/", color_scheme=scheme)
+    page = open_console("/", color_scheme=scheme)
     for name, path in paths(walker).items():
         page.goto(path)
         for width, size in (("wide", DESKTOP), ("narrow", PHONE)):
@@ -369,11 +374,11 @@ def test_pages_fit_the_window_and_have_enough_contrast(visit, client, walker, sc
         assert page.evaluate(CONTRAST) == [], name
 
 
-def test_console_survives_failover_and_quorum_loss(visit, fresh_cluster):
+def test_console_survives_failover_and_quorum_loss(open_console, fresh_cluster):
     cluster = fresh_cluster()
     with running_console(cluster.endpoints) as address, Statehouse(cluster.endpoints) as client:
         client.put("walker", "tally", {"steps": 0}, reason="step 0", run_id="day-1")
-        page = visit("/agent?id=walker", address=address)
+        page = open_console("/agent?id=walker", address=address)
         expect(page.locator(".steps")).to_contain_text("1 of 1")
         for number in range(1, 20):
             if number == 10:

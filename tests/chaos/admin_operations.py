@@ -46,8 +46,8 @@ class RollingRestart(Operation):
         for node in cluster.members:
             cluster.stop(node)
             cluster.start(node)
-            otherwise = f"{node.name} does not serve again"
-            cluster.wait_until(cluster.serving, otherwise, SERVES_AGAIN_WITHIN_S)
+            timeout_message = f"{node.name} does not serve again"
+            cluster.wait_until(cluster.serving, timeout_message, SERVES_AGAIN_WITHIN_S)
         return "every node in turn"
 
 
@@ -73,8 +73,8 @@ class StaleDataDirectory(Operation):
         cluster.stop(node)
         copy = copy_disk(node)
         cluster.start(node)
-        otherwise = f"{node.name} does not serve again"
-        cluster.wait_until(cluster.serving, otherwise, SERVES_AGAIN_WITHIN_S)
+        timeout_message = f"{node.name} does not serve again"
+        cluster.wait_until(cluster.serving, timeout_message, SERVES_AGAIN_WITHIN_S)
         self._wait_until_acknowledged(cluster, node)
         cluster.stop(node)
         restore_disk(node, copy)
@@ -129,8 +129,8 @@ def replace(cluster: Cluster, node: Node) -> Node:
 
 def add(cluster: Cluster, node: Node) -> None:
     """Add a joining node, retrying until it is a voter."""
-    otherwise = f"{node.name} does not respond"
-    cluster.wait_until(lambda: cluster.status(node) is not None, otherwise, CHANGE_TIMEOUT_S)
+    timeout_message = f"{node.name} does not respond"
+    cluster.wait_until(lambda: cluster.status(node) is not None, timeout_message, CHANGE_TIMEOUT_S)
 
     def change(client: Statehouse) -> None:
         for _ in client.cluster.add_member(node.peer_address):

@@ -21,7 +21,7 @@ from statehouse.models.cluster import NodeStatus
 from statehouse.testing.processes import listens
 
 from statehouse import Statehouse, StatehouseError
-from tests.chaos.network import CLIENT_PORT, PEER_PORT, Network, address, entering
+from tests.chaos.network import CLIENT_PORT, PEER_PORT, Network, address, namespace_command
 from tests.chaos.sandbox import command
 
 STATUS_TIMEOUT_S = 2.0
@@ -159,7 +159,7 @@ class Cluster:
             raise RuntimeError(f"{node.name} is already running")
         with node.log.open("ab") as log:
             node.process = subprocess.Popen(
-                [*entering(node.number), *_command_line(node, self._initial_members)],
+                [*namespace_command(node.number), *_command_line(node, self._initial_members)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -251,8 +251,8 @@ class Cluster:
     def leader(self) -> Node | None:
         """Return the leader with the highest term, if any."""
         statuses = [(self.status(node), node) for node in self.members]
-        leading = [(s.term, n.number) for s, n in statuses if s is not None and s.role == "leader"]
-        return self.nodes[max(leading)[1]] if leading else None
+        leaders = [(s.term, n.number) for s, n in statuses if s is not None and s.role == "leader"]
+        return self.nodes[max(leaders)[1]] if leaders else None
 
     def wait_leader(self, timeout_s: float = START_TIMEOUT_S) -> Node:
         """Wait for a leader and return it."""
@@ -270,13 +270,15 @@ class Cluster:
         statuses = [self.status(node) for node in self.members]
         return [(s.name, s.commit_ts, s.chain_head) for s in statuses if s is not None]
 
-    def wait_until(self, condition: Callable[[], bool], otherwise: str, timeout_s: float) -> None:
-        """Wait for the condition; on timeout, raise an error with the message `otherwise`."""
+    def wait_until(
+        self, condition: Callable[[], bool], timeout_message: str, timeout_s: float
+    ) -> None:
+        """Wait for the condition; on timeout, raise an error with `timeout_message`."""
         deadline = time.monotonic() + timeout_s
         while not condition():
             self.restart_crashed_nodes()
             if time.monotonic() > deadline:
-                raise StateNotReachedError(f"{otherwise} after {timeout_s:g} s")
+                raise StateNotReachedError(f"{timeout_message} after {timeout_s:g} s")
             time.sleep(POLL_INTERVAL_S)
 
 

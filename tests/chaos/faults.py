@@ -61,9 +61,9 @@ class Fault:
             return leader
         return self.other(cluster, leader)
 
-    def other(self, cluster: Cluster, than: Node) -> Node:
-        """Return a member other than `than`, as drawn from the seed."""
-        others = [node for node in cluster.members if node is not than]
+    def other(self, cluster: Cluster, exclude: Node) -> Node:
+        """Return a member other than `exclude`, as drawn from the seed."""
+        others = [node for node in cluster.members if node is not exclude]
         return others[self._pick % len(others)]
 
 
@@ -200,8 +200,8 @@ class OneWay(NetworkFault):
         node = self.victim(cluster)
         for other in cluster.members:
             if other is not node:
-                ends = (other.number, node.number) if self._inbound else (node.number, other.number)
-                cluster.network.cut(*ends, both=False)
+                pair = (other.number, node.number) if self._inbound else (node.number, other.number)
+                cluster.network.cut(*pair, bidirectional=False)
         return f"inbound to {node.name}" if self._inbound else f"outbound from {node.name}"
 
 

@@ -43,10 +43,10 @@ class Network:
             command("ip", "-n", name, "link", "set", device, "up")
         self._nodes.add(number)
 
-    def cut(self, source: int, target: int, *, both: bool = True) -> None:
-        """Drop all packets from source to target, and back if `both`; sockets stay open."""
+    def cut(self, source: int, target: int, *, bidirectional: bool = True) -> None:
+        """Drop all packets from source to target, and back if `bidirectional`; sockets stay open."""
         self.lose(source, target, _ALL_PACKETS)
-        if both:
+        if bidirectional:
             self.lose(target, source, _ALL_PACKETS)
 
     def lose(self, source: int, target: int, percent: int) -> None:
@@ -86,10 +86,10 @@ class Network:
             "}",
             "}",
         ]
-        command(*entering(target), "nft", "-f", "-", stdin="\n".join(table) + "\n")
+        command(*namespace_command(target), "nft", "-f", "-", stdin="\n".join(table) + "\n")
 
 
-def entering(number: int) -> tuple[str, ...]:
+def namespace_command(number: int) -> tuple[str, ...]:
     """Return the command prefix that enters a node's namespace; clients need none."""
     return () if number == CLIENTS else ("nsenter", f"--net=/run/netns/{namespace(number)}")
 

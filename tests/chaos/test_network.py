@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests.chaos import sandbox
-from tests.chaos.network import CLIENTS, Network, address, entering
+from tests.chaos.network import CLIENTS, Network, address, namespace_command
 from tests.helpers.prerequisites import skip_if
 
 PORT = 7000
@@ -38,13 +38,15 @@ def delivered(network: Network, source: int, target: int) -> int:
     """Return how many of 200 packets from source reach target, then heal the network."""
     python = [sys.executable, "-c"]
     with subprocess.Popen(
-        [*entering(target), *python, RECEIVER, address(target)], stdout=subprocess.PIPE, text=True
+        [*namespace_command(target), *python, RECEIVER, address(target)],
+        stdout=subprocess.PIPE,
+        text=True,
     ) as receiver:
         receiver.stdout.readline()
-        sandbox.command(*entering(source), *python, SENDER, address(target))
+        sandbox.command(*namespace_command(source), *python, SENDER, address(target))
         network.heal()
         end = SENDER.replace("range(200)", "range(1)").replace('"word" * 250', '"end"')
-        sandbox.command(*entering(source), *python, end, address(target))
+        sandbox.command(*namespace_command(source), *python, end, address(target))
         return int(receiver.stdout.readline())
 
 
@@ -60,7 +62,7 @@ def inside() -> None:
     assert delivered(network, 2, 1) == 0
     network.cut(1, 2)
     assert delivered(network, 3, 2) == 200, "other links must be unaffected"
-    network.cut(1, 2, both=False)
+    network.cut(1, 2, bidirectional=False)
     assert delivered(network, 2, 1) == 200, "the reverse direction must be unaffected"
     network.cut(1, CLIENTS)
     assert delivered(network, 1, CLIENTS) == 0

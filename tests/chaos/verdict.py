@@ -92,10 +92,10 @@ def read_log(address: str) -> list[history.Event]:
 
 def _first_of_each_rule(violations: Sequence[Violation]) -> Iterator[str]:
     """Limit the output, because a broken rule is usually violated many times."""
-    shown: Counter[str] = Counter()
+    reported: Counter[str] = Counter()
     for item in violations:
-        shown[item.rule] += 1
-        if shown[item.rule] <= VIOLATIONS_SHOWN_PER_RULE:
+        reported[item.rule] += 1
+        if reported[item.rule] <= VIOLATIONS_SHOWN_PER_RULE:
             yield str(item)
 
 

@@ -34,8 +34,8 @@ class Report:
         return sum(count for name, count in self.counts.items() if name != "events")
 
     def __str__(self) -> str:
-        counted = ", ".join(f"{count} {name}" for name, count in sorted(self.counts.items()))
-        lines = [f"{'ok' if self.ok else 'BAD'}: {self.operations} operations ({counted})"]
+        summary = ", ".join(f"{count} {name}" for name, count in sorted(self.counts.items()))
+        lines = [f"{'ok' if self.ok else 'BAD'}: {self.operations} operations ({summary})"]
         lines += [str(violation) for violation in self.violations]
         lines += [f"undecided: key {key!r}" for key in self.undecided]
         return "\n".join(lines)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from tests.checkers.forging import (
     LINEARIZABILITY,
     ORDER,
-    Kinds,
+    ForgeryRegistry,
     commits_of,
     gets_of,
     inserted,
@@ -21,16 +21,16 @@ from tests.checkers.forging import (
 )
 from tests.checkers.history import FAILED, OK, UNKNOWN, Commit, Precondition, Write
 from tests.checkers.rewriting import rewritten_for, sent, swapped
-from tests.checkers.traffic import Recorded
+from tests.checkers.traffic import RecordedRun
 
-KINDS = Kinds()
+KINDS = ForgeryRegistry()
 
 
 # -- Writes
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
-def lost_write(rng: random.Random, run: Recorded) -> Recorded | None:
+def lost_write(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """An acknowledged commit disappears from the log and from all later responses."""
     gets = gets_of(run)
     uncertain = uncertain_keys(run)
@@ -49,22 +49,22 @@ def lost_write(rng: random.Random, run: Recorded) -> Recorded | None:
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
-def applied_twice(rng: random.Random, run: Recorded) -> Recorded | None:
+def applied_twice(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """An acknowledged commit is applied again later, as by a non-idempotent retry."""
     return _doubled(rng, run, commits_of(run))
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
-def unknown_applied_twice(rng: random.Random, run: Recorded) -> Recorded | None:
+def unknown_applied_twice(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit with an unknown outcome takes effect twice."""
     return _doubled(rng, run, commits_of(run, UNKNOWN))
 
 
-def _doubled(rng: random.Random, run: Recorded, victims: list[Commit]) -> Recorded | None:
+def _doubled(rng: random.Random, run: RecordedRun, victims: list[Commit]) -> RecordedRun | None:
     commit_ts_of = {event.txn_id: event.commit_ts for event in run.events}
     candidates = []
     for op in victims:
-        certain_keys = keys_of(op) - uncertain_keys(run, but=op)
+        certain_keys = keys_of(op) - uncertain_keys(run, exclude=op)
         first = commit_ts_of.get(op.txn_id, len(run.events))
         candidates += [
             (op, index)
@@ -76,7 +76,7 @@ def _doubled(rng: random.Random, run: Recorded, victims: list[Commit]) -> Record
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
-def failed_took_effect(rng: random.Random, run: Recorded) -> Recorded | None:
+def failed_took_effect(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit that definitely failed is in the log and is observed."""
     candidates = []
     for op in commits_of(run, FAILED):
@@ -91,14 +91,14 @@ def failed_took_effect(rng: random.Random, run: Recorded) -> Recorded | None:
 
 
 @KINDS.seen_by(ORDER)
-def phantom_commit(rng: random.Random, run: Recorded) -> Recorded | None:
+def phantom_commit(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """The log has a commit that no client made."""
     index = rng.randint(0, len(run.events))
     return inserted(run, index, "phantom", (Write("a/0", "phantom"),))
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
-def split_brain(rng: random.Random, run: Recorded) -> Recorded | None:
+def split_brain(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """Two leaders assign the same commit_ts and version."""
     victim = pick(rng, commits_of(run))
     if victim is None:
@@ -114,11 +114,11 @@ def split_brain(rng: random.Random, run: Recorded) -> Recorded | None:
         commit_ts=victim.commit_ts,
         versions=(version,),
     )
-    return Recorded([*run.history, other], run.events)
+    return RecordedRun([*run.history, other], run.events)
 
 
 @KINDS.seen_by(ORDER)
-def half_applied(rng: random.Random, run: Recorded) -> Recorded | None:
+def half_applied(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """Only some of a commit's writes are in the log."""
     victim = pick(rng, (op for op in commits_of(run) if len(op.writes) > 1))
     if victim is None:
@@ -131,7 +131,7 @@ def half_applied(rng: random.Random, run: Recorded) -> Recorded | None:
 
 
 @KINDS.seen_by(ORDER)
-def other_content(rng: random.Random, run: Recorded) -> Recorded | None:
+def other_content(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """The log has a different value than the one sent."""
     victim = pick(rng, commits_of(run))
     if victim is None:
@@ -145,7 +145,7 @@ def other_content(rng: random.Random, run: Recorded) -> Recorded | None:
 
 
 @KINDS.seen_by(ORDER)
-def reports_wrong_version(rng: random.Random, run: Recorded) -> Recorded | None:
+def reports_wrong_version(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit's response reports the wrong versions."""
     victim = pick(rng, commits_of(run))
     if victim is None:
@@ -155,7 +155,7 @@ def reports_wrong_version(rng: random.Random, run: Recorded) -> Recorded | None:
 
 
 @KINDS.seen_by(ORDER)
-def reports_wrong_commit_ts(rng: random.Random, run: Recorded) -> Recorded | None:
+def reports_wrong_commit_ts(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit's response reports the wrong commit_ts."""
     victim = pick(rng, commits_of(run))
     if victim is None:
@@ -168,7 +168,7 @@ def reports_wrong_commit_ts(rng: random.Random, run: Recorded) -> Recorded | Non
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
-def reordered(rng: random.Random, run: Recorded) -> Recorded | None:
+def reordered(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """Two commits of the same key are logged in violation of real-time order."""
     by_ts = {op.commit_ts: op for op in commits_of(run)}
     pair = pick(
@@ -193,7 +193,7 @@ def reordered(rng: random.Random, run: Recorded) -> Recorded | None:
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
-def precondition_ignored(rng: random.Random, run: Recorded) -> Recorded | None:
+def precondition_ignored(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit is applied although its precondition failed."""
     victim = pick(rng, commits_of(run))
     if victim is None:
@@ -203,7 +203,7 @@ def precondition_ignored(rng: random.Random, run: Recorded) -> Recorded | None:
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
-def spurious_conflict(rng: random.Random, run: Recorded) -> Recorded | None:
+def spurious_conflict(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit is rejected although its precondition held throughout."""
     victim = pick(rng, commits_of(run, FAILED))
     if victim is None:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tests.checkers.forging import (
     LINEARIZABILITY,
     ORDER,
-    Kinds,
+    ForgeryRegistry,
     commits_of,
     gets_of,
     keys_of,
@@ -21,16 +21,16 @@ from tests.checkers.forging import (
 )
 from tests.checkers.history import OK, Commit, Event, Get, Operation, Replay, Row, Scan
 from tests.checkers.rewriting import renumbered, sent, store_of, swapped, with_response
-from tests.checkers.traffic import Recorded
+from tests.checkers.traffic import RecordedRun
 
-KINDS = Kinds()
+KINDS = ForgeryRegistry()
 
 
 # -- Reads served at the wrong commit_ts
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
-def stale_read(rng: random.Random, run: Recorded) -> Recorded | None:
+def stale_read(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A linearizable read misses a commit that returned before the read was called."""
     pair = pick(
         rng,
@@ -45,7 +45,7 @@ def stale_read(rng: random.Random, run: Recorded) -> Recorded | None:
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
-def read_goes_back(rng: random.Random, run: Recorded) -> Recorded | None:
+def read_goes_back(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read misses a write that an earlier read has already observed."""
     candidates = []
     gets = gets_of(run)
@@ -60,7 +60,7 @@ def read_goes_back(rng: random.Random, run: Recorded) -> Recorded | None:
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
-def read_of_the_future(rng: random.Random, run: Recorded) -> Recorded | None:
+def read_of_the_future(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read returns a write that was sent only after the read returned."""
     uncertain = uncertain_keys(run)
     pair = pick(
@@ -76,7 +76,7 @@ def read_of_the_future(rng: random.Random, run: Recorded) -> Recorded | None:
 
 
 @KINDS.seen_by(ORDER)
-def session_goes_back(rng: random.Random, run: Recorded) -> Recorded | None:
+def session_goes_back(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A client misses its own last commit, within a single clock tick."""
     candidates = []
     for before, after in _neighbours(run):
@@ -92,7 +92,7 @@ def session_goes_back(rng: random.Random, run: Recorded) -> Recorded | None:
     return swapped(run, old, response)
 
 
-def _neighbours(run: Recorded) -> list[tuple[Operation, Operation]]:
+def _neighbours(run: RecordedRun) -> list[tuple[Operation, Operation]]:
     """Return all pairs of consecutive operations of the same client."""
     last: dict[str, Operation] = {}
     candidates = []
@@ -107,7 +107,7 @@ def _neighbours(run: Recorded) -> list[tuple[Operation, Operation]]:
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
-def phantom_value(rng: random.Random, run: Recorded) -> Recorded | None:
+def phantom_value(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read returns a value that was never written."""
     victim = pick(rng, gets_of(run))
     if victim is None:
@@ -116,7 +116,7 @@ def phantom_value(rng: random.Random, run: Recorded) -> Recorded | None:
 
 
 @KINDS.seen_by(ORDER)
-def wrong_commit_ts_of_row(rng: random.Random, run: Recorded) -> Recorded | None:
+def wrong_commit_ts_of_row(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read returns the right value with the wrong commit_ts."""
     victim = pick(rng, gets_of(run))
     if victim is None:
@@ -131,22 +131,24 @@ def _with_row(op: Get, row: Row) -> Get:
 
 
 @KINDS.seen_by(ORDER)
-def time_travel(rng: random.Random, run: Recorded) -> Recorded | None:
+def time_travel(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A historical read returns the state at a different point."""
-    return _elsewhere(rng, run, gets_of(run, past=True))
+    return _served_at_another_point(rng, run, gets_of(run, historical=True))
 
 
 @KINDS.seen_by(ORDER)
-def wrong_stale_read(rng: random.Random, run: Recorded) -> Recorded | None:
+def wrong_stale_read(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A stale read returns a state that differs from the one at its served_at."""
-    return _elsewhere(
+    return _served_at_another_point(
         rng,
         run,
         [op for op in run.history if isinstance(op, Get) and op.stale and op.at is None],
     )
 
 
-def _elsewhere(rng: random.Random, run: Recorded, victims: list[Get]) -> Recorded | None:
+def _served_at_another_point(
+    rng: random.Random, run: RecordedRun, victims: list[Get]
+) -> RecordedRun | None:
     store = store_of(sent(run.events))
     candidates = []
     for op in victims:
@@ -159,7 +161,7 @@ def _elsewhere(rng: random.Random, run: Recorded, victims: list[Get]) -> Recorde
 
 
 @KINDS.seen_by(ORDER)
-def torn_transaction(rng: random.Random, run: Recorded) -> Recorded | None:
+def torn_transaction(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read of two keys sees one write of a commit and not the other."""
     store = store_of(sent(run.events))
     candidates = []
@@ -173,19 +175,19 @@ def torn_transaction(rng: random.Random, run: Recorded) -> Recorded | None:
 
 
 @KINDS.seen_by(ORDER)
-def scan_misses_a_row(rng: random.Random, run: Recorded) -> Recorded | None:
+def scan_misses_a_row(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A scan omits a live key."""
     victim = pick(rng, (op for op in run.history if isinstance(op, Scan) and op.rows))
     if victim is None:
         return None
-    gone = rng.choice(victim.rows)
+    omitted = rng.choice(victim.rows)
     return swapped(
-        run, victim, replace(victim, rows=tuple(row for row in victim.rows if row is not gone))
+        run, victim, replace(victim, rows=tuple(row for row in victim.rows if row is not omitted))
     )
 
 
 @KINDS.seen_by(ORDER)
-def scan_out_of_order(rng: random.Random, run: Recorded) -> Recorded | None:
+def scan_out_of_order(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A scan returns its rows out of key order."""
     victim = pick(rng, (op for op in run.history if isinstance(op, Scan) and len(op.rows) > 1))
     if victim is None:
@@ -194,7 +196,7 @@ def scan_out_of_order(rng: random.Random, run: Recorded) -> Recorded | None:
 
 
 @KINDS.seen_by(ORDER)
-def beyond_the_log(rng: random.Random, run: Recorded) -> Recorded | None:
+def beyond_the_log(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read is served at a commit_ts that does not exist."""
     last = len(run.events)
     victim = pick(rng, (op for op in gets_of(run) if op.served_at == last))
@@ -204,7 +206,7 @@ def beyond_the_log(rng: random.Random, run: Recorded) -> Recorded | None:
 
 
 @KINDS.seen_by(ORDER)
-def future_point_served(rng: random.Random, run: Recorded) -> Recorded | None:
+def future_point_served(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read at a future point succeeds instead of being rejected."""
     victim = pick(rng, (op for op in gets_of(run) if op.served_at < len(run.events)))
     if victim is None:
@@ -217,7 +219,7 @@ def future_point_served(rng: random.Random, run: Recorded) -> Recorded | None:
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
-def version_gap(rng: random.Random, run: Recorded) -> Recorded | None:
+def version_gap(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A key skips a version, consistently in the log and in all responses."""
     uncertain = uncertain_keys(run)
     choice = pick(
@@ -227,7 +229,7 @@ def version_gap(rng: random.Random, run: Recorded) -> Recorded | None:
     return choice and _shifted_versions(run, *choice)
 
 
-def _shifted_versions(run: Recorded, key: str, commit_ts: int) -> Recorded:
+def _shifted_versions(run: RecordedRun, key: str, commit_ts: int) -> RecordedRun:
     """Increment every version of the key from `commit_ts` on."""
 
     def of_event(event: Event) -> Event:
@@ -254,27 +256,27 @@ def _shifted_versions(run: Recorded, key: str, commit_ts: int) -> Recorded:
         )
         return replace(op, rows=tuple(rows))
 
-    return Recorded(list(map(of_operation, run.history)), list(map(of_event, run.events)))
+    return RecordedRun(list(map(of_operation, run.history)), list(map(of_event, run.events)))
 
 
 @KINDS.seen_by(ORDER)
-def log_gap(rng: random.Random, run: Recorded) -> Recorded | None:
+def log_gap(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """The log skips a commit_ts."""
     index = rng.randint(1, len(run.events))
     return renumbered(run, lambda old: old + (old >= index))
 
 
 @KINDS.seen_by(ORDER)
-def log_repeats_a_number(rng: random.Random, run: Recorded) -> Recorded | None:
+def log_repeats_a_number(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """Two events have one commit_ts."""
     index = rng.randrange(1, len(run.events))
     events = list(run.events)
     events[index] = replace(events[index], commit_ts=events[index - 1].commit_ts)
-    return Recorded(run.history, events)
+    return RecordedRun(run.history, events)
 
 
 @KINDS.seen_by(ORDER)
-def clock_goes_back(rng: random.Random, run: Recorded) -> Recorded | None:
+def clock_goes_back(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """An event's committed_at is earlier than its predecessor's."""
     index = rng.randrange(1, len(run.events))
     us = run.events[index - 1].committed_at_us - rng.choice((1, 3_600_000_000))
@@ -286,32 +288,32 @@ def clock_goes_back(rng: random.Random, run: Recorded) -> Recorded | None:
         else op
         for op in run.history
     ]
-    return Recorded(history, events)
+    return RecordedRun(history, events)
 
 
 # -- Replays
 
 
 @KINDS.seen_by(ORDER)
-def replay_gap(rng: random.Random, run: Recorded) -> Recorded | None:
+def replay_gap(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A replay omits an event."""
     return _replayed(rng, run, 1, lambda events, index: [*events[:index], *events[index + 1 :]])
 
 
 @KINDS.seen_by(ORDER)
-def replay_repeat(rng: random.Random, run: Recorded) -> Recorded | None:
+def replay_repeat(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A replay returns an event twice, as after a faulty reconnect."""
     return _replayed(rng, run, 1, lambda events, index: [*events[: index + 1], *events[index:]])
 
 
 @KINDS.seen_by(ORDER)
-def replay_out_of_order(rng: random.Random, run: Recorded) -> Recorded | None:
+def replay_out_of_order(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A replay returns its events out of order."""
     return _replayed(rng, run, 2, lambda events, _: events[::-1])
 
 
 @KINDS.seen_by(ORDER)
-def replay_with_wrong_hash(rng: random.Random, run: Recorded) -> Recorded | None:
+def replay_with_wrong_hash(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A replay returns an event with a different hash."""
 
     def rewritten(events: Sequence[Event], index: int) -> list[Event]:
@@ -323,12 +325,12 @@ def replay_with_wrong_hash(rng: random.Random, run: Recorded) -> Recorded | None
 
 def _replayed(
     rng: random.Random,
-    run: Recorded,
-    least: int,
+    run: RecordedRun,
+    events_min: int,
     change: Callable[[Sequence[Event], int], Sequence[Event]],
-) -> Recorded | None:
+) -> RecordedRun | None:
     replays = (op for op in run.history if isinstance(op, Replay))
-    victim = pick(rng, (op for op in replays if len(op.events) >= least))
+    victim = pick(rng, (op for op in replays if len(op.events) >= events_min))
     if victim is None:
         return None
     events = tuple(change(victim.events, rng.randrange(len(victim.events))))

@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from tests.checkers.history import OK, UNKNOWN, Commit, Get, Operation, Read, Write
 from tests.checkers.rewriting import rewritten_for, sent, store_of, swapped, with_response
-from tests.checkers.traffic import Recorded
+from tests.checkers.traffic import RecordedRun
 
 T = TypeVar("T")
 
-Forger = Callable[[random.Random, Recorded], Recorded | None]
+Forger = Callable[[random.Random, RecordedRun], RecordedRun | None]
 
 ORDER = "order"
 LINEARIZABILITY = "linearizability"
@@ -33,7 +33,7 @@ class Forgery:
     seen_by: tuple[str, ...]
 
 
-class Kinds(dict[str, Forgery]):
+class ForgeryRegistry(dict[str, Forgery]):
     """A registry of forgeries by function name."""
 
     def seen_by(self, *checkers: str) -> Callable[[Forger], Forger]:
@@ -54,18 +54,18 @@ def pick(rng: random.Random, candidates: Iterable[T]) -> T | None:
     return rng.choice(choices) if choices else None
 
 
-def commits_of(run: Recorded, outcome: str = OK) -> list[Commit]:
+def commits_of(run: RecordedRun, outcome: str = OK) -> list[Commit]:
     return [op for op in run.history if isinstance(op, Commit) and op.outcome == outcome]
 
 
-def gets_of(run: Recorded, *, past: bool = False) -> list[Get]:
-    """Return the successful linearizable gets, or the historical ones if `past`."""
+def gets_of(run: RecordedRun, *, historical: bool = False) -> list[Get]:
+    """Return the successful linearizable gets, or the historical ones if `historical`."""
     return [
         op
         for op in run.history
         if isinstance(op, Get)
         and op.outcome == OK
-        and (op.at is not None if past else op.at is None and not op.stale)
+        and (op.at is not None if historical else op.at is None and not op.stale)
     ]
 
 
@@ -77,26 +77,28 @@ def keys_of(op: Commit) -> set[str]:
     return {write.key for write in op.writes}
 
 
-def uncertain_keys(run: Recorded, but: Commit | None = None) -> set[str]:
+def uncertain_keys(run: RecordedRun, exclude: Commit | None = None) -> set[str]:
     """Return the keys of unknown commits, which could explain a forged write."""
-    return {key for op in commits_of(run, UNKNOWN) if op is not but for key in keys_of(op)}
+    return {key for op in commits_of(run, UNKNOWN) if op is not exclude for key in keys_of(op)}
 
 
-def observed_after(run: Recorded, key: str, commit_ts: int) -> bool:
+def observed_after(run: RecordedRun, key: str, commit_ts: int) -> bool:
     """Return whether a commit or read after `commit_ts` observed the key's version."""
     return any(key in keys_of(op) and op.commit_ts > commit_ts for op in commits_of(run)) or any(
         key in op.keys and op.served_at > commit_ts for op in gets_of(run)
     )
 
 
-def inserted(run: Recorded, position: int, txn_id: str, writes: tuple[Write, ...]) -> Recorded:
+def inserted(
+    run: RecordedRun, position: int, txn_id: str, writes: tuple[Write, ...]
+) -> RecordedRun:
     """Return the run with an extra commit in the log after commit_ts `position`."""
     log = sent(run.events)
     log.insert(position, (txn_id, writes))
     return rewritten_for(run, log, lambda old: old + 1 if old > position else old)
 
 
-def served(run: Recorded, op: Read, served_at: int) -> Recorded:
+def served(run: RecordedRun, op: Read, served_at: int) -> RecordedRun:
     return swapped(
         run, op, with_response(store_of(sent(run.events)), replace(op, served_at=served_at))
     )

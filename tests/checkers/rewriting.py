@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from tests.checkers.history import OK, Commit, Event, Get, Operation, Read, Replay, Scan, Write
-from tests.checkers.traffic import Recorded, Store
+from tests.checkers.traffic import RecordedRun, Store
 
 Sent = tuple[str, tuple[Write, ...]]
 """The txn_id and writes of a logged commit."""
@@ -41,7 +41,9 @@ def with_response(store: Store, op: Read) -> Read:
     return replace(op, rows=store.scan(op.prefix, point))
 
 
-def rewritten_for(run: Recorded, log: Sequence[Sent], moved: Callable[[int], int]) -> Recorded:
+def rewritten_for(
+    run: RecordedRun, log: Sequence[Sent], moved: Callable[[int], int]
+) -> RecordedRun:
     """Replay the same calls against another log; `moved` maps each old commit_ts to its new one.
 
     Commits that are not in the new log keep their responses.
@@ -60,7 +62,7 @@ def rewritten_for(run: Recorded, log: Sequence[Sent], moved: Callable[[int], int
         elif op.outcome == OK:
             op = with_response(store, _moved(op, moved))
         history.append(op)
-    return Recorded(history, store.events)
+    return RecordedRun(history, store.events)
 
 
 def _moved(op: Read, moved: Callable[[int], int]) -> Read:
@@ -72,7 +74,7 @@ def _moved(op: Read, moved: Callable[[int], int]) -> Read:
     return replace(op, served_at=served_at)
 
 
-def renumbered(run: Recorded, moved: Callable[[int], int]) -> Recorded:
+def renumbered(run: RecordedRun, moved: Callable[[int], int]) -> RecordedRun:
     """Return the run with every commit_ts mapped through `moved`."""
 
     def event_of(event: Event) -> Event:
@@ -97,9 +99,9 @@ def renumbered(run: Recorded, moved: Callable[[int], int]) -> Recorded:
             rows = (replace(row, commit_ts=moved(row.commit_ts or 0)) for row in op.rows)
             op = replace(op, rows=tuple(rows))
         history.append(op)
-    return Recorded(history, [event_of(event) for event in run.events])
+    return RecordedRun(history, [event_of(event) for event in run.events])
 
 
-def swapped(run: Recorded, old: Operation, new: Operation) -> Recorded:
+def swapped(run: RecordedRun, old: Operation, new: Operation) -> RecordedRun:
     """Return the run with one operation replaced."""
-    return Recorded([new if op is old else op for op in run.history], run.events)
+    return RecordedRun([new if op is old else op for op in run.history], run.events)

@@ -11,7 +11,7 @@ from tests.checkers.check import check_all
 from tests.checkers.forgeries import FORGERIES, LINEARIZABILITY, ORDER
 from tests.checkers.history import validate
 
-GOOD = 300
+VALID_RUNS = 300
 BAD = 300
 VISIBLE_TO_BOTH = sorted(
     name for name, forgery in FORGERIES.items() if LINEARIZABILITY in forgery.seen_by
@@ -32,14 +32,14 @@ def forged(name, count):
 
 
 def test_good_histories_are_accepted_by_both():
-    for seed in range(GOOD):
+    for seed in range(VALID_RUNS):
         rng = random.Random(seed)
         report = check_all(*traffic.make(rng, traffic.mixed(rng)))
         assert report.ok, f"seed {seed}: {report}"
 
 
 def test_good_histories_are_linearizable_without_consulting_the_log():
-    for seed in range(GOOD):
+    for seed in range(VALID_RUNS):
         rng = random.Random(seed)
         history, _ = traffic.make(rng, traffic.mixed(rng))
         result = linearizability.check(history)

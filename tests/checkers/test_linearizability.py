@@ -16,14 +16,14 @@ numbers = itertools.count()
 def put(called, returned, *writes, outcome=OK, **other):
     """A commit; each write "key=value", or "key" for a delete."""
     number = next(numbers)
-    parted = (write.partition("=") for write in writes)
+    pairs = (write.partition("=") for write in writes)
     return Commit(
         client=f"w{number}",
         called_at_ns=called,
         returned_at_ns=returned,
         outcome=outcome,
         txn_id=f"t{number}",
-        writes=tuple(Write(key, value if equals else None) for key, equals, value in parted),
+        writes=tuple(Write(key, value if equals else None) for key, equals, value in pairs),
         commit_ts=1 if outcome == OK else 0,
         **other,
     )
@@ -63,7 +63,7 @@ def scan(called, returned, prefix, *rows, **other):
     )
 
 
-def saw(version, value):
+def observed_row(version, value):
     return Row("k", version, value)
 
 
@@ -75,15 +75,15 @@ def is_linearizable(*history):
 
 def test_a_read_sees_the_last_write_before_it():
     assert is_linearizable()
-    assert is_linearizable(get(0, 1, saw(0, None)))
-    assert is_linearizable(put(0, 1, "k=1"), get(2, 3, saw(1, "1")))
-    assert not is_linearizable(put(0, 1, "k=1"), get(2, 3, saw(0, None)))
-    assert not is_linearizable(put(0, 1, "k=1"), get(2, 3, saw(1, "2")))
-    assert not is_linearizable(get(0, 1, saw(1, "1")), put(2, 3, "k=1"))
+    assert is_linearizable(get(0, 1, observed_row(0, None)))
+    assert is_linearizable(put(0, 1, "k=1"), get(2, 3, observed_row(1, "1")))
+    assert not is_linearizable(put(0, 1, "k=1"), get(2, 3, observed_row(0, None)))
+    assert not is_linearizable(put(0, 1, "k=1"), get(2, 3, observed_row(1, "2")))
+    assert not is_linearizable(get(0, 1, observed_row(1, "1")), put(2, 3, "k=1"))
 
 
 def test_overlapping_operations_may_be_ordered_either_way():
-    for seen in (saw(0, None), saw(1, "1")):
+    for seen in (observed_row(0, None), observed_row(1, "1")):
         assert is_linearizable(put(0, 10, "k=1"), get(5, 15, seen))
         assert is_linearizable(put(0, 10, "k=1"), get(10, 15, seen)), "equal times imply no order"
         assert is_linearizable(put(5, 15, "k=1"), get(0, 5, seen)), "equal times imply no order"
@@ -91,14 +91,22 @@ def test_overlapping_operations_may_be_ordered_either_way():
 
 def test_two_reads_do_not_disagree_about_the_order():
     writes = [put(0, 100, "k=1"), put(0, 100, "k=2")]
-    assert is_linearizable(*writes, get(10, 20, saw(1, "2")), get(30, 40, saw(2, "1")))
-    assert not is_linearizable(*writes, get(10, 20, saw(2, "2")), get(30, 40, saw(1, "1")))
-    assert not is_linearizable(*writes, get(10, 20, saw(1, "2")), get(30, 40, saw(2, "2")))
-    assert not is_linearizable(*writes, get(10, 20, saw(1, "2")), get(30, 40, saw(1, "1")))
+    assert is_linearizable(
+        *writes, get(10, 20, observed_row(1, "2")), get(30, 40, observed_row(2, "1"))
+    )
+    assert not is_linearizable(
+        *writes, get(10, 20, observed_row(2, "2")), get(30, 40, observed_row(1, "1"))
+    )
+    assert not is_linearizable(
+        *writes, get(10, 20, observed_row(1, "2")), get(30, 40, observed_row(2, "2"))
+    )
+    assert not is_linearizable(
+        *writes, get(10, 20, observed_row(1, "2")), get(30, 40, observed_row(1, "1"))
+    )
 
 
 def test_versions_are_checked_against_the_write_count():
-    assert not is_linearizable(put(0, 1, "k=1"), get(2, 3, saw(2, "1")))
+    assert not is_linearizable(put(0, 1, "k=1"), get(2, 3, observed_row(2, "1")))
     assert not is_linearizable(put(0, 1, "k=1", versions=(2,)))
     assert not is_linearizable(put(0, 9, "k=1", versions=(1,)), put(0, 9, "k=2", versions=(1,)))
     assert not is_linearizable(put(0, 1, "k=1", versions=(2,)), put(2, 3, "k=2", versions=(1,)))
@@ -106,40 +114,46 @@ def test_versions_are_checked_against_the_write_count():
 
 
 def test_a_commit_is_one_step_of_each_key_it_writes():
-    both = put(0, 1, "k=1", "l=1", "k=2", versions=(1, 1, 2))
-    assert is_linearizable(both, get(2, 3, saw(2, "2"), Row("l", 1, "1")))
-    assert not is_linearizable(both, get(2, 3, saw(1, "1")))
-    assert not is_linearizable(both, get(2, 3, Row("l", 0, None)))
-    assert not is_linearizable(replace(both, versions=(1, 1, 3)))
+    commit = put(0, 1, "k=1", "l=1", "k=2", versions=(1, 1, 2))
+    assert is_linearizable(commit, get(2, 3, observed_row(2, "2"), Row("l", 1, "1")))
+    assert not is_linearizable(commit, get(2, 3, observed_row(1, "1")))
+    assert not is_linearizable(commit, get(2, 3, Row("l", 0, None)))
+    assert not is_linearizable(replace(commit, versions=(1, 1, 3)))
 
 
 def test_a_delete_is_a_version_without_a_value():
     removed = [put(0, 1, "k=1"), put(2, 3, "k")]
-    assert is_linearizable(*removed, get(4, 5, saw(2, None)))
-    assert not is_linearizable(*removed, get(4, 5, saw(1, "1")))
-    assert not is_linearizable(*removed, get(4, 5, saw(0, None)))
+    assert is_linearizable(*removed, get(4, 5, observed_row(2, None)))
+    assert not is_linearizable(*removed, get(4, 5, observed_row(1, "1")))
+    assert not is_linearizable(*removed, get(4, 5, observed_row(0, None)))
 
 
 def test_an_unknown_commit_takes_effect_once_after_its_call_or_never():
-    assert is_linearizable(unknown(0, "k=1"), get(2, 3, saw(0, None)))
-    assert is_linearizable(unknown(0, "k=1"), get(2, 3, saw(1, "1")))
-    assert is_linearizable(unknown(0, "k=1"), get(2, 3, saw(0, None)), get(4, 5, saw(1, "1")))
-    assert is_linearizable(unknown(2, "k=1"), get(0, 2, saw(1, "1"))), "equal times imply no order"
-    assert not is_linearizable(unknown(4, "k=1"), get(2, 3, saw(1, "1")))
-    assert not is_linearizable(unknown(0, "k=1"), get(2, 3, saw(1, "1")), get(4, 5, saw(0, None)))
-    assert not is_linearizable(unknown(0, "k=1"), put(2, 3, "k=2"), get(4, 5, saw(3, "1")))
+    assert is_linearizable(unknown(0, "k=1"), get(2, 3, observed_row(0, None)))
+    assert is_linearizable(unknown(0, "k=1"), get(2, 3, observed_row(1, "1")))
+    assert is_linearizable(
+        unknown(0, "k=1"), get(2, 3, observed_row(0, None)), get(4, 5, observed_row(1, "1"))
+    )
+    assert is_linearizable(unknown(2, "k=1"), get(0, 2, observed_row(1, "1"))), (
+        "equal times imply no order"
+    )
+    assert not is_linearizable(unknown(4, "k=1"), get(2, 3, observed_row(1, "1")))
+    assert not is_linearizable(
+        unknown(0, "k=1"), get(2, 3, observed_row(1, "1")), get(4, 5, observed_row(0, None))
+    )
+    assert not is_linearizable(unknown(0, "k=1"), put(2, 3, "k=2"), get(4, 5, observed_row(3, "1")))
     assert not is_linearizable(
         unknown(0, "k=1"),
-        get(2, 3, saw(1, "1")),
+        get(2, 3, observed_row(1, "1")),
         put(4, 5, "k=2"),
-        get(6, 7, saw(3, "1")),
+        get(6, 7, observed_row(3, "1")),
     )
 
 
 def test_a_failed_commit_never_takes_effect():
     failed = put(0, 9, "k=1", outcome=FAILED)
-    assert is_linearizable(failed, get(2, 3, saw(0, None)))
-    assert not is_linearizable(failed, get(2, 3, saw(1, "1")))
+    assert is_linearizable(failed, get(2, 3, observed_row(0, None)))
+    assert not is_linearizable(failed, get(2, 3, observed_row(1, "1")))
 
 
 def test_commit_requires_its_preconditions():
@@ -165,7 +179,9 @@ def test_rejection_requires_a_conflict_during_the_call():
     assert is_linearizable(put(0, 1, "k=1"), rejected(2, 3, absent))
     assert is_linearizable(put(0, 9, "k=1"), rejected(2, 3, absent))
     assert not is_linearizable(rejected(0, 1, absent), put(2, 9, "k=1"))
-    assert is_linearizable(put(0, 1, "k=1"), rejected(2, 3, absent), get(4, 5, saw(1, "1")))
+    assert is_linearizable(
+        put(0, 1, "k=1"), rejected(2, 3, absent), get(4, 5, observed_row(1, "1"))
+    )
     # These cannot be checked: the failed precondition is unknown, or it needs a commit_ts.
     assert is_linearizable(rejected(0, 1, absent, Precondition("l", "absent")))
     assert is_linearizable(rejected(0, 1, Precondition("k", "unchanged_since", 5)))
@@ -182,7 +198,7 @@ def test_scan_also_observes_the_keys_it_omits():
 
 def test_stale_historical_and_failed_reads_are_ignored():
     written = put(0, 1, "k=1")
-    old = saw(0, None)
+    old = observed_row(0, None)
     assert is_linearizable(written, get(2, 3, old, stale=True), get(2, 3, old, at=0))
     assert is_linearizable(written, scan(2, 3, "", stale=True), scan(2, 3, "", at=0))
     assert is_linearizable(written, replace(get(2, 3, old), outcome=FAILED))
@@ -191,11 +207,11 @@ def test_stale_historical_and_failed_reads_are_ignored():
 def test_violation_names_the_operation_that_cannot_be_linearized():
     history = [
         put(0, 1, "k=1"),
-        get(2, 3, saw(1, "1")),
+        get(2, 3, observed_row(1, "1")),
         put(4, 5, "k=2"),
-        get(6, 9, saw(1, "1")),
+        get(6, 9, observed_row(1, "1")),
         put(7, 8, "k=3"),
-        get(10, 11, saw(3, "3")),
+        get(10, 11, observed_row(3, "3")),
     ]
     result = linearizability.check(history)
     assert [violation.rule for violation in result.violations] == ["linearizability"]
@@ -208,30 +224,30 @@ def test_violation_names_the_operation_that_cannot_be_linearized():
 
 
 def test_search_finds_the_shortest_non_linearizable_prefix():
-    found = 0
+    violations = 0
     for seed in range(300):
-        steps = random_steps(random.Random(seed), most=6)
+        steps = random_steps(random.Random(seed), steps_max=6)
         failed = linearizability.search(steps, 10**6, float("inf"))
         if failed is None:
             continue
-        found += 1
+        violations += 1
         cut = failed.returned_at_ns
-        assert not by_brute_force(until(steps, cut, with_it=True)), f"seed {seed}"
-        assert by_brute_force(until(steps, cut, with_it=False)), f"seed {seed}"
-    assert found >= 50
+        assert not by_brute_force(until(steps, cut, inclusive=True)), f"seed {seed}"
+        assert by_brute_force(until(steps, cut, inclusive=False)), f"seed {seed}"
+    assert violations >= 50
 
 
-def until(steps, cut, *, with_it):
+def until(steps, cut, *, inclusive):
     """Return the steps called up to `cut`; writes that return later become unknown."""
-    kept = []
+    prefix = []
     for step in steps:
         if step.called_at_ns <= cut:
-            ended = step.returned_at_ns <= cut if with_it else step.returned_at_ns < cut
+            ended = step.returned_at_ns <= cut if inclusive else step.returned_at_ns < cut
             if ended:
-                kept.append(step)
+                prefix.append(step)
             elif step.written:
-                kept.append(step._replace(returned_at_ns=NEVER))
-    return kept
+                prefix.append(step._replace(returned_at_ns=NEVER))
+    return prefix
 
 
 # -- Comparison with brute force
@@ -239,13 +255,13 @@ def until(steps, cut, *, with_it):
 
 def by_brute_force(steps):
     """Try every permutation, with every subset of the unknown steps."""
-    sure = [step for step in steps if step.returned_at_ns != NEVER]
+    completed = [step for step in steps if step.returned_at_ns != NEVER]
     maybe = [step for step in steps if step.returned_at_ns == NEVER]
     return any(
         respects_time(ordering) and runs(ordering)
         for count in range(len(maybe) + 1)
         for chosen in itertools.combinations(maybe, count)
-        for ordering in itertools.permutations([*sure, *chosen])
+        for ordering in itertools.permutations([*completed, *chosen])
     )
 
 
@@ -265,10 +281,10 @@ def runs(ordering):
     return True
 
 
-def random_steps(rng, most):
+def random_steps(rng, steps_max):
     """Generate a few operations on one key with plausible responses."""
     history = []
-    for number in range(rng.randint(1, most)):
+    for number in range(rng.randint(1, steps_max)):
         called = rng.randint(0, 12)
         returned = called + rng.randint(0, 8)
         value = rng.choice(("1", "2", None))
@@ -285,14 +301,14 @@ def random_steps(rng, most):
                 history.append(rejected(called, returned, precondition))
             case _:
                 value = rng.choice((None, *map(str, range(number + 1))))
-                history.append(get(called, returned, saw(rng.randint(0, 3), value)))
+                history.append(get(called, returned, observed_row(rng.randint(0, 3), value)))
     return steps_by_key(history).get("k", [])
 
 
 def test_the_search_agrees_with_trying_every_order():
     verdicts = {True: 0, False: 0}
     for seed in range(3_000):
-        steps = random_steps(random.Random(f"small {seed}"), most=5)
+        steps = random_steps(random.Random(f"small {seed}"), steps_max=5)
         verdict = linearizability.search(steps, 10**6, float("inf")) is None
         assert verdict == by_brute_force(steps), f"seed {seed}: {steps}"
         verdicts[verdict] += 1
@@ -304,7 +320,10 @@ def test_the_search_agrees_with_trying_every_order():
 
 def concurrent_writers(clients):
     """Return concurrent writes followed by a read that no order of them explains."""
-    return [*(put(0, 100, f"k={number}") for number in range(clients)), get(200, 201, saw(1, "0"))]
+    return [
+        *(put(0, 100, f"k={number}") for number in range(clients)),
+        get(200, 201, observed_row(1, "0")),
+    ]
 
 
 def test_a_search_that_takes_too_long_is_undecided_which_is_not_ok():

@@ -23,7 +23,7 @@ from tests.checkers.history import (
 )
 
 # For each rule, a forgery that only this rule detects.
-ONLY = {
+FORGERY_BY_RULE = {
     order.real_time: "reordered",
     order.sessions: "session_goes_back",
     order.log_is_dense: "log_gap",
@@ -44,12 +44,12 @@ def test_each_rule_detects_something_that_no_other_does(rule):
     for seed in range(200):
         rng = random.Random(seed)
         run = traffic.make(rng, traffic.Traffic(preconditions=0.0))
-        bad = FORGERIES[ONLY[rule]].forge(rng, run)
+        bad = FORGERIES[FORGERY_BY_RULE[rule]].forge(rng, run)
         if bad is not None and not order.check(*bad, others):
             violations = order.check(*bad)
             assert {violation.rule for violation in violations} == {rule.__name__}
             return
-    raise AssertionError(f"without {rule.__name__} every {ONLY[rule]} is still seen")
+    raise AssertionError(f"without {rule.__name__} every {FORGERY_BY_RULE[rule]} is still seen")
 
 
 # -- Handwritten histories
@@ -87,9 +87,9 @@ COMMITS = [
 ]
 
 
-def violated_rules(*more, history=COMMITS, events=EVENTS):
-    """Return the rules that the history violates once `more` is appended."""
-    violations = order.check([*history, *more], events)
+def violated_rules(*extra, history=COMMITS, events=EVENTS):
+    """Return the rules that the history violates once `extra` is appended."""
+    violations = order.check([*history, *extra], events)
     return sorted({violation.rule for violation in violations})
 
 
@@ -170,17 +170,17 @@ def test_wrong_response_is_rejected(op, rule):
 
 
 def test_failed_and_unknown_reads_are_ignored():
-    nothing = get(60, 70, 0, Row("a/x", 9, "9", 9))
-    failed = replace(nothing, outcome=FAILED)
-    unknown = replace(nothing, outcome="unknown", returned_at_ns=None, called_at_ns=80)
+    ignored = get(60, 70, 0, Row("a/x", 9, "9", 9))
+    failed = replace(ignored, outcome=FAILED)
+    unknown = replace(ignored, outcome="unknown", returned_at_ns=None, called_at_ns=80)
     assert violated_rules(failed, unknown) == []
 
 
 def test_a_commit_strictly_follows_what_returned_before_it_was_called():
-    two_at_once = [COMMITS[0], replace(COMMITS[1], client="c2"), COMMITS[2]]
+    overlapping = [COMMITS[0], replace(COMMITS[1], client="c2"), COMMITS[2]]
     seen = get(11, 19, 2, Row("b/x", 1, "2", 2))
-    assert violated_rules(seen, history=two_at_once) == ["real_time"]
-    assert violated_rules(replace(seen, returned_at_ns=20), history=two_at_once) == []
+    assert violated_rules(seen, history=overlapping) == ["real_time"]
+    assert violated_rules(replace(seen, returned_at_ns=20), history=overlapping) == []
 
 
 def test_logged_unknown_commit_must_respect_its_call_time():
@@ -246,7 +246,7 @@ def test_lost_commit_is_reported():
 
 
 def test_preconditions_apply_to_the_state_before_the_commit():
-    good = [
+    valid = [
         Precondition("a/x", "version", 1),
         Precondition("z", "absent"),
         Precondition("b/x", "unchanged_since", 2),
@@ -257,11 +257,11 @@ def test_preconditions_apply_to_the_state_before_the_commit():
         Precondition("a/y", "absent"),
         Precondition("b/x", "unchanged_since", 1),
     ]
-    for precondition in good:
+    for precondition in valid:
         last = replace(COMMITS[2], preconditions=(precondition,))
         assert violated_rules(history=[*COMMITS[:2], last]) == [], precondition
     for precondition in bad:
-        last = replace(COMMITS[2], preconditions=(*good, precondition))
+        last = replace(COMMITS[2], preconditions=(*valid, precondition))
         assert violated_rules(history=[*COMMITS[:2], last]) == ["preconditions_held"], precondition
 
 
@@ -355,6 +355,6 @@ def test_checker_runs_in_linear_time():
         run = traffic.make(random.Random(1), busy)
         return lines_run(*run) / len(run.history)
 
-    few, many = lines_per_operation(1_000), lines_per_operation(8_000)
-    assert few < 120
-    assert many < 1.1 * few
+    small_run, large_run = lines_per_operation(1_000), lines_per_operation(8_000)
+    assert small_run < 120
+    assert large_run < 1.1 * small_run

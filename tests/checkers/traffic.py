@@ -37,7 +37,7 @@ from tests.checkers.history import (
 BEGIN_US = 1_700_000_000_000_000
 
 
-class Recorded(NamedTuple):
+class RecordedRun(NamedTuple):
     """The history and the log of a run."""
 
     history: list[Operation]
@@ -125,16 +125,16 @@ class _Run:
     _numbers: itertools.count[int] = field(default_factory=itertools.count)
     _started: int = 0
 
-    def run(self) -> Recorded:
+    def run(self) -> RecordedRun:
         for number in range(self.traffic.clients):
             self._later(1_000, partial(self._next, f"c{number}"))
         while self._agenda:
             self.now_ns, _, act = heapq.heappop(self._agenda)
             act()
-        return Recorded(self.history, self.store.events)
+        return RecordedRun(self.history, self.store.events)
 
-    def _later(self, most_ns: int, act: Callable[[], object]) -> None:
-        at_ns = self.now_ns + self.rng.randint(1, most_ns)
+    def _later(self, delay_max_ns: int, act: Callable[[], object]) -> None:
+        at_ns = self.now_ns + self.rng.randint(1, delay_max_ns)
         heapq.heappush(self._agenda, (at_ns, next(self._numbers), act))
 
     def _chance(self, probability: float) -> bool:
@@ -250,7 +250,7 @@ class _Run:
         self._later(500, lambda: self._return(op))
 
 
-def make(rng: random.Random, traffic: Traffic) -> Recorded:
+def make(rng: random.Random, traffic: Traffic) -> RecordedRun:
     """Generate a valid history and its log."""
     return _Run(rng, traffic).run()
 

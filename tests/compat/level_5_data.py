@@ -113,9 +113,9 @@ def _write_effects(client):
         client.effect("billing", "run-1", "mail", time_out)
 
 
-def answers(client, last):
+def query_results(client, last):
     """The results of all queries as JSON; `last` is the last commit of the engine's data."""
-    results = {agent: _agent_answers(client, agent, last) for agent in AGENTS}
+    results = {agent: _agent_results(client, agent, last) for agent in AGENTS}
     results["cluster"] = {
         "chain hash": client.head(last).chain_hash.hex(),
         "agents": client.list_agents(),
@@ -129,7 +129,7 @@ def answers(client, last):
     return json.loads(json.dumps(results, default=repr))
 
 
-def _agent_answers(client, agent, last):
+def _agent_results(client, agent, last):
     def state(at):
         records = client.scan_prefix(agent, "", at=at, verified=True)
         return {record.key: [record.value, record.version, record.commit_ts] for record in records}

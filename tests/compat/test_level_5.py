@@ -11,7 +11,7 @@ import pytest
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
 
 from statehouse import EffectFailedError, EffectUnknownError, Statehouse, check_events
-from tests.compat.level_5_data import answers, expected, unpack
+from tests.compat.level_5_data import expected, query_results, unpack
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 
@@ -29,16 +29,16 @@ def test_old_data_gives_the_same_results_and_accepts_writes(source, tmp_path):
         node.start()
         with Statehouse(node.url) as client:
             eventually(lambda: client.cluster.status().level == FEATURE_LEVEL)
-            assert answers(client, EXPECTED["last"]) == EXPECTED["answers"]
+            assert query_results(client, EXPECTED["last"]) == EXPECTED["answers"]
             assert_verifies(client)
             continue_forks(client)
             continue_generations(client)
             continue_effects(client)
-            written = answers(client, EXPECTED["last"])
+            written = query_results(client, EXPECTED["last"])
         node.kill()
         node.start()
         with Statehouse(node.url) as client:
-            assert answers(client, EXPECTED["last"]) == written
+            assert query_results(client, EXPECTED["last"]) == written
             assert_verifies(client)
 
 

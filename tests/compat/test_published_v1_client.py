@@ -62,7 +62,7 @@ def v1_python() -> Path:
 @pytest.fixture(scope="session")
 def nodes(cluster) -> dict[str, str]:
     """The client addresses of the leader and of one follower."""
-    leader = eventually(cluster.leader, what="a leader")
+    leader = eventually(cluster.leader, description="a leader")
     follower = next(node for node in cluster.nodes if node.number != leader)
     return {"leader": cluster.node(leader).client_address, "follower": follower.client_address}
 
@@ -70,7 +70,7 @@ def nodes(cluster) -> dict[str, str]:
 @pytest.fixture(scope="session")
 def outcomes(v1_python, nodes) -> dict[tuple[str, str], str | None]:
     """The failure, or None, of each check at each role."""
-    found = {}
+    failures = {}
     for role, other in (("leader", "follower"), ("follower", "leader")):
         prefix = f"v1-{role}-{os.getpid()}"
         done = subprocess.run(
@@ -83,8 +83,8 @@ def outcomes(v1_python, nodes) -> dict[tuple[str, str], str | None]:
         assert done.returncode == 0, done.stdout
         for line in filter(lambda line: line.startswith("{"), done.stdout.splitlines()):
             output = json.loads(line)
-            found[role, output["check"]] = output["failure"]
-    return found
+            failures[role, output["check"]] = output["failure"]
+    return failures
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])

@@ -34,7 +34,7 @@ def check(function):
     return function
 
 
-class Driven:
+class Target:
     """The node under test, another node of its cluster, and an agent no other check uses."""
 
     def __init__(self, address, other_address, agent):
@@ -62,9 +62,9 @@ class Driven:
 
     def command(self, *arguments, code=0):
         """Returns the output of the published CLI when run against this node."""
-        program = Path(sys.executable).with_name("statehousectl")
+        executable = Path(sys.executable).with_name("statehousectl")
         done = subprocess.run(
-            [program, "--address", self.address, *arguments],
+            [executable, "--address", self.address, *arguments],
             capture_output=True,
             text=True,
             timeout=COMMAND_TIMEOUT_S,
@@ -121,9 +121,9 @@ def commit_returns_its_commit_ts(node):
 @check
 def written_value_is_read_back(node):
     (commit_ts,) = node.put(k={"text": "Grüße", "n": 7, "yes": True, "nothing": None})
-    found = node.client.get_state(agent_id=node.agent, key="k")
-    assert found.value == {"text": "Grüße", "n": 7, "yes": True, "nothing": None}
-    assert (found.version, found.commit_ts, found.exists) == (1, commit_ts, True)
+    record = node.client.get_state(agent_id=node.agent, key="k")
+    assert record.value == {"text": "Grüße", "n": 7, "yes": True, "nothing": None}
+    assert (record.version, record.commit_ts, record.exists) == (1, commit_ts, True)
 
 
 @check
@@ -136,9 +136,9 @@ def nested_values_round_trip(node):
 @check
 def an_empty_object_is_a_write(node):
     node.put(k={})
-    found = node.client.get_state(node.agent, "k")
-    assert found.exists
-    assert found.value == {}
+    record = node.client.get_state(node.agent, "k")
+    assert record.exists
+    assert record.value == {}
 
 
 @check
@@ -147,30 +147,35 @@ def a_write_replaces_and_does_not_merge(node):
     tx.write(node.agent, "k", {"a": 1, "b": 2})
     tx.commit()
     node.put(k={"b": 3})
-    found = node.client.get_state(node.agent, "k")
-    assert (found.value, found.version) == ({"b": 3}, 2)
+    record = node.client.get_state(node.agent, "k")
+    assert (record.value, record.version) == ({"b": 3}, 2)
 
 
 @check
 def a_commit_is_immediately_visible_on_every_node(node):
     for number in range(1, 6):
         (commit_ts,) = node.put(k={"n": number})
-        found = node.other.get_state(node.agent, "k")
-        assert (found.value, found.commit_ts) == ({"n": number}, commit_ts)
+        record = node.other.get_state(node.agent, "k")
+        assert (record.value, record.commit_ts) == ({"n": number}, commit_ts)
 
 
 @check
 def unwritten_key_does_not_exist(node):
-    found = node.client.get_state(node.agent, "missing")
-    assert (found.value, found.version, found.commit_ts, found.exists) == (None, 0, 0, False)
+    record = node.client.get_state(node.agent, "missing")
+    assert (record.value, record.version, record.commit_ts, record.exists) == (None, 0, 0, False)
 
 
 @check
 def versions_continue_after_a_delete(node):
     node.put(k={"n": 1})
     deleted = node.delete("k")
-    gone = node.client.get_state(node.agent, "k")
-    assert (gone.value, gone.version, gone.commit_ts, gone.exists) == (None, 2, deleted, False)
+    tombstone = node.client.get_state(node.agent, "k")
+    assert (tombstone.value, tombstone.version, tombstone.commit_ts, tombstone.exists) == (
+        None,
+        2,
+        deleted,
+        False,
+    )
     node.put(k={"n": 2})
     assert node.client.get_state(node.agent, "k").version == 3
 
@@ -178,19 +183,19 @@ def versions_continue_after_a_delete(node):
 @check
 def deleting_a_missing_key_leaves_a_tombstone(node):
     deleted = node.delete("k")
-    gone = node.client.get_state(node.agent, "k")
-    assert (gone.version, gone.commit_ts, gone.exists) == (1, deleted, False)
+    tombstone = node.client.get_state(node.agent, "k")
+    assert (tombstone.version, tombstone.commit_ts, tombstone.exists) == (1, deleted, False)
 
 
 @check
 def every_version_can_be_read(node):
     first, second = node.put(k={"n": 1})[0], node.put(k={"n": 2})[0]
     deleted = node.delete("k")
-    found = [node.client.get_state_at_version(node.agent, "k", v) for v in (1, 2, 3, 4)]
-    assert [state.value for state in found] == [{"n": 1}, {"n": 2}, None, None]
-    assert [state.version for state in found] == [1, 2, 3, 0]
-    assert [state.commit_ts for state in found] == [first, second, deleted, 0]
-    assert [state.exists for state in found] == [True, True, False, False]
+    records = [node.client.get_state_at_version(node.agent, "k", v) for v in (1, 2, 3, 4)]
+    assert [state.value for state in records] == [{"n": 1}, {"n": 2}, None, None]
+    assert [state.version for state in records] == [1, 2, 3, 0]
+    assert [state.commit_ts for state in records] == [first, second, deleted, 0]
+    assert [state.exists for state in records] == [True, True, False, False]
 
 
 @check
@@ -223,22 +228,22 @@ def an_agent_without_keys_has_an_empty_list(node):
 def a_scan_returns_the_records_with_a_prefix(node):
     timestamps = node.put(**{"m:2": {"n": 2}, "m:1": {"n": 1}, "n:1": {"n": 9}, "m:3": {"n": 3}})
     node.delete("m:3")
-    found = node.client.scan_prefix(node.agent, "m:")
-    assert [state.value for state in found] == [{"n": 1}, {"n": 2}]
-    assert [state.version for state in found] == [1, 1]
-    assert [state.commit_ts for state in found] == [timestamps[1], timestamps[0]]
-    assert all(state.exists for state in found)
+    records = node.client.scan_prefix(node.agent, "m:")
+    assert [state.value for state in records] == [{"n": 1}, {"n": 2}]
+    assert [state.version for state in records] == [1, 1]
+    assert [state.commit_ts for state in records] == [timestamps[1], timestamps[0]]
+    assert all(state.exists for state in records)
     assert len(node.client.scan_prefix(node.agent, "")) == 3
 
 
 @check
 def names_with_colons_do_not_collide(node):
-    neighbour = f"{node.agent}:x"
+    neighbor = f"{node.agent}:x"
     with node.client.begin_transaction() as tx:
         tx.write(node.agent, "x:k", {"whose": "mine"})
-        tx.write(neighbour, "k", {"whose": "neighbour"})
+        tx.write(neighbor, "k", {"whose": "neighbour"})
     assert node.client.get_state(node.agent, "x:k").value == {"whose": "mine"}
-    assert node.client.get_state(neighbour, "k").value == {"whose": "neighbour"}
+    assert node.client.get_state(neighbor, "k").value == {"whose": "neighbour"}
     assert node.client.list_keys(node.agent) == ["x:k"]
 
 
@@ -518,7 +523,7 @@ def main():
     for name, function in CHECKS.items():
         failure = None
         try:
-            function(Driven(address, other_address, f"{prefix}-{name}"))
+            function(Target(address, other_address, f"{prefix}-{name}"))
         except Exception:
             failure = traceback.format_exc()
         print(json.dumps({"check": name, "failure": failure}), flush=True)

@@ -77,7 +77,9 @@ def count_calls(trace: Path) -> dict[str, int]:
 
 def choose_points(counts: dict[str, int], count: int | None, rng: random.Random) -> list[Point]:
     """Sample points evenly across the calls; return all points if `count` is None."""
-    by_call = {c: [Point(c, n) for n in range(1, most + 1)] for c, most in counts.items() if most}
+    by_call = {
+        c: [Point(c, n) for n in range(1, total + 1)] for c, total in counts.items() if total
+    }
     if count is None:
         return [point for points in by_call.values() for point in points]
     picked: list[Point] = []

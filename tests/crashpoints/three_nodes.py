@@ -47,7 +47,7 @@ def _crash(
     *,
     at_leader: bool,
 ) -> None:
-    leader = eventually(cluster.leader, timeout_s=SERVES_TIMEOUT_S, what="a leader") or 0
+    leader = eventually(cluster.leader, timeout_s=SERVES_TIMEOUT_S, description="a leader") or 0
     number = leader if at_leader else leader % cluster.size + 1
     node = cluster.node(number)
     tracer = _attach(node.pid(), point)
@@ -77,7 +77,7 @@ def _check_nodes(cluster: LocalCluster, workload: Workload) -> list[str]:
     eventually(
         lambda: len(heads()) == 1 and None not in heads(),
         timeout_s=SERVES_TIMEOUT_S,
-        what="one chain head on all nodes",
+        description="one chain head on all nodes",
     )
     return [
         f"{node.name}: {item}"
@@ -96,7 +96,7 @@ def _attach(pid: int | None, point: Point) -> subprocess.Popen[bytes]:
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     )
-    eventually(lambda: _is_traced(pid) or tracer.poll() is not None, what="strace to attach")
+    eventually(lambda: _is_traced(pid) or tracer.poll() is not None, description="strace to attach")
     return tracer
 
 

@@ -110,7 +110,9 @@ class FakeNode:
         with self.owner.state.lock:
             self.owner.state.committed.notify_all()
         self._server.stop(None).wait()
-        self._placeholder = eventually(self._reserve_port, what=f"{self.address} to be released")
+        self._placeholder = eventually(
+            self._reserve_port, description=f"{self.address} to be released"
+        )
         weakref.finalize(self, self._placeholder.close)
 
     def _reserve_port(self):

@@ -50,10 +50,10 @@ class ScriptedSession(Session):
         """Make the call once, immediately, instead of in the background."""
         self.run(call(self, *arguments))
 
-    def collect(self, batches, ends=()):
-        """Collect an async generator's batches until it ends or raises one of `ends`."""
+    def collect(self, batches, final_errors=()):
+        """Collect an async generator's batches until it ends or raises one of `final_errors`."""
         items = []
-        with suppress(StopAsyncIteration, *ends):
+        with suppress(StopAsyncIteration, *final_errors):
             while True:
                 items.extend(_finish(batches.__anext__()))
         with suppress(StopAsyncIteration):

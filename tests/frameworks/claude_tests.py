@@ -90,17 +90,17 @@ def test_concurrent_appends_lose_nothing(statehouse):
 
 def test_session_larger_than_a_transaction_keeps_its_order(statehouse):
     async def check(store):
-        many = [{"type": "user", "uuid": str(number)} for number in range(1100)]
+        entries = [{"type": "user", "uuid": str(number)} for number in range(1100)]
         large = [{"type": "user", "uuid": f"large-{n}", "text": "x" * 900_000} for n in range(4)]
-        await store.append(SUBAGENT, many + large)
-        assert await store.load(SUBAGENT) == many + large
+        await store.append(SUBAGENT, entries + large)
+        assert await store.load(SUBAGENT) == entries + large
         assert await store.list_subkeys(KEY) == ["subagents/agent-1"]
         assert await store.list_sessions(KEY["project_key"]) == []
         await store.delete(SUBAGENT)
         assert await store.load(SUBAGENT) is None
         assert await store.list_subkeys(KEY) == []
-        await store.append(SUBAGENT, many[:1])
-        assert await store.load(SUBAGENT) == many[:1]
+        await store.append(SUBAGENT, entries[:1])
+        assert await store.load(SUBAGENT) == entries[:1]
 
     with_store(check)
 
@@ -173,9 +173,9 @@ def test_an_empty_subpath_does_not_delete_the_session(statehouse):
 def test_a_batch_that_an_earlier_release_stored_is_recognized(statehouse):
     batch = [{"type": "user", "uuid": "a"}, {"type": "tag", "tag": "water"}]
     digest = sha256(json.dumps(["a", 1, batch[1]], sort_keys=True).encode()).hexdigest()
-    for entry, mark in zip(batch, ["a", f"+{digest}"], strict=True):
+    for entry, marker in zip(batch, ["a", f"+{digest}"], strict=True):
         statehouse.append("claude/p/s", "entry//", entry)
-        statehouse.put("claude/p/s", f"uuid//{mark}", None)
+        statehouse.put("claude/p/s", f"uuid//{marker}", None)
 
     async def check(store):
         key = {"project_key": "p", "session_id": "s"}

@@ -66,7 +66,7 @@ def fill(saver):
     app.invoke(None, older)
 
 
-def check_that_threads_go_on(source, official):
+def check_that_threads_resume(source, official):
     """Import threads, compare their whole history, and resume them in both stores."""
     total = len(list(official.list(None)))
     assert run(source) == (0, f"{total} checkpoints imported, 0 already present\n")
@@ -86,7 +86,7 @@ def test_langgraph_threads_resume(statehouse, tmp_path):
     file = tmp_path / "checkpoints.db"
     with SqliteSaver.from_conn_string(str(file)) as official:
         fill(official)
-        check_that_threads_go_on(file, official)
+        check_that_threads_resume(file, official)
 
 
 @pytest.fixture
@@ -132,7 +132,7 @@ def test_files_of_earlier_releases_are_imported(statehouse, tmp_path, old_app, r
             assert imported.pending_writes == original.pending_writes or original is expected[0]
 
 
-class Reversing:
+class ReversingCipher:
     """Stands in for a cipher; the importer must not need it."""
 
     def encrypt(self, plaintext):
@@ -143,7 +143,7 @@ class Reversing:
 
 
 def test_encrypted_threads_are_imported_without_the_key(statehouse, tmp_path):
-    file, serde = tmp_path / "checkpoints.db", EncryptedSerializer(Reversing())
+    file, serde = tmp_path / "checkpoints.db", EncryptedSerializer(ReversingCipher())
     with SqliteSaver.from_conn_string(str(file)) as official, StatehouseSaver(serde=serde) as saver:
         official.serde = serde
         theirs, ours = with_deltas(official), with_deltas(saver)
@@ -157,7 +157,7 @@ def test_encrypted_threads_are_imported_without_the_key(statehouse, tmp_path):
         assert ours.get_state(thread("a")).values["log"] == [*log, 5, "answer"]
 
 
-class Touching:
+class PicklePayload:
     """Creates a file when it is unpickled."""
 
     def __init__(self, path):
@@ -172,10 +172,10 @@ def test_pickles_are_imported_without_unpickling(statehouse, tmp_path):
     serde = JsonPlusSerializer(pickle_fallback=True)
     with SqliteSaver.from_conn_string(str(file)) as official:
         official.serde = serde
-        checkpoint = empty_checkpoint() | {"channel_values": {"tool": Touching(witness)}}
+        checkpoint = empty_checkpoint() | {"channel_values": {"tool": PicklePayload(witness)}}
         root = {"configurable": {"thread_id": "a", "checkpoint_ns": ""}}
         config = official.put(root, checkpoint, {}, {})
-        official.put_writes(config, [("tool", Touching(witness))], "task")
+        official.put_writes(config, [("tool", PicklePayload(witness))], "task")
     assert run(file) == (0, "1 checkpoints imported, 0 already present\n")
     assert not witness.exists()
     with StatehouseSaver(serde=serde) as saver:

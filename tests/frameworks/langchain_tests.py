@@ -78,20 +78,20 @@ class TestStoreAsync(BaseStoreAsyncTests[bytes]):
         return b"a", b"", b"\xff"
 
 
-async def closed(it):
-    if hasattr(it, "aclose"):
-        await it.aclose()
+async def closed(resource):
+    if hasattr(resource, "aclose"):
+        await resource.aclose()
 
 
 @pytest.mark.filterwarnings("error")
 def test_cache_is_shared_between_processes(statehouse):
     answer = AIMessage("north", tool_calls=[{"name": "walk", "args": {"to": "ü"}, "id": "1"}])
-    with StatehouseCache() as cache, StatehouseCache() as elsewhere:
+    with StatehouseCache() as cache, StatehouseCache() as other_cache:
         first = GenericFakeChatModel(messages=iter([answer]), cache=cache).invoke("Where is water?")
-        never = GenericFakeChatModel(messages=iter([]), cache=elsewhere)
-        again = never.invoke("Where is water?")
-    assert (again.content, again.tool_calls) == (first.content, first.tool_calls)
-    assert again.tool_calls == answer.tool_calls
+        empty_model = GenericFakeChatModel(messages=iter([]), cache=other_cache)
+        cached = empty_model.invoke("Where is water?")
+    assert (cached.content, cached.tool_calls) == (first.content, first.tool_calls)
+    assert cached.tool_calls == answer.tool_calls
 
 
 def test_oversized_response_is_not_cached(statehouse):
@@ -135,17 +135,17 @@ def old_key(prompt, llm_string):
 
 
 def test_an_erased_cache_does_not_confirm_a_guess(statehouse):
-    with StatehouseCache(erase_on_delete=True) as cache, StatehouseCache() as elsewhere:
+    with StatehouseCache(erase_on_delete=True) as cache, StatehouseCache() as other_cache:
         cache.update("555-0199", "model", [Generation(text="Dear Ada")])
-        assert elsewhere.lookup("555-0199", "model") == [Generation(text="Dear Ada")]
+        assert other_cache.lookup("555-0199", "model") == [Generation(text="Dear Ada")]
         (before,) = statehouse.list_keys("langchain/cache", prefix=ENTRIES)
         cache.clear()
         events = list(statehouse.replay("langchain/cache"))
         assert [op.value for event in events for op in event.operations if op.value] == []
         assert old_key("555-0199", "model")[-64:] not in key_names(statehouse, "langchain/cache")
         # Caching the same prompt again produces a different key.
-        assert elsewhere.lookup("555-0199", "model") is None
-        elsewhere.update("555-0199", "model", [Generation(text="Dear customer")])
+        assert other_cache.lookup("555-0199", "model") is None
+        other_cache.update("555-0199", "model", [Generation(text="Dear customer")])
         assert cache.lookup("555-0199", "model") == [Generation(text="Dear customer")]
         assert before not in statehouse.list_keys("langchain/cache")
 

@@ -38,7 +38,7 @@ def saver(url, client):
 
 
 @pytest.fixture
-def erasing(url, client):
+def erasing_saver(url, client):
     with StatehouseSaver(url, namespace=client.namespace, erase_on_delete=True) as saver:
         yield saver
 
@@ -71,7 +71,7 @@ def test_generic_operations_are_rejected_for_real_threads(client, saver):
     assert list(saver.list(THREAD)) == before
 
 
-@pytest.mark.parametrize("kind", ["saver", "erasing"])
+@pytest.mark.parametrize("kind", ["saver", "erasing_saver"])
 def test_deleting_a_thread_leaves_other_keys_and_their_history(request, client, kind):
     saver = request.getfixturevalue(kind)
     for key in ("invoice", "total"):
@@ -156,24 +156,24 @@ def test_erasing_any_one_key_gives_the_same_state_or_a_typed_error(client, saver
     assert lost
 
 
-def test_erasing_a_thread_reaches_its_copies_but_not_its_original(client, saver, erasing):
+def test_erasing_a_thread_reaches_its_copies_but_not_its_original(client, saver, erasing_saver):
     app = two_steps(saver)
     app.invoke({"log": ["secret"]}, THREAD)
     for name in ("copy", "spare", "untouched"):
         saver.copy_thread("t", name)
     app.invoke({"log": []}, COPY)
-    erasing.delete_thread("spare")
+    erasing_saver.delete_thread("spare")
     assert app.get_state(THREAD).values["log"][0] == "secret"
     saver.delete_thread("t")
     assert is_in_history(client, "secret")
     for name in ("t", "t", "unknown"):
-        erasing.delete_thread(name)
+        erasing_saver.delete_thread(name)
     assert not is_in_history(client, "secret")
     assert client.list_agents() == []
     assert app.invoke({"log": []}, COPY)["log"] == ["first", "second"]
 
 
-def test_a_copy_that_cannot_be_erased_is_reported(saver, erasing):
+def test_a_copy_that_cannot_be_erased_is_reported(saver, erasing_saver):
     app = two_steps(saver)
     for config in (THREAD, COPY):
         app.invoke({"log": []}, config)
@@ -181,11 +181,11 @@ def test_a_copy_that_cannot_be_erased_is_reported(saver, erasing):
     saver.copy_thread("t", "copy")
     app.invoke({"log": []}, COPY)
     with pytest.raises(StatehouseError, match=r"its copies \['copy'\] were not"):
-        erasing.delete_thread("t")
+        erasing_saver.delete_thread("t")
 
 
 @pytest.mark.parametrize("middle", ["t", "middle"])
-def test_pruning_preserves_a_copy_whose_source_was_deleted(saver, erasing, middle):
+def test_pruning_preserves_a_copy_whose_source_was_deleted(saver, erasing_saver, middle):
     app = two_steps(saver)
     app.invoke({"log": []}, THREAD)
     if middle != "t":
@@ -194,10 +194,10 @@ def test_pruning_preserves_a_copy_whose_source_was_deleted(saver, erasing, middl
     saver.delete_thread(middle)
     app.invoke({"log": []}, THREAD)
     with pytest.raises(InvalidRequestError, match="Delete the copy first"):
-        erasing.prune(["t"])
+        erasing_saver.prune(["t"])
 
 
-@pytest.mark.parametrize("kind", ["saver", "erasing"])
+@pytest.mark.parametrize("kind", ["saver", "erasing_saver"])
 def test_the_holder_of_a_claim_may_prune_and_delete(request, kind):
     saver = request.getfixturevalue(kind)
     with saver.claim("t") as owner:
@@ -211,8 +211,8 @@ def test_the_holder_of_a_claim_may_prune_and_delete(request, kind):
 
 
 @pytest.mark.parametrize("make", [two_steps, with_deltas, chat])
-def test_erasing_a_run_keeps_every_other_checkpoint(client, erasing, make):
-    app = make(erasing)
+def test_erasing_a_run_keeps_every_other_checkpoint(client, erasing_saver, make):
+    app = make(erasing_saver)
 
     def turn(text, name):
         message = HumanMessage(text, id=name)
@@ -221,13 +221,13 @@ def test_erasing_a_run_keeps_every_other_checkpoint(client, erasing, make):
     turn("public", "a")
     before = list(app.get_state_history(THREAD))
     turn("secret", "b")
-    erasing.delete_for_runs(["b"])
+    erasing_saver.delete_for_runs(["b"])
     assert not is_in_history(client, "secret")
     assert list(app.get_state_history(THREAD)) == before
     state = repr(turn("later", "c"))
     assert ("public" in state, "secret" in state, "later" in state) == (True, False, True)
-    erasing.delete_for_runs(["a", "c"])
-    erasing.delete_for_runs(["a"])
+    erasing_saver.delete_for_runs(["a", "c"])
+    erasing_saver.delete_for_runs(["a"])
     assert not is_in_history(client, "public")
 
 
@@ -237,17 +237,17 @@ def put_draft(saver, config, text):
     return saver.put(config, checkpoint, {}, {"draft": text})
 
 
-def test_pruning_erases_old_values_unless_a_copy_needs_them(client, erasing):
-    config = put_draft(erasing, put_draft(erasing, THREAD, "secret"), "public")
-    erasing.put_writes(config, [("draft", "pending")], "task")
-    newest = erasing.get_tuple(THREAD)
-    erasing.copy_thread("t", "copy")
+def test_pruning_erases_old_values_unless_a_copy_needs_them(client, erasing_saver):
+    config = put_draft(erasing_saver, put_draft(erasing_saver, THREAD, "secret"), "public")
+    erasing_saver.put_writes(config, [("draft", "pending")], "task")
+    newest = erasing_saver.get_tuple(THREAD)
+    erasing_saver.copy_thread("t", "copy")
     with pytest.raises(InvalidRequestError, match="Delete the copy first"):
-        erasing.prune(["t"])
-    assert len(list(erasing.list(THREAD))) == 2
-    erasing.delete_thread("copy")
-    erasing.prune(["t"])
-    assert list(erasing.list(THREAD)) == [newest]
+        erasing_saver.prune(["t"])
+    assert len(list(erasing_saver.list(THREAD))) == 2
+    erasing_saver.delete_thread("copy")
+    erasing_saver.prune(["t"])
+    assert list(erasing_saver.list(THREAD)) == [newest]
     assert not is_in_history(client, "secret")
 
 
@@ -273,12 +273,12 @@ def test_a_thread_may_run_between_any_two_commits_of_an_erasure(saver):
     assert position > 4
 
 
-def test_a_lost_value_stays_lost_when_its_checkpoint_is_rewritten(client, erasing):
-    put_draft(erasing, put_draft(erasing, THREAD, "old"), "new")
+def test_a_lost_value_stays_lost_when_its_checkpoint_is_rewritten(client, erasing_saver):
+    put_draft(erasing_saver, put_draft(erasing_saver, THREAD, "old"), "new")
     client.erase("t", prefix="langgraph/channel//title/", timeout=0)
-    erasing.prune(["t"])
+    erasing_saver.prune(["t"])
     with pytest.raises(LostValueError, match="channel title"):
-        erasing.get_tuple(THREAD)
+        erasing_saver.get_tuple(THREAD)
 
 
 async def test_the_store_erases_all_values_of_a_deleted_item(url, client):

@@ -88,7 +88,7 @@ def test_growing_list_is_stored_incrementally(url, namespace, saver, reducer):
 
 def test_arbitrarily_edited_lists_round_trip(saver):
     chance = random.Random(5)
-    steps, items, story = Steps(saver), [], []
+    steps, items, snapshots = Steps(saver), [], []
     for _ in range(60):
         kind = chance.choice(["add", "add", "add", "change", "drop", "cut", "same"])
         position = chance.randrange(len(items) + 1)
@@ -104,8 +104,8 @@ def test_arbitrarily_edited_lists_round_trip(saver):
         if chance.random() < 0.2:
             del values["text"]
             steps.saver.get_tuple(THREAD)  # As after a restart.
-        story.append((steps.put(**values), values))
-    for config, values in story:
+        snapshots.append((steps.put(**values), values))
+    for config, values in snapshots:
         assert values_at(saver, config) == values
     assert values_at(saver, THREAD) == values
 
@@ -162,13 +162,13 @@ def test_parts_that_were_deleted_before_their_checkpoint_are_written_again(
 
 def test_concurrent_reader_does_not_delete_the_parts_of_a_task(saver, monkeypatch):
     """The parts are committed before the record that references them."""
-    steps, commit, looked = Steps(saver), AsyncTransaction.commit, []
+    steps, commit, reads = Steps(saver), AsyncTransaction.commit, []
     before = steps.put(text="before")
 
     async def watched_commit(tx):
         commit_ts = await commit(tx)
-        if not looked:
-            looked.append(saver.get_tuple(THREAD))
+        if not reads:
+            reads.append(saver.get_tuple(THREAD))
         return commit_ts
 
     monkeypatch.setattr(AsyncTransaction, "commit", watched_commit)
@@ -225,14 +225,14 @@ def test_small_checkpoints_are_listed_in_few_calls_and_large_ones_one_by_one(sav
     for number in range(60):
         saver.put_writes(steps.put(log=[*range(number)]), [("log", number)], "task")
     calls = calls_of(saver, monkeypatch)
-    found = list(saver.list(THREAD))
+    checkpoints = list(saver.list(THREAD))
     assert calls == ["Scan", "ReadMany", "ReadMany"]
-    assert found[49:] == [saver.get_tuple(saved.config) for saved in found[49:]]
+    assert checkpoints[49:] == [saver.get_tuple(saved.config) for saved in checkpoints[49:]]
     # As if each had the maximum size.
     monkeypatch.setattr(reader, "LOAD_BYTES_MAX", 1)
     calls.clear()
     listed = saver.list(THREAD)
-    assert [next(listed), next(listed)] == found[:2]
+    assert [next(listed), next(listed)] == checkpoints[:2]
     assert calls == ["Scan", "ReadMany", "ReadMany"]
 
 

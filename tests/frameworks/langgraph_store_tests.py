@@ -46,11 +46,11 @@ def operation(chance):
     )
 
 
-def plain(answer):
+def plain(result):
     """A result without timestamps or search order."""
-    if isinstance(answer, list):
-        return sorted(map(plain, answer), key=repr)
-    return (answer.namespace, answer.key, answer.value) if hasattr(answer, "key") else answer
+    if isinstance(result, list):
+        return sorted(map(plain, result), key=repr)
+    return (result.namespace, result.key, result.value) if hasattr(result, "key") else result
 
 
 def test_random_operations_match_the_in_memory_store(url, on_page):

@@ -16,9 +16,9 @@ def results_of(make):
     report = asyncio.run(validate(checkpointer_test(name="saver")(make)))
     results = report.to_dict()["results"]
     failures = [failure for result in results.values() for failure in result["failures"]]
-    lacks = [name for name, result in results.items() if not result["detected"]]
+    unsupported = [name for name, result in results.items() if not result["detected"]]
     passed = sum(result["tests_passed"] for result in results.values())
-    return {"passed": passed, "failed": len(failures), "lacks": lacks}, failures
+    return {"passed": passed, "failed": len(failures), "lacks": unsupported}, failures
 
 
 def test_our_saver_passes_all(url, on_page):

@@ -68,11 +68,11 @@ class Rows:
     def versions(self, prefix):
         """The versions of the keys with this prefix, oldest first, as (storage key, key, row)."""
         inside = self.agent + prefix.encode()
-        found = [
+        versions = [
             (decode_record_suffix(key), key, row)
             for key, row in self.database.forward(Table.RECORDS, inside, inside)
         ]
-        return sorted(found)
+        return sorted(versions)
 
     def write(self, puts, deletes=()):
         """Write and delete records, and update the indexes to match."""
@@ -222,8 +222,8 @@ class Thread(MemoryAdapter):
             }
             rows.write(
                 [
-                    (record_key(latest_key("default", THREAD, name), commit_ts, made), value)
-                    for name, (made, value) in puts.items()
+                    (record_key(latest_key("default", THREAD, name), commit_ts, created_at), value)
+                    for name, (created_at, value) in puts.items()
                 ]
             )
 

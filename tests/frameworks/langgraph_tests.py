@@ -196,9 +196,9 @@ def test_a_delta_channel_is_rebuilt_in_few_calls(saver, monkeypatch):
     # Branch from an older checkpoint, so that the ancestors are not contiguous.
     app.invoke({"log": ["branch"]}, list(app.get_state_history(THREAD))[9].config)
     for position in [THREAD, *[state.config for state in app.get_state_history(THREAD)]]:
-        asked = {"config": position, "channels": ["log", "other"]}
-        expected = BaseCheckpointSaver.get_delta_channel_history(saver, **asked)
-        assert saver.get_delta_channel_history(**asked) == expected
+        arguments = {"config": position, "channels": ["log", "other"]}
+        expected = BaseCheckpointSaver.get_delta_channel_history(saver, **arguments)
+        assert saver.get_delta_channel_history(**arguments) == expected
     unary = client._session.unary
 
     def counting(*arguments, **options):
@@ -270,8 +270,8 @@ def test_empty_thread_id_does_not_list_other_threads(saver):
         two_steps(saver).invoke({"log": []}, {"configurable": {"thread_id": thread_id}})
     with pytest.raises(InvalidRequestError, match="empty"):
         list(saver.list({"configurable": {"thread_id": ""}}))
-    found = saver.list({"configurable": {"thread_id": 0}})
-    assert {saved.config["configurable"]["thread_id"] for saved in found} == {"0"}
+    checkpoints = saver.list({"configurable": {"thread_id": 0}})
+    assert {saved.config["configurable"]["thread_id"] for saved in checkpoints} == {"0"}
 
 
 def test_checkpoint_with_an_erased_value_raises(url):
@@ -317,8 +317,10 @@ def test_transcripts_match_the_in_memory_saver(saver):
         kind = chance.choices(kinds, [55, 15, 15, 15])[0] if now else "turn"
         positions = [THREAD, THREAD]
         if kind == "branch":
-            back = chance.randrange(len(history(theirs)))
-            positions = [list(app.get_state_history(THREAD))[back].config for app in (ours, theirs)]
+            index = chance.randrange(len(history(theirs)))
+            positions = [
+                list(app.get_state_history(THREAD))[index].config for app in (ours, theirs)
+            ]
         known = chance.choice(now).id if now else ""
         for app, position in zip((ours, theirs), positions, strict=True):
             if kind == "remove":

@@ -42,7 +42,7 @@ class Integration:
         async with AsyncStatehouse(url, cls.__name__) as client:
             yield cls(client, url, cls.__name__)
 
-    async def answers(self):
+    async def results(self):
         return json.loads(json.dumps(await self.read()))
 
 
@@ -98,7 +98,7 @@ class LangGraphSaver(Integration):
             await graph.checkpointer.acopy_thread("reused", "new copy")
             await graph.checkpointer.adelete_thread("reused")
             copied = await graph.aget_state(thread("new copy"))
-        after = await self.answers()
+        after = await self.results()
         assert after["chat"][0]["messages"] == [
             *before["chat"][0]["messages"],
             *("And now?", "AND NOW?"),
@@ -131,7 +131,7 @@ class LangGraphStore(Integration):
         async with StatehouseStore(self.url, namespace=self.namespace) as store:
             await store.aput(("ada", "facts"), "drink", {"likes": "water"})
             await store.adelete(("ada", "facts"), "city")
-        assert (await self.answers())["items"] == [
+        assert (await self.results())["items"] == [
             before["items"][0],
             ["drink", ["ada", "facts"], {"likes": "water"}],
         ]
@@ -168,7 +168,7 @@ class GoogleAdk(Integration):
     async def resume(self, before):
         changes = {"goal": "food", "user:name": "Ada L."}
         await self.say("trip", "And now?", changes)
-        assert await self.answers() == before | {
+        assert await self.results() == before | {
             "state": before["state"] | changes,
             "events": [*before["events"], "And now?"],
         }
@@ -191,9 +191,9 @@ class OpenAIAgents(Integration):
         session, item = StatehouseSession("user-17", self.client), {"role": "user", "content": "d"}
         assert await session.pop_item() == before[-1]
         await session.add_items([item])
-        assert await self.answers() == [*before[:-1], item]
+        assert await self.results() == [*before[:-1], item]
         await session.clear_session()
-        assert await self.answers() == []
+        assert await self.results() == []
 
 
 class Claude(Integration):
@@ -227,7 +227,7 @@ class Claude(Integration):
         # The repeated batch is stored once.
         await store.append(self.key(), [self.entry("third")])
         await store.append(self.key(), [self.entry("fourth")])
-        assert (await self.answers())["entries"] == [*before["entries"], self.entry("fourth")]
+        assert (await self.results())["entries"] == [*before["entries"], self.entry("fourth")]
         await store.delete(self.key())
         assert await store.load(self.key()) is None
 
@@ -251,7 +251,7 @@ class PydanticAI(Integration):
 
     async def resume(self, before):
         await self.ask("And now?")
-        assert await self.answers() == [*before, "And now?", "AND NOW?"]
+        assert await self.results() == [*before, "And now?", "AND NOW?"]
 
 
 class AnthropicMemory(Integration):
@@ -270,7 +270,7 @@ class AnthropicMemory(Integration):
 
     async def resume(self, before):
         await self.call("str_replace", path="/memories/water.md", old_str="north", new_str="south")
-        assert await self.answers() == [text.replace("north", "south") for text in before]
+        assert await self.results() == [text.replace("north", "south") for text in before]
         await self.call("delete", path="/memories/people")
         assert "ada.md" not in await self.call("view", path="/memories")
 
@@ -289,9 +289,9 @@ class LangChainCache(Integration):
     async def resume(self, before):
         async with StatehouseCache(self.url, namespace=self.namespace) as cache:
             await cache.aupdate("Where is water?", "model-1", [Generation(text="South.")])
-            assert await self.answers() == ["South.", *before[1:]]
+            assert await self.results() == ["South.", *before[1:]]
             await cache.aclear()
-        assert await self.answers() == [None] * 3
+        assert await self.results() == [None] * 3
 
 
 class LangChainStore(Integration):
@@ -309,7 +309,7 @@ class LangChainStore(Integration):
         async with StatehouseByteStore(self.url, namespace=self.namespace) as store:
             await store.amset([("doc/1", b"\xff")])
             await store.amdelete(["doc/2"])
-        assert await self.answers() == [["doc/1", "ff"]]
+        assert await self.results() == [["doc/1", "ff"]]
 
 
 class McpMemory(Integration):
@@ -332,7 +332,7 @@ class McpMemory(Integration):
         memory = Memory(self.client, "memory")
         await memory.undo((await memory.history("user/city"))[0]["change"])
         await memory.forget("user/name")
-        assert await self.answers() == {
+        assert await self.results() == {
             "facts": [["user/city", "Paris"]],
             "cities": ["Paris", *before["cities"]],
         }
@@ -357,7 +357,7 @@ class McpGraph(Integration):
         assert await graph.create_relations(before["relations"]) == {"relations": []}
         await graph.add_observations([{"entityName": "Ada", "contents": ["writes programs"]}])
         await graph.delete_entities(["Bob"])
-        assert await self.answers() == {
+        assert await self.results() == {
             "entities": [self.entity("Ada", "likes tea", "writes programs")],
             "relations": [],
         }
@@ -369,7 +369,7 @@ def weather(city, days):
 
 
 class Recorder(Integration):
-    def program(self, provider):
+    def application(self, provider):
         with wrap(openai.OpenAI(api_key="none", base_url=f"{provider.url}/v1")) as model:
             messages = [{"role": "user", "content": f"Pack for {weather('Rome', (1, 2))}"}]
             for follow_up in ("And a hat?", "Thanks"):
@@ -384,7 +384,7 @@ class Recorder(Integration):
             Provider() as provider,
             record("scout", "trip", client=client),
         ):
-            self.program(provider)
+            self.application(provider)
 
     async def read(self):
         with (
@@ -392,15 +392,15 @@ class Recorder(Integration):
             Provider() as provider,
             replay(Run.load("scout", "trip", client=client)),
         ):
-            return {"messages": self.program(provider), "requests sent": len(provider.asked)}
+            return {"messages": self.application(provider), "requests sent": len(provider.requests)}
 
     async def resume(self, before):
         with Statehouse(self.url, self.namespace) as client, Provider() as provider:
             with fork(Run.load("scout", "trip", client=client), 3, "scout-2", client=client):
-                assert self.program(provider) == before["messages"]
+                assert self.application(provider) == before["messages"]
             with replay(Run.load("scout-2", "trip", client=client)):
-                assert self.program(provider) == before["messages"]
-            assert len(provider.asked) == 1
+                assert self.application(provider) == before["messages"]
+            assert len(provider.requests) == 1
 
 
 INTEGRATIONS = Integration.__subclasses__()

@@ -19,5 +19,5 @@ def upgraded_node(tmp_path_factory):
 async def test_old_data_reads_the_same_and_can_be_continued(kind, upgraded_node):
     before = expected("integrations")[kind.__name__]
     async with kind.connected(upgraded_node.url) as integration:
-        assert await integration.answers() == before
+        assert await integration.results() == before
         await integration.resume(before)

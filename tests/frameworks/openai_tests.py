@@ -94,11 +94,11 @@ def test_a_session_that_is_cleared_while_a_photo_is_added_can_be_read(statehouse
 
             async def store_then_clear(*arguments):
                 stored = await store_large(*arguments)
-                if clearings:
-                    await clearings.pop()
+                if pending_clears:
+                    await pending_clears.pop()
                 return stored
 
-            clearings = [session.clear_session()]
+            pending_clears = [session.clear_session()]
             monkeypatch.setattr(openai_agents, "store_large", store_then_clear)
             photo = {"role": "user", "content": "x" * 2_000_000}
             await session.add_items([photo])
@@ -108,15 +108,15 @@ def test_a_session_that_is_cleared_while_a_photo_is_added_can_be_read(statehouse
 
 
 class Compactor:
-    """A fake OpenAI client that compacts to two messages, and calls `meanwhile` first."""
+    """A fake OpenAI client that compacts to two messages, and calls `before_response` first."""
 
-    def __init__(self, meanwhile=None):
+    def __init__(self, before_response=None):
         self.responses = self
-        self._meanwhile = meanwhile
+        self._before_response = before_response
 
     async def compact(self, **_):
-        if self._meanwhile:
-            await self._meanwhile()
+        if self._before_response:
+            await self._before_response()
         output = [{"role": "user", "content": text} for text in ("before", "now")]
         return SimpleNamespace(output=output, usage=None)
 

@@ -18,16 +18,16 @@ EXAMPLE = ROOT / "examples" / "langgraph_refunds"
 )
 def test_the_first_example_works(framework, agent, statehouse, url):
     page = (ROOT / "docs/integrations.md").read_text("utf-8")
-    program = page.partition(f"## {framework}\n")[2].partition("```python\n")[2].partition("```")[0]
-    program = program.replace("localhost:50051", url)
+    script = page.partition(f"## {framework}\n")[2].partition("```python\n")[2].partition("```")[0]
+    script = script.replace("localhost:50051", url)
     if framework == "LangChain":
-        program += """
+        script += """
 from langchain_core.language_models import GenericFakeChatModel
 for answers in (["north"], []):
     model = GenericFakeChatModel(messages=iter(answers))
     assert model.invoke("Where is water?").content == "north"
 """
-    subprocess.run([sys.executable, "-P", "-c", program], check=True)
+    subprocess.run([sys.executable, "-P", "-c", script], check=True)
     assert statehouse.list_keys(agent)
 
 

@@ -16,15 +16,15 @@ LARGE = "ü" * 750_000
 
 
 class Provider(ThreadingHTTPServer):
-    """Listens on a free port; `asked` has the path, headers and body of each request."""
+    """Listens on a free port; `requests` has the path, headers and body of each request."""
 
     daemon_threads = True
     request_queue_size = 64
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
-        self.asked: list[tuple[str, dict[str, str], dict[str, Any]]] = []
-        self.refused = Counter[str]()
+        self.requests: list[tuple[str, dict[str, str], dict[str, Any]]] = []
+        self.rejections = Counter[str]()
         self.url = f"http://127.0.0.1:{self.server_port}"
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -38,16 +38,16 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["content-length"])))
-        self.server.asked.append((self.path, dict(self.headers), body))
+        self.server.requests.append((self.path, dict(self.headers), body))
         prompt = self.prompt(body)
-        if prompt.startswith("busy") and self.server.refused[prompt] < int(prompt.split()[1]):
-            self.server.refused[prompt] += 1
+        if prompt.startswith("busy") and self.server.rejections[prompt] < int(prompt.split()[1]):
+            self.server.rejections[prompt] += 1
             error = {"error": {"message": "too many requests", "type": "rate_limit", "code": 429}}
             return self.send(429, json.dumps(error), **{"retry-after-ms": "1"})
         answer = LARGE if prompt == "large" else f"{self.model(body)}: {prompt.upper()}"
         is_stream = body.get("stream") or "stream" in self.path
         if not is_stream:
-            return self.send(200, json.dumps(WHOLE[self.kind](answer)))
+            return self.send(200, json.dumps(RESPONSE_BUILDERS[self.kind](answer)))
         events = STREAMED[self.kind](answer)
         text = "".join(
             (f"event: {event['type']}\n" if "type" in event else "")
@@ -60,7 +60,7 @@ class Handler(BaseHTTPRequestHandler):
 
     @property
     def kind(self) -> str:
-        return next(kind for kind in WHOLE if kind in self.path)
+        return next(kind for kind in RESPONSE_BUILDERS if kind in self.path)
 
     def model(self, body: dict[str, Any]) -> str:
         return body.get("model") or self.path.rpartition("/")[2].partition(":")[0]
@@ -94,8 +94,8 @@ class Handler(BaseHTTPRequestHandler):
         self.close_connection = is_broken
 
 
-def chat(answer: str) -> dict[str, Any]:
-    message = {"role": "assistant", "content": answer}
+def chat(completion: str) -> dict[str, Any]:
+    message = {"role": "assistant", "content": completion}
     return {
         "id": "c1",
         "object": "chat.completion",
@@ -106,16 +106,17 @@ def chat(answer: str) -> dict[str, Any]:
     }
 
 
-def chat_events(answer: str) -> list[dict[str, Any]]:
+def chat_events(completion: str) -> list[dict[str, Any]]:
     start = {"id": "c1", "object": "chat.completion.chunk", "created": 1, "model": "m"}
-    pieces = [
-        start | {"choices": [{"index": 0, "delta": {"content": piece}}]} for piece in halves(answer)
+    chunks = [
+        start | {"choices": [{"index": 0, "delta": {"content": chunk}}]}
+        for chunk in halves(completion)
     ]
-    return [*pieces, start | {"choices": [], "usage": chat("")["usage"]}]
+    return [*chunks, start | {"choices": [], "usage": chat("")["usage"]}]
 
 
-def response(answer: str, status: str = "completed") -> dict[str, Any]:
-    text = {"type": "output_text", "text": answer, "annotations": []}
+def response(completion: str, status: str = "completed") -> dict[str, Any]:
+    text = {"type": "output_text", "text": completion, "annotations": []}
     message = {
         "type": "message",
         "id": "o1",
@@ -143,13 +144,16 @@ def response(answer: str, status: str = "completed") -> dict[str, Any]:
     }
 
 
-def response_events(answer: str) -> list[dict[str, Any]]:
-    whole, position = response(answer), {"item_id": "o1", "output_index": 0, "content_index": 0}
-    (message,) = whole["output"]
-    begun = response("", "in_progress") | {"output": [], "usage": None}
+def response_events(completion: str) -> list[dict[str, Any]]:
+    complete, position = (
+        response(completion),
+        {"item_id": "o1", "output_index": 0, "content_index": 0},
+    )
+    (message,) = complete["output"]
+    initial = response("", "in_progress") | {"output": [], "usage": None}
     empty = {"type": "output_text", "text": "", "annotations": []}
     events = [
-        {"type": "response.created", "response": begun},
+        {"type": "response.created", "response": initial},
         {
             "type": "response.output_item.added",
             "output_index": 0,
@@ -157,40 +161,40 @@ def response_events(answer: str) -> list[dict[str, Any]]:
         },
         {"type": "response.content_part.added", **position, "part": empty},
         *(
-            {"type": "response.output_text.delta", **position, "delta": piece, "logprobs": []}
-            for piece in halves(answer)
+            {"type": "response.output_text.delta", **position, "delta": chunk, "logprobs": []}
+            for chunk in halves(completion)
         ),
-        {"type": "response.output_text.done", **position, "text": answer, "logprobs": []},
+        {"type": "response.output_text.done", **position, "text": completion, "logprobs": []},
         {"type": "response.content_part.done", **position, "part": message["content"][0]},
         {"type": "response.output_item.done", "output_index": 0, "item": message},
-        {"type": "response.completed", "response": whole},
+        {"type": "response.completed", "response": complete},
     ]
     return [event | {"sequence_number": number} for number, event in enumerate(events)]
 
 
-def claude(answer: str) -> dict[str, Any]:
+def claude(completion: str) -> dict[str, Any]:
     return {
         "id": "m1",
         "type": "message",
         "role": "assistant",
         "model": "m",
-        "content": [{"type": "text", "text": answer}],
+        "content": [{"type": "text", "text": completion}],
         "stop_reason": "end_turn",
         "stop_sequence": None,
         "usage": {"input_tokens": 10, "output_tokens": 5},
     }
 
 
-def claude_events(answer: str) -> list[dict[str, Any]]:
-    begun = claude("") | {"content": [], "stop_reason": None}
-    pieces = [
-        {"type": "content_block_delta", "index": 0, "delta": {"type": "text_delta", "text": piece}}
-        for piece in halves(answer)
+def claude_events(completion: str) -> list[dict[str, Any]]:
+    initial = claude("") | {"content": [], "stop_reason": None}
+    chunks = [
+        {"type": "content_block_delta", "index": 0, "delta": {"type": "text_delta", "text": chunk}}
+        for chunk in halves(completion)
     ]
     return [
-        {"type": "message_start", "message": begun},
+        {"type": "message_start", "message": initial},
         {"type": "content_block_start", "index": 0, "content_block": {"type": "text", "text": ""}},
-        *pieces,
+        *chunks,
         {"type": "content_block_stop", "index": 0},
         {
             "type": "message_delta",
@@ -201,20 +205,25 @@ def claude_events(answer: str) -> list[dict[str, Any]]:
     ]
 
 
-def gemini(answer: str) -> dict[str, Any]:
-    content = {"role": "model", "parts": [{"text": answer}]}
+def gemini(completion: str) -> dict[str, Any]:
+    content = {"role": "model", "parts": [{"text": completion}]}
     usage = {"promptTokenCount": 10, "candidatesTokenCount": 5, "totalTokenCount": 15}
     return {"candidates": [{"content": content, "index": 0}], "usageMetadata": usage}
 
 
-def halves(answer: str) -> list[str]:
-    return [answer[: len(answer) // 2], answer[len(answer) // 2 :]]
+def halves(completion: str) -> list[str]:
+    return [completion[: len(completion) // 2], completion[len(completion) // 2 :]]
 
 
-WHOLE = {"completions": chat, "responses": response, "messages": claude, "models": gemini}
+RESPONSE_BUILDERS = {
+    "completions": chat,
+    "responses": response,
+    "messages": claude,
+    "models": gemini,
+}
 STREAMED = {
     "completions": chat_events,
     "responses": response_events,
     "messages": claude_events,
-    "models": lambda answer: [gemini(piece) for piece in halves(answer)],
+    "models": lambda completion: [gemini(chunk) for chunk in halves(completion)],
 }

@@ -146,10 +146,10 @@ async def anthropic():
         {"command": "rename", "old_path": file, "new_path": "/memories/water.md"},
     ]
 
-    asked = count()
+    counter = count()
 
     def model(_):
-        done = next(asked)
+        done = next(counter)
         use = {"type": "tool_use", "id": f"t{done}", "name": "memory"}
         content = [use | {"input": commands[done]}] if done < len(commands) else []
         return httpx2.Response(
@@ -253,7 +253,7 @@ def run(name, environment, results, step=0, directory=None, during=False):
     commits = count(1)
     patched = SimpleNamespace(blocking=Transaction.commit, waiting=AsyncTransaction.commit)
 
-    def begins():
+    def on_commit_start():
         """Return the function to call after the commit."""
         if next(commits) != step:
             return lambda: None
@@ -267,13 +267,13 @@ def run(name, environment, results, step=0, directory=None, during=False):
         return killer.run
 
     def commit(tx):
-        kill = begins()
+        kill = on_commit_start()
         commit_ts = patched.blocking(tx)
         kill()
         return commit_ts
 
     async def commit_waiting(tx):
-        kill = begins()
+        kill = on_commit_start()
         commit_ts = await patched.waiting(tx)
         kill()
         return commit_ts

@@ -1,4 +1,4 @@
-"""recorder_format1_run.json is `program`, recorded by the last release that wrote format 1."""
+"""recorder_format1_run.json is `application`, recorded by the last release that wrote format 1."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ class Order:
     placed_at: datetime
 
 
-def program(made, city="Rome"):
+def application(calls, city="Rome"):
     @tool
     def look(what, password=None):
-        made.append(what)
-        return len(made)
+        calls.append(what)
+        return len(calls)
 
     def respond(request):
-        made.append(request.url.path)
+        calls.append(request.url.path)
         return httpx.Response(200, json={"tool_calls": [CALL]})
 
     http = wrap(httpx.Client(transport=httpx.MockTransport(respond), base_url="http://127.0.0.1"))
@@ -43,33 +43,33 @@ def program(made, city="Rome"):
 
 
 def test_replay():
-    made = []
+    calls = []
     with replay(FILE):
-        assert program(made) == [1, 2, 3, 4]
-    assert made == []
+        assert application(calls) == [1, 2, 3, 4]
+    assert calls == []
     with pytest.raises(DivergenceError, match="Oslo"), replay(FILE):
-        program(made, "Oslo")
+        application(calls, "Oslo")
 
 
 def test_resume_repeats_only_calls_whose_arguments_were_not_stored(statehouse):
     client, agent_id = statehouse, uuid4().hex
     for name, row in json.loads(FILE.read_text())["rows"].items():
         client.put(agent_id, f"runs/old{name}", row if name else row | {"state": "running"})
-    made = []
+    calls = []
     with record(agent_id, "old", client=client):
-        results = program(made)
-    assert made == [Decimal(10), "door"]
+        results = application(calls)
+    assert calls == [Decimal(10), "door"]
     run = Run.load(agent_id, "old", client)
     with replay(run):
-        assert program(made) == results
-    assert made == [Decimal(10), "door"]
+        assert application(calls) == results
+    assert calls == [Decimal(10), "door"]
 
 
 def test_fork(statehouse):
     client, agent_id = statehouse, uuid4().hex
     for name, row in json.loads(FILE.read_text())["rows"].items():
         client.put(agent_id, f"runs/old{name}", row)
-    made = []
+    calls = []
     with fork(Run.load(agent_id, "old", client), 7, f"{agent_id}-b", client=client):
-        assert program(made) == [1, 2, 3, 4]
-    assert made == ["/search", "/upload"]
+        assert application(calls) == [1, 2, 3, 4]
+    assert calls == ["/search", "/upload"]

@@ -27,12 +27,12 @@ class Agent:
     """Its model streams a call of `log_in`, one character at a time."""
 
     def __init__(self):
-        self.asked = 0
+        self.requests = 0
         self.passwords = []
         self.http = wrap(httpx.Client(transport=httpx.MockTransport(self.respond)))
 
     def respond(self, request):
-        self.asked += 1
+        self.requests += 1
         calls = [
             {"index": 0, "function": {"arguments": character}}
             for character in json.dumps({"password": PASSWORD})
@@ -75,7 +75,7 @@ def test_run_with_a_secret_replays_and_never_calls_a_tool_with_the_placeholder(s
     for session in (replay(run, serve=["model"]), fork(run, 2, f"{name}-b", client=statehouse)):
         with pytest.raises(DivergenceError, match="secret that is not recorded"), session:
             agent.work()
-    assert (agent.asked, agent.passwords) == (2, [PASSWORD])
+    assert (agent.requests, agent.passwords) == (2, [PASSWORD])
 
 
 def test_resumed_run_calls_the_model_again_for_the_secret(statehouse, name):

@@ -44,25 +44,27 @@ def provider():
 class OpenAI:
     def __init__(self, url):
         self.client = wrap(openai.OpenAI(api_key=KEY, base_url=f"{url}/v1"))
-        self.waiting = wrap(openai.AsyncOpenAI(api_key=KEY, base_url=f"{url}/v1"))
+        self.async_client = wrap(openai.AsyncOpenAI(api_key=KEY, base_url=f"{url}/v1"))
 
-    def arguments(self, prompt, model="m", **more):
-        return {"model": model, "messages": [{"role": "user", "content": prompt}], **more}
+    def arguments(self, prompt, model="m", **options):
+        return {"model": model, "messages": [{"role": "user", "content": prompt}], **options}
 
-    def ask(self, prompt, **more):
-        response = self.client.chat.completions.create(**self.arguments(prompt, **more))
+    def ask(self, prompt, **options):
+        response = self.client.chat.completions.create(**self.arguments(prompt, **options))
         return response.choices[0].message.content
 
     def stream(self, prompt):
         chunks = self.client.chat.completions.create(**self.arguments(prompt, stream=True))
         return "".join(chunk.choices[0].delta.content for chunk in chunks if chunk.choices)
 
-    async def ask_waiting(self, prompt):
-        response = await self.waiting.chat.completions.create(**self.arguments(prompt))
+    async def ask_async(self, prompt):
+        response = await self.async_client.chat.completions.create(**self.arguments(prompt))
         return response.choices[0].message.content
 
     async def stream_waiting(self, prompt):
-        chunks = await self.waiting.chat.completions.create(**self.arguments(prompt, stream=True))
+        chunks = await self.async_client.chat.completions.create(
+            **self.arguments(prompt, stream=True)
+        )
         return "".join([chunk.choices[0].delta.content async for chunk in chunks if chunk.choices])
 
 
@@ -76,18 +78,18 @@ class OpenAIResponses(OpenAI):
                 event.delta for event in stream if event.type == "response.output_text.delta"
             )
 
-    async def ask_waiting(self, prompt):
-        return (await self.waiting.responses.create(model="m", input=prompt)).output_text
+    async def ask_async(self, prompt):
+        return (await self.async_client.responses.create(model="m", input=prompt)).output_text
 
     async def stream_waiting(self, prompt):
-        async with self.waiting.responses.stream(model="m", input=prompt) as stream:
+        async with self.async_client.responses.stream(model="m", input=prompt) as stream:
             return (await stream.get_final_response()).output_text
 
 
 class Anthropic:
     def __init__(self, url):
         self.client = wrap(anthropic.Anthropic(api_key=KEY, base_url=url))
-        self.waiting = wrap(anthropic.AsyncAnthropic(api_key=KEY, base_url=url))
+        self.async_client = wrap(anthropic.AsyncAnthropic(api_key=KEY, base_url=url))
 
     def arguments(self, prompt):
         return {"model": "m", "max_tokens": 9, "messages": [{"role": "user", "content": prompt}]}
@@ -99,11 +101,11 @@ class Anthropic:
         with self.client.messages.stream(**self.arguments(prompt)) as stream:
             return "".join(stream.text_stream)
 
-    async def ask_waiting(self, prompt):
-        return (await self.waiting.messages.create(**self.arguments(prompt))).content[0].text
+    async def ask_async(self, prompt):
+        return (await self.async_client.messages.create(**self.arguments(prompt))).content[0].text
 
     async def stream_waiting(self, prompt):
-        async with self.waiting.messages.stream(**self.arguments(prompt)) as stream:
+        async with self.async_client.messages.stream(**self.arguments(prompt)) as stream:
             return "".join([text async for text in stream.text_stream])
 
 
@@ -118,7 +120,7 @@ class Google:
         chunks = self.client.models.generate_content_stream(model="m", contents=prompt)
         return "".join(chunk.text for chunk in chunks)
 
-    async def ask_waiting(self, prompt):
+    async def ask_async(self, prompt):
         return (await self.client.aio.models.generate_content(model="m", contents=prompt)).text
 
     async def stream_waiting(self, prompt):
@@ -142,22 +144,22 @@ def no_sleep(monkeypatch):
     return lambda: monkeypatch.setattr(time, "sleep", lambda seconds: pytest.fail("it waits"))
 
 
-def in_all_ways(agent, prompt):
-    async def waiting():
-        return [await agent.ask_waiting(prompt), await agent.stream_waiting(prompt)]
+def call_in_every_mode(agent, prompt):
+    async def run_async():
+        return [await agent.ask_async(prompt), await agent.stream_waiting(prompt)]
 
-    return [agent.ask(prompt), agent.stream(prompt), *agent.run(waiting())]
+    return [agent.ask(prompt), agent.stream(prompt), *agent.run(run_async())]
 
 
 def test_replay_needs_no_provider(agent, provider, statehouse):
-    assert in_all_ways(agent, "hello") == ["m: HELLO"] * 4
+    assert call_in_every_mode(agent, "hello") == ["m: HELLO"] * 4
     with record("scout", "trip", client=statehouse, prices={"m": {"input": 1, "output": 2}}):
-        first = in_all_ways(agent, "hello")
+        first = call_in_every_mode(agent, "hello")
     run = Run.load("scout", "trip", statehouse)
-    asked = len(provider.asked)
+    request_count = len(provider.requests)
     with replay(run):
-        assert in_all_ways(agent, "hello") == first == ["m: HELLO"] * 4
-    assert len(provider.asked) == asked
+        assert call_in_every_mode(agent, "hello") == first == ["m: HELLO"] * 4
+    assert len(provider.requests) == request_count
     for call in run.calls:
         assert call.info["tokens"] == {"input": 10, "output": 5}
         assert (call.info["asked"], call.info["answered"]) == ("hello", "m: HELLO")
@@ -167,7 +169,7 @@ def test_replay_needs_no_provider(agent, provider, statehouse):
 def test_no_secret_is_stored(agent, provider, statehouse):
     with record("scout", "trip", client=statehouse):
         agent.ask("hello")
-    assert KEY in json.dumps(provider.asked[-1])
+    assert KEY in json.dumps(provider.requests[-1])
     stored = "".join(str(event.operations) for event in statehouse.replay("scout"))
     assert "hello" in stored
     assert "secret" not in stored
@@ -212,35 +214,35 @@ def test_rate_limited_calls(kind, provider, statehouse, no_sleep):
     agent = kind(provider.url)
     errors = (openai.RateLimitError, anthropic.RateLimitError)
 
-    def program():
+    def application():
         try:
             agent.ask(f"busy 3 {kind.__name__}")
         except errors as error:
             return type(error), error.status_code, agent.ask(f"busy 1 {kind.__name__}")
 
     with record("scout", "trip", client=statehouse):
-        first = program()
+        first = application()
     run = Run.load("scout", "trip", statehouse)
     assert [call.info["status"] for call in run.calls] == [429, 429, 429, 429, 200]
     assert run.calls[0].info["error"] == "429 too many requests"
     no_sleep()
     with replay(run):
-        assert program() == first
+        assert application() == first
 
 
 def test_connection_that_breaks_mid_response(agent, statehouse):
-    def program():
+    def application():
         try:
             return agent.stream("break")
         except Exception as error:
             return type(error).__name__
 
     with record("scout", "trip", client=statehouse):
-        first = program()
+        first = application()
     run = Run.load("scout", "trip", statehouse)
     assert run.calls[0].info["state"] == "failed"
     with replay(run):
-        assert program() == first
+        assert application() == first
 
 
 def test_large_response(agent, statehouse):
@@ -251,59 +253,59 @@ def test_large_response(agent, statehouse):
 
 
 def test_concurrent_calls(agent, statehouse):
-    async def program():
-        return await asyncio.gather(*(agent.ask_waiting(str(number)) for number in range(10)))
+    async def application():
+        return await asyncio.gather(*(agent.ask_async(str(number)) for number in range(10)))
 
     with record("scout", "trip", client=statehouse):
-        first = agent.run(program())
+        first = agent.run(application())
     with replay(Run.load("scout", "trip", statehouse)):
-        assert agent.run(program()) == first
+        assert agent.run(application()) == first
 
 
 def test_abandoned_stream(provider, statehouse):
     agent = OpenAI(provider.url)
 
-    def program():
+    def application():
         with agent.client.chat.completions.create(
             **agent.arguments("hello", stream=True)
         ) as chunks:
             return next(iter(chunks)).choices[0].delta.content
 
     with record("scout", "trip", client=statehouse):
-        first = program()
+        first = application()
     with replay(Run.load("scout", "trip", statehouse)):
-        assert program() == first
+        assert application() == first
 
 
 def test_cancelled_stream(provider, statehouse):
     """The application continues with the part that had arrived."""
     agent = OpenAI(provider.url)
 
-    async def program():
-        started, heard = asyncio.Event(), []
+    async def application():
+        started, received = asyncio.Event(), []
 
         async def listen():
             arguments = agent.arguments("stall", stream=True)
-            async for chunk in await agent.waiting.chat.completions.create(**arguments):
-                heard.append(chunk.choices[0].delta.content)
+            async for chunk in await agent.async_client.chat.completions.create(**arguments):
+                received.append(chunk.choices[0].delta.content)
                 started.set()
 
         listening = asyncio.create_task(listen())
         await asyncio.wait_for(started.wait(), 30)
         listening.cancel()
         await asyncio.wait([listening])
-        return await agent.ask_waiting("".join(heard))
+        return await agent.ask_async("".join(received))
 
     with record("scout", "trip", client=statehouse):
-        first = asyncio.run(program())
+        first = asyncio.run(application())
     with replay(Run.load("scout", "trip", statehouse)):
-        assert asyncio.run(program()) == first
+        assert asyncio.run(application()) == first
 
 
 def test_call_is_repeated_if_the_application_failed_mid_response(provider, statehouse):
     agent, disks = OpenAI(provider.url), ["full"]
 
-    def program():
+    def application():
         text = ""
         for chunk in agent.client.chat.completions.create(**agent.arguments("hello", stream=True)):
             text += chunk.choices[0].delta.content if chunk.choices else ""
@@ -312,11 +314,11 @@ def test_call_is_repeated_if_the_application_failed_mid_response(provider, state
         return text
 
     with pytest.raises(OSError, match="full"), record("scout", "trip", client=statehouse):
-        program()
-    asked = len(provider.asked)
+        application()
+    request_count = len(provider.requests)
     with record("scout", "trip", client=statehouse):
-        assert program() == "m: HELLO"
-    assert len(provider.asked) == asked + 1
+        assert application() == "m: HELLO"
+    assert len(provider.requests) == request_count + 1
 
 
 def with_agents_sdk(client):
@@ -329,15 +331,15 @@ def with_pydantic_ai(client):
     return pydantic_ai.Agent(model).run_sync("hello").output
 
 
-@pytest.mark.parametrize("program", [with_agents_sdk, with_pydantic_ai])
-def test_frameworks_accept_the_wrapped_client(program, provider, statehouse):
+@pytest.mark.parametrize("application", [with_agents_sdk, with_pydantic_ai])
+def test_frameworks_accept_the_wrapped_client(application, provider, statehouse):
     agents.set_tracing_disabled(True)
     client = openai.AsyncOpenAI(api_key=KEY, base_url=f"{provider.url}/v1")
     with record("scout", "trip", client=statehouse):
-        assert program(wrap(client)) == "m: HELLO"
+        assert application(wrap(client)) == "m: HELLO"
     client = openai.AsyncOpenAI(api_key=KEY, base_url="http://127.0.0.1:9")
     with replay(Run.load("scout", "trip", statehouse)):
-        assert program(wrap(client)) == "m: HELLO"
+        assert application(wrap(client)) == "m: HELLO"
 
 
 def test_a_tool_is_not_called_again_for_another_context(statehouse):
@@ -354,18 +356,18 @@ def test_a_tool_is_not_called_again_for_another_context(statehouse):
     graph = StateGraph(MessagesState)
     graph.add_node("tools", ToolNode([pay]))
     graph.add_edge(START, "tools")
-    asks = AIMessage("", tool_calls=[{"name": "pay", "args": {"sum": 7}, "id": "1"}])
+    tool_request = AIMessage("", tool_calls=[{"name": "pay", "args": {"sum": 7}, "id": "1"}])
 
-    def program(fails):
-        answer = graph.compile().invoke({"messages": [asks]})["messages"][-1].content
+    def application(fails):
+        answer = graph.compile().invoke({"messages": [tool_request]})["messages"][-1].content
         if fails:
             raise OSError("gone")
         return answer
 
     with pytest.raises(OSError, match="gone"), record("scout", "trip", client=statehouse):
-        program(fails=True)
+        application(fails=True)
     with record("scout", "trip", client=statehouse):
-        assert program(fails=False) == "paid 7"
+        assert application(fails=False) == "paid 7"
     assert called == ["1"]
 
 
@@ -395,13 +397,13 @@ def reader(statehouse_server, tmp_path, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_URL", statehouse_server.url)
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", f"page-{uuid4()}")
     monkeypatch.setenv("OPENAI_API_KEY", "none")
-    programs = tmp_path / "bin"
-    programs.mkdir()
+    bin_directory = tmp_path / "bin"
+    bin_directory.mkdir()
     for name, module in (("pytest", "pytest"), ("python", "")):
         start = f"{sys.executable} {module and '-m ' + module}"
-        (programs / name).write_text(f'#!/bin/sh\nexec {start} "$@"\n')
-        (programs / name).chmod(0o755)
-    monkeypatch.setenv("PATH", str(programs), prepend=os.pathsep)
+        (bin_directory / name).write_text(f'#!/bin/sh\nexec {start} "$@"\n')
+        (bin_directory / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(bin_directory), prepend=os.pathsep)
     # The page's own snippet does not print the details that this test needs.
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
 

@@ -71,17 +71,17 @@ def mutated(rng: random.Random, data: bytes) -> bytes:
 
 
 def peer_inputs(rng: random.Random, canary: bytes) -> Iterator[bytes]:
-    good = list(seeds()["peer_frames"])
+    valid = list(seeds()["peer_frames"])
     hello = msgspec.structs.replace(
         handshake.Hello("probe", "x", "u", "", "127.0.0.1:1", "127.0.0.1:2"), purpose="probe"
     )
-    good.append(wire.frame(handshake.encode_hello(hello)))
+    valid.append(wire.frame(handshake.encode_hello(hello)))
     while True:
         yield canary
         yield wire.frame(canary)
         yield rng.randbytes(rng.randrange(1, 4096))
-        yield mutated(rng, rng.choice(good))
-        yield rng.choice(good) + mutated(rng, rng.choice(good))
+        yield mutated(rng, rng.choice(valid))
+        yield rng.choice(valid) + mutated(rng, rng.choice(valid))
         yield (0xFFFFFFF0).to_bytes(4, "big") + rng.randbytes(64)
 
 
@@ -129,7 +129,9 @@ def test_idle_connections_use_little_memory_and_block_no_peer(node: LocalCluster
     host, _, port = node.node(1).peer_address.rpartition(":")
     idle_connections = [socket.create_connection((host, int(port)), timeout=60) for _ in range(500)]
     try:
-        reply = eventually(lambda: _probe(node.node(1).peer_address), what="a reply to a probe")
+        reply = eventually(
+            lambda: _probe(node.node(1).peer_address), description="a reply to a probe"
+        )
         assert reply.name == "n1"
         assert resident_mib(node) < RSS_MIB_MAX
     finally:

@@ -15,7 +15,7 @@ from statehouse import _x509
 LOCAL = ("localhost", "127.0.0.1")
 
 
-class Authority:
+class CertificateAuthority:
     """A certificate authority (CA) that signs anything."""
 
     def __init__(self, directory: Path, pair: KeyPair | None = None) -> None:
@@ -35,8 +35,8 @@ class Authority:
 
         `key` is an externally generated private key, such as an RSA key.
         """
-        made_at = datetime.now(UTC) - timedelta(days=age_days)
-        return _x509.issue_certificate(self.pair, owner, hosts, made_at, days, key)
+        issued_at = datetime.now(UTC) - timedelta(days=age_days)
+        return _x509.issue_certificate(self.pair, owner, hosts, issued_at, days, key)
 
     def store(self, directory: str, pair: KeyPair) -> Path:
         """Write a node's certificate directory and return its path."""

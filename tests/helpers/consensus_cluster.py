@@ -24,7 +24,7 @@ from statehouse_cluster.settings import Bounds, ClusterSettings, Timing
 from tests.helpers.waiting import eventually
 
 QUICK = Timing(heartbeat_s=0.05, election_min_s=0.8, election_max_s=1.2, leader_fallback_s=1.4)
-PATIENT = Timing(heartbeat_s=0.05, election_min_s=4, election_max_s=5, leader_fallback_s=5)
+SLOW_TIMING = Timing(heartbeat_s=0.05, election_min_s=4, election_max_s=5, leader_fallback_s=5)
 
 
 class WordList:
@@ -212,10 +212,10 @@ class Cluster:
 
     def leader(self) -> Node:
         def find_leader() -> Node | None:
-            leading = [node for node in self.nodes.values() if node.leads]
-            return max(leading, key=lambda n: n.consensus.status().term) if leading else None
+            leaders = [node for node in self.nodes.values() if node.leads]
+            return max(leaders, key=lambda n: n.consensus.status().term) if leaders else None
 
-        return eventually(find_leader, what="a leader")
+        return eventually(find_leader, description="a leader")
 
     def settle(self) -> None:
         """Wait until every node knows the leader and is connected to every other node."""
@@ -227,7 +227,7 @@ class Cluster:
                 for status in statuses
             )
 
-        eventually(is_settled, what="all connected")
+        eventually(is_settled, description="all connected")
 
     def stabilize_leader(self) -> None:
         """Lengthen the timeouts so that the leader survives a stall of a few seconds.
@@ -237,8 +237,8 @@ class Cluster:
         self.settle()
         for node in self.nodes.values():
             engine = node.consensus._require_parts().engine
-            engine._timing = PATIENT
-            engine._SyncObj__conf.leaderFallbackTimeout = PATIENT.leader_fallback_s
+            engine._timing = SLOW_TIMING
+            engine._SyncObj__conf.leaderFallbackTimeout = SLOW_TIMING.leader_fallback_s
 
     def commit(self, word: str) -> int:
         """Commit the word exactly once and return its 1-based position."""
@@ -257,7 +257,7 @@ class Cluster:
                 in_doubt = True
                 return None
 
-        return eventually(attempt, what=f"{word} committed")
+        return eventually(attempt, description=f"{word} committed")
 
     def close(self) -> None:
         for node in self.nodes.values():

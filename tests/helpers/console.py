@@ -57,7 +57,7 @@ class Browser:
             response_headers = {name.lower(): text for name, text in response.headers.items()}
             return Response(response.status, response_headers, text)
 
-    def get_when(self, text: str, path: str) -> str:
+    def wait_for_text(self, text: str, path: str) -> str:
         """Poll the page until it contains the text, because the serving node may lag."""
         return eventually(lambda: text in (page := self.get(path).text) and page)
 

@@ -9,13 +9,13 @@ import msgspec
 from statehouse_server.core import feature_levels
 
 LEVEL = feature_levels.FEATURE_LEVEL + 1
-TWICE = 6
+WRITE_TWICE = 6
 
 
 def _patch_engine() -> None:
     """Patch the engine before any other module imports it."""
     feature_levels.FEATURE_LEVEL = LEVEL  # type: ignore[misc]  # simulates the future release
-    feature_levels.ACTION_LEVELS = {**feature_levels.ACTION_LEVELS, TWICE: LEVEL}  # type: ignore[misc]  # as above
+    feature_levels.ACTION_LEVELS = {**feature_levels.ACTION_LEVELS, WRITE_TWICE: LEVEL}  # type: ignore[misc]  # as above
 
     from statehouse_server.core import validation
     from statehouse_server.core.apply import actions, commits, engine
@@ -24,7 +24,7 @@ def _patch_engine() -> None:
 
     class Writes(actions.Writes):
         def _add(self, index: int, operation: Operation) -> None:
-            if operation.action == TWICE:
+            if operation.action == WRITE_TWICE:
                 operation = msgspec.structs.replace(operation, value=operation.value * 2)
             super()._add(index, operation)
 
@@ -35,7 +35,7 @@ def _patch_engine() -> None:
                 group = msgspec.structs.replace(group, committed_at_us=whole_us)
             return super().begin_group(group, level)
 
-    validation._ACTIONS |= {TWICE}  # type: ignore[misc]  # as above
+    validation._ACTIONS |= {WRITE_TWICE}  # type: ignore[misc]  # as above
     engine.Writes, engine.Commits = Writes, Commits  # type: ignore[misc]  # as above
 
 

@@ -51,7 +51,7 @@ class HostileMember(Peer):
     def introduce(self, name: str, address: str) -> None:
         """Complete rollback detection with a node, so that it accepts this boot ID from now on."""
         self.links.dial(name, address)
-        until(lambda: name in self.links.connected, self, what=f"a link to {name}")
+        until(lambda: name in self.links.connected, self, description=f"a link to {name}")
         self.links.drop(name)
 
 

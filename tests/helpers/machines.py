@@ -66,9 +66,9 @@ class Machines:
             self.replacements[f"127.0.0.1:5105{number}"] = node.peer_address
             self.replacements[f"10.0.0.{number}:51051"] = node.peer_address
 
-    def run_section(self, heading, which=slice(None)):
-        """Run the snippets under a heading, or the slice `which` of them."""
-        snippets = section(heading)[which]
+    def run_section(self, heading, selection=slice(None)):
+        """Run the snippets under a heading, or the slice `selection` of them."""
+        snippets = section(heading)[selection]
         executed = markdown.run(
             snippets,
             directory=self.directory,
@@ -116,7 +116,7 @@ class Machines:
     def kill(self, *pids):
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
-            eventually(lambda pid=pid: not self._runs(pid), what=f"process {pid} to exit")
+            eventually(lambda pid=pid: not self._runs(pid), description=f"process {pid} to exit")
 
     def _runs(self, pid):
         """Return whether any thread of the process is left, still holding ports and locks.

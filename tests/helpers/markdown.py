@@ -59,7 +59,7 @@ def snippets(page: str, text: str) -> list[Snippet]:
         elif saved := SAVED.search(line):
             file = saved["name"]
         elif fence := FENCE.match(line):
-            end = _closing(lines, number, page)
+            end = _closing_fence(lines, number, page)
             code = [inner.removeprefix(fence["indent"]) for inner in lines[number:end]]
             joined = "\n".join(code) + "\n"
             blocks.append(Snippet(page, number + 1, fence["language"], joined, reason, file))
@@ -69,7 +69,7 @@ def snippets(page: str, text: str) -> list[Snippet]:
     return blocks
 
 
-def _closing(lines: list[str], start: int, page: str) -> int:
+def _closing_fence(lines: list[str], start: int, page: str) -> int:
     for number in range(start, len(lines)):
         if lines[number].strip() == "```":
             return number
@@ -93,7 +93,7 @@ def run(
     `__main__`. `replacements` maps text in the page, such as addresses, to the values to use.
     """
     namespace: dict[str, object] = {"__name__": "__main__"}
-    ran = 0
+    executed = 0
     for snippet in page:
         if snippet.file:
             save([snippet], directory)
@@ -109,8 +109,8 @@ def run(
             _run_console(snippet, code, directory, environment)
         else:
             _run_shell(snippet, code, directory, environment)
-        ran += 1
-    return ran
+        executed += 1
+    return executed
 
 
 def save(page: list[Snippet], directory: Path) -> None:

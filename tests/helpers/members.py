@@ -37,10 +37,10 @@ def transfer_leadership(client: Statehouse, name: str = "") -> None:
             raise AssertionError(str(error)) from None
         return not name or client.cluster.status().leader_name == name
 
-    eventually(leads, timeout_s=TIMEOUT_S, what=f"{name or 'another member'} leads")
+    eventually(leads, timeout_s=TIMEOUT_S, description=f"{name or 'another member'} leads")
 
 
-def _repeat(change: Callable[[], object], done_message: str, what: str) -> None:
+def _repeat(change: Callable[[], object], done_message: str, description: str) -> None:
     """Retry the change until it fails with the error that means it is already done."""
 
     def is_done() -> bool:
@@ -52,4 +52,4 @@ def _repeat(change: Callable[[], object], done_message: str, what: str) -> None:
             return True
         return False
 
-    eventually(is_done, timeout_s=TIMEOUT_S, what=what)
+    eventually(is_done, timeout_s=TIMEOUT_S, description=description)

@@ -89,8 +89,8 @@ class PartialCall:
             if not data:
                 raise EOFError
             self._buffer += data
-        taken, self._buffer = self._buffer[:size], self._buffer[size:]
-        return taken
+        chunk, self._buffer = self._buffer[:size], self._buffer[size:]
+        return chunk
 
 
 def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:

@@ -132,12 +132,15 @@ class Peer:
 
 
 def until(
-    condition: Callable[[], object], *peers: Peer, timeout_s: float = DEADLINE_S, what: str = "it"
+    condition: Callable[[], object],
+    *peers: Peer,
+    timeout_s: float = DEADLINE_S,
+    description: str = "it",
 ) -> None:
     """Runs the peers until the condition holds; AssertionError when the deadline passes."""
     deadline = time.monotonic() + timeout_s
     while not condition():
-        assert time.monotonic() < deadline, f"{what} did not happen within {timeout_s:g} s"
+        assert time.monotonic() < deadline, f"{description} did not happen within {timeout_s:g} s"
         for peer in peers:
             peer.turn()
 
@@ -163,7 +166,7 @@ def raw_link(
             closed.extend([True] if not data else [])
         return bool(replies or closed)
 
-    until(has_reply, peer, *others, what="a reply to the hello")
+    until(has_reply, peer, *others, description="a reply to the hello")
     return connection, decode_reply(replies[0]) if replies else None
 
 
@@ -185,5 +188,5 @@ def linked(first: Peer, second: Peer) -> None:
         lambda: second.name in first.links.connected and first.name in second.links.connected,
         first,
         second,
-        what="connecting",
+        description="connecting",
     )

@@ -141,36 +141,38 @@ def operation(agent_id, key, text, namespace="ns"):
     return fields
 
 
-def label(agent_id, name, commit_ts, **mark):
+def label(agent_id, name, commit_ts, **fields):
     """Build an operation that sets a label, or deletes it if commit_ts is 0."""
-    return _mark(agent_id, {"label": {"name": name, "commit_ts": commit_ts}, **mark})
+    return _system_operation(agent_id, {"label": {"name": name, "commit_ts": commit_ts}, **fields})
 
 
 def fork(agent_id, parent_id, commit_ts):
     """Build an operation that forks an agent from its parent at commit_ts."""
-    return _mark(agent_id, {"fork": {"parent_id": parent_id, "commit_ts": commit_ts}})
+    return _system_operation(agent_id, {"fork": {"parent_id": parent_id, "commit_ts": commit_ts}})
 
 
 def lease(agent_id, name, holder="", ttl_us=0, **fields):
     """Build an operation that acquires a lease, or releases it if there is no TTL."""
-    return _mark(agent_id, {"lease": {"name": name, "holder": holder, "ttl_us": ttl_us, **fields}})
+    return _system_operation(
+        agent_id, {"lease": {"name": name, "holder": holder, "ttl_us": ttl_us, **fields}}
+    )
 
 
 def rule(agent_prefix="", **rule):
     """Build an operation that sets a retention rule."""
-    return _mark("", {"rule": {"agent_prefix": agent_prefix, **rule}})
+    return _system_operation("", {"rule": {"agent_prefix": agent_prefix, **rule}})
 
 
 def cursor(name, through=0, *, if_version=None, **cursor):
     """Build an operation that saves a cursor's position."""
-    mark = {"cursor": {"name": name, "through": through, **cursor}}
+    system_record = {"cursor": {"name": name, "through": through, **cursor}}
     if if_version is not None:
-        mark |= {"if_version": if_version, "if_version_given": True}
-    return _mark("", mark)
+        system_record |= {"if_version": if_version, "if_version_given": True}
+    return _system_operation("", system_record)
 
 
-def _mark(agent_id, mark):
-    return {"namespace": "ns", "agent_id": agent_id, "mark": mark}
+def _system_operation(agent_id, system_record):
+    return {"namespace": "ns", "agent_id": agent_id, "mark": system_record}
 
 
 def _now_us():

@@ -64,7 +64,7 @@ class ShiftedNode:
                 raise RuntimeError(f"the node exited:\n{text[-2000:]}")
             return message in text
 
-        eventually(is_logged, timeout_s=WAIT_S, what=f"the log line {message!r}")
+        eventually(is_logged, timeout_s=WAIT_S, description=f"the log line {message!r}")
 
     def kill(self):
         if self._process is not None:

@@ -103,9 +103,9 @@ class SnapshotNode:
         self.now += seconds
         self.snapshots.tick()
 
-    def offer(self, follower: SnapshotNode, least: int = 0) -> bool:
+    def offer(self, follower: SnapshotNode, index_min: int = 0) -> bool:
         """Simulate one heartbeat; return whether a snapshot was offered."""
-        offer = self.snapshots.offer_for(follower.name, least)
+        offer = self.snapshots.offer_for(follower.name, index_min)
         if offer is not None:
             follower.snapshots.offered(self.name, offer)
         return offer is not None

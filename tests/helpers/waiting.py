@@ -17,7 +17,7 @@ TIMEOUT_S = 60.0
 
 
 def eventually(
-    condition: Callable[[], T], *, timeout_s: float = TIMEOUT_S, what: str = "the condition"
+    condition: Callable[[], T], *, timeout_s: float = TIMEOUT_S, description: str = "the condition"
 ) -> T:
     """Return the first truthy result of `condition`; raise AssertionError at the deadline.
 
@@ -38,6 +38,8 @@ def eventually(
         except (AssertionError, UnavailableError) as not_yet:
             last = not_yet
         if waited_s >= timeout_s:
-            raise AssertionError(f"{what} did not hold within {timeout_s:g} s; last: {last!r}")
+            raise AssertionError(
+                f"{description} did not hold within {timeout_s:g} s; last: {last!r}"
+            )
         # Back off: fast conditions are seen quickly, and slow ones are not slowed by polling.
         time.sleep(min(max(waited_s / 10, PAUSE_MIN_S), PAUSE_MAX_S))

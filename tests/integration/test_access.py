@@ -230,13 +230,16 @@ def test_quota_throttles_only_its_user(secure):
     with secure.client() as admin:
         admin.auth.set_role("slow", quota=Quota(commits_per_s=2, watchers=1))
         secure.create_user("hasty", roles=["writer", "slow"])
-        with secure.client("hasty") as hasty, secure.client("hasty", timeout=0.4) as impatient:
+        with (
+            secure.client("hasty") as throttled,
+            secure.client("hasty", timeout=0.4) as short_timeout,
+        ):
             # The burst allows two commits, and a third overdraws the budget.
-            assert sum(commit_latencies_s(hasty, 5)) > 0.9
+            assert sum(commit_latencies_s(throttled, 5)) > 0.9
 
             def overload():
                 try:
-                    impatient.put("bill-9", "k", 9)
+                    short_timeout.put("bill-9", "k", 9)
                 except StatehouseError as error:
                     cause = getattr(error, "cause", None)
                     return cause if isinstance(cause, OverloadedError) else None
@@ -246,10 +249,10 @@ def test_quota_throttles_only_its_user(secure):
             assert 0 < error.retry_after_s <= 0.6
 
             def rejected_watcher():
-                with closing(hasty.replay("bill-9", follow=True)) as followed:
+                with closing(throttled.replay("bill-9", follow=True)) as followed:
                     next(followed)
                     try:
-                        next(impatient.replay("bill-9", follow=True))
+                        next(short_timeout.replay("bill-9", follow=True))
                     except OverloadedError as error:
                         return str(error)
 
@@ -302,17 +305,17 @@ def test_all_authentication_failures_look_the_same(secure):
 
 @pytest.mark.parametrize("name", ["Commit", "Scan"])
 def test_nobody_waits_for_the_request_of_a_outsider(secure, name):
-    never = threading.Event()
+    stop = threading.Event()
     credentials = grpc.ssl_channel_credentials(secure.credentials()["ca"].encode())
     with grpc.secure_channel(secure.nodes[0].client_address, credentials) as channel:
         start = channel.stream_stream(methods(STATE_SERVICE)[name].path)
 
         def code():
-            return start(iter(never.wait, True), timeout=20).code()
+            return start(iter(stop.wait, True), timeout=20).code()
 
         # A lagging node cannot tell yet that the credentials are invalid.
         eventually(lambda: code() is grpc.StatusCode.UNAUTHENTICATED)
-        never.set()
+        stop.set()
 
 
 def test_permissions_apply_to_v1_clients_on_every_node(secure):
@@ -433,7 +436,7 @@ def test_node_without_a_leader_stops_serving_stale_reads(secure, tmp_path, monke
     url, credentials = node.client_address, secure.directory / "certs/admin.toml"
     with (
         Statehouse(url, credentials=credentials) as admin,
-        Statehouse(url, credentials=credentials, timeout=2) as impatient,
+        Statehouse(url, credentials=credentials, timeout=2) as short_timeout,
     ):
         assert admin.get_state("bob", "secret", stale=True).value is not None
         for other in others:
@@ -445,7 +448,7 @@ def test_node_without_a_leader_stops_serving_stale_reads(secure, tmp_path, monke
                 node, STATE_SERVICE, "Get", ("authorization", "Bearer new"), **KEY
             )
             assert unknown.code() is grpc.StatusCode.UNAVAILABLE
-            stale = partial(error_message, impatient.get_state, "bob", "secret", stale=True)
+            stale = partial(error_message, short_timeout.get_state, "bob", "secret", stale=True)
             eventually(lambda: "no contact with a leader for" in stale())
             # An operator recovering the cluster can still get the status and a stale backup.
             assert eventually(lambda: admin.cluster.status(url)).name == node.name
@@ -464,7 +467,7 @@ def test_restoring_an_old_backup_revives_revoked_tokens_and_shows_their_age(
 ):
     monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(secure.directory / "certs/admin.toml"))
     token_id = secure.create_user("leaver", roles=["reader"]).split("_")[1]
-    with secure.client() as admin, secure.client("leaver") as leaver:
+    with secure.client() as admin, secure.client("leaver") as revoked:
         since = next(
             item for item in admin.auth.describe().users if item.name == "leaver"
         ).committed_at
@@ -472,11 +475,11 @@ def test_restoring_an_old_backup_revives_revoked_tokens_and_shows_their_age(
         assert run(["--url", nodes, "backup", str(tmp_path / "old")]) == 0
         admin.auth.revoke_token(token_id)
         with pytest.raises(NotAuthenticatedError):
-            leaver.get("bob", "secret")
+            revoked.get("bob", "secret")
     with secure.restored(tmp_path / "old") as node:
         url = node.client_address
-        with Statehouse(url, credentials=secure.directory / "certs/leaver.toml") as leaver:
-            assert leaver.get("bob", "secret") is not None
+        with Statehouse(url, credentials=secure.directory / "certs/leaver.toml") as revoked:
+            assert revoked.get("bob", "secret") is not None
         capsys.readouterr()
         assert run(["--url", url, "access", "show"]) == 0
         (row,) = [row for row in capsys.readouterr().out.splitlines() if "leaver" in row]
@@ -515,11 +518,13 @@ def test_console_shows_only_what_the_user_may_read(secure):
     with running_console(url, credentials=credentials) as address:
         browser = Browser(address)
         for path in ("/", "/agent?id=bill-9", "/run?run=monday"):
-            assert "hushed" not in browser.get_when("summed up", path)
-        assert "moonlight" not in browser.get_when("monday", "/runs")
+            assert "hushed" not in browser.wait_for_text("summed up", path)
+        assert "moonlight" not in browser.wait_for_text("monday", "/runs")
         locations = [browser.get(f"/find?q={item}").headers["location"] for item in (ours, theirs)]
         assert locations == [f"/agent?id=bill-9&at={ours}", f"/?prefix={theirs}"]
-        board = browser.get_when("summed up", "/board?agent=bob&key=secret&agent=bill-9&key=total")
+        board = browser.wait_for_text(
+            "summed up", "/board?agent=bob&key=secret&agent=bill-9&key=total"
+        )
         assert "may not read default/bob" in board
         denied = browser.get("/agent?id=bob")
         assert (denied.status, "may not read default/bob" in denied.text) == (403, True)

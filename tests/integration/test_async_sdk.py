@@ -33,7 +33,7 @@ async def put(client: AsyncStatehouse, agent_id: str, key: str, value: object) -
     return tx.commit_ts
 
 
-async def until(condition: Callable[[], T], *, timeout_s: float, what: str) -> T:
+async def until(condition: Callable[[], T], *, timeout_s: float, description: str) -> T:
     """Return the first truthy result of `condition`."""
     try:
         async with asyncio.timeout(timeout_s):
@@ -41,7 +41,7 @@ async def until(condition: Callable[[], T], *, timeout_s: float, what: str) -> T
                 await asyncio.sleep(0.02)
             return value
     except TimeoutError:
-        raise AssertionError(f"{what} did not happen within {timeout_s:g} s") from None
+        raise AssertionError(f"{description} did not happen within {timeout_s:g} s") from None
 
 
 def run_scenario(
@@ -200,11 +200,11 @@ class Writers:
                 outcomes.rejected.add(value)
 
     async def _commit(self, tx) -> int:
-        committing = asyncio.create_task(tx.commit())
+        commit_task = asyncio.create_task(tx.commit())
         if self._rng.random() < self._cancel_probability:
             await asyncio.sleep(self._rng.uniform(0, 0.01))
-            committing.cancel()
-        return await committing
+            commit_task.cancel()
+        return await commit_task
 
 
 def test_leader_failure_loses_and_duplicates_nothing(fresh_cluster: StartCluster) -> None:
@@ -217,10 +217,10 @@ def test_leader_failure_loses_and_duplicates_nothing(fresh_cluster: StartCluster
             await until(
                 lambda before=before: writers.acknowledged_count > before + 500,
                 timeout_s=60,
-                what="500 more commits",
+                description="500 more commits",
             )
             if kill:
-                leader = await until(cluster.leader, timeout_s=60, what="a leader")
+                leader = await until(cluster.leader, timeout_s=60, description="a leader")
                 cluster.kill(leader)
                 cluster.spawn(leader)
         await writers.stop()
@@ -238,13 +238,17 @@ def test_retried_cancelled_commits_are_applied_exactly_once(
 
     async def scenario(client: AsyncStatehouse) -> None:
         writers = Writers(client, TASKS, cancel_probability=0.2)
-        await until(lambda: len(writers.in_doubt) > 100, timeout_s=60, what="100 cancelled commits")
-        leader = await until(cluster.leader, timeout_s=60, what="a leader")
+        await until(
+            lambda: len(writers.in_doubt) > 100, timeout_s=60, description="100 cancelled commits"
+        )
+        leader = await until(cluster.leader, timeout_s=60, description="a leader")
         cluster.kill(leader)
         cluster.spawn(leader)
         before = writers.acknowledged_count
         await until(
-            lambda: writers.acknowledged_count > before + 300, timeout_s=60, what="more commits"
+            lambda: writers.acknowledged_count > before + 300,
+            timeout_s=60,
+            description="more commits",
         )
         await writers.stop()
         check(cluster, writers)

@@ -85,9 +85,9 @@ def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
         # Wait for every node's reply, even on a busy machine, whichever cluster responds first.
         monkeypatch.setattr(session, "MEMBERS_TIMEOUT_S", 60.0)
         addresses = [node.client_address for node in machines.nodes][::-1]
-        with Statehouse(addresses, timeout=60) as both:
+        with Statehouse(addresses, timeout=60) as any_cluster:
             with pytest.raises(TransactionAbortedError) as aborted:
-                both.put("scout", "step", "in which?")
+                any_cluster.put("scout", "step", "in which?")
             assert isinstance(aborted.value.cause, MixedClustersError)
         client.put("scout", "step", "in the new cluster")
         assert [member.name for member in client.cluster.status().members] == ["n1"]

@@ -37,7 +37,9 @@ def test_member_with_corrupt_files_refuses_to_start(fresh_cluster, agent_id):
             logged = len(member.log.read_text())
             victim, content = flip_a_byte(member.data, pattern)
             cluster.spawn(3)
-            eventually(lambda: member.pid() is None, timeout_s=WAIT_S, what=f"exit on {pattern}")
+            eventually(
+                lambda: member.pid() is None, timeout_s=WAIT_S, description=f"exit on {pattern}"
+            )
             message = member.log.read_text()[logged:].partition("statehoused: ")[2]
             assert str(victim) in message or str(victim.parent) in message
             assert "remove this member" in message or "Replace this member" in message

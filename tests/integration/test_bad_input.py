@@ -56,15 +56,17 @@ def client(cluster):
 
 
 @pytest.fixture
-def unharmed(cluster):
+def stays_healthy(cluster):
     """Check after the test that no node died, the leader is unchanged and writes succeed."""
     with StallDetector(cluster.directory, [node.pid() for node in cluster.nodes]) as detector:
-        pids, leadership = eventually(lambda: _cluster_state(cluster), what="agreement on a leader")
+        pids, leadership = eventually(
+            lambda: _cluster_state(cluster), description="agreement on a leader"
+        )
         yield
         pids_after, leadership_after = eventually(
-            lambda: _cluster_state(cluster), what="agreement on a leader"
+            lambda: _cluster_state(cluster), description="agreement on a leader"
         )
-        eventually(cluster.accepts_writes, what="a successful write")
+        eventually(cluster.accepts_writes, description="a successful write")
     assert pids_after == pids
     assert leadership_after == leadership or detector.stalled
 
@@ -119,7 +121,7 @@ def call_leader(cluster, service, name, /, **fields):
 
 
 def leader_of(cluster):
-    return cluster.node(eventually(cluster.leader, what="a leader")).client_address
+    return cluster.node(eventually(cluster.leader, description="a leader")).client_address
 
 
 def reason_of(error):
@@ -153,7 +155,7 @@ BAD_WRITES = {
 
 
 @pytest.mark.parametrize("case", BAD_WRITES)
-def test_invalid_write_is_rejected_by_the_client(unharmed, client, agent_id, case):
+def test_invalid_write_is_rejected_by_the_client(stays_healthy, client, agent_id, case):
     fields, kind = BAD_WRITES[case]
     tx = client.begin_transaction()
     with pytest.raises(kind):
@@ -170,7 +172,9 @@ def test_invalid_write_is_rejected_by_the_client(unharmed, client, agent_id, cas
         ({"caused_by": 2**63}, InvalidRequestError),
     ],
 )
-def test_invalid_metadata_is_rejected_by_the_server(unharmed, client, agent_id, metadata, cause):
+def test_invalid_metadata_is_rejected_by_the_server(
+    stays_healthy, client, agent_id, metadata, cause
+):
     tx = client.begin_transaction(**metadata)
     tx.write(agent_id, "other", 1)
     with pytest.raises(TransactionError) as raised:
@@ -179,7 +183,7 @@ def test_invalid_metadata_is_rejected_by_the_server(unharmed, client, agent_id, 
     assert stored_nothing(client, agent_id)
 
 
-def test_transaction_over_the_limits_is_rejected_atomically(unharmed, client, agent_id):
+def test_transaction_over_the_limits_is_rejected_atomically(stays_healthy, client, agent_id):
     tx = client.begin_transaction()
     for number in range(1024):
         tx.write(agent_id, f"k{number}", number)
@@ -194,7 +198,7 @@ def test_transaction_over_the_limits_is_rejected_atomically(unharmed, client, ag
     assert stored_nothing(client, agent_id)
 
 
-def test_an_expired_transaction_writes_nothing(unharmed, client, agent_id):
+def test_an_expired_transaction_writes_nothing(stays_healthy, client, agent_id):
     def commit_late():
         tx = client.begin_transaction(timeout_ms=500)
         tx.write(agent_id, "k", 1)
@@ -206,7 +210,7 @@ def test_an_expired_transaction_writes_nothing(unharmed, client, agent_id):
     assert stored_nothing(client, agent_id)
 
 
-def test_invalid_and_future_points_are_rejected(unharmed, client, agent_id):
+def test_invalid_and_future_points_are_rejected(stays_healthy, client, agent_id):
     for impossible in (-1, 2**64, True, "5", datetime(1969, 1, 1, tzinfo=UTC)):
         with pytest.raises(InvalidRequestError):
             client.get_state(agent_id, "k", at=impossible)
@@ -218,7 +222,7 @@ def test_invalid_and_future_points_are_rejected(unharmed, client, agent_id):
     assert list(client.replay(agent_id, start_ts=9, end_ts=3)) == []
 
 
-def test_reading_unwritten_data_returns_empty_results(unharmed, client, agent_id):
+def test_reading_unwritten_data_returns_empty_results(stays_healthy, client, agent_id):
     for options in ({}, {"namespace": f"no-{agent_id}"}):
         assert not client.get_state(agent_id, "k", **options).exists
         assert not client.get_state(agent_id, "k", version=7, **options).exists
@@ -255,7 +259,9 @@ BAD_COMMITS = {
 
 
 @pytest.mark.parametrize("case", BAD_COMMITS)
-def test_invalid_raw_commit_is_rejected_with_a_reason(unharmed, cluster, client, agent_id, case):
+def test_invalid_raw_commit_is_rejected_with_a_reason(
+    stays_healthy, cluster, client, agent_id, case
+):
     fields = {**LOCATION, "agent_id": agent_id, "value": {"json": b"1"}, **BAD_COMMITS[case]}
     names = ("namespace", "agent_id", "key", "value")
     error = call_leader(
@@ -272,7 +278,7 @@ def test_invalid_raw_commit_is_rejected_with_a_reason(unharmed, cluster, client,
     assert stored_nothing(client, agent_id)
 
 
-def test_retried_commit_returns_the_original_response(unharmed, cluster, client, agent_id):
+def test_retried_commit_returns_the_original_response(stays_healthy, cluster, client, agent_id):
     request = {
         "op_id": {"client_id": os.urandom(16), "sequence": 1},
         "operations": [{**LOCATION, "agent_id": agent_id, "value": {"json": b"1"}}],
@@ -286,13 +292,13 @@ def test_retried_commit_returns_the_original_response(unharmed, cluster, client,
 
 
 @pytest.mark.parametrize("service", SERVICES)
-def test_malformed_message_is_rejected_by_every_method(unharmed, cluster, service):
+def test_malformed_message_is_rejected_by_every_method(stays_healthy, cluster, service):
     for name in methods(service):
         error = send(leader_of(cluster), service, name, b"\xff\xff\xff\xff")
         assert error.code() is CODE.INVALID_ARGUMENT, name
 
 
-def test_oversized_messages_and_unknown_methods_are_rejected(unharmed, cluster):
+def test_oversized_messages_and_unknown_methods_are_rejected(stays_healthy, cluster):
     error = send(leader_of(cluster), STATE_SERVICE, "Commit", b"\0" * (5 * MIB))
     assert error.code() is CODE.RESOURCE_EXHAUSTED
     with grpc.insecure_channel(leader_of(cluster)) as channel:
@@ -307,13 +313,13 @@ def test_oversized_messages_and_unknown_methods_are_rejected(unharmed, cluster):
 
 @pytest.fixture(params=["leader", "follower"])
 def v1_address(request, cluster):
-    leader = eventually(cluster.leader, what="a leader")
+    leader = eventually(cluster.leader, description="a leader")
     number = leader if request.param == "leader" else leader % cluster.size + 1
     return cluster.node(number).client_address
 
 
 def test_v1_distinguishes_unknown_expired_and_finished_transactions(
-    unharmed, v1_address, client, agent_id
+    stays_healthy, v1_address, client, agent_id
 ):
     def v1(name, **fields):
         return call(v1_address, V1_SERVICE, name, **fields)
@@ -325,9 +331,9 @@ def test_v1_distinguishes_unknown_expired_and_finished_transactions(
     expired = v1("Write", txn_id=short, agent_id=agent_id, key="k", value={})
     assert expired.code() is CODE.DEADLINE_EXCEEDED
     assert "expired" in expired.details()
-    eternal = v1("BeginTransaction", timeout_ms=2**63)
-    assert eternal.code() is CODE.INVALID_ARGUMENT
-    assert "staged_time_ms_max" in eternal.details()
+    huge_timeout = v1("BeginTransaction", timeout_ms=2**63)
+    assert huge_timeout.code() is CODE.INVALID_ARGUMENT
+    assert "staged_time_ms_max" in huge_timeout.details()
     assert stored_nothing(client, agent_id)
 
     txn_id = v1("BeginTransaction").txn_id
@@ -350,7 +356,7 @@ def test_v1_distinguishes_unknown_expired_and_finished_transactions(
         {"value": {"x": "y" * MIB}},
     ],
 )
-def test_invalid_v1_write_is_rejected(unharmed, v1_address, client, agent_id, fields):
+def test_invalid_v1_write_is_rejected(stays_healthy, v1_address, client, agent_id, fields):
     txn_id = call(v1_address, V1_SERVICE, "BeginTransaction").txn_id
     fields = {"agent_id": agent_id, "key": "k", "value": {}, **fields}
     error = call(v1_address, V1_SERVICE, "Write", txn_id=txn_id, **fields)
@@ -384,7 +390,7 @@ def half_close(connection: socket.socket) -> None:
 
 @pytest.mark.parametrize("garbage", GARBAGE)
 @pytest.mark.parametrize("port", ["client", "peer"])
-def test_garbage_on_a_port_only_closes_that_connection(unharmed, cluster, port, garbage):
+def test_garbage_on_a_port_only_closes_that_connection(stays_healthy, cluster, port, garbage):
     for number in range(1, cluster.size + 1):
         node = cluster.node(number)
         host, _, port_number = getattr(node, f"{port}_address").rpartition(":")
@@ -412,7 +418,7 @@ def hello(address, **fields):
     return decode_reply(frames[0])
 
 
-def test_peer_with_wrong_cluster_id_uuid_or_target_is_rejected(unharmed, cluster, client):
+def test_peer_with_wrong_cluster_id_uuid_or_target_is_rejected(stays_healthy, cluster, client):
     status = client.cluster.status()
     address = cluster.node(1).peer_address
     fields = {"name": "n2", "uuid": "0" * 32, "cluster_id": "f" * 32}
@@ -422,7 +428,7 @@ def test_peer_with_wrong_cluster_id_uuid_or_target_is_rejected(unharmed, cluster
     assert hello(address, **{**fields, "target_name": "n9"}).code == "wrong-name"
 
 
-def test_invalid_membership_changes_are_rejected(unharmed, cluster, client, fresh_cluster):
+def test_invalid_membership_changes_are_rejected(stays_healthy, cluster, client, fresh_cluster):
     other = fresh_cluster(nodes=1)
     with pytest.raises(MembershipError, match="only a node started with --join"):
         list(client.cluster.add_member(other.node(1).peer_address))
@@ -484,7 +490,7 @@ def test_node_bootstrapped_without_a_peer_address_rejects_membership_changes(
     ],
 )
 def test_cli_reports_invalid_input_without_traceback(
-    unharmed, cluster, client, agent_id, arguments, code
+    stays_healthy, cluster, client, agent_id, arguments, code
 ):
     result = Shell(cluster)(
         *(agent_id if argument == "AGENT" else argument for argument in arguments)

@@ -73,8 +73,8 @@ def test_dump_and_load_copy_an_agent(ctl, agent_id, tmp_path):
         k: (r["value"], r.get("value_base64")) for k, r in original.items()
     }
     assert ctl("load", agent_id, str(tmp_path / "dump.json")).returncode == 1
-    again = ctl.output("load", agent_id, str(tmp_path / "dump.json"), "--merge")
-    assert "wrote 0 keys" in again
+    repeated = ctl.output("load", agent_id, str(tmp_path / "dump.json"), "--merge")
+    assert "wrote 0 keys" in repeated
 
 
 def test_agents_and_namespaces_are_listed(ctl, agent_id):
@@ -132,14 +132,14 @@ def test_tail_survives_leader_failure(fresh_cluster, agent_id):
     listener.start()
     try:
         # tail shows only the last few entries, so it must be running before the writes begin.
-        eventually(lambda: seen == [0], what="the tail's start")
+        eventually(lambda: seen == [0], description="the tail's start")
         with Statehouse(url=cluster.endpoints) as client:
             for number in range(1, 20):
                 if number == 10:
-                    cluster.kill(eventually(cluster.leader, what="a leader"))
+                    cluster.kill(eventually(cluster.leader, description="a leader"))
                 with client.begin_transaction() as tx:
                     tx.write(agent_id, "k", number)
-        eventually(lambda: len(seen) >= 20, what="every commit in the tail")
+        eventually(lambda: len(seen) >= 20, description="every commit in the tail")
         assert seen == list(range(20)), "events must arrive once and in order"
     finally:
         tail.send_signal(2)
@@ -164,7 +164,7 @@ def test_add_member_transfer_leadership_and_remove_member(fresh_cluster, agent_i
         return [member["connected"] for member in members]
 
     # Leadership is transferred only to a connected member, and a new member reconnects first.
-    eventually(lambda: links() == [True] * 4, what="all members connected")
+    eventually(lambda: links() == [True] * 4, description="all members connected")
 
     def transferred() -> str:
         result = ctl("cluster", "transfer-leader", "n4", "-o", "json")

@@ -34,13 +34,13 @@ def client(cluster):
 def commit_timestamps(client, agent_id):
     """Write two versions of a plan and a step based on the second; return their commit_ts."""
     commits = []
-    for way, actor in (("north", "ada"), ("south", "ben")):
-        tx = client.begin_transaction(actor=actor, reason=f"{way} is dry", run_id="run-1")
-        tx.write(agent_id, "plan", {"find": "water", "way": way})
+    for direction, actor in (("north", "ada"), ("south", "ben")):
+        tx = client.begin_transaction(actor=actor, reason=f"{direction} is dry", run_id="run-1")
+        tx.write(agent_id, "plan", {"find": "water", "way": direction})
         commits.append(tx.commit())
     tx = client.begin_transaction(actor="walker", caused_by=commits[0])
-    way = tx.get(agent_id, "plan")["way"]
-    tx.write(agent_id, "step", {"go": way})
+    direction = tx.get(agent_id, "plan")["way"]
+    tx.write(agent_id, "step", {"go": direction})
     commits.append(tx.commit())
     return commits
 
@@ -199,21 +199,21 @@ def _write(client, agent_id, number):
 def test_subscription_survives_its_own_crash_and_leader_failure(fresh_cluster, agent_id):
     cluster = fresh_cluster()
     ctl = Shell(cluster)
-    named = (agent_id, "--subscribe", "mailer")
+    arguments = (agent_id, "--subscribe", "mailer")
     with Statehouse(url=cluster.endpoints) as client:
         _write(client, agent_id, 0)
-        first = WatchProcess(ctl, *named, "--after", "0")
+        first = WatchProcess(ctl, *arguments, "--after", "0")
         for number in range(1, 20):
             if number == 10:
-                cluster.kill(eventually(cluster.leader, what="a leader"))
+                cluster.kill(eventually(cluster.leader, description="a leader"))
             _write(client, agent_id, number)
-        eventually(lambda: len(first.seen) >= 20, what="twenty events")
+        eventually(lambda: len(first.seen) >= 20, description="twenty events")
         assert first.seen == list(range(20)), "events must arrive once and in order"
         first.end(9)
         for number in range(20, 25):
             _write(client, agent_id, number)
-        second = WatchProcess(ctl, *named)
-        eventually(lambda: 24 in second.seen, what="the missed events")
+        second = WatchProcess(ctl, *arguments)
+        eventually(lambda: 24 in second.seen, description="the missed events")
         assert second.end(2) == (130, "")
     assert second.seen in (list(range(19, 25)), list(range(20, 25))), (
         "the last event may be redelivered"

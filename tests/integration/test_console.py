@@ -37,14 +37,14 @@ def clerk(client, agent_id):
 
 
 def test_home_page_lists_agents_with_their_last_activity(browser, clerk):
-    page = browser.get_when("request 1 was open", "/")
+    page = browser.wait_for_text("request 1 was open", "/")
     assert f'href="/agent?id={clerk}"' in page
     # A node that was too busy to respond is counted on a later request.
-    browser.get_when("3 of 3 nodes", "/")
+    browser.wait_for_text("3 of 3 nodes", "/")
 
 
 def test_commit_view_shows_changes_reads_and_state(browser, clerk):
-    page = browser.get_when("<b>3</b> of 3", f"/agent?id={clerk}")
+    page = browser.wait_for_text("<b>3</b> of 3", f"/agent?id={clerk}")
     assert "What it read" in page
     assert '<i>limit</i> <span class="cut">100</span> → <span class="add">1000</span>' in page
     assert "by import: of policy.csv" in page
@@ -58,7 +58,7 @@ def test_recorded_calls_appear_in_the_timeline_and_the_commit_view(browser, clie
     client.put(agent_id, "runs/trip 1/calls/000001", call, **metadata)
     client.put(agent_id, "note", "dry")
     summary = "model gpt-5: 1.4 s, 812 + 96 tokens, cost 0.25"
-    page = browser.get_when("<b>2</b> of 2", f"/agent?id={agent_id}")
+    page = browser.wait_for_text("<b>2</b> of 2", f"/agent?id={agent_id}")
     assert page.count(summary) == 1
     at = next(iter(client.replay(agent_id, limit=1))).commit_ts
     detail = browser.get(f"/selection?id={agent_id}&at={at}").text
@@ -68,7 +68,7 @@ def test_recorded_calls_appear_in_the_timeline_and_the_commit_view(browser, clie
 
 def test_earlier_commit_shows_the_state_at_that_time(browser, client, clerk):
     first = next(iter(client.replay(clerk, limit=1))).commit_ts
-    page = browser.get_when("<b>1</b> of 3", f"/selection?id={clerk}&at={first}")
+    page = browser.wait_for_text("<b>1</b> of 3", f"/selection?id={clerk}&at={first}")
     assert "{<i>limit: </i>100}" in page
     assert "decision" not in page
 
@@ -78,7 +78,7 @@ def test_names_with_special_characters_are_escaped(browser, client, name):
     client.put(name, "</pre><script>", "<script>", actor="<b>", reason="onerror=", run_id=name)
     client.put(name, "k", 1, actor="recorder", run_id=name)
     for path in ("agent?id", "run?run"):
-        page = browser.get_when("onerror=", f"/{path}={quote(name, safe='')}")
+        page = browser.wait_for_text("onerror=", f"/{path}={quote(name, safe='')}")
         assert "<script>" not in page
 
 
@@ -127,7 +127,7 @@ def test_content_security_policy_blocks_external_resources(browser):
 )
 def test_each_page_shows_its_content(browser, client, clerk, path, expected):
     client.put(clerk, "note", "closed", run_id=clerk, reason="decided by hand")
-    page = browser.get_when(expected, path.format(clerk))
+    page = browser.wait_for_text(expected, path.format(clerk))
     assert "<h1>" in page
 
 
@@ -153,17 +153,17 @@ def test_resubmitted_form_does_not_overwrite_a_newer_version(browser, client, cl
     path = f"/change?do=write&id={clerk}&key=policy"
     fields = {"value": '{"limit": 5}', "version": "2"}
     client.put(clerk, "policy", {"limit": 7})
-    browser.get_when("v3", f"/key?id={clerk}&key=policy")
-    again = browser.get(path, form(**fields), origin=browser.base).text
-    assert 'name="version" value="2"' in again
+    browser.wait_for_text("v3", f"/key?id={clerk}&key=policy")
+    repeated = browser.get(path, form(**fields), origin=browser.base).text
+    assert 'name="version" value="2"' in repeated
     page = browser.get(path, form(**fields, reason="x"), origin=browser.base).text
     assert "expected version 2" in page
     assert 'name="version" value="3"' in page
 
 
-@pytest.mark.parametrize("do", ["restore", "revert"])
-def test_rollback_and_revert_require_a_commit(browser, client, clerk, do):
-    response = browser.get(f"/change?do={do}&id={clerk}", form(reason="x"), origin=browser.base)
+@pytest.mark.parametrize("action", ["restore", "revert"])
+def test_rollback_and_revert_require_a_commit(browser, client, clerk, action):
+    response = browser.get(f"/change?do={action}&id={clerk}", form(reason="x"), origin=browser.base)
     assert (response.status, "does not specify a commit" in response.text) == (409, True)
     assert client.get(clerk, "policy") == {"limit": 1000}
 
@@ -172,7 +172,7 @@ def test_a_removed_agent_can_be_found_and_erased(browser, client, clerk):
     client.fork(clerk, f"{clerk}/copy")
     client.put(f"{clerk}/copy", "policy", {"limit": 1})
     removed_at = client.remove_agent(clerk)
-    browser.get_when(f"do=erase-all&amp;id={clerk}", f"/removed?prefix={clerk}")
+    browser.wait_for_text(f"do=erase-all&amp;id={clerk}", f"/removed?prefix={clerk}")
     path = f"/change?do=erase-all&id={clerk}"
     planned = browser.get(path).text
     assert "This erases 3 version(s) of 2 key(s)" in planned
@@ -212,7 +212,7 @@ def test_merge_asks_to_resolve_conflicts(browser, client, clerk):
 
 def test_values_are_downloads_and_never_rendered(browser, client, agent_id):
     client.put(agent_id, "page", "<script>alert(1)</script>")
-    browser.get_when("v1", f"/key?id={agent_id}&key=page")
+    browser.wait_for_text("v1", f"/key?id={agent_id}&key=page")
     response = browser.get(f"/value?id={agent_id}&key=page")
     assert response.headers["content-disposition"].startswith("attachment")
     assert response.headers["content-type"] == "application/octet-stream"
@@ -221,7 +221,7 @@ def test_values_are_downloads_and_never_rendered(browser, client, agent_id):
 @pytest.mark.parametrize("query", ["", "{}", "run of {}", "1", "begins so"])
 def test_search_redirects_to_the_matching_page(browser, client, agent_id, query):
     client.put(agent_id, "k", 1, run_id=f"run of {agent_id}")
-    browser.get_when("1 of 1", f"/agent?id={agent_id}")
+    browser.wait_for_text("1 of 1", f"/agent?id={agent_id}")
     location = browser.get(f"/find?q={quote(query.format(agent_id))}").headers["location"]
     assert browser.get(location).status == 200
     assert location.partition("?")[0] == {"{}": "/agent", "run of {}": "/run", "1": "/agent"}.get(

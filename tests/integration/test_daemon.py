@@ -221,8 +221,8 @@ def test_in_memory_mode_is_disabled_by_zero(tmp_path):
 
 
 def test_node_waits_for_its_client_port_to_become_free(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        address = f"127.0.0.1:{taken.getsockname()[1]}"
+    with socket.create_server(("127.0.0.1", 0)) as occupied:
+        address = f"127.0.0.1:{occupied.getsockname()[1]}"
         node = Daemon("--listen", address, "--data", str(tmp_path / "data"))
         node.wait_for_output(f"The port is in use; waiting for it listen={address}")
     try:
@@ -258,8 +258,8 @@ def test_node_keeps_files_private_and_raises_its_file_descriptor_limit(tmp_path)
 
 
 def test_peer_port_in_use_is_a_startup_error(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        address = f"127.0.0.1:{taken.getsockname()[1]}"
+    with socket.create_server(("127.0.0.1", 0)) as occupied:
+        address = f"127.0.0.1:{occupied.getsockname()[1]}"
         output = startup_error(*on_loopback(tmp_path), "--peer-listen", address, code=75)
     assert address in output
 

@@ -38,10 +38,10 @@ class Bank:
     def __init__(self):
         self.charges = []
 
-    def charge(self, *, then=None):
+    def charge(self, *, callback=None):
         self.charges.append(len(self.charges) + 1)
-        if then is not None:
-            raise then
+        if callback is not None:
+            raise callback
         return {"receipt": self.charges[-1]}
 
 
@@ -76,7 +76,7 @@ def test_declared_failure_is_recorded_and_not_retried(client, agent_id):
     declined = ValueError("declined")
     with pytest.raises(ValueError, match="declined"):
         client.effect(
-            agent_id, "r", "charge", lambda: bank.charge(then=declined), failures=(ValueError,)
+            agent_id, "r", "charge", lambda: bank.charge(callback=declined), failures=(ValueError,)
         )
     with pytest.raises(EffectFailedError, match="declined"):
         client.effect(agent_id, "r", "charge", bank.charge)
@@ -90,7 +90,7 @@ def test_undeclared_exception_leaves_the_outcome_unknown_until_resolved(client, 
         return client.effect(agent_id, "r", "charge", bank.charge, **policy)
 
     with pytest.raises(TimeoutError):
-        client.effect(agent_id, "r", "charge", lambda: bank.charge(then=TimeoutError()))
+        client.effect(agent_id, "r", "charge", lambda: bank.charge(callback=TimeoutError()))
     with pytest.raises(EffectUnknownError) as unknown:
         attempt()
     assert client.unknown_effects(agent_id, "r") == [unknown.value.effect]
@@ -103,7 +103,7 @@ def test_undeclared_exception_leaves_the_outcome_unknown_until_resolved(client, 
 def test_operator_can_resolve_an_unknown_outcome(client, agent_id):
     bank = Bank()
     with pytest.raises(TimeoutError):
-        client.effect(agent_id, "r", "charge", lambda: bank.charge(then=TimeoutError()))
+        client.effect(agent_id, "r", "charge", lambda: bank.charge(callback=TimeoutError()))
     (effect,) = client.unknown_effects(agent_id)
     client.resolve_effect(agent_id, effect, result="seen on the statement")
     assert client.effect(agent_id, "r", "charge", bank.charge) == "seen on the statement"
@@ -112,7 +112,7 @@ def test_operator_can_resolve_an_unknown_outcome(client, agent_id):
 def test_concurrent_clients_run_the_effect_once(cluster, agent_id):
     url = cluster.endpoints
 
-    async def both():
+    async def run_both():
         charges = []
 
         async def charge():
@@ -130,7 +130,7 @@ def test_concurrent_clients_run_the_effect_once(cluster, agent_id):
         assert results == [1, 1]
         assert charges == [1]
 
-    asyncio.run(both())
+    asyncio.run(run_both())
 
 
 def test_async_client_accepts_a_synchronous_action(cluster, agent_id):
@@ -154,7 +154,7 @@ def test_claim_holder_runs_effects_through_its_claim(client, agent_id):
 
 def interrupt(client, agent_id):
     with pytest.raises(TimeoutError):
-        client.effect(agent_id, "r", "charge", lambda: Bank().charge(then=TimeoutError()))
+        client.effect(agent_id, "r", "charge", lambda: Bank().charge(callback=TimeoutError()))
 
 
 def reuse_for_fork(client, agent_id, start):

@@ -127,8 +127,8 @@ def test_erased_value_is_removed_from_every_disk_including_an_offline_node(tmp_p
         assert "; waiting for the disks of n1, n2, n3" in result.stderr
         cluster.restart(3)
 
-        again = client.erase("person", key="name", reason="is it gone?", timeout=60)
-        assert again.waiting == ()
+        second = client.erase("person", key="name", reason="is it gone?", timeout=60)
+        assert second.waiting == ()
         assert files_with(cluster, secret) == []
         assert client.list_keys("person") == client.list_keys("copy") == ["size"]
         assert client.get_state("person", "name", at=1).erased

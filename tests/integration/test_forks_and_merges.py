@@ -106,9 +106,9 @@ class TestForksAndMerges:
 
     def test_second_merge_applies_only_newer_changes(self, client, agent_id, forked):
         first = client.merge(forked, agent_id, strategy="target")
-        again = client.merge(forked, agent_id)
-        assert (again.written, again.commit_ts) == ((), None)
-        assert (again.base_agent_id, again.base_ts) == (forked, first.source_ts)
+        second_merge = client.merge(forked, agent_id)
+        assert (second_merge.written, second_merge.commit_ts) == ((), None)
+        assert (second_merge.base_agent_id, second_merge.base_ts) == (forked, first.source_ts)
         put(client, forked, "both", ["later"])
         put(client, agent_id, "same", ["mine"])
         with pytest.raises(MergeConflictError):
@@ -121,8 +121,8 @@ class TestForksAndMerges:
     def test_reverse_merge_uses_the_previous_merge_as_its_base(self, client, agent_id, forked):
         client.merge(forked, agent_id, strategy="source")
         put(client, agent_id, "ours", ["newer"])
-        back = client.merge(agent_id, forked)
-        assert {item.key for item in back.written} == {"ours"}
+        reverse_merge = client.merge(agent_id, forked)
+        assert {item.key for item in reverse_merge.written} == {"ours"}
         assert values_of(client, forked) == values_of(client, agent_id)
         assert not client.diff(agent_id, other=forked)
 

@@ -30,7 +30,7 @@ class RawClient:
         self.leader = self.find_leader()
 
     def find_leader(self):
-        leader = eventually(self._cluster.leader, what="a leader")
+        leader = eventually(self._cluster.leader, description="a leader")
         return self._cluster.node(leader).client_address
 
     def call(self, address, method, /, **fields):
@@ -71,7 +71,7 @@ class RawClient:
                     raise
                 self.leader = self.find_leader()
 
-        return eventually(attempt, what="a commit")
+        return eventually(attempt, description="a commit")
 
     def close(self):
         for channel in self._channels.values():
@@ -132,7 +132,7 @@ def test_every_node_returns_the_same_verifiable_history(client, agent_id):
                 client.call(address, HISTORY["Resolve"], consistency=STALE).served_at >= last
             ),
             timeout_s=WAIT_S,
-            what=f"{address} to catch up",
+            description=f"{address} to catch up",
         )
         assert responses_from(address) == responses_from(client.leader)
         verified = client.call(address, HISTORY["Verify"])[-1]

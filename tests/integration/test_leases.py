@@ -60,13 +60,13 @@ def test_lease_has_one_holder_and_others_wait(client):
 
     # The TTL is far longer than the test, so only the release can free the lease.
     with client.lease("a", "lock", holder="first", ttl=3600) as lease:
-        waiting = threading.Thread(target=second)
-        waiting.start()
+        waiter = threading.Thread(target=second)
+        waiter.start()
         time.sleep(0.3)
         (held,) = client.list_leases("a")
         assert (held.holder, held.commit_ts) == ("first", lease.token.commit_ts)
         order.append("first")
-    waiting.join(60)
+    waiter.join(60)
     assert order == ["first", "second"]
     assert client.list_leases() == []
 
@@ -194,8 +194,8 @@ def test_history_records_claims_and_expirations(client):
     events = list(client.replay("a", with_proof=True))
     (expired,) = [event for event in events if event.txn_id == "expired"]
     assert expired.operations[0].deleted
-    taken, _, ended = [str(event) for event in events if event is not expired]
-    assert ["claim acquired by owner" in taken, "claim ended" in ended] == [True, True]
+    acquired, _, ended = [str(event) for event in events if event is not expired]
+    assert ["claim acquired by owner" in acquired, "claim ended" in ended] == [True, True]
     assert [version.exists for version in client.history("a", "k")] == [True, False]
     assert client.explain("a", "k").root.txn_id == "expired"
     assert [*client.verify()][-1].ok

@@ -50,8 +50,8 @@ def test_cluster_lifecycle_from_the_command_line(tmp_path):
             one_down = _run("status", "--data", data)
             assert one_down.returncode == 1
             assert re.search(r"^n2 .* not running$", one_down.stdout, re.MULTILINE)
-            again = _run("kill", "2", "--data", data)
-            assert (again.returncode, again.stderr) == (
+            output = _run("kill", "2", "--data", data)
+            assert (output.returncode, output.stderr) == (
                 1,
                 "local_cluster: n2 is not running: there is nothing to kill\n",
             )
@@ -104,9 +104,9 @@ def test_ports_are_reserved_before_the_cluster_starts(monkeypatch):
 
 def test_port_in_use_is_reported_and_nothing_starts(tmp_path):
     base = free_base_port(1)
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", base))
-        taken.listen()
+    with socket.socket() as occupied:
+        occupied.bind(("127.0.0.1", base))
+        occupied.listen()
         result = _run("start", "--nodes", "1", "--base-port", str(base), "--data", tmp_path / "c")
     assert result.returncode == 1
     assert f"127.0.0.1:{base}, which n1 needs, is in use" in result.stderr
@@ -114,11 +114,11 @@ def test_port_in_use_is_reported_and_nothing_starts(tmp_path):
 
 
 def test_concurrent_starts_launch_the_cluster_once(tmp_path, monkeypatch):
-    both, started, start = Barrier(2), [], Process.start
+    barrier, started, start = Barrier(2), [], Process.start
 
     def check_ports(_):
         with suppress(BrokenBarrierError):  # the second start is blocked by the lock
-            both.wait(0.5)
+            barrier.wait(0.5)
 
     monkeypatch.setattr(Node, "check_ports", check_ports)
     monkeypatch.setattr(Process, "start", lambda *names: started.append(names) or start(*names))
@@ -217,7 +217,7 @@ def test_a_killed_node_leaves_no_zombie_behind(fresh_cluster):
     cluster = fresh_cluster(nodes=1)
     pid = cluster.node(1).pid()
     cluster.kill(1)
-    eventually(lambda: not Path(f"/proc/{pid}").exists(), what=f"process {pid} to exit")
+    eventually(lambda: not Path(f"/proc/{pid}").exists(), description=f"process {pid} to exit")
 
 
 def test_environment_settings_do_not_reach_the_nodes(fresh_cluster, monkeypatch):
@@ -235,7 +235,7 @@ def test_temporary_cluster_survives_a_kill_and_cleans_up():
             lambda: all(
                 report.status and report.status.commit_ts == 1 for report in cluster.reports()
             ),
-            what="the write applied by all",
+            description="the write applied by all",
         )
         cluster.kill(1)
         # A stopped process must not block the cleanup.
@@ -262,17 +262,17 @@ def test_temporary_cluster_exits_when_its_parent_is_killed(tmp_path):
         cluster = LocalCluster(parent.stdout.readline().strip())
         assert cluster.node(1).pid() is not None
         parent.kill()
-    eventually(lambda: cluster.node(1).pid() is None, what="the node to exit")
+    eventually(lambda: cluster.node(1).pid() is None, description="the node to exit")
 
 
 def test_node_inherits_no_file_descriptors(tmp_path):
-    reading, writing = os.pipe()
-    os.set_inheritable(writing, True)
+    read_end, write_end = os.pipe()
+    os.set_inheritable(write_end, True)
     process = Process.start(["/bin/sleep", "60"], tmp_path / "log")
-    os.close(writing)
+    os.close(write_end)
     try:
-        assert select.select([reading], [], [], 30)[0], "the process keeps the pipe open"
+        assert select.select([read_end], [], [], 30)[0], "the process keeps the pipe open"
     finally:
         os.kill(process.pid, signal.SIGKILL)
         os.waitpid(process.pid, 0)
-        os.close(reading)
+        os.close(read_end)

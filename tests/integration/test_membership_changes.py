@@ -17,12 +17,12 @@ def status_of(cluster: LocalCluster, number: int) -> object:
     def read_status() -> object:
         return next(r.status for r in cluster.reports() if r.node.number == number)
 
-    return eventually(read_status, what=f"the status of n{number}")
+    return eventually(read_status, description=f"the status of n{number}")
 
 
 def members_of(cluster: LocalCluster) -> set[str]:
     """Return the member names that the leader reports."""
-    leader = eventually(cluster.leader, what="a leader")
+    leader = eventually(cluster.leader, description="a leader")
     return {member.name for member in status_of(cluster, leader).members}
 
 
@@ -36,7 +36,7 @@ def test_node_joins_and_another_leaves_under_load(fresh_cluster: StartCluster) -
             cluster.join(4)
             members.add(client, cluster.node(4).peer_address)
             members.remove(client, "n1")
-            eventually(lambda: status_of(cluster, 1).role == "removed", what="n1 removed")
+            eventually(lambda: status_of(cluster, 1).role == "removed", description="n1 removed")
         finally:
             writers.stop()
         assert members_of(cluster) == {"n2", "n3", "n4"}
@@ -59,7 +59,7 @@ def test_a_lost_node_is_replaced_under_a_new_name(fresh_cluster: StartCluster) -
         assert members_of(cluster) == {"n1", "n2", "n4"}
         eventually(
             lambda: status_of(cluster, 4).commit_ts == status_of(cluster, 1).commit_ts,
-            what="the new node's history",
+            description="the new node's history",
         )
 
 

@@ -66,7 +66,7 @@ def test_random_kills_lose_and_duplicate_nothing(fresh_cluster: StartCluster, se
         print(f"{kills} kills, {writers.acknowledged_count} acknowledged writes")
         assert kills >= KILLS_MIN
         assert writers.acknowledged_count >= ACKNOWLEDGED_MIN
-    eventually(lambda: replicas_agree(cluster), what="equal chain heads")
+    eventually(lambda: replicas_agree(cluster), description="equal chain heads")
 
 
 @pytest.mark.slow
@@ -77,7 +77,7 @@ def test_waiting_client_commits_after_the_leader_dies(fresh_cluster: StartCluste
     cluster = fresh_cluster(nodes=3)
     with Statehouse(cluster.endpoints, timeout=60) as client:
         for number in range(LEADER_KILLS):
-            leader = eventually(cluster.leader, what="a leader")
+            leader = eventually(cluster.leader, description="a leader")
             cluster.kill(leader)
             with client.begin_transaction() as tx:
                 tx.write(AGENT, "after-failover", {"value": number})

@@ -82,8 +82,8 @@ def test_survivor_becomes_a_new_cluster_that_can_grow(lost_cluster, tmp_path):
     assert f"up to commit {COMMITS} of " in created.stdout
     assert fingerprint(source) == before
 
-    again = recover("--from", source, "--new-cluster", *node)
-    assert (again.returncode, "is not empty" in again.stderr) == (1, True)
+    page = recover("--from", source, "--new-cluster", *node)
+    assert (page.returncode, "is not empty" in page.stderr) == (1, True)
 
     join_command = [*DAEMON, "--name", "n2", "--join", "--peer-listen", other]
     join_command += ["--listen", "127.0.0.1:0", "--data", str(tmp_path / "n2")]
@@ -142,7 +142,7 @@ def test_removed_node_neither_starts_nor_becomes_a_new_cluster(lost_cluster, tmp
         directory.store(msgspec.structs.replace(directory.load(), removed=True))
         directory.close()
     started = cluster.spawn(1)
-    eventually(lambda: cluster.node(1).pid() is None, what=f"process {started} to exit")
+    eventually(lambda: cluster.node(1).pid() is None, description=f"process {started} to exit")
     assert "n1 was removed from cluster" in cluster.node(1).log.read_text()
     rejected = recover("--from", cluster.node(1).data, "--new-cluster", "--data", tmp_path / "x")
     assert "n1 is recorded as removed" in rejected.stderr

@@ -15,7 +15,7 @@ from statehouse_proto.services import STATE_SERVICE, methods
 from statehouse import Statehouse
 from tests.conftest import StartCluster
 from tests.helpers import future_release, markdown, members
-from tests.helpers.future_release import LEVEL, TWICE
+from tests.helpers.future_release import LEVEL, WRITE_TWICE
 from tests.helpers.machines import section
 from tests.helpers.waiting import eventually
 from tests.helpers.workload import AGENT, Writers, check_history
@@ -49,7 +49,7 @@ def write_twice(cluster: LocalCluster, sequence: int) -> str:
     operation = {"namespace": "new", "agent_id": "a", "key": "k", "value": {"raw": b"ab"}}
     request = method.request(
         op_id={"client_id": b"client-of-a-test", "sequence": sequence},
-        operations=[{**operation, "action": TWICE}],
+        operations=[{**operation, "action": WRITE_TWICE}],
     )
     with grpc.insecure_channel(cluster.node(leader).client_address) as channel:
         try:
@@ -74,13 +74,17 @@ def test_clients_keep_writing_during_a_rolling_upgrade(
             upgrade(cluster, number)
         members.transfer_leadership(client, "n2")
         expected = f"the cluster has {LEVEL - 1}; nothing was written: run a newer release on n3"
-        eventually(lambda: write_twice(cluster, 1).endswith(expected), what="an error naming n3")
+        eventually(
+            lambda: write_twice(cluster, 1).endswith(expected), description="an error naming n3"
+        )
         last_before = client.cluster.status().commit_ts
         upgrade(cluster, 3)
-        eventually(lambda: client.cluster.status().level == LEVEL, what="the level raised")
+        eventually(lambda: client.cluster.status().level == LEVEL, description="the level raised")
         first_after = client.put("upgrade", "raised", True)
         # The leader may have changed; retrying is safe because the op ID is the same.
-        eventually(lambda: write_twice(cluster, 2) == "", what="the new action to be accepted")
+        eventually(
+            lambda: write_twice(cluster, 2) == "", description="the new action to be accepted"
+        )
         assert client.get("a", "k", namespace="new") == b"abab"
 
         writers.stop()
@@ -99,7 +103,7 @@ def test_clients_keep_writing_during_a_rolling_upgrade(
             assert all(result.ok for result in results)
             return len({(result.through, result.chain_hash) for result in results}) == 1
 
-        eventually(replicas_agree, what="the same history on all nodes")
+        eventually(replicas_agree, description="the same history on all nodes")
 
         cluster.stop_node(1)
         cluster.spawn(1)
@@ -142,4 +146,4 @@ def test_upgrade_guide(fresh_cluster: StartCluster, tmp_path: Path) -> None:
         replacements=replacements,
     )
     with cluster.client() as client:
-        eventually(lambda: client.cluster.status().level == LEVEL, what="the level raised")
+        eventually(lambda: client.cluster.status().level == LEVEL, description="the level raised")

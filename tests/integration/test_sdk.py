@@ -85,8 +85,8 @@ class TestValuesAndPoints:
         put(client, agent_id, "none", None)
         assert repr(client.get_state(agent_id, "json").value) == repr(value)
         assert client.get_state(agent_id, "raw").value == b"\x00\xff"
-        none = client.get_state(agent_id, "none")
-        assert (none.value, none.exists) == (None, True)
+        null = client.get_state(agent_id, "none")
+        assert (null.value, null.exists) == (None, True)
 
     def test_names_may_contain_separator_characters(self, client: Statehouse, agent_id: str):
         put(client, f"{agent_id}:x", "y", 1)
@@ -185,14 +185,14 @@ class TestFailures:
         cluster = fresh_cluster()
         with Statehouse(cluster.endpoints) as client:
             put(client, agent_id, "before")
-            leader = eventually(cluster.leader, what="a leader")
+            leader = eventually(cluster.leader, description="a leader")
             watcher = Watcher(client, agent_id)
             with paused(cluster.node(leader).pid()):
                 for number in range(20):
                     put(client, agent_id, f"k{number}")
                 assert client.get_state(agent_id, "k19").version == 1
                 expected = ["before", *(f"k{number}" for number in range(20))]
-                eventually(lambda: watcher.keys == expected, what="all events received")
+                eventually(lambda: watcher.keys == expected, description="all events received")
             put(client, agent_id, "after")
             assert client.get_state(agent_id, "after").version == 1
             eventually(lambda: watcher.keys == [*expected, "after"])
@@ -206,7 +206,7 @@ class TestFailures:
         with Statehouse(cluster.endpoints) as default_client, cluster.client(timeout=4) as client:
             put(default_client, agent_id, "k", 1)
             eventually(lambda: client.get_state(agent_id, "k").exists)
-            survivor = eventually(cluster.leader, what="a leader")
+            survivor = eventually(cluster.leader, description="a leader")
             others = [number for number in (1, 2, 3) if number != survivor]
             for number in others:
                 cluster.kill(number)
@@ -263,7 +263,7 @@ class TestClusterOperations:
         cluster = fresh_cluster()
         with Statehouse(cluster.endpoints) as client:
             put(client, agent_id, "k")
-            leader = eventually(cluster.leader, what="a leader")
+            leader = eventually(cluster.leader, description="a leader")
             successor = next(f"n{number}" for number in (1, 2, 3) if number != leader)
 
             def transfer() -> Leader | None:

@@ -121,15 +121,15 @@ def test_leader_failure_mid_stream_loses_and_duplicates_nothing(
                 before = writers.acknowledged_count
                 eventually(
                     lambda before=before: writers.acknowledged_count > before + 500,
-                    what="500 more commits",
+                    description="500 more commits",
                 )
-                leader = eventually(cluster.leader, what="a leader")
+                leader = eventually(cluster.leader, description="a leader")
                 cluster.kill(leader)
                 cluster.spawn(leader)
             before = writers.acknowledged_count
             eventually(
                 lambda: writers.acknowledged_count > before + 500,
-                what="500 more commits",
+                description="500 more commits",
             )
         finally:
             writers.stop()
@@ -145,11 +145,11 @@ def test_graceful_leader_stop_fails_no_call_on_open_streams(
         writers = Writers(client, 8)
         writers.start()
         try:
-            eventually(lambda: writers.acknowledged_count > 50, what="some commits")
-            leader = eventually(cluster.leader, what="a leader")
+            eventually(lambda: writers.acknowledged_count > 50, description="some commits")
+            leader = eventually(cluster.leader, description="a leader")
             cluster.stop_node(leader)
             before = writers.acknowledged_count
-            eventually(lambda: writers.acknowledged_count > before + 50, what="more commits")
+            eventually(lambda: writers.acknowledged_count > before + 50, description="more commits")
         finally:
             writers.stop()
         rejected = {value for writer in writers.outcomes.values() for value in writer.rejected}

@@ -23,7 +23,7 @@ from statehouse_proto.services import V1_SERVICE, methods
 from statehouse import AsyncStatehouse, Statehouse, _x509
 from tests.helpers import members
 from tests.helpers.agents import error_message
-from tests.helpers.certificates import Authority
+from tests.helpers.certificates import CertificateAuthority
 from tests.helpers.machines import Machines
 from tests.helpers.stalls import StallDetector
 from tests.helpers.waiting import eventually
@@ -93,7 +93,7 @@ class BackgroundWriters:
         goals = {name: len(written) + 10 for name, written in self.written.items()}
         eventually(
             lambda: all(len(self.written[name]) > goals[name] for name in goals),
-            what="more writes of both",
+            description="more writes of both",
         )
 
 
@@ -108,7 +108,7 @@ def test_certificates_and_ca_are_rotated_while_clients_write(machines):
             # New connections need a certificate from the new CA.
             eventually(
                 lambda: all(member.connected for member in admin.cluster.status().members),
-                what="all nodes to reconnect",
+                description="all nodes to reconnect",
             )
             members.transfer_leadership(admin, name)
             writers.wait_for_progress()
@@ -146,7 +146,7 @@ def test_clients_without_valid_credentials_are_rejected(machines, tmp_path, monk
     with Statehouse(address, timeout=2) as plain:
         eventually(lambda: "credentials missing" in error_message(plain.get, "scout", "goal"))
     ca = cluster_ca(machines, tmp_path)
-    foreign = Authority(tmp_path).make("user/ada", hosts=())
+    foreign = CertificateAuthority(tmp_path).make("user/ada", hosts=())
     # A certificate that a corporate CA issued for another purpose.
     monkeypatch.setattr(_x509, "OWNER_URI_PREFIX", "https://corp/")
     nameless = ca.make("user/ada", hosts=())
@@ -178,7 +178,7 @@ CALLERS = {
 def cluster_ca(machines, directory):
     """Return a test CA that signs with the cluster's CA key."""
     secure = machines.directory / "certs"
-    return Authority(
+    return CertificateAuthority(
         directory, KeyPair((secure / "ca.crt").read_bytes(), (secure / "ca.key").read_bytes())
     )
 
@@ -198,7 +198,7 @@ def handshake(machines, context, stack):
 
 @pytest.mark.parametrize("caller", CALLERS)
 def test_client_port_accepts_only_valid_user_certificates(machines, tmp_path, caller):
-    context = CALLERS[caller](cluster_ca(machines, tmp_path), Authority(tmp_path))
+    context = CALLERS[caller](cluster_ca(machines, tmp_path), CertificateAuthority(tmp_path))
     with ExitStack() as stack:
         assert bool(handshake(machines, context, stack)) == (caller == "a user")
 
@@ -255,7 +255,7 @@ def test_plaintext_client_connects_through_the_proxy(machines):
 
 
 def test_handshake_flood_on_the_peer_ports_causes_no_election(machines, tmp_path):
-    context, stopped, count = Authority(tmp_path).context(None), threading.Event(), []
+    context, stopped, count = CertificateAuthority(tmp_path).context(None), threading.Event(), []
 
     def handshake_in_a_loop(address):
         host, _, port = address.rpartition(":")

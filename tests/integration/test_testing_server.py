@@ -67,8 +67,8 @@ def test_server_exits_when_its_parent_is_killed(temporary):
         url, pid = parent.stdout.readline().split()
         assert processes.is_listening(url)
         parent.send_signal(signal.SIGKILL)
-    eventually(lambda: list(temporary.iterdir()) == [], what="the data is removed")
-    eventually(lambda: has_exited(pid), what="the node exits")
+    eventually(lambda: list(temporary.iterdir()) == [], description="the data is removed")
+    eventually(lambda: has_exited(pid), description="the node exits")
 
 
 def has_exited(pid):

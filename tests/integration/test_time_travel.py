@@ -83,19 +83,19 @@ class TestAsOf:
         assert [label.name for label in client.list_labels(agent_id)] == ["a"]
         with pytest.raises(LabelNotFoundError, match="b"):
             client.delete_label(agent_id, "b")
-        marks = [
+        changes = [
             operation.system_change
             for event in client.replay(agent_id)
             for operation in event.operations
             if operation.system_change
         ]
-        assert [(mark.name, bool(mark.commit_ts)) for mark in marks] == [
+        assert [(change.name, bool(change.commit_ts)) for change in changes] == [
             ("b", True),
             ("a", True),
             ("b", True),
             ("b", False),
         ]
-        assert all(isinstance(mark, LabelChange) for mark in marks)
+        assert all(isinstance(change, LabelChange) for change in changes)
         assert client.list_keys(agent_id) == ["k"]
 
     def test_a_transaction_can_set_a_label(self, client, agent_id):

@@ -57,7 +57,7 @@ class TestWatch:
             put(client, agent_id, "k", next(numbers))
             return bool(seen)
 
-        eventually(has_event, what="an event that was committed after the watch began")
+        eventually(has_event, description="an event that was committed after the watch began")
         thread.join(30)
         assert seen[0].operations[0].value >= 2
         watch.close()
@@ -191,9 +191,9 @@ def test_watch_and_subscription_survive_failovers_without_gaps_or_duplicates(
             eventually(
                 lambda before=before: failures or len(committed) >= before + COMMITS_BETWEEN_KILLS,
                 timeout_s=60,
-                what="commits between two leader kills",
+                description="commits between two leader kills",
             )
-            leader = eventually(cluster.leader, what="a leader")
+            leader = eventually(cluster.leader, description="a leader")
             cluster.kill(leader)
             cluster.spawn(leader)
         enough.set()

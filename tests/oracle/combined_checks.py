@@ -38,19 +38,21 @@ def texts_of(versions):
 def operation_of(operation):
     """Converts an operation of a replayed event to the oracle's form."""
     names = {"namespace": operation.namespace, "agent": operation.agent_id}
-    match mark := operation.system_change:
+    match change := operation.system_change:
         case None if operation.deleted:
             return writing.delete(operation.key, **names)
         case None:
             return writing.write(operation.key, json.dumps(operation.value).encode(), **names)
         case statehouse.models.UserChange() | statehouse.models.RoleChange():
-            key = f"{mark.kind}/{mark.name}"
+            key = f"{change.kind}/{change.name}"
             return Operation(access.NAMESPACE, access.AGENT, key, Kind.JSON.value, b"null")
         case statehouse.models.ErasureChange():
-            return writing.mark(system_records.Erasure(mark.key, mark.prefix, mark.before), **names)
-    kind = getattr(system_records, type(mark).__name__.removesuffix("Change"))
-    fields = {name: getattr(mark, name) for name in kind.__struct_fields__}
-    return writing.mark(kind(**fields), **names)
+            return writing.system_operation(
+                system_records.Erasure(change.key, change.prefix, change.before), **names
+            )
+    kind = getattr(system_records, type(change).__name__.removesuffix("Change"))
+    fields = {name: getattr(change, name) for name in kind.__struct_fields__}
+    return writing.system_operation(kind(**fields), **names)
 
 
 def _summary(record):
@@ -67,32 +69,32 @@ def summaries(records):
 
 
 @contextmanager
-def _trimmed_only_if(is_allowed, where):
+def _trimmed_only_if(is_allowed, context):
     try:
         yield
     except TrimmedError as error:
         if not is_allowed():
-            raise AssertionError(f"retention must keep {where}: {error}") from error
+            raise AssertionError(f"retention must keep {context}: {error}") from error
 
 
 def check_reads(client, model, agent, at, key, prefix, *, verified):
     """Reads of keys and lists, now (`at` is None) or at an earlier point."""
-    where = f"agent {agent!r} at {at}, key {key!r}, prefix {prefix!r}"
+    context = f"agent {agent!r} at {at}, key {key!r}, prefix {prefix!r}"
     options = {"at": at, "verified": verified}
     records = model.records(agent, prefix, at)
 
     def may_be_trimmed():
         return at is not None and model.may_be_trimmed(agent, at)
 
-    with _trimmed_only_if(may_be_trimmed, where):
+    with _trimmed_only_if(may_be_trimmed, context):
         result = client.get_state(agent, key, **options)
-        check(f"get, {where}", _summary(result), _summary(model.record(agent, key, at)))
+        check(f"get, {context}", _summary(result), _summary(model.record(agent, key, at)))
         check("the last commit", result.served_at, model.commit_ts if at is None else at)
-    with _trimmed_only_if(may_be_trimmed, where):
+    with _trimmed_only_if(may_be_trimmed, context):
         results = client.scan_prefix(agent, prefix, **options)
-        check(f"scan, {where}", summaries(results), summaries(records))
+        check(f"scan, {context}", summaries(results), summaries(records))
         page = client.list_keys(agent, prefix=prefix, limit=2, reverse=True, **options)
-        check(f"last page, {where}", page, [record.key for record in reversed(records)][:2])
+        check(f"last page, {context}", page, [record.key for record in reversed(records)][:2])
 
 
 def check_diff(client, model, agent, at, other):
@@ -158,9 +160,9 @@ def check_replay(client, model, agent, prefix):
     replayed = statehouse.replay_state(events).records.values()
     subject = f"replay_state of {agent!r}, prefix {prefix!r}"
     check(subject, summaries(replayed), summaries(model.records(agent, prefix)))
-    shown = set(TEXT.findall(repr([event.operations for event in events])))
+    texts = set(TEXT.findall(repr([event.operations for event in events])))
     check(
-        f"erased values in the replay of {agent!r}", shown - texts_of(model.reachable(agent)), set()
+        f"erased values in the replay of {agent!r}", texts - texts_of(model.reachable(agent)), set()
     )
 
 
@@ -185,9 +187,9 @@ def check_blame(client, model, agent):
 
 def check_explain(client, model, agent, key):
     explanation = client.explain(agent, key)
-    shown = set(TEXT.findall(repr(explanation)))
+    texts = set(TEXT.findall(repr(explanation)))
     check(
-        f"erased values in explain of {key!r} in {agent!r}", shown - texts_of(model.versions), set()
+        f"erased values in explain of {key!r} in {agent!r}", texts - texts_of(model.versions), set()
     )
     if key in model.state(agent):
         root = explanation.root.commit_ts

@@ -45,7 +45,7 @@ WEIGHTS = {
     "claim": 1,
     "effect": 7,
     "watch": 3,
-    "trespass": 2,
+    "attempt_forbidden_access": 2,
     "set_rule": 3,
 }
 ERRORS = {
@@ -111,34 +111,34 @@ class Steps:
 
     # -- Comparing with the oracle
 
-    def attempt(self, call, must=(), may=()):
+    def attempt(self, call, required=(), allowed=()):
         """Returns the result of a call, or REJECTED.
 
-        `must` lists errors of which one is required, and `may` those that are allowed.
+        The call must raise one of the `required` errors, if any, and may raise an `allowed` one.
         """
         try:
             result = call()
         except sdk.StatehouseError as error:
             kind = type(error.cause if type(error) is sdk.TransactionAbortedError else error)
-            if kind not in (*must, *may):
+            if kind not in (*required, *allowed):
                 raise
             self.counts[kind.__name__] += 1
             self.trace[-1] += f" -> {kind.__name__}"
             return REJECTED
-        require(not must, f"the call returned {result!r}; expected an error of {must}")
+        require(not required, f"the call returned {result!r}; expected an error of {required}")
         return result
 
     def trimmed(self, agent, at):
         return [sdk.TrimmedError] if self.model.may_be_trimmed(agent, at) else []
 
-    def commit_system_record(self, call, agent, mark, may=()):
+    def commit_system_record(self, call, agent, system_record, allowed=()):
         """Runs a call that commits one system record."""
-        operation = writing.mark(mark, agent=agent)
+        operation = writing.system_operation(system_record, agent=agent)
         reason = self.model.rejection(operation)
-        result = self.attempt(call, [ERRORS[reason]] if reason else [], may)
+        result = self.attempt(call, [ERRORS[reason]] if reason else [], allowed)
         if result is not REJECTED:
             self.model.commit(operation)
-            self.counts[type(mark).__name__.lower()] += 1
+            self.counts[type(system_record).__name__.lower()] += 1
         return result
 
     def adopt(self, has_ttl=lambda key: False):
@@ -206,7 +206,7 @@ class Steps:
         expected = self.model.commit(*operations, preconditions=conditions)
         if not isinstance(expected, Committed):
             error = ERRORS[expected] if isinstance(expected, Reason) else sdk.ConflictError
-            self.attempt(tx.commit, must=[error])
+            self.attempt(tx.commit, required=[error])
             return
         check("commit_ts", tx.commit(), expected.commit_ts)
         check("versions", tuple(tx.versions), expected.versions)
@@ -246,18 +246,18 @@ class Steps:
         tx.require(agent, key, **{option: True if option == "absent" else number})
         return writing.expect(key, expectation, number, agent=agent)
 
-    def put(self, call, agent, key, must=(), may=()):
+    def put(self, call, agent, key, required=(), allowed=()):
         """Runs `call(value)`, which writes one key."""
         value = self.text()
         self.log("put", agent, key, value)
-        if self.attempt(lambda: call(value), must, may) is not REJECTED:
+        if self.attempt(lambda: call(value), required, allowed) is not REJECTED:
             self.model.commit(writing.write(key, json.dumps(value).encode(), agent=agent))
 
     def race(self):
         """A transaction reads, another step runs, and the transaction tries to commit."""
         model, agent, target = self.model, self.agent(), self.agent()
         key, prefix, is_scan = self.key(agent), self.random.choice(PREFIXES), self.chance(0.5)
-        tx, began = self.client(agent, target).begin_transaction(), model.commit_ts
+        tx, snapshot_ts = self.client(agent, target).begin_transaction(), model.commit_ts
 
         def read_set():
             if is_scan:
@@ -277,7 +277,7 @@ class Steps:
             version.name[2].startswith(prefix if is_scan else key)
             or version.name[2] in system_records.NEVER_TRIMMED
             for version in model.versions
-            if version.commit_ts > began
+            if version.commit_ts > snapshot_ts
         )
 
         def commit(value):
@@ -296,8 +296,8 @@ class Steps:
         at = self.point(parent) if self.chance(0.5) else self.model.commit_ts
         client = self.client(parent, name)
         self.log("fork", parent, "at", at, "as", name)
-        mark, may = system_records.Fork(parent, at), self.trimmed(parent, at)
-        self.commit_system_record(lambda: client.fork(parent, name, at), name, mark, may)
+        fork, allowed = system_records.Fork(parent, at), self.trimmed(parent, at)
+        self.commit_system_record(lambda: client.fork(parent, name, at), name, fork, allowed)
 
     def remove(self, agent=None):
         agent = agent or self.agent()
@@ -326,7 +326,7 @@ class Steps:
         self.log(rule)
         self.node.skip_log()
         self.admin.set_retention(agents=agents, keys=keys, versions=versions, max_age=max_age)
-        self.model.commit(writing.mark(rule))
+        self.model.commit(writing.system_operation(rule))
         self.wait_for_retention()
 
     def wait_for_retention(self):
@@ -339,12 +339,14 @@ class Steps:
     def restore(self, agent=None):
         model, agent = self.model, agent or self.agent()
         at, prefix = self.point(agent), self.random.choice(PREFIXES)
-        then, now = model.state(agent, prefix, at), model.state(agent, prefix)
-        expected = {key: then.get(key) for key in then | now if then.get(key) != now.get(key)}
-        must = [sdk.InvalidRequestError for key in expected if model.is_erased(agent, key, at)]
+        earlier, now = model.state(agent, prefix, at), model.state(agent, prefix)
+        expected = {
+            key: earlier.get(key) for key in earlier | now if earlier.get(key) != now.get(key)
+        }
+        required = [sdk.InvalidRequestError for key in expected if model.is_erased(agent, key, at)]
         self.log("restore", agent, "at", at, repr(prefix))
-        client, may = self.client(agent), self.trimmed(agent, at)
-        result = self.attempt(lambda: client.rollback(agent, at, prefix=prefix), must, may)
+        client, allowed = self.client(agent), self.trimmed(agent, at)
+        result = self.attempt(lambda: client.rollback(agent, at, prefix=prefix), required, allowed)
         if result is not REJECTED:
             self._check_copies("restore", self.adopt_copies(agent, agent, at), expected)
 
@@ -361,12 +363,14 @@ class Steps:
         agent, commit_ts = chosen.name[1], chosen.commit_ts
         keys = [v.name[2] for v in writes if (v.name[1], v.commit_ts) == (agent, commit_ts)]
         current = [model.record(agent, key) for key in keys]
-        must = [sdk.ConflictError for record in current if record.commit_ts != commit_ts]
-        must += [sdk.InvalidRequestError for k in keys if model.is_erased(agent, k, commit_ts - 1)]
-        may = self.trimmed(agent, commit_ts - 1) + self.trimmed(agent, commit_ts)
+        required = [sdk.ConflictError for record in current if record.commit_ts != commit_ts]
+        required += [
+            sdk.InvalidRequestError for k in keys if model.is_erased(agent, k, commit_ts - 1)
+        ]
+        allowed = self.trimmed(agent, commit_ts - 1) + self.trimmed(agent, commit_ts)
         self.log("revert", agent, commit_ts)
         client, before = self.client(agent), model.state(agent, at=commit_ts - 1)
-        if self.attempt(lambda: client.revert(agent, commit_ts), must, may) is not REJECTED:
+        if self.attempt(lambda: client.revert(agent, commit_ts), required, allowed) is not REJECTED:
             written = self.adopt_copies(agent, agent, commit_ts - 1)
             self._check_copies("revert", written, {key: before.get(key) for key in keys})
 
@@ -395,21 +399,21 @@ class Steps:
             model.generation(model.name_of(generation)) is not generation
             for generation in contained
         )
-        may = [sdk.TrimmedError] if model.trimmable and is_reused else []
-        must = [] if (source, target) in related else [sdk.UnrelatedAgentsError]
-        plan = self.attempt(lambda: merge(dry_run=True), must, may)
+        allowed = [sdk.TrimmedError] if model.trimmable and is_reused else []
+        required = [] if (source, target) in related else [sdk.UnrelatedAgentsError]
+        plan = self.attempt(lambda: merge(dry_run=True), required, allowed)
         if plan is REJECTED:
             return
         is_first = not any(generation in contained for _, generation in model.merges)
         self._check_merge_plan(plan, source, target, prefix, is_first=is_first)
-        taken = [*plan.written, *(plan.conflicts if choice == "source" else ())]
-        expected = {change.key: model.state(source).get(change.key) for change in taken}
+        applied = [*plan.written, *(plan.conflicts if choice == "source" else ())]
+        expected = {change.key: model.state(source).get(change.key) for change in applied}
         is_committed = merge(strategy=choice).commit_ts is not None
         self._check_copies("merge", self.adopt_copies(target, source, model.commit_ts), expected)
         if is_committed:
             model.note_merge(source, target, prefix)
-        again = merge(dry_run=True)
-        check("a repeated merge", (again.written, again.conflicts), ((), ()))
+        repeated = merge(dry_run=True)
+        check("a repeated merge", (repeated.written, repeated.conflicts), ((), ()))
 
     def _check_merge_plan(self, plan, source, target, prefix, *, is_first):
         model = self.model
@@ -442,36 +446,42 @@ class Steps:
         scope = self.random.choice(
             [{"key": self.key(agent)}] * 2 + [{"prefix": self.random.choice(PREFIXES[2:])}, {}]
         )
-        mark = system_records.Erasure(**scope, before=self.point(agent) if self.chance(0.25) else 0)
-        options = {"before": mark.before, "forks": self.chance(0.3), "everything": not scope}
-        options["remove"] = not (scope or mark.before) and self.chance(0.4)
+        erasure = system_records.Erasure(
+            **scope, before=self.point(agent) if self.chance(0.25) else 0
+        )
+        options = {"before": erasure.before, "forks": self.chance(0.3), "everything": not scope}
+        options["remove"] = not (scope or erasure.before) and self.chance(0.4)
         client = self.client(agent)
         self.log("erase", agent, scope, options, "as the limited user" * (client is self.limited))
 
-        def erase(**more):
-            return client.erase(agent, **scope, **options, **more)
+        def erase(**overrides):
+            return client.erase(agent, **scope, **options, **overrides)
 
-        named = [v for v in model.reachable(agent) if _is_selected(v, mark, model.commit_ts + 1)]
-        must = [sdk.NotFoundError] if scope and not named else []
-        must = must if model.generations(agent) else [sdk.AgentNotFoundError]
-        is_trimmable = scope and all(identity(version) in model.trimmable for version in named)
+        selected = [
+            v for v in model.reachable(agent) if _is_selected(v, erasure, model.commit_ts + 1)
+        ]
+        required = [sdk.NotFoundError] if scope and not selected else []
+        required = required if model.generations(agent) else [sdk.AgentNotFoundError]
+        is_trimmable = scope and all(identity(version) in model.trimmable for version in selected)
         plan = self.attempt(
-            lambda: erase(dry_run=True), must, [sdk.NotFoundError] * bool(is_trimmable)
+            lambda: erase(dry_run=True), required, [sdk.NotFoundError] * bool(is_trimmable)
         )
         if plan is REJECTED:
-            self.attempt(erase, must or [sdk.NotFoundError])
+            self.attempt(erase, required or [sdk.NotFoundError])
             return
-        before = mark.before or model.commit_ts + 1
-        covered = {identity(v) for v in named if v.kind and v.commit_ts < before}
-        kept = covered - model.trimmable.keys()
+        before = erasure.before or model.commit_ts + 1
+        covered = {identity(v) for v in selected if v.kind and v.commit_ts < before}
+        retained = covered - model.trimmable.keys()
         require(
-            len(kept) <= plan.version_count <= len(covered),
+            len(retained) <= plan.version_count <= len(covered),
             f"{plan.version_count} versions in the dry run; it covers {sorted(covered)}",
         )
-        check("keys missing from the dry run", {key for _, key, *_ in kept} - {*plan.keys}, set())
+        check(
+            "keys missing from the dry run", {key for _, key, *_ in retained} - {*plan.keys}, set()
+        )
         result = erase(timeout=0)
-        self._adopt_erasure(agent, mark, result, options)
-        self._check_remaining(agent, mark, result, self.visible(client))
+        self._adopt_erasure(agent, erasure, result, options)
+        self._check_remaining(agent, erasure, result, self.visible(client))
         check(
             "the forks of the dry run",
             [f.agent for f in plan.forks],
@@ -480,31 +490,31 @@ class Steps:
         self.erasures.append(result.to_dict())
         self.counts["erasure"] += 1
 
-    def _adopt_erasure(self, agent, mark, result, options):
+    def _adopt_erasure(self, agent, erasure, result, options):
         model = self.model
         expected = []
         for name in [*(fork.agent for fork in result.forks), agent]:
-            expected.append(writing.mark(mark, agent=name))
+            expected.append(writing.system_operation(erasure, agent=name))
             if options["remove"] and model.exists(name):
-                expected.append(writing.mark(system_records.Removal(), agent=name))
+                expected.append(writing.system_operation(system_records.Removal(), agent=name))
         forks = {
             model.name_of(generation) for generation in model.descendants(agent) if options["forks"]
         }
         check("erased agents that are not forks", {f.agent for f in result.forks} - forks, set())
         check("the commits of the erasure", self.adopt(), expected)
 
-    def _check_remaining(self, agent, mark, result, visible):
+    def _check_remaining(self, agent, erasure, result, visible):
         """Every relative that stores a value under the erased keys is reported, and no other."""
         model, generations = self.model, self.model.generations(agent)
         stored = [
             version
             for version in model.versions
-            if version.kind and _is_selected(version, mark, model.commit_ts + 1)
+            if version.kind and _is_selected(version, erasure, model.commit_ts + 1)
         ]
         inherited = {
             identity(version)
             for version in model.reachable(agent)
-            if _is_selected(version, mark, mark.before or result.commit_ts)
+            if _is_selected(version, erasure, erasure.before or result.commit_ts)
         }
         relatives = {*generations, *model.descendants(agent)}
         relatives |= {
@@ -519,10 +529,10 @@ class Steps:
                 or model.generation(version.name[1], version.commit_ts) in relatives
             )
         }
-        named = {copy.agent for copy in result.remaining}
-        check(f"copies that {result} omits", holders & {*visible} - named, set())
-        check("reported without a copy", named - {version.name[1] for version in stored}, set())
-        check("named without permission", named - {*visible}, set())
+        reported = {copy.agent for copy in result.remaining}
+        check(f"copies that {result} omits", holders & {*visible} - reported, set())
+        check("reported without a copy", reported - {version.name[1] for version in stored}, set())
+        check("named without permission", reported - {*visible}, set())
         require(result.incomplete or holders <= {*visible}, f"{holders} hold copies: {result}")
 
     # -- Leases and effects
@@ -531,8 +541,8 @@ class Steps:
         held = [sdk.LeaseHeldError] if name in self.model.leases(agent) else []
         if self.attempt(lease.acquire, held) is REJECTED:
             return False
-        mark = system_records.Lease(name, "worker", LEASE_TTL_S * 10**6)
-        self.model.commit(writing.mark(mark, agent=agent))
+        lease_record = system_records.Lease(name, "worker", LEASE_TTL_S * 10**6)
+        self.model.commit(writing.system_operation(lease_record, agent=agent))
         require(not self.last_token or lease.token > self.last_token, f"token {lease.token}")
         self.last_token = lease.token
         self.counts["lease"] += 1
@@ -552,7 +562,7 @@ class Steps:
         if action == "end":
             lost = [] if name in model.leases(agent) else [sdk.LeaseLostError]
             if self.attempt(lambda: self.admin.revoke_lease(agent, name), lost) is not REJECTED:
-                model.commit(writing.mark(system_records.Lease(name), agent=agent))
+                model.commit(writing.system_operation(system_records.Lease(name), agent=agent))
             return
 
         def write(value):
@@ -573,7 +583,7 @@ class Steps:
         self.put(lambda value: admin.put(agent, "inbox/1", value), agent, "inbox/1")
         self.put(lambda value: claim.put("k", value), agent, "k")
         claim.release()
-        self.model.commit(writing.mark(system_records.Lease(""), agent=agent))
+        self.model.commit(writing.system_operation(system_records.Lease(""), agent=agent))
 
     def effect(self):
         model, agent, name = self.model, self.agent(), self.random.choice(["charge", "mail"])
@@ -652,7 +662,7 @@ class Steps:
         checks.check_events(f"watch of {agent!r}", model, events, expected)
         self.counts["watch"] += 1
 
-    def trespass(self):
+    def attempt_forbidden_access(self):
         """The limited user neither reads nor changes any other agent, not even through a fork."""
         user, own = self.limited, self.random.choice(PERMITTED)
         other = self.random.choice([agent for agent in AGENTS if agent not in PERMITTED])

@@ -31,13 +31,13 @@ class MemoryRows:
 
     def first(self, table, key):
         keys = sorted(self.tables[table])
-        place = bisect_left(keys, key)
-        return (keys[place], self.tables[table][keys[place]]) if place < len(keys) else None
+        index = bisect_left(keys, key)
+        return (keys[index], self.tables[table][keys[index]]) if index < len(keys) else None
 
     def last(self, table, key):
         keys = sorted(self.tables[table])
-        place = bisect_right(keys, key)
-        return (keys[place - 1], self.tables[table][keys[place - 1]]) if place else None
+        index = bisect_right(keys, key)
+        return (keys[index - 1], self.tables[table][keys[index - 1]]) if index else None
 
     def forward(self, table, start, prefix):
         keys = sorted(self.tables[table])

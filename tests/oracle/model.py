@@ -42,8 +42,8 @@ class Version:
 
     def is_selected(self, key, prefix, before):
         name = self.name[2]
-        is_meant = name == key if key else name.startswith(prefix) and name[:1] != "\x00"
-        return is_meant and self.commit_ts < before
+        is_selected = name == key if key else name.startswith(prefix) and name[:1] != "\x00"
+        return is_selected and self.commit_ts < before
 
     def erase(self):
         """Erases the value; its event still has the kind."""
@@ -130,9 +130,9 @@ class Model:
         if isinstance(written, Reason):
             return written
         numbers = []
-        for place, (operation, _) in enumerate(written):
+        for index, (operation, _) in enumerate(written):
             if operation is None:
-                skipped = created.operations[place]
+                skipped = created.operations[index]
                 numbers.append(self.get(name_of(skipped), commit_ts).version)
                 continue
             name = (operation.namespace, operation.agent_id, operation.key)
@@ -207,8 +207,8 @@ class Model:
         for _ in range(limits.RECEIPT_GROUPS_EXPIRED_MAX):
             if not self.groups:
                 return
-            made_us, commit_ts, op_ids = self.groups[0]
-            if made_us >= time_us - limits.RECEIPT_WINDOW_US or commit_ts >= self.commit_ts:
+            created_us, commit_ts, op_ids = self.groups[0]
+            if created_us >= time_us - limits.RECEIPT_WINDOW_US or commit_ts >= self.commit_ts:
                 return
             self.groups.pop(0)
             for client, sequence in op_ids:
@@ -296,9 +296,9 @@ class Model:
 
     def agents(self, namespace, at):
         actual = {
-            agent: self.generation_at(where, agent, at).begun
-            for where, agent in self.generations_by_agent
-            if where == namespace and agent[:1] != "\x00"
+            agent: self.generation_at(agent_namespace, agent, at).begun
+            for agent_namespace, agent in self.generations_by_agent
+            if agent_namespace == namespace and agent[:1] != "\x00"
         }
         return [
             AgentRow(item, actual[item])
@@ -357,9 +357,9 @@ class Model:
     def forks(self, namespace, agent_id, last):
         parent = self._last_generation(namespace, agent_id, last, last)
         generations = {
-            agent: self.generation_at(where, agent, last)
-            for where, agent in self.generations_by_agent
-            if where == namespace
+            agent: self.generation_at(agent_namespace, agent, last)
+            for agent_namespace, agent in self.generations_by_agent
+            if agent_namespace == namespace
         }
         actual = [
             ForkRow(agent, *generation.fork, generation.begun)

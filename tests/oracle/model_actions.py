@@ -20,14 +20,16 @@ def outcomes(model, created):
         if operation.action == Action.APPEND:
             suffixes = range(position, 99)
             keys = [f"{name[2]}{model.commit_ts + 1:016}-{number:04}" for number in suffixes]
-            key = next(key for key in keys if not _there(model, (*name[:2], key), earlier)[0])
+            key = next(
+                key for key in keys if not _current_record(model, (*name[:2], key), earlier)[0]
+            )
             outcome = structs.replace(operation, key=key), OperationResult(position, key=key)
         if (
             name[2].startswith(system_records.LABEL)
             and operation.value == b"%d" % system_records.OWN_COMMIT
         ):
             outcome = structs.replace(operation, value=b"%d" % (model.commit_ts + 1)), None
-        kind, value = _there(model, name, earlier)
+        kind, value = _current_record(model, name, earlier)
         if operation.action == Action.CREATE and kind != Kind.TOMBSTONE:
             outcome = None, OperationResult(position, skipped=True)
         if operation.action == Action.ADD:
@@ -41,21 +43,21 @@ def outcomes(model, created):
     return actual
 
 
-def same_request(created, again, results):
+def same_request(created, retry, results):
     """Whether a retry matches the original; skipped creates are compared by name only."""
     skipped = {result.index for result in results if result.skipped}
 
-    def kept(transaction):
+    def comparable(transaction):
         operations = [
             structs.replace(result, kind=0, value=b"") if position in skipped else result
             for position, result in enumerate(transaction.operations)
         ]
         return structs.replace(transaction, operations=tuple(operations))
 
-    return kept(created) == kept(again)
+    return comparable(created) == comparable(retry)
 
 
-def _there(model, name, earlier):
+def _current_record(model, name, earlier):
     last = model.get(name, model.commit_ts)
     kind, value = (Kind.TOMBSTONE, b"") if last is None else (last.kind, last.value)
     for item in earlier:

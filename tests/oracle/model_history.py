@@ -10,20 +10,20 @@ from statehouse_server.core.model import Expectation, Kind
 from tests.oracle.model_rejections import is_read
 
 
-def events(model, last, namespace=None, agent_id=None, start_ts=1, end_ts=None, **only):
+def events(model, last, namespace=None, agent_id=None, start_ts=1, end_ts=None, **filters):
     """(commit_ts, time, txn id, [(name, version, kind, value)]) of each event in scope.
 
-    `only` may filter by prefix, run_id or caused_by.
+    `filters` may filter by prefix, run_id or caused_by.
     """
     actual = []
-    prefix = only.get("prefix", "")
+    prefix = filters.get("prefix", "")
     until = last if end_ts is None else min(end_ts, last)
     for commit_ts, time_us, created in model.commits[:last]:
         if not start_ts <= commit_ts <= (last if end_ts is None else end_ts):
             continue
-        if only.get("run_id") and not _of_run(model, commit_ts, namespace, only["run_id"]):
+        if filters.get("run_id") and not _of_run(model, commit_ts, namespace, filters["run_id"]):
             continue
-        if only.get("caused_by") and only["caused_by"] not in created.metadata.caused_by:
+        if filters.get("caused_by") and filters["caused_by"] not in created.metadata.caused_by:
             continue
         operations = [
             (item.name, item.version, *item.in_event)
@@ -117,16 +117,16 @@ def explain(model, name, at, last):
     """{commit_ts: (distance, reads)} of all causes of the key, found by brute force."""
     start = model.get(name, at, last)
     actual = {}
-    here, distance = {start.commit_ts} if start else set(), 0
-    while here:
+    frontier, distance = {start.commit_ts} if start else set(), 0
+    while frontier:
         beyond = set()
-        for commit_ts in here:
+        for commit_ts in frontier:
             reads = _reads(model, commit_ts)
             actual[commit_ts] = (distance, reads)
             beyond |= {read[4] for read in reads} | set(
                 model.commits[commit_ts - 1][2].metadata.caused_by
             )
-        here, distance = beyond - set(actual) - {0}, distance + 1
+        frontier, distance = beyond - set(actual) - {0}, distance + 1
     return actual
 
 
@@ -151,12 +151,12 @@ def _reads(model, commit_ts):
 
 def diff(model, namespace, item, a, other, b, prefix, last):
     """(key, record or None, record or None) of each key whose value differs."""
-    here = {record.key: record for record in model.scan(namespace, item, prefix, a, last)}
-    there = {record.key: record for record in model.scan(namespace, other, prefix, b, last)}
+    left = {record.key: record for record in model.scan(namespace, item, prefix, a, last)}
+    right = {record.key: record for record in model.scan(namespace, other, prefix, b, last)}
     return [
-        (key, here.get(key), there.get(key))
-        for key in sorted(here.keys() | there.keys(), key=str.encode)
-        if _held(here.get(key)) != _held(there.get(key))
+        (key, left.get(key), right.get(key))
+        for key in sorted(left.keys() | right.keys(), key=str.encode)
+        if _held(left.get(key)) != _held(right.get(key))
     ]
 
 

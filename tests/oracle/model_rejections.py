@@ -8,7 +8,7 @@ from statehouse_server.core import limits, system_records
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.model import Conflict, Expectation, Kind, Precondition
 
-_REMADE = system_records.FORK, system_records.REMOVED, system_records.ERASED
+_AGENT_WIDE_RECORDS = system_records.FORK, system_records.REMOVED, system_records.ERASED
 
 
 def name_of(operation):
@@ -57,18 +57,23 @@ def _check_range(model, created):
             return Reason.FUTURE_POINT
         agent = (item.namespace, item.agent_id)
         inherited = [fork.parent_id for fork in model.lineage(*agent, model.commit_ts)]
-        if any(model.erased.get((agent[0], it), 0) > item.commit_ts for it in inherited):
+        if any(
+            model.erased.get((agent[0], ancestor), 0) > item.commit_ts for ancestor in inherited
+        ):
             return Reason.CONFLICT
         later = [
             version
             for version in model.versions
             if version.name[:2] == agent
             and version.commit_ts > item.commit_ts
-            and (version.name[2] in _REMADE or is_read(item, version.name[2]))
+            and (version.name[2] in _AGENT_WIDE_RECORDS or is_read(item, version.name[2]))
         ]
-        is_remade = any(version.name[2] in _REMADE for version in later)
-        again, before = _reread(model, item, model.commit_ts), _reread(model, item, item.commit_ts)
-        assert bool(later) == (is_remade or again != before)
+        affects_all_keys = any(version.name[2] in _AGENT_WIDE_RECORDS for version in later)
+        current, before = (
+            _reread(model, item, model.commit_ts),
+            _reread(model, item, item.commit_ts),
+        )
+        assert bool(later) == (affects_all_keys or current != before)
         if later:
             # Reports an erasure, a fork, a removal or the first key by name, in its current state.
             key = min(version.name[2] for version in later)
@@ -98,7 +103,7 @@ def is_read(item, key):
 def _check_system_record(model, created):
     if max(created.metadata.caused_by, default=0) > model.commit_ts:
         return Reason.FUTURE_POINT
-    labels_there = {}
+    label_exists = {}
     for operation in created.operations:
         name = name_of(operation)
         if not system_records.is_system_record(*name[1:]):
@@ -116,8 +121,8 @@ def _check_system_record(model, created):
                 return Reason.FUTURE_POINT
         if operation.key.startswith(system_records.LABEL):
             last = model.get(name, model.commit_ts)
-            there = last is not None and last.kind != Kind.TOMBSTONE
-            if deletes and not labels_there.get(name, there):
+            exists = last is not None and last.kind != Kind.TOMBSTONE
+            if deletes and not label_exists.get(name, exists):
                 return Reason.LABEL_NOT_FOUND
             if not deletes and model.commit_ts < observed < system_records.OWN_COMMIT:
                 return Reason.FUTURE_POINT
@@ -126,7 +131,7 @@ def _check_system_record(model, created):
             }
             if not deletes and name[:2] not in written and not model.current_generations(*name[:2]):
                 return Reason.AGENT_NOT_FOUND
-            labels_there[name] = not deletes
+            label_exists[name] = not deletes
         if (
             operation.agent_id == system_records.CURSORS
             and not deletes

@@ -117,12 +117,12 @@ ranges = st.lists(
     max_size=2,
 )
 attempts = st.builds(
-    lambda ops, asked, read, client, sequence, acknowledged, txn_id: (
+    lambda ops, preconditions, read, client, sequence, acknowledged, txn_id: (
         transaction(
             *ops,
             client=client,
             sequence=sequence,
-            preconditions=asked,
+            preconditions=preconditions,
             ranges=read,
             txn_id=str(txn_id),
         ),
@@ -178,8 +178,8 @@ class Histories(RuleBasedStateMachine):
     @rule(data=st.data(), step_us=steps_us)
     def retry(self, data, step_us):
         if self.sent:
-            again = data.draw(st.lists(st.sampled_from(self.sent), max_size=3))
-            self._apply([(again, step_us)])
+            retries = data.draw(st.lists(st.sampled_from(self.sent), max_size=3))
+            self._apply([(retries, step_us)])
 
     def _apply(self, groups):
         entries, memory_groups, expected = [], [], []
@@ -195,8 +195,8 @@ class Histories(RuleBasedStateMachine):
             entries.append(Entry(self.index, 1, codec.encode_group(memory_groups[-1])))
         results = self.store.apply(entries, Position(self.index, 1), None)
         # The same log in different batches must produce the same rows.
-        one_by_one = [self.memory.apply(item)[0] for item in memory_groups]
-        assert results == one_by_one
+        unbatched = [self.memory.apply(item)[0] for item in memory_groups]
+        assert results == unbatched
         assert [[_observed(result) for result in item] for item in results] == expected
         assert self.store.head == self.memory.head
         self._renew_clients()
@@ -204,8 +204,8 @@ class Histories(RuleBasedStateMachine):
     def _renew_clients(self):
         """Like the SDK, starts a new session for a client that is too old."""
         for slot, (number, born_at) in self.clients.items():
-            gone = client_id(number) not in self.model.gone
-            if gone and born_at < self.model.floor:
+            is_expired = client_id(number) not in self.model.gone
+            if is_expired and born_at < self.model.floor:
                 self.clients[slot] = (number + 10, self.model.commit_ts)
 
     @rule()

@@ -77,32 +77,32 @@ class History:
             return
         names = self.random.sample([*self.agents], 2)
         source, target = (self.agents[name] for name in names)
-        how = {
+        options = {
             "prefix": self.random.choice(["", "", "a", "b"]),
             "atomic": self.random.random() < 0.5,
         }
         points = [ts for name, ts in self.past if name == names[0]]
         if points and self.random.random() < 0.2:
-            how["source_at"] = self.random.choice(points)
-            source = self.past[names[0], how["source_at"]]
-        keys = [key for key in KEYS if key.startswith(how["prefix"])]
-        dry = await self.client.merge(*names, dry_run=True, **how)
+            options["source_at"] = self.random.choice(points)
+            source = self.past[names[0], options["source_at"]]
+        keys = [key for key in KEYS if key.startswith(options["prefix"])]
+        dry = await self.client.merge(*names, dry_run=True, **options)
         reported = {conflict.key for conflict in dry.conflicts}
         for key in keys:
-            one, other = source.cell(key), target.cell(key)
-            if is_conflict(one, other) and key not in reported:
-                assert self.is_left_as_it_was(one, other), (
+            cell, other = source.cell(key), target.cell(key)
+            if is_conflict(cell, other) and key not in reported:
+                assert self.is_left_as_it_was(cell, other), (
                     f"{key} of {names}: no conflict was raised"
                 )
         decision = self.random.choice(["source", "target"])
-        await self.client.merge(*names, strategy=decision, **how)
+        await self.client.merge(*names, strategy=decision, **options)
         for key in keys:
             self.changes += 1
-            one, other = source.cell(key), target.cell(key)
+            cell, other = source.cell(key), target.cell(key)
             decided = decision if key in reported else None
-            if decided is None and is_conflict(one, other):
+            if decided is None and is_conflict(cell, other):
                 decided = "source" if other.value is DELETED else "target"
-            target.cells[key] = merge(one, other, decided, self.changes)
+            target.cells[key] = merge(cell, other, decided, self.changes)
             if target.cell(key).value is DELETED:
                 self.deletions.add(self.changes)
         self.merges += 1

@@ -19,20 +19,20 @@ from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, 
 from tests.helpers.chain import check_chain
 from tests.oracle.memory_store import EngineView, MemoryStore
 from tests.oracle.stores import Dictionaries, OnRocksDB
-from tests.oracle.writing import START_US, Writer, delete, group, mark, write
+from tests.oracle.writing import START_US, Writer, delete, group, system_operation, write
 
 MINUTE_US = 60 * 1_000_000
 HOUR_US = 60 * MINUTE_US
 KEYS = ["a", "b", "hb/1"]
-GONE = "trimmed"
+TRIMMED = "trimmed"
 
 
-class Twins:
+class StorePair:
     """The same commits on a store that trims, and on one that never does."""
 
-    def __init__(self, seed, store, whole):
+    def __init__(self, seed, store, untrimmed):
         self.random = Random(seed)
-        self.store, self.whole = store, whole
+        self.store, self.untrimmed = store, untrimmed
         self.writer = Writer()
         self.now_us = START_US
         self.agents = ["x", "y"]
@@ -42,8 +42,8 @@ class Twins:
 
     def commit(self, *operations):
         item = group(self.writer.submit(*operations), at_us=self.now_us)
-        (result,), (true,) = self.apply(item), self.whole.apply(item)[0]
-        assert result == true
+        (result,), (reference,) = self.apply(item), self.untrimmed.apply(item)[0]
+        assert result == reference
         assert isinstance(result, Committed), result
         self.times.append(self.now_us)
         return result.commit_ts
@@ -54,57 +54,57 @@ class Twins:
         last = len(self.times) - 1
         if choose() < 0.15:
             self.now_us += self.random.choice([1, 10, 50]) * MINUTE_US
-        dice = choose()
-        if dice < 0.6 or not last:
-            some = self.random.sample(KEYS, self.random.choice([1, 1, 2]))
+        roll = choose()
+        if roll < 0.6 or not last:
+            keys = self.random.sample(KEYS, self.random.choice([1, 1, 2]))
             value = str(self.random.randrange(10**6)).encode()
             self.commit(
                 *[
                     write(key, value, agent=agent) if choose() < 0.85 else delete(key, agent=agent)
-                    for key in some
+                    for key in keys
                 ]
             )
-        elif dice < 0.7:
+        elif roll < 0.7:
             self.label(agent, self.random.choice(["l", "m"]), self.random.randrange(last + 1))
-        elif dice < 0.74 and len(self.agents) < 6:
+        elif roll < 0.74 and len(self.agents) < 6:
             self.fork(agent, last)
-        elif dice < 0.78:
+        elif roll < 0.78:
             self.follow(self.random.choice(["r", "s"]), agent, self.random.randrange(last + 1))
-        elif dice < 0.8:
+        elif roll < 0.8:
             self.remove(agent)
-        elif dice < 0.82:
+        elif roll < 0.82:
             self.erase(agent)
-        elif dice < 0.85:
+        elif roll < 0.85:
             scope = self.random.choice(["", "x"]), self.random.choice(["", "hb/"])
-            kept = self.random.choice([(1, 0), (2, 0), (0, 3 * HOUR_US), (0, 0)])
-            self.commit(mark(Rule(*scope, *kept)))
+            retention = self.random.choice([(1, 0), (2, 0), (0, 3 * HOUR_US), (0, 0)])
+            self.commit(system_operation(Rule(*scope, *retention)))
         else:
             self.trim()
 
     def label(self, agent, name, point):
-        with self.whole.view() as view:
+        with self.untrimmed.view() as view:
             if not agent_generations(view, agent):
                 return
             exists = view.label("default", agent, name) is not None
         if point == 0 and not exists:
             return
-        if self.is_allowed(mark(Label(name, point), agent=agent)):
-            self.commit(mark(Label(name, point), agent=agent))
+        if self.is_allowed(system_operation(Label(name, point), agent=agent)):
+            self.commit(system_operation(Label(name, point), agent=agent))
 
     def follow(self, name, agent, through):
-        self.commit(mark(Cursor(name, through, agent_id=agent)))
+        self.commit(system_operation(Cursor(name, through, agent_id=agent)))
         scope = "default", agent, through + 1
         with self.store.view() as view:
             # A cursor may point at trimmed history; nothing further may be trimmed.
-            self.cursors[name] = scope if attempt(events, view, *scope) != GONE else None
+            self.cursors[name] = scope if attempt(events, view, *scope) != TRIMMED else None
 
     def fork(self, agent, last):
         new = f"f{len(self.agents)}"
         point = self.random.randrange(1, last + 1)
-        with self.whole.view() as view:
+        with self.untrimmed.view() as view:
             known = {row.agent_id: row.first_commit_ts for row in view.agents("default")}
         if known.get(agent, last + 1) <= point and new not in known:
-            fork = mark(Fork(agent, point), agent=new)
+            fork = system_operation(Fork(agent, point), agent=new)
             if self.is_allowed(fork) and self.commit(fork):
                 self.agents.append(new)
 
@@ -120,38 +120,38 @@ class Twins:
         item = system_records.decode_system_record(
             agent, operation.key, operation.kind, operation.value
         )
-        named = item.parent_id if isinstance(item, Fork) else agent
+        target = item.parent_id if isinstance(item, Fork) else agent
         with self.store.view() as view:
             held = (
-                [read(view, named, key, item.commit_ts) for key in KEYS] if item.commit_ts else []
+                [read(view, target, key, item.commit_ts) for key in KEYS] if item.commit_ts else []
             )
         if isinstance(result, Committed):
-            assert GONE not in held
+            assert TRIMMED not in held
             return True
         assert result.reason == Reason.TRIMMED
         return False
 
     def remove(self, agent):
-        with self.whole.view() as view:
+        with self.untrimmed.view() as view:
             if not agent_generations(view, agent):
                 return
-        self.commit(mark(Removal(), agent=agent))
+        self.commit(system_operation(Removal(), agent=agent))
 
     def erase(self, agent):
         before = self.random.choice([0, 0, self.random.randrange(len(self.times))])
         scope = self.random.choice([{"key": self.random.choice(KEYS)}, {}])
-        with self.whole.view() as view:
+        with self.untrimmed.view() as view:
             if not view.has_agent("default", agent):
                 return
-        self.commit(mark(Erasure(**scope, before=before), agent=agent))
-        while self.store.store.head.erasures or self.whole.store.head.erasures:
+        self.commit(system_operation(Erasure(**scope, before=before), agent=agent))
+        while self.store.store.head.erasures or self.untrimmed.store.head.erasures:
             self.apply(group(at_us=self.now_us, erases=True))
-            self.whole.apply(group(at_us=self.now_us, erases=True))
+            self.untrimmed.apply(group(at_us=self.now_us, erases=True))
 
     def trim(self, steps=None):
         for _ in range(steps or self.random.randrange(1, 20)):
             self.apply(group(at_us=self.now_us, trims=True))
-            self.whole.apply(group(at_us=self.now_us))
+            self.untrimmed.apply(group(at_us=self.now_us))
 
     def apply(self, item):
         self.groups.append(item)
@@ -160,60 +160,63 @@ class Twins:
     # -- Invariants
 
     def check(self):
-        assert self.store.store.head.chain_hash == self.whole.store.head.chain_hash
-        with self.store.view() as view, self.whole.view() as true:
+        assert self.store.store.head.chain_hash == self.untrimmed.store.head.chain_hash
+        with self.store.view() as view, self.untrimmed.view() as reference:
             check_chain(view)
             for agent in self.agents:
-                self.check_agent(agent, view, true)
-            self.check_events(view, true)
+                self.check_agent(agent, view, reference)
+            self.check_events(view, reference)
 
-    def check_agent(self, agent, view, true):
+    def check_agent(self, agent, view, reference):
         last = view.commit_ts
-        begun = {row.agent_id: row.first_commit_ts for row in true.agents("default")}
+        first_commits = {row.agent_id: row.first_commit_ts for row in reference.agents("default")}
         # A fork of an old point may inherit a label whose point was trimmed.
         pinned = {
             row.commit_ts
-            for row in true.labels("default", agent)
-            if row and row.set_at >= begun[agent]
+            for row in reference.labels("default", agent)
+            if row and row.set_at >= first_commits[agent]
         }
-        pinned |= {fork.commit_ts for fork in true.forks("default", agent, 100)}
+        pinned |= {fork.commit_ts for fork in reference.forks("default", agent, 100)}
         for key in KEYS:
-            held = true.get("default", agent, key)
+            held = reference.get("default", agent, key)
             assert view.get("default", agent, key) == held
             for at in range(1, last + 1):
-                expected, actual = read(true, agent, key, at), read(view, agent, key, at)
-                assert actual in (expected, GONE), (agent, key, at)
+                expected, actual = read(reference, agent, key, at), read(view, agent, key, at)
+                assert actual in (expected, TRIMMED), (agent, key, at)
                 if at in pinned or self.times[at] >= self.now_us - HOUR_US:
                     assert actual == expected, (agent, key, at)
             for version in range(1, (held.version if held else 0) + 1):
-                expected = attempt(true.get_version, "default", agent, key, version)
-                assert attempt(view.get_version, "default", agent, key, version) in (expected, GONE)
+                expected = attempt(reference.get_version, "default", agent, key, version)
+                assert attempt(view.get_version, "default", agent, key, version) in (
+                    expected,
+                    TRIMMED,
+                )
             left = [row for row in view.versions("default", agent, key) if row]
-            all_of = [row for row in true.versions("default", agent, key) if row]
+            all_of = [row for row in reference.versions("default", agent, key) if row]
             assert [row for row in left if not row.record.trimmed] == [
                 row for row in all_of if row in left
             ]
             assert len(left) == len(all_of) or any(row.record.trimmed for row in left)
         for at in range(1, last + 1):
-            expected = list(true.keys("default", agent, at=at))
+            expected = list(reference.keys("default", agent, at=at))
             assert attempt(lambda at=at: list(view.keys("default", agent, at=at))) in (
                 expected,
-                GONE,
+                TRIMMED,
             )
 
-    def check_events(self, view, true):
+    def check_events(self, view, reference):
         last = view.commit_ts
         for scope in [(), ("default",), *[("default", agent) for agent in self.agents]]:
-            every = {event.commit_ts: event for event in true.events(*scope) if event}
+            every = {event.commit_ts: event for event in reference.events(*scope) if event}
             for first in [1, last // 2, last - 3]:
                 request = [item for ts, item in every.items() if ts >= first]
                 names = scope if len(scope) == 2 else (*scope, *[None] * (2 - len(scope)))
-                got = attempt(
+                actual = attempt(
                     lambda names=names, first=first: [
                         item for item in view.events(*names, max(first, 1), complete=True) if item
                     ]
                 )
-                assert got in (request, GONE)
+                assert actual in (request, TRIMMED)
             backward = [item.commit_ts for item in view.events(*names, newest_first=True) if item]
             left = [item.commit_ts for item in view.events(*names, read_ahead=5) if item]
             assert left == backward[::-1]
@@ -225,13 +228,13 @@ class Twins:
                 previous,
             )
             through, previous = link.commit_ts, link.hash
-        assert previous == true.chain_head
+        assert previous == reference.chain_head
 
     def check_cursors(self):
         """Readers get every event that their cursors have not passed, with its values."""
-        with self.store.view() as view, self.whole.view() as true:
+        with self.store.view() as view, self.untrimmed.view() as reference:
             for scope in filter(None, self.cursors.values()):
-                assert events(view, *scope) == events(true, *scope)
+                assert events(view, *scope) == events(reference, *scope)
 
     def check_rows(self):
         """A store that applies the same log in different batches has the same rows."""
@@ -254,12 +257,12 @@ def agent_generations(view, agent):
 
 
 def attempt(call, *arguments):
-    """The result of a read, or GONE."""
+    """The result of a read, or TRIMMED."""
     try:
         return call(*arguments)
     except RequestError as failure:
         if failure.reason == Reason.TRIMMED and failure.earliest:
-            return GONE
+            return TRIMMED
         raise
 
 
@@ -267,18 +270,18 @@ def read(view, agent, key, at):
     return attempt(view.get, "default", agent, key, at)
 
 
-def run(seed, store, whole, steps):
-    twins = Twins(seed, store, whole)
+def run(seed, store, untrimmed, steps):
+    pair = StorePair(seed, store, untrimmed)
     for number in range(steps):
-        twins.step()
+        pair.step()
         if number % 50 == 49:
-            twins.check()
-    twins.now_us += 5 * HOUR_US
-    twins.commit(write("end", agent="end"))
-    twins.trim(150)
-    twins.check()
-    twins.check_cursors()
-    twins.check_rows()
+            pair.check()
+    pair.now_us += 5 * HOUR_US
+    pair.commit(write("end", agent="end"))
+    pair.trim(150)
+    pair.check()
+    pair.check_cursors()
+    pair.check_rows()
     return store.store.head.trimmed
 
 
@@ -290,9 +293,9 @@ def test_every_read_is_correct_or_reports_trimming(seed, tmp_path, monkeypatch):
 
 def test_on_rocksdb(tmp_path):
     (tmp_path / "whole").mkdir()
-    store, whole = OnRocksDB(tmp_path), OnRocksDB(tmp_path / "whole")
+    store, untrimmed = OnRocksDB(tmp_path), OnRocksDB(tmp_path / "whole")
     try:
-        assert run(1, store, whole, 100)
+        assert run(1, store, untrimmed, 100)
     finally:
         store.close()
-        whole.close()
+        untrimmed.close()

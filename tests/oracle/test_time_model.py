@@ -20,7 +20,7 @@ from statehouse_server.core.system_records import Fork, Lease, Removal
 
 from tests.helpers.chain import check_chain
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import START_US, Writer, delete, expect, group, mark, write
+from tests.oracle.writing import START_US, Writer, delete, expect, group, system_operation, write
 
 SECOND_US = 1_000_000
 TTL_US = 5 * SECOND_US
@@ -54,7 +54,7 @@ class Value(NamedTuple):
     due_us: int | None
 
 
-class Held(NamedTuple):
+class HeldLease(NamedTuple):
     commit_ts: int
     renewed_at: int
 
@@ -65,7 +65,7 @@ class Model:
     def __init__(self):
         self.writer = Writer()
         self.values: dict[tuple[str, str], Value] = {}
-        self.held: dict[tuple[str, str], Held] = {}
+        self.held: dict[tuple[str, str], HeldLease] = {}
         self.begun: set[str] = set()
         self.expirations: list[Expiration] = []
         """All expirations that a leader has ever seen in the store, due or not."""
@@ -110,10 +110,10 @@ class Model:
         return result
 
     def _acquire(self, lease):
-        taken = _acquired(lease)
+        acquire = _acquired(lease)
         if lease in self.held:
-            return self._rejected(Reason.LEASE_HELD, taken)
-        result = self._committed(taken)
+            return self._rejected(Reason.LEASE_HELD, acquire)
+        result = self._committed(acquire)
         self._begin(lease)
         return result
 
@@ -149,13 +149,13 @@ class Model:
         self._begin(lease, held.commit_ts)
         return self.writer.submit(renewal), None
 
-    def _expire(self, which):
+    def _expire(self, selection):
         request = [
             self.expirations,
             self.expirations[-1:],
             self.expirations[::2],
             self.expirations[-2:] * 2,
-        ][which]
+        ][selection]
         if not request:
             return self._committed()
         before = len(self.values) + len(self.held)
@@ -174,7 +174,7 @@ class Model:
 
     def _fork(self, parent):
         name = AGENTS[parent == AGENTS[0]]
-        fork = mark(Fork(parent, self.commit_ts), agent=name)
+        fork = system_operation(Fork(parent, self.commit_ts), agent=name)
         if (name, "") in self.held:
             return self._rejected(Reason.STALE_OWNER, fork)
         if name in self.begun:
@@ -189,31 +189,31 @@ class Model:
         return self._committed(fork)
 
     def _remove(self, agent, is_owner):
-        removal, claim = mark(Removal(), agent=agent), self.held.get((agent, ""))
+        removal, claim = system_operation(Removal(), agent=agent), self.held.get((agent, ""))
         if claim and not is_owner:
             return self._rejected(Reason.STALE_OWNER, removal)
         if agent not in self.begun:
             return self._rejected(Reason.AGENT_NOT_FOUND, removal)
         self.begun.discard(agent)
-        for things in (self.values, self.held):
-            for name in [name for name in things if name[0] == agent]:
-                del things[name]
+        for entries in (self.values, self.held):
+            for name in [name for name in entries if name[0] == agent]:
+                del entries[name]
         request = []
         if claim:
             request = [expect(system_records.LEASE, Expectation.HELD, claim.commit_ts, agent=agent)]
         return self._committed(removal, preconditions=request)
 
     def _begin(self, lease, commit_ts=None):
-        self.held[lease] = Held(commit_ts or self.commit_ts, self.index)
+        self.held[lease] = HeldLease(commit_ts or self.commit_ts, self.index)
         self.begun.add(lease[0])
 
 
 def _acquired(lease):
-    return mark(Lease(lease[1], "me", TTL_US), agent=lease[0])
+    return system_operation(Lease(lease[1], "me", TTL_US), agent=lease[0])
 
 
 def _released(lease):
-    return mark(Lease(lease[1]), agent=lease[0])
+    return system_operation(Lease(lease[1]), agent=lease[0])
 
 
 def _lost(lease):
@@ -270,7 +270,7 @@ def _compare(model, store):
         names(key)[1:]: decode_lease(row) for key, row in store.rows.tables[Table.LEASES].items()
     }
     held = {
-        (lease.agent_id, lease.name): Held(
+        (lease.agent_id, lease.name): HeldLease(
             lease.commit_ts, rows[lease.agent_id, system_records.LEASE + lease.name].renewed_at
         )
         for lease in view.leases("default")

@@ -48,9 +48,9 @@ from tests.oracle.writing import (
     create,
     delete,
     group,
-    mark,
     read_range,
     submission,
+    system_operation,
     transaction,
     version_is,
     write,
@@ -107,9 +107,9 @@ class LogGenerator:
 
         An erasure ends its batch, because the agent is unavailable until it completes.
         """
-        for _ in self._some(8):
+        for _ in self._random_range(8):
             batch = []
-            for _ in self._some(3):
+            for _ in self._random_range(3):
                 batch.append(self._group())
                 if self.erases:
                     break
@@ -119,7 +119,7 @@ class LogGenerator:
         self.clock_us += 1000
         created, results = [], []
         self.erases = False
-        for _ in self._some(6):
+        for _ in self._random_range(6):
             if self.erases:
                 break
             created.append(self._transaction())
@@ -128,19 +128,23 @@ class LogGenerator:
             self.erases = created[-1].operations[0].key == ERASED
         return self.clock_us, created, results
 
-    def _some(self, most):
-        return range(self.random.randint(1, most))
+    def _random_range(self, maximum):
+        return range(self.random.randint(1, maximum))
 
     def _pick(self, *choices):
         return self.random.choice(choices)
 
     def _near(self):
         """A recent commit_ts: often the last one, and sometimes one just past it."""
-        back = self._pick(-1, *[0] * 5, *range(1, 6))
-        return max(1, self.model.commit_ts - back)
+        offset = self._pick(-1, *[0] * 5, *range(1, 6))
+        return max(1, self.model.commit_ts - offset)
 
     def _agents(self, namespace):
-        return [item for where, item in self.model.generations_by_agent if where == namespace]
+        return [
+            item
+            for agent_namespace, item in self.model.generations_by_agent
+            if agent_namespace == namespace
+        ]
 
     def _transaction(self):
         self.sequence += 1
@@ -172,8 +176,8 @@ class LogGenerator:
             sorted([self._pick("", *KEYS), self._pick(*KEYS)]),
         )
         after, last = bounds[::-1] if reverse else bounds
-        where = {"namespace": namespace, "agent": agent, "commit_ts": self._near() - 1}
-        return [read_range("", after=after, last=last, reverse=reverse, **where)]
+        fields = {"namespace": namespace, "agent": agent, "commit_ts": self._near() - 1}
+        return [read_range("", after=after, last=last, reverse=reverse, **fields)]
 
     def _operations(self, namespace, agent):
         names = {"namespace": namespace, "agent": agent}
@@ -184,45 +188,45 @@ class LogGenerator:
             agents = [item for item in self._agents(namespace) if item != CURSORS]
             new = self._pick(*[item for item in AGENTS if item not in agents] * 4, agent)
             parent = self._pick(*agents * 3, *agents[-1:] * 12, "nobody")
-            return [mark(Fork(parent, self._near()), namespace=namespace, agent=new)]
+            return [system_operation(Fork(parent, self._near()), namespace=namespace, agent=new)]
         if subject == "remove":
-            return [mark(Removal(), **names)]
+            return [system_operation(Removal(), **names)]
         if subject == "erase":
             before = self._pick(0, 0, self._near())
             scope = self._pick({"key": self._pick(*KEYS)}, {"prefix": "k"}, {})
             if not (scope or before) and self.sequence % 2:
-                return [mark(Erasure(), **names), mark(Removal(), **names)]
-            return [mark(Erasure(**scope, before=before), **names)]
+                return [system_operation(Erasure(), **names), system_operation(Removal(), **names)]
+            return [system_operation(Erasure(**scope, before=before), **names)]
         if subject == "label":
             point = self._pick(0, OWN_COMMIT, *[self._near()] * 3)
-            first = mark(Label(self._pick(*LABELS), point), **names)
+            first = system_operation(Label(self._pick(*LABELS), point), **names)
         elif subject == "cursor":
             cursor = Cursor(self._pick(*LABELS), self._near(), "a", "k", self._pick(False, True))
-            first = mark(cursor, **names)
+            first = system_operation(cursor, **names)
         elif subject == "raw":
             first = write(self._pick(*KEYS), b'{"x":1}', kind=Kind.BYTES, **names)
         else:
             first = write(self._pick(*KEYS), self._pick(*VALUES), **names)
-        more = [delete("k", **names), write("k", b'{"x":1}', **names), write("z", agent="a")]
-        more += [add("z", 5, **names), create("k/1", b"2", **names), append("k/", **names)]
-        return [first, *[self._pick(*more) for _ in range(self._pick(0, 0, 1, 2))]]
+        operations = [delete("k", **names), write("k", b'{"x":1}', **names), write("z", agent="a")]
+        operations += [add("z", 5, **names), create("k/1", b"2", **names), append("k/", **names)]
+        return [first, *[self._pick(*operations) for _ in range(self._pick(0, 0, 1, 2))]]
 
 
 def compare_log(seed, store):
     """Applies a log to several stores, and compares their rows and query results."""
-    generator, one_by_one, views = LogGenerator(seed), MemoryStore(), []
+    generator, unbatched, views = LogGenerator(seed), MemoryStore(), []
     for batch in generator.batches():
         groups = [
             group(*[submission(item) for item in created], at_us=at_us)
             for at_us, created, _ in batch
         ]
         results = store.apply(*groups)
-        assert results == [one_by_one.apply(item)[0] for item in groups]
+        assert results == [unbatched.apply(item)[0] for item in groups]
         assert [[_observed(result) for result in item] for item in results] == [
             expected for _, _, expected in batch
         ]
-        while one_by_one.head.erasures:
-            assert store.apply(group(erases=True)) == one_by_one.apply(group(erases=True))
+        while unbatched.head.erasures:
+            assert store.apply(group(erases=True)) == unbatched.apply(group(erases=True))
         views.append(store.view())
     # A view opened halfway must not see later commits, although the model has them all.
     for view in (*views[: len(views) // 2][-1:], views[-1]):
@@ -230,7 +234,7 @@ def compare_log(seed, store):
         check_chain(view)
     for view in views:
         view.close()
-    return one_by_one.rows.tables
+    return unbatched.rows.tables
 
 
 def compare(view, model, last):
@@ -242,9 +246,9 @@ def compare(view, model, last):
         assert view.forks(namespace, agent, 1) == model.forks(namespace, agent, last)[:1]
         labels = model.labels(namespace, agent, last)
         assert list(view.labels(namespace, agent)) == labels
-        named = {row.name: row.commit_ts for row in labels}
+        by_name = {row.name: row.commit_ts for row in labels}
         for name in LABELS:
-            assert view.label(namespace, agent, name) == named.get(name)
+            assert view.label(namespace, agent, name) == by_name.get(name)
     for namespace in NAMESPACES:
         compare_namespace(view, model, last, namespace)
     compare_events(view, model, last)
@@ -293,8 +297,8 @@ def compare_agent_history(view, model, last, namespace, agent):
             expected = model_history.versions(model, name, first, end, last)
             for newest_first in (False, True):
                 rows = list(view.versions(*name, first, end, newest_first))
-                shown = [(row.record, row.agent_id, row.txn_id, row.metadata) for row in rows]
-                assert shown == (expected[::-1] if newest_first else expected)
+                versions = [(row.record, row.agent_id, row.txn_id, row.metadata) for row in rows]
+                assert versions == (expected[::-1] if newest_first else expected)
         for at in (last, last // 2):
             expected = model_history.explain(model, name, at, last)
             actual = list(view.explain(*name, at))
@@ -318,14 +322,14 @@ def compare_events(view, model, last):
     scopes += itertools.product(NAMESPACES, AGENTS)
     filters = [{}, {"prefix": "k"}, {"run_id": "r"}, {"run_id": "r\x00"}]
     filters += [{"caused_by": cause} for cause in range(1, last + 1, 3)]
-    for (namespace, agent), only in itertools.product(scopes, filters):
-        if only.get("run_id") and namespace is None:
+    for (namespace, agent), selection in itertools.product(scopes, filters):
+        if selection.get("run_id") and namespace is None:
             continue
         for first, end in ((1, None), (last // 2, last), (0, last // 2)):
-            expected = model_history.events(model, last, namespace, agent, first, end, **only)
-            events = list(view.events(namespace, agent, first, end, **only))
+            expected = model_history.events(model, last, namespace, agent, first, end, **selection)
+            events = list(view.events(namespace, agent, first, end, **selection))
             assert [_shown(event) for event in events] == expected
-            backwards = view.events(namespace, agent, first, end, newest_first=True, **only)
+            backwards = view.events(namespace, agent, first, end, newest_first=True, **selection)
             assert list(backwards) == events[::-1]
 
 
@@ -366,26 +370,26 @@ def test_fresh_random_logs(seed):
 
 def test_generated_logs_cover_the_interesting_cases():
     """Forks of forks, at points within the same batch, occur often enough."""
-    met = Counter()
+    coverage = Counter()
     for seed in range(40):
         generator = LogGenerator(seed)
         for batch in generator.batches():
             results = [result for _, _, results in batch for result in results]
-            met.update(
+            coverage.update(
                 item if isinstance(item, Reason) else type(item).__name__ for item in results
             )
             step = [item.commit_ts for item in results if isinstance(item, Committed)]
             for generation in itertools.chain(*generator.model.generations_by_agent.values()):
                 is_new = generation.begun in step and generation.fork and generation.fork[1] in step
-                met["fork of what the same step wrote"] += bool(is_new)
-                met["name reused"] += generation.after > 0 and generation.begun > 0
+                coverage["fork of what the same step wrote"] += bool(is_new)
+                coverage["name reused"] += generation.after > 0 and generation.begun > 0
         last = generator.model.commit_ts
-        met["erased"] += len(generator.model.erased)
+        coverage["erased"] += len(generator.model.erased)
         for namespace, agent in generator.model.generations_by_agent:
-            met[len(generator.model.lineage(namespace, agent, last)), "deep"] += 1
-    assert met["Committed"] > 300, met
+            coverage[len(generator.model.lineage(namespace, agent, last)), "deep"] += 1
+    assert coverage["Committed"] > 300, coverage
     rare = "fork of what the same step wrote", "name reused", "erased", (2, "deep"), (3, "deep")
-    assert min(met[item] for item in rare) > 5, met
+    assert min(coverage[item] for item in rare) > 5, coverage
     reasons = (Reason.FUTURE_POINT, Reason.LABEL_NOT_FOUND, Reason.AGENT_EXISTS)
     for reason in (*reasons, Reason.AGENT_NOT_FOUND, "tuple"):
-        assert met[reason] > 3, met
+        assert coverage[reason] > 3, coverage

@@ -32,19 +32,19 @@ def delete(key, *, namespace="default", agent="a"):
     return Operation(namespace, agent, key, Kind.TOMBSTONE.value, b"")
 
 
-def append(prefix, value=b"1", *, kind=Kind.JSON, **more):
-    return _acting(Action.APPEND, prefix, value, kind, **more)
+def append(prefix, value=b"1", *, kind=Kind.JSON, **options):
+    return _action_operation(Action.APPEND, prefix, value, kind, **options)
 
 
-def add(key, number, **more):
-    return _acting(Action.ADD, key, str(number).encode(), Kind.JSON, **more)
+def add(key, number, **options):
+    return _action_operation(Action.ADD, key, str(number).encode(), Kind.JSON, **options)
 
 
-def create(key, value=b"1", *, kind=Kind.JSON, **more):
-    return _acting(Action.CREATE, key, value, kind, **more)
+def create(key, value=b"1", *, kind=Kind.JSON, **options):
+    return _action_operation(Action.CREATE, key, value, kind, **options)
 
 
-def _acting(action, key, value, kind, *, namespace="default", agent="a", ttl_us=0):
+def _action_operation(action, key, value, kind, *, namespace="default", agent="a", ttl_us=0):
     return Operation(namespace, agent, key, kind.value, value, action.value, ttl_us)
 
 
@@ -62,7 +62,7 @@ def read_range(
     return KeyRange(namespace, agent, prefix, after, last, reverse, commit_ts)
 
 
-def mark(item, *, namespace="default", agent="a"):
+def system_operation(item, *, namespace="default", agent="a"):
     return system_records.operation_of(namespace, agent, item)
 
 
@@ -97,13 +97,13 @@ class Writer:
         self.client = client
         self.sequence = 0
 
-    def submit(self, *operations, preconditions=(), acknowledged=0, born_at=0, **more):
+    def submit(self, *operations, preconditions=(), acknowledged=0, born_at=0, **options):
         self.sequence += 1
         txn = transaction(
             *operations,
             client=self.client,
             sequence=self.sequence,
             preconditions=preconditions,
-            **more,
+            **options,
         )
         return submission(txn, born_at=born_at, acknowledged=acknowledged)

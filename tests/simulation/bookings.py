@@ -84,9 +84,9 @@ class _Booker:
         if leaders:
             slot = f"{int(world.now * _SLOTS_PER_SECOND):06}"
             with self._random.choice(running).machine.view() as view:
-                taken = any(view.keys(NAMESPACE, _AGENT, f"{slot}/"))
+                is_booked = any(view.keys(NAMESPACE, _AGENT, f"{slot}/"))
                 seen_at = view.commit_ts
-            if not taken:
+            if not is_booked:
                 self._book(leaders[0], slot, seen_at)
         self.schedule()
 

@@ -53,7 +53,7 @@ class Request:
     client_id: bytes = b""
     operation: Commit | Get | Scan | None = None
     needed: int = 0
-    then: Callable[[Outcome], None] | None = None
+    callback: Callable[[Outcome], None] | None = None
 
     def on_outcome(self, node: SimulatedNode, outcome: Outcome) -> None:
         self.clients.on_outcome(node, self, outcome)
@@ -122,10 +122,10 @@ class Clients:
         return request
 
     def change(
-        self, node: SimulatedNode, kind: str, then: Callable[[Outcome], None] | None = None
+        self, node: SimulatedNode, kind: str, callback: Callable[[Outcome], None] | None = None
     ) -> Request:
         """Track a membership change or transfer that the caller submits to the engine."""
-        request = Request(self, kind, then=then)
+        request = Request(self, kind, callback=callback)
         self._track(node, request)
         return request
 
@@ -140,8 +140,8 @@ class Clients:
             self._on_write_outcome(request, outcome)
         elif request.kind == "read":
             self._on_read_outcome(node, request, outcome)
-        elif request.then is not None:
-            request.then(outcome)
+        elif request.callback is not None:
+            request.callback(outcome)
 
     def on_node_stopped(self, node: SimulatedNode) -> None:
         for request in [request for request, server in self.open.items() if server is node]:
@@ -162,7 +162,7 @@ class Clients:
             operation.outcome = FAILED
             if result.reason != Reason.OP_ID_EXPIRED:
                 raise Violation(f"a write was rejected: {result}")
-            self._world.mark("client session expired")
+            self._world.cover("client session expired")
             if request.client_id == self._client_id:
                 self._renew()
         elif isinstance(outcome.error, NotLeaderError | OverloadedError):
@@ -177,7 +177,7 @@ class Clients:
         if outcome.error is not None:
             raise Violation(f"a read ended with {outcome.error!r}")
         if node.awaits_disk:
-            self._world.mark("read served during a disk write")
+            self._world.cover("read served during a disk write")
         if node.machine.position().index < outcome.result:
             raise Violation(f"{node.name} serves a read at {outcome.result}, not applied yet")
         operation = request.operation

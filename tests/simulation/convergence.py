@@ -116,10 +116,10 @@ class Convergence:
 
     def _leftovers(self) -> list[str]:
         return [
-            f"{node.label} keeps {used_bytes} bytes of {what}, limit {limit_bytes}"
+            f"{node.label} keeps {used_bytes} bytes of {name}, limit {limit_bytes}"
             for node in self._world.nodes.values()
             if node.is_up
-            for what, used_bytes, limit_bytes in node.disk.usage()
+            for name, used_bytes, limit_bytes in node.disk.usage()
             if used_bytes > limit_bytes
         ]
 
@@ -202,7 +202,7 @@ class Convergence:
             raise Violation(f"the leader was lost: {self._describe_nodes()}")
         members = leader.engine.configuration().members
         if not {member.client_address for member in members} & set(user.addresses):
-            self._world.mark("user whose nodes were all replaced")
+            self._world.cover("user whose nodes were all replaced")
             return False
         return True
 
@@ -261,9 +261,9 @@ class Convergence:
                 f"{node.label} ends with {node.machine.head}, {leader.label} with "
                 f"{leader.machine.head}"
             )
-        mine, theirs = leader.machine.store, node.machine.store
-        if isinstance(mine, MemoryStore) and isinstance(theirs, MemoryStore):
-            tables = mine.rows.differs_in(theirs.rows)
+        leader_store, theirs = leader.machine.store, node.machine.store
+        if isinstance(leader_store, MemoryStore) and isinstance(theirs, MemoryStore):
+            tables = leader_store.rows.differs_in(theirs.rows)
             if tables:
                 raise Violation(f"{node.name} and {leader.name} differ in {tables}")
 

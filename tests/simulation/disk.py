@@ -30,7 +30,7 @@ class SimulatedDisk:
 
     def __init__(self, world: World, node: SimulatedNode) -> None:
         self.files = SimulatedFiles(DATA.parent)
-        self.files.on_sync = lambda: self._syncing(node)
+        self.files.on_sync = lambda: self._add_sync_delay(node)
         self.disk_id = world.next_disk_id()
         """Identifies the disk in violations and votes. Unlike the UUID, a copy has its own."""
         self.machine = SimulatedMachine(node.label, world.checker, world.new_store(self, node))
@@ -98,14 +98,14 @@ class SimulatedDisk:
         ]
 
     @staticmethod
-    def _syncing(node: SimulatedNode) -> None:
+    def _add_sync_delay(node: SimulatedNode) -> None:
         node.lag_s += node.sync_s
 
 
 class CountingJournal(Journal):
     """A journal that reports truncation and compaction to the coverage counters."""
 
-    _mark: Callable[[str], None] = staticmethod(lambda what: None)
+    _cover: Callable[[str], None] = staticmethod(lambda name: None)
 
     @classmethod
     def open_counting(
@@ -113,18 +113,18 @@ class CountingJournal(Journal):
     ) -> CountingJournal:
         sizes = {"segment_bytes": world.options.segment_bytes, "cache_bytes": 100_000}
         journal = cls.open(directory, files, **sizes, **options)
-        journal._mark = world.mark
+        journal._cover = world.cover
         return journal
 
     def compact_to(self, index: int) -> None:
         before = self.first_index
         super().compact_to(index)
         if self.first_index != before:
-            self._mark("log compacted")
+            self._cover("log compacted")
 
     def truncate_from(self, index: int) -> None:
         if index <= self.last_index:
-            self._mark("conflicting entries truncated")
+            self._cover("conflicting entries truncated")
         super().truncate_from(index)
 
 

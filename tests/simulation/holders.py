@@ -161,13 +161,13 @@ class SimulatedExpiry:
                 if self._known.get(key) != lease:
                     self._known[key] = lease
                     self._leases.renew(key, lease, now)
-            endings = self._leases.ended(view, now)
+            expirations = self._leases.ended(view, now)
             values = expired(view, self._node.now_us())
         voters = sorted(engine.configuration().names)
         if values and not clock_fault(engine.name, voters, engine.clocks_ahead_s()):
-            endings += values
-        if endings:
-            command = codec.encode_submission(Submission(0, 0, b"", expirations=tuple(endings)))
+            expirations += values
+        if expirations:
+            command = codec.encode_submission(Submission(0, 0, b"", expirations=tuple(expirations)))
             engine.propose_all([(command, self)])
 
     def on_outcome(self, node: SimulatedNode, outcome: Outcome) -> None:
@@ -224,7 +224,7 @@ class LeaseChecker:
             if index in ended:
                 if self._due_us.pop(name, 2**63) > event.committed_at_us:
                     raise Violation(f"{name} expired too early")
-                self._world.mark("value expired")
+                self._world.cover("value expired")
                 continue
             claim = row.agent_id, system_records.LEASE
             if claim in self._held and claim not in fenced:
@@ -245,7 +245,7 @@ class LeaseChecker:
             return
         del self._held[name]
         if ended:
-            self._world.mark("lease expired")
+            self._world.cover("lease expired")
             if now_s < self._renewed_s[name] + TTL_US / 1e6:
                 raise Violation(
                     f"{name} expired {now_s - self._renewed_s[name]:.3f} s after it was renewed"

@@ -96,15 +96,15 @@ class MemberFaults:
             for node in self._world.nodes.values()
             if node.uuid in removed and node.host not in self._swapped_hosts
         ]
-        taken = {node.name for node in self._world.nodes.values()} - {
+        in_use = {node.name for node in self._world.nodes.values()} - {
             node.name for node in removed_nodes
         }
-        names = sorted({node.name for node in removed_nodes} - taken)
+        names = sorted({node.name for node in removed_nodes} - in_use)
         name = self._random.choice(names) if names and self._random.random() < 0.5 else ""
         if name:
-            self._world.mark("name reused")
+            self._world.cover("name reused")
         if removed_nodes and self._random.random() < 0.5:
-            self._world.mark("host reused")
+            self._world.cover("host reused")
             node = self._random.choice(removed_nodes)
             self._replace_disk(node, name or self._world.new_name())
         else:
@@ -138,14 +138,14 @@ class MemberFaults:
         if matched > 0 and engine.log.last_index - matched <= 8:
             self._learner_name = None
 
-            def then(outcome: Outcome) -> None:
-                self._world.mark("add failed" if outcome.error else "learner became a member")
+            def on_outcome(outcome: Outcome) -> None:
+                self._world.cover("add failed" if outcome.error else "learner became a member")
                 engine.drop_learner(member.name)
 
-            self._change(leader, Change.ADD, member, then)
+            self._change(leader, Change.ADD, member, on_outcome)
         elif self._world.now > deadline or self._world.is_healed:
             self._learner_name = None
-            self._world.mark("learner timed out")
+            self._world.cover("learner timed out")
             engine.drop_learner(member.name)
         else:
             self._world.at(
@@ -175,7 +175,7 @@ class MemberFaults:
         node = self._world.node_of(member)
         if node is None or node.host in self._swapped_hosts:
             return
-        self._world.mark("disk lost")
+        self._world.cover("disk lost")
         self._world.lost_uuids.add(member.uuid)
         node.lose_power()
         self._replace_disk(node, node.name)
@@ -201,7 +201,7 @@ class MemberFaults:
             return
         node, successor = self._world.nodes[self._random.choice(sorted(hosts))], ""
         if node.uuid in {member.uuid for member in leader.engine.configuration().members}:
-            self._world.mark("removed disk back at its successor's address")
+            self._world.cover("removed disk back at its successor's address")
             successor = node.uuid
         is_lost = self._random.random() < 0.3 and self._can_lose_one(leader.engine)
         if self._random.random() < 0.3:
@@ -250,7 +250,7 @@ class MemberFaults:
             leader.engine, node, copy
         ):
             self._copied = None
-            self._world.mark("disk rolled back")
+            self._world.cover("disk rolled back")
             self._world.lost_uuids.add(node.uuid)
             copy.detected_by = {member.uuid for member in members}
             node.lose_power()
@@ -296,7 +296,7 @@ class MemberFaults:
         if len(known) < 2 or not all(self._has_state(member) for member in (*members, *known)):
             return
         self._copies += 1
-        self._world.mark("copy started alongside its member")
+        self._world.cover("copy started alongside its member")
         copy = self._world.add_host(node.name)
         copy.disk = node.disk.copy_to(copy)
         copy.disk.detected_by = {member.uuid for member in members}
@@ -313,10 +313,10 @@ class MemberFaults:
     def _can_lose_one(self, engine: RaftNode) -> bool:
         """Whether the cluster can lose any one disk without losing data."""
         configuration = engine.configuration()
-        changing = any(request.kind.endswith("a member") for request in self._world.clients.open)
+        is_changing = any(request.kind.endswith("a member") for request in self._world.clients.open)
         return (
             engine.is_ready()
-            and not changing
+            and not is_changing
             and configuration == engine.applied_configuration()
             and len(configuration.members) >= 3
             and not self._lost_names(configuration)
@@ -338,14 +338,14 @@ class MemberFaults:
         if lost.is_up:
             lost.lose_power()
 
-        def then(outcome: Outcome) -> None:
+        def on_outcome(outcome: Outcome) -> None:
             # The old member restarts and must discover that it was removed.
             self._world.restart_later(lost)
             if outcome.error is None:
-                self._world.mark("member replaced")
+                self._world.cover("member replaced")
                 self._add(seeded=True)
 
-        self._change(leader, Change.REMOVE, Member(member.name, "", "", ""), then)
+        self._change(leader, Change.REMOVE, Member(member.name, "", "", ""), on_outcome)
 
     def _two_changes(self) -> None:
         leader = self._targets.leader()
@@ -359,9 +359,9 @@ class MemberFaults:
         leader: SimulatedNode,
         change: Change,
         member: Member,
-        then: Callable[[Outcome], None] | None = None,
+        callback: Callable[[Outcome], None] | None = None,
     ) -> None:
-        request = self._world.clients.change(leader, f"{change.value} a member", then)
+        request = self._world.clients.change(leader, f"{change.value} a member", callback)
         leader.requests.append(lambda engine: engine.change(change, member, request))
 
     def _transfer(self) -> None:

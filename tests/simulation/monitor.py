@@ -38,10 +38,10 @@ class NodeMonitor:
         elif kind == "response_vote":
             checker.voted(disk, message["term"], link.name)
         elif kind == "next_node_idx" and message["success"] and link.route is not None:
-            self._acknowledging(link.route.receiver, message["next_node_idx"] - 1)
+            self._check_acknowledgement(link.route.receiver, message["next_node_idx"] - 1)
         self._world.kinds_sent[kind] += 1
 
-    def _acknowledging(self, leader: SimulatedNode, index: int) -> None:
+    def _check_acknowledgement(self, leader: SimulatedNode, index: int) -> None:
         """Check that the log is durable and matches the leader's up to the acknowledged entry."""
         journal, engine = self._node.parts.journal, self._node.engine
         if journal.dirty or index > journal.last_index:
@@ -65,19 +65,19 @@ class NodeMonitor:
         granted = self._world.kinds_sent["x_prevote_ok"]
         handler(name, message)
         if message["type"] == "x_prevote" and granted == self._world.kinds_sent["x_prevote_ok"]:
-            self._world.mark("prevote denied")
+            self._world.cover("prevote denied")
 
     def _record_coverage(self, message: Mapping[str, Any]) -> None:
         engine = self._node.parts.engine
-        kind, stale, mark = message["type"], message["x_term"] < engine.term(), self._world.mark
+        kind, stale, cover = message["type"], message["x_term"] < engine.term(), self._world.cover
         if kind == "next_node_idx" and stale and engine.is_leader():
-            mark("acknowledgement of an earlier term dropped")
+            cover("acknowledgement of an earlier term dropped")
         elif kind == "append_entries" and stale:
-            mark("append of an earlier term rejected")
+            cover("append of an earlier term rejected")
         elif kind == "x_timeout_now":
-            mark("transfer requested")
+            cover("transfer requested")
         elif kind == "x_snap_offer":
-            mark("snapshot offered")
+            cover("snapshot offered")
 
     def after_tick(self, engine: RaftNode) -> None:
         """Check leadership, configuration, feature level and removal."""

@@ -160,7 +160,7 @@ class Network:
         if connection is None or not connection.is_accepted:
             return False
         if self.is_full(link):
-            self._world.mark("send window full")
+            self._world.cover("send window full")
             return False
         connection.in_flight += 1
         if connection.pair in self.clogged:
@@ -296,7 +296,7 @@ class Network:
             return
         if not connection.is_open:
             if connection.may_be_late and pair not in self.clogged and pair not in self.blocked:
-                self._world.mark("overtaken by a newer connection")
+                self._world.cover("overtaken by a newer connection")
                 receiver.receive(connection, payload)
             return
         if pair in self.clogged or pair in self.blocked or connection.waiting:

@@ -54,8 +54,8 @@ class NetworkFaults:
         leader = self._targets.leader()
         if leader is not None:
             others = set(self._world.nodes) - {leader.host}
-            outward = {(leader.host, other) for other in others}
-            self._block(outward | {(b, a) for a, b in outward})
+            outbound = {(leader.host, other) for other in others}
+            self._block(outbound | {(b, a) for a, b in outbound})
 
     def _cut_off_leader(self) -> None:
         """Cut off the leader and one follower, so that it appends entries it may not commit."""

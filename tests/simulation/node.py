@@ -156,14 +156,14 @@ class SimulatedNode:
             self.lose_power()
             self._world.restart_later(self)
         except (OSError, JournalFailedError):
-            self._world.mark("startup failed with a disk error")
+            self._world.cover("startup failed with a disk error")
             self.kill()
             self._world.restart_later(self)
         except (startup.StartupError, IdentityError) as error:
             if "feature level" in str(error):
                 self._require_upgrade()
                 return
-            self._world.mark("startup rejected")
+            self._world.cover("startup rejected")
             self.disk.is_rejected = True
             self.kill()
         else:
@@ -264,15 +264,15 @@ class SimulatedNode:
         self._level_needed = LEVEL_MIN
 
     def _require_upgrade(self) -> None:
-        self._world.mark("old release rejected")
+        self._world.cover("old release rejected")
         self._level_needed = self.level + 1
         self.kill()
         self._world.restart_later(self)
 
     def report(self, line: str) -> None:
-        for prefix, mark in _REPORTS.items():
+        for prefix, counter in _REPORTS.items():
             if line.startswith(prefix):
-                self._world.mark(mark)
+                self._world.cover(counter)
 
     def kill(self) -> None:
         """Kill the process. The machine keeps running, and closes its sockets."""
@@ -329,8 +329,8 @@ class SimulatedNode:
         """Return this machine's wall clock time."""
         return self._world.begin_us + int(self._world.now * 1e6) + self.clock_ahead_us
 
-    def mark(self, name: str) -> None:
-        self._world.mark(name)
+    def cover(self, name: str) -> None:
+        self._world.cover(name)
 
     def decided(self, submission: Submission, result: object) -> None:
         """Report the result of a commit, so that retries can be compared with it."""
@@ -389,7 +389,7 @@ class SimulatedNode:
         except ProcessStopped:
             return
         except Crash:
-            self._world.mark("crashed at a disk operation")
+            self._world.cover("crashed at a disk operation")
             self.lose_power()
             self._world.restart_later(self)
             return
@@ -397,13 +397,13 @@ class SimulatedNode:
             self._require_upgrade()
             return
         except StaleDataDirectoryError:
-            self._world.mark("rolled-back disk rejected")
+            self._world.cover("rolled-back disk rejected")
             self._world.checker.rolled_back(self.label, is_copy=bool(self.disk.detected_by))
             self.disk.is_rejected = True
             self.kill()
             return
         except (OSError, JournalFailedError, StoreFailedError):
-            self._world.mark("stopped by a disk error")
+            self._world.cover("stopped by a disk error")
             self._world.random.choice((self.kill, self.lose_power))()
             self._world.restart_later(self)
             return
@@ -444,7 +444,7 @@ class SimulatedNode:
         try:
             job()
         except Crash:
-            self._world.mark("crashed in a background job")
+            self._world.cover("crashed in a background job")
             self.lose_power()
             self._world.restart_later(self)
         else:
@@ -461,8 +461,8 @@ class SimulatedNode:
             for outcome in self.engine.take_outcomes():
                 outcome.ticket.on_outcome(self, outcome)
 
-    def maybe_crash(self, where: str) -> None:
-        if self.crash_in_install == where:
+    def maybe_crash(self, step: str) -> None:
+        if self.crash_in_install == step:
             self.crash_in_install = ""
-            self._world.mark(f"power lost {where} an install's steps")
-            raise Crash(where)
+            self._world.cover(f"power lost {step} an install's steps")
+            raise Crash(step)

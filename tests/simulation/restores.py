@@ -52,9 +52,9 @@ def _compare(restored: StateView, view: StateView, at: int) -> None:
     for namespace in restored.namespaces():
         for agent in restored.agents(namespace):
             names = namespace, agent.agent_id
-            now, then = (
+            now, earlier = (
                 [record for record in records if record is not None]
                 for records in (restored.scan(*names), view.scan(*names, "", at))
             )
-            if now != then:
-                raise Violation(f"restored to commit {at}, {names} has {now} instead of {then}")
+            if now != earlier:
+                raise Violation(f"restored to commit {at}, {names} has {now} instead of {earlier}")

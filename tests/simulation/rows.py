@@ -68,7 +68,7 @@ class MemoryRows:
     def differs_in(self, other: MemoryRows) -> list[str]:
         """Return the names of the tables that differ."""
         pairs = zip(Table, self._tables, other._tables, strict=True)
-        return [table.name for table, mine, theirs in pairs if mine.rows != theirs.rows]
+        return [table.name for table, ours, theirs in pairs if ours.rows != theirs.rows]
 
     # -- The `Rows` interface
 

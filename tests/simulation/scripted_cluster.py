@@ -197,8 +197,8 @@ class _ScriptedSnapshots:
         self.progress_at: dict[str, float] = {}
         """When each follower last made progress with the snapshot; set by the script."""
 
-    def offer_for(self, name: str, least: int) -> Offer | None:
-        if self.outgoing is None or self.outgoing.position.index < least:
+    def offer_for(self, name: str, index_min: int) -> Offer | None:
+        if self.outgoing is None or self.outgoing.position.index < index_min:
             position = self.machine.position()
             self.outgoing = Offer(f"{position.index}-{position.term}-00000001", position)
             self.machine.checkpoint(Path(self.outgoing.snapshot_id))

@@ -133,7 +133,7 @@ def _status(node: SimulatedNode, engine: RaftNode) -> cluster.StatusResponse:
 
 def _require_disk_space(node: SimulatedNode) -> None:
     if not node.has_disk_space:
-        node.mark("write rejected for low disk space")
+        node.cover("write rejected for low disk space")
         raise RequestError(Reason.STORAGE_FULL, f"the data disk of {node.name} is nearly full")
 
 

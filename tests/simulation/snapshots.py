@@ -38,7 +38,7 @@ class SimulatedConnections:
     def fetch(
         self, leader: str, download: Download, on_done: Callable[[Exception | None], None]
     ) -> None:
-        self._world.mark("snapshot connection opened")
+        self._world.cover("snapshot connection opened")
         connection = SnapshotConnection(self._world, self._node, leader, download, on_done)
         connection.after(self._world.network.draw_delay_s(), connection.connect)
 
@@ -137,7 +137,7 @@ class SnapshotConnection:
     def _wait(self) -> None:
         self._silent_s += _POLL_S
         if self._silent_s > _TIMEOUT_S or self._world.random.random() < 0.2:
-            self._world.mark("snapshot connection broken")
+            self._world.cover("snapshot connection broken")
             self._end(TimeoutError("timed out"))
         else:
             self.after(_POLL_S, self._send_chunk)

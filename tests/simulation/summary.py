@@ -127,6 +127,6 @@ def summarize(reports: Iterable[Report]) -> Summary:
     for report in reports:
         summary.seeds += 1
         summary.virtual_s += report.virtual_s
-        summary.counts += report.counts + report.marks
+        summary.counts += report.counts + report.coverage
         summary.violations += bool(report.violation)
     return summary

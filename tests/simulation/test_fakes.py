@@ -37,11 +37,11 @@ def files_that_ran():
     rates = {"add a member": 1.0, "replace a member": 0.2, "kill": 0.3, "partition": 0.3}
     options = draw(0)
     bounds = replace(options.bounds, journal_bytes_retained_max=3_000)
-    ran = set()
+    executed = set()
 
     def record_call(frame, event, _argument):
         if event == "call" and frame.f_code.co_name != "<module>":
-            ran.add(frame.f_code.co_filename)
+            executed.add(frame.f_code.co_filename)
 
     sys.setprofile(record_call)
     try:
@@ -52,4 +52,4 @@ def files_that_ran():
     finally:
         sys.setprofile(None)
     assert report.violation == ""
-    return {Path(name) for name in ran}
+    return {Path(name) for name in executed}

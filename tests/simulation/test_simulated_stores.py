@@ -88,9 +88,9 @@ def test_memory_and_rocksdb_stores_agree(stores):
         assert apply(memory, entry) == apply(rocks, entry)
     assert memory.head == rocks.head
     assert memory.position() == rocks.position()
-    with memory.view() as mine, rocks.view() as theirs:
-        assert events_of(mine) == events_of(theirs)
-        check_chain(mine)
+    with memory.view() as ours, rocks.view() as theirs:
+        assert events_of(ours) == events_of(theirs)
+        check_chain(ours)
 
 
 @pytest.mark.parametrize("kind", [0, 1], ids=["memory", "rocksdb"])
@@ -107,10 +107,10 @@ def test_power_loss_keeps_a_prefix_that_includes_all_synced_writes(stores, kind)
                 store.sync()
         store.lose_power(Random(seed))
         store.start()
-        kept = store.position().index
-        assert synced <= kept <= last, seed
-        assert store.head == heads[kept], seed
-        for entry in entries[kept:last]:
+        recovered = store.position().index
+        assert synced <= recovered <= last, seed
+        assert store.head == heads[recovered], seed
+        for entry in entries[recovered:last]:
             apply(store, entry)
         assert store.head == heads[last], seed
 

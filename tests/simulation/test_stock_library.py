@@ -254,7 +254,7 @@ def test_ours_stops_without_acknowledging_when_apply_fails(make_cluster, monkeyp
 # A connection breaks during a snapshot transfer.
 
 
-def interrupted_snapshot(cluster, break_it):
+def interrupted_snapshot(cluster, interrupt):
     cluster.campaign("A")
     cluster.settle("ABC")
     cluster.isolate("A")
@@ -269,7 +269,7 @@ def interrupted_snapshot(cluster, break_it):
     cluster.connect("A", "B")
     cluster.wait(1)
     cluster.tick("B")
-    break_it(cluster)
+    interrupt(cluster)
     cluster.deliver("A", "B")
     write_all(cluster, "B", [f"w{number}" for number in range(5)])
     for _ in range(3):

@@ -92,7 +92,7 @@ class User:
         """The number of the current call. Responses to earlier calls are ignored."""
         self._server: tuple[SimulatedNode, str] | None = None
         self._coroutine: Coroutine[Any, Any, Any] | None = None
-        self._then: Callable[[Any], None] = lambda result: None
+        self._callback: Callable[[Any], None] = lambda result: None
 
     @property
     def is_busy(self) -> bool:
@@ -118,7 +118,7 @@ class User:
         kind = self._world.random.choices((self.commit, self.get, self._scan), (60, 35, 5))[0]
         kind(lambda operation: self._later(self._next))
 
-    def commit(self, then: Callable[[Commit], None], *, free: bool = False) -> None:
+    def commit(self, callback: Callable[[Commit], None], *, free: bool = False) -> None:
         """Commit a few keys, sometimes with a precondition based on an earlier read."""
         random = self._world.random
         keys = [random.choice(KEYS) for _ in range(random.randint(1, self._operations_max))]
@@ -137,9 +137,9 @@ class User:
             self._world.tallies.add_to(request, random)
         # Protobuf messages can be concatenated: the SDK adds the op id.
         pending = PendingCommit(self._session, [request.SerializeToString()])
-        self._send(pending, operation, _TRIES, then)
+        self._send(pending, operation, _TRIES, callback)
 
-    def get(self, then: Callable[[Get], None], *, stale: bool | None = None) -> None:
+    def get(self, callback: Callable[[Get], None], *, stale: bool | None = None) -> None:
         """Read one or two keys, sometimes with stale consistency."""
         random = self._world.random
         keys = tuple(random.sample(KEYS, random.choice((1, 1, 2))))
@@ -154,13 +154,15 @@ class User:
             request = state.GetManyRequest(namespace=NAMESPACE, agent_id=AGENT, keys=keys)
         request.consistency = consistency
         coroutine = self._session.unary(name, request, stale=stale)
-        self._start_call(coroutine, partial(self._on_get, operation, then))
+        self._start_call(coroutine, partial(self._on_get, operation, callback))
 
-    def _scan(self, then: Callable[[Scan], None]) -> None:
+    def _scan(self, callback: Callable[[Scan], None]) -> None:
         """Scan all keys, in a stream of several messages."""
         operation = Scan(client=self.name, called_at_ns=self._world.now_ns, prefix="")
         request = state.ScanRequest(namespace=NAMESPACE, agent_id=AGENT)
-        self._start_call(self._session.collect(request), partial(self._on_scan, operation, then))
+        self._start_call(
+            self._session.collect(request), partial(self._on_scan, operation, callback)
+        )
 
     @property
     def _operations_max(self) -> int:
@@ -192,16 +194,16 @@ class User:
         pending: PendingCommit,
         operation: Commit,
         tries: int,
-        then: Callable[[Commit], None],
+        callback: Callable[[Commit], None],
     ) -> None:
         def on_done(result: Any) -> None:
             if isinstance(result, errors.OutcomeUnknownError) and tries > 1:
-                self._world.mark("commit retried after an unknown outcome")
-                self._send(pending, operation, tries - 1, then)
+                self._world.cover("commit retried after an unknown outcome")
+                self._send(pending, operation, tries - 1, callback)
             else:
                 pending.finish()
                 self._on_commit(operation, result)
-                then(operation)
+                callback(operation)
 
         self._start_call(pending.send(), on_done)
 
@@ -236,7 +238,7 @@ class User:
         if not isinstance(cause, errors.UnavailableError):
             raise Violation(f"{self.name} got {error!r}, caused by {cause!r}")
 
-    def _on_get(self, operation: Get, then: Callable[[Get], None], result: Any) -> None:
+    def _on_get(self, operation: Get, callback: Callable[[Get], None], result: Any) -> None:
         status = "failed"
         if not isinstance(result, Exception):
             status = "done"
@@ -252,9 +254,9 @@ class User:
         else:
             self.last_error = str(result)
         self._record_outcome("stale get" if operation.stale else "get", status, operation.served_at)
-        then(operation)
+        callback(operation)
 
-    def _on_scan(self, operation: Scan, then: Callable[[Scan], None], result: Any) -> None:
+    def _on_scan(self, operation: Scan, callback: Callable[[Scan], None], result: Any) -> None:
         status = "failed"
         if not isinstance(result, Exception):
             status = "done"
@@ -266,7 +268,7 @@ class User:
         elif not isinstance(result, errors.UnavailableError):
             raise Violation(f"{self.name} got {result!r} from a scan")
         self._record_outcome("scan", status, operation.served_at)
-        then(operation)
+        callback(operation)
 
     def _record_outcome(self, kind: str, status: str, *details: object) -> None:
         self._world.count(f"user {kind}: {status}")
@@ -274,8 +276,10 @@ class User:
 
     # -- Transport
 
-    def _start_call(self, coroutine: Coroutine[Any, Any, Any], then: Callable[[Any], None]) -> None:
-        self._coroutine, self._then = coroutine, then
+    def _start_call(
+        self, coroutine: Coroutine[Any, Any, Any], callback: Callable[[Any], None]
+    ) -> None:
+        self._coroutine, self._callback = coroutine, callback
         self._step(partial(coroutine.send, None))
 
     def _step(self, advance: Callable[[], Any]) -> None:
@@ -298,8 +302,8 @@ class User:
                 self._send_call(step)
 
     def _end(self, result: Any) -> None:
-        self._coroutine, then = None, self._then
-        then(result)
+        self._coroutine, callback = None, self._callback
+        callback(result)
 
     def _resume(self, call: int, response: Any) -> None:
         if call != self._call or self._coroutine is None:
@@ -361,11 +365,11 @@ class User:
 
     def _record_failure(self, failure: FailedAttempt) -> None:
         if failure.leader_address:
-            self._world.mark("user redirected to the leader")
+            self._world.cover("user redirected to the leader")
         if failure.timed_out:
-            self._world.mark("user call timed out")
+            self._world.cover("user call timed out")
         if failure.needs_new_op_id:
-            self._world.mark("user session expired")
+            self._world.cover("user session expired")
 
 
 def _request(commit: Commit) -> state.CommitRequest:

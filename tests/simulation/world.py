@@ -60,7 +60,7 @@ class Report:
     seed: int
     virtual_s: float = 0.0
     counts: Counter[str] = field(default_factory=Counter)
-    marks: Counter[str] = field(default_factory=Counter)
+    coverage: Counter[str] = field(default_factory=Counter)
     """How often each rare condition was reached."""
     trace: str = ""
     violation: str = ""
@@ -119,19 +119,19 @@ class World:
         """The virtual time, for operation histories."""
         return int(self.now * 1e9)
 
-    def at(self, when: float, action: Callable[[], None]) -> None:
+    def at(self, due_s: float, action: Callable[[], None]) -> None:
         """Schedule an action at a virtual time."""
         self.event_count += 1
-        heapq.heappush(self._events, (when, self.event_count, action))
+        heapq.heappush(self._events, (due_s, self.event_count, action))
 
     def run_until(self, end: float, done: Callable[[], bool] = lambda: False) -> bool:
         """Run events until time `end`, or until `done`, polled every 50 virtual ms, is true."""
         next_poll = self.now
         events = self._events
         while events and events[0][0] <= end:
-            when, _, action = heapq.heappop(events)
-            if when > self.now:
-                self.now = when
+            due_s, _, action = heapq.heappop(events)
+            if due_s > self.now:
+                self.now = due_s
             action()
             if self.now >= next_poll:
                 next_poll = self.now + 0.05
@@ -191,7 +191,7 @@ class World:
         if not self.options.rocksdb:
             yield
             return
-        self.mark("state kept in RocksDB")
+        self.cover("state kept in RocksDB")
         memory = Path("/dev/shm")
         self._directory = Path(
             tempfile.mkdtemp(
@@ -266,18 +266,18 @@ class World:
     def count(self, name: str) -> None:
         self.report.counts[name] += 1
 
-    def mark(self, name: str) -> None:
-        self.report.marks[name] += 1
+    def cover(self, name: str) -> None:
+        self.report.coverage[name] += 1
 
     def trace(self, *fields: object) -> None:
         self._hash.update(repr((self.now, *fields)).encode())
 
     def elected(self, node: SimulatedNode) -> None:
-        self.mark("leader elected")
+        self.cover("leader elected")
         if self.network.clogged:
-            self.mark("leader elected under clog")
+            self.cover("leader elected under clog")
         if self.network.blocked:
-            self.mark("leader elected in a partition")
+            self.cover("leader elected in a partition")
         self.trace("elected", node.host)
 
     def decided(self, name: str, submission: Submission, result: object) -> None:
@@ -295,4 +295,4 @@ class World:
                 f"{first_node} returned {first}, but {name} returned {result} for a retry"
             )
         if first is not result:
-            self.mark("retry served from its receipt")
+            self.cover("retry served from its receipt")

@@ -51,11 +51,11 @@ def _run_in_child(script: str, lines: int) -> int:
 
 def _kill_at(lines: int, script: str) -> None:
     remaining = lines
-    calling = statehouse._transport.blocking_exchange.Exchange.call.__code__
+    call_code = statehouse._transport.blocking_exchange.Exchange.call.__code__
 
     def enter(frame: FrameType, _event: str, _argument: Any) -> Any:
         code = frame.f_code
-        return at_line if code is calling or code.co_filename == script else None
+        return at_line if code is call_code or code.co_filename == script else None
 
     def at_line(_frame: FrameType, event: str, _argument: Any) -> Any:
         nonlocal remaining

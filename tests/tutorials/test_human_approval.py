@@ -60,7 +60,7 @@ def test_racing_workers_pay_each_refund_once(desk, tmp_path):
     assert approved == REFUNDS
     eventually(
         lambda: len(desk.list_keys("bank", prefix="payment/")) >= 3,
-        what="the first payments",
+        description="the first payments",
     )
     workers[0].kill()
     with desk.begin_transaction() as tx:

@@ -52,8 +52,8 @@ def test_non_loopback_http_listen_requires_tls_or_insecure():
         assert loaded({"http_listen": address}).http_listen == address
     with pytest.raises(ConfigError, match=r"http_listen .* is not a loopback address"):
         loaded({"http_listen": "0.0.0.0:9464"})
-    for more in ({"certs_dir": "certs/n1"}, {"insecure": True}, {"listen": "0.0.0.0:1"}):
-        assert loaded({"http_listen": "0.0.0.0:9464", **more}).http_listen == "0.0.0.0:9464"
+    for overrides in ({"certs_dir": "certs/n1"}, {"insecure": True}, {"listen": "0.0.0.0:1"}):
+        assert loaded({"http_listen": "0.0.0.0:9464", **overrides}).http_listen == "0.0.0.0:9464"
 
 
 @pytest.mark.parametrize("text", ["0", "false", "no", "off", "FALSE", " Off "])
@@ -215,9 +215,9 @@ def test_docs_list_every_setting_with_its_flag_variable_and_default():
         item.name: getattr(NodeConfig(), item.name) for item in dataclasses.fields(NodeConfig)
     }
     for row, setting in zip(rows, dataclasses.fields(NodeConfig), strict=True):
-        about, default = setting.metadata, cli.as_toml(defaults[setting.name])
-        cells = setting.name, about["flag"], about["variable"], default
-        assert row == " | ".join(["", *(f"`{cell}`" for cell in cells), about["text"], ""]).strip()
+        info, default = setting.metadata, cli.as_toml(defaults[setting.name])
+        cells = setting.name, info["flag"], info["variable"], default
+        assert row == " | ".join(["", *(f"`{cell}`" for cell in cells), info["text"], ""]).strip()
 
 
 @pytest.mark.parametrize(

@@ -47,10 +47,10 @@ def test_port_that_stays_in_use_is_a_retryable_error(monkeypatch):
         await daemon._bind(RpcServer(), addresses.Address("127.0.0.1", port), stop)
 
     with (
-        socket.create_server(("127.0.0.1", 0)) as taken,
+        socket.create_server(("127.0.0.1", 0)) as occupied,
         pytest.raises(BindError, match="in use") as error,
     ):
-        asyncio.run(bind(taken.getsockname()[1]))
+        asyncio.run(bind(occupied.getsockname()[1]))
     assert daemon.exit_code_of(error.value) == daemon.EXIT_TRY_LATER
 
 
@@ -73,8 +73,8 @@ def test_waiting_for_a_port_can_be_interrupted():
         stop.set_result("SIGINT")
         return await daemon._bind(RpcServer(), addresses.Address("127.0.0.1", port), stop)
 
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        assert asyncio.run(bind(taken.getsockname()[1])) is None
+    with socket.create_server(("127.0.0.1", 0)) as occupied:
+        assert asyncio.run(bind(occupied.getsockname()[1])) is None
 
 
 @pytest.mark.parametrize("option", ["--config=node.toml", "--name=n2", "--print-config"])
@@ -94,18 +94,18 @@ def test_clients_beyond_the_connection_limit_are_disconnected():
         streams = [await asyncio.open_connection("127.0.0.1", port) for _ in range(6)]
         async with asyncio.timeout(60):
             # The server speaks first: the settings of HTTP/2, or the end of the connection.
-            firsts = [await reader.read(1) for reader, _ in streams]
+            first_bytes = [await reader.read(1) for reader, _ in streams]
         for _, writer in streams:
             writer.close()
         await server._server.stop(0)
-        assert firsts.count(b"") == 3
+        assert first_bytes.count(b"") == 3
 
     asyncio.run(scenario())
 
 
 def test_metrics_port_in_use_is_a_retryable_error():
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        address = f"127.0.0.1:{taken.getsockname()[1]}"
+    with socket.create_server(("127.0.0.1", 0)) as occupied:
+        address = f"127.0.0.1:{occupied.getsockname()[1]}"
         with pytest.raises(BindError, match=r"http_listen: .*in use") as error:
             asyncio.run(daemon._bind_http(address))
     assert daemon.exit_code_of(error.value) == daemon.EXIT_TRY_LATER

@@ -12,7 +12,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from statehouse_server.process import Clock
 
-from tests.helpers.certificates import Authority
+from tests.helpers.certificates import CertificateAuthority
 
 SERVE = """
 import sys
@@ -36,8 +36,8 @@ sys.stdin.read()
 def test_tls_1_2_is_rejected_with_every_key_type(tmp_path, kind):
     keys = {"rsa": lambda: rsa.generate_private_key(65537, 2048)}
     key = keys.get(kind, lambda: ec.generate_private_key(ec.SECP256R1()))()
-    authority = Authority(tmp_path)
-    directory = authority.store("n1", authority.make("node/n1", key=key))
+    ca = CertificateAuthority(tmp_path)
+    directory = ca.store("n1", ca.make("node/n1", key=key))
     with subprocess.Popen(
         [sys.executable, "-c", SERVE],
         cwd=directory,
@@ -48,7 +48,7 @@ def test_tls_1_2_is_rejected_with_every_key_type(tmp_path, kind):
         port = int(server.stdout.readline())
 
         def version(**changes):
-            context = authority.context(None, **changes)
+            context = ca.context(None, **changes)
             context.set_alpn_protocols(["h2"])
             with (
                 socket.create_connection(("127.0.0.1", port), 10) as connected,

@@ -60,5 +60,5 @@ def test_only_a_serving_node_that_knows_a_leader_is_healthy(phase):
 
 
 def test_status_is_available_while_forming_joining_and_removed():
-    telling = {phase for phase in Phase if has_status(phase)}
-    assert telling == {Phase.FORMING, Phase.JOINING, Phase.SERVING, Phase.REMOVED}
+    with_status = {phase for phase in Phase if has_status(phase)}
+    assert with_status == {Phase.FORMING, Phase.JOINING, Phase.SERVING, Phase.REMOVED}

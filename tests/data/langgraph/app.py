@@ -34,9 +34,11 @@ def build(saver):
     """A graph that pauses while two Sends are pending."""
     graph = StateGraph(State)
     graph.add_node("pay", lambda _: {"stage": Stage.PAID, "note": "paid in full"})
-    graph.add_node("ship", lambda to: {"messages": [AIMessage(to)]})
+    graph.add_node("ship", lambda destination: {"messages": [AIMessage(destination)]})
     graph.add_edge(START, "pay")
-    graph.add_conditional_edges("pay", lambda _: [Send("ship", to) for to in "ab"], ["ship"])
+    graph.add_conditional_edges(
+        "pay", lambda _: [Send("ship", destination) for destination in "ab"], ["ship"]
+    )
     graph.add_edge("ship", END)
     return graph.compile(checkpointer=saver, interrupt_before=["ship"])
 

@@ -12,16 +12,22 @@ import pytest
 @pytest.fixture(scope="session")
 def postgres():
     """The URL of a temporary PostgreSQL server, from Debian's `postgresql` package."""
-    programs = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
-    assert programs, "there is no PostgreSQL: apt-get install postgresql"
+    bin_directories = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
+    assert bin_directories, "there is no PostgreSQL: apt-get install postgresql"
     with tempfile.TemporaryDirectory(prefix="postgres-") as directory:
-        become = []
+        run_as = []
         if os.getuid() == 0:  # PostgreSQL refuses to run as root.
-            become = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
+            run_as = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
             shutil.chown(directory, "postgres")
 
-        def run(program, *arguments):
-            command = [*become, programs[-1] / program, "-D", f"{directory}/data", *arguments]
+        def run(executable, *arguments):
+            command = [
+                *run_as,
+                bin_directories[-1] / executable,
+                "-D",
+                f"{directory}/data",
+                *arguments,
+            ]
             subprocess.run(command, check=True, stdout=subprocess.DEVNULL, cwd=directory)
 
         run("initdb", "-U", "postgres", "--auth=trust")

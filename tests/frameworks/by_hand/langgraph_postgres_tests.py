@@ -10,7 +10,7 @@ from langgraph.checkpoint.postgres.aio import AsyncPostgresSaver
 from tests.frameworks.importing_tests import (
     FIXTURES,
     check_fixture_resumes,
-    check_that_threads_go_on,
+    check_that_threads_resume,
     fill,
     old_app,  # noqa: F401  # a fixture
 )
@@ -36,7 +36,7 @@ def test_imported_threads_resume_in_statehouse(postgres, statehouse):
     with PostgresSaver.from_conn_string(address) as official:
         official.setup()
         fill(official)
-        check_that_threads_go_on(address, official)
+        check_that_threads_resume(address, official)
 
 
 @pytest.mark.parametrize("release", ["1.0.1", "2.0.1", "2.0.21", "2.0.21-shallow", "3.0.2"])

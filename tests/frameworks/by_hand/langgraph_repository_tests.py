@@ -12,7 +12,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 
 REPOSITORY = "https://github.com/langchain-ai/langgraph"
 COMMIT = "f09cfe8ff"
-FOLDER = "libs/checkpoint-conformance/langgraph/checkpoint/conformance/spec"
+DIRECTORY = "libs/checkpoint-conformance/langgraph/checkpoint/conformance/spec"
 SUITE = f"delta channels, of LangGraph's repository at {COMMIT}"
 TESTS = 8
 
@@ -22,7 +22,7 @@ def run_suite(tmp_path, monkeypatch):
     """The function that runs the added tests on a saver."""
     clone, archive = tmp_path / "clone", tmp_path / "spec.tar"
     subprocess.run(["git", "clone", "-q", "--no-checkout", REPOSITORY, clone], check=True)
-    command = ["git", "-C", clone, "archive", "-o", archive, f"{COMMIT}:{FOLDER}"]
+    command = ["git", "-C", clone, "archive", "-o", archive, f"{COMMIT}:{DIRECTORY}"]
     subprocess.run(command, check=True)
     with tarfile.open(archive) as files:
         files.extractall(tmp_path / "spec", filter="data")

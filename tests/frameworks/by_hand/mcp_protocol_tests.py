@@ -36,7 +36,7 @@ def server_url(statehouse):
     with subprocess.Popen([sys.executable, "-P", "-c", SERVE, str(port)]) as server:
         try:
             deadline_s = time.monotonic() + 30
-            while not _answers(address):
+            while not _responds(address):
                 assert time.monotonic() < deadline_s
                 time.sleep(0.1)
             yield address
@@ -44,7 +44,7 @@ def server_url(statehouse):
             server.kill()
 
 
-def _answers(address):
+def _responds(address):
     try:
         urllib.request.urlopen(address, timeout=5)
     except urllib.error.HTTPError:

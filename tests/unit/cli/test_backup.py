@@ -113,7 +113,7 @@ def test_skips_an_unreachable_node(ctl, faults, tmp_path, options):
 def test_a_second_run_resumes_a_failed_one(ctl, ts, faults, tmp_path, monkeypatch):
     faults.interruptions = [1, 0]
     with monkeypatch.context() as patched:
-        give_up_at_once(patched)
+        disable_retries(patched)
         assert ctl("backup", tmp_path / "a").code == 1
     assert [path.name for path in tmp_path.iterdir()] == ["a.part"]
     faults.interruptions = []
@@ -122,7 +122,7 @@ def test_a_second_run_resumes_a_failed_one(ctl, ts, faults, tmp_path, monkeypatc
     assert verified_manifest(tmp_path / "a").commit_ts == ts(0)
 
 
-def give_up_at_once(monkeypatch):
+def disable_retries(monkeypatch):
     """Let the backup's retry timeout expire without shortening the timeout of requests."""
     clock = itertools.count(step=1000)
     stub = SimpleNamespace(monotonic=lambda: next(clock), sleep=lambda _: None)
@@ -186,11 +186,11 @@ def test_concurrent_backups_do_not_share_a_file(ctl, tmp_path):
 
 
 def test_can_be_repeated_after_the_disk_filled_up(ctl, tmp_path, monkeypatch):
-    def full(_writer, _data):
+    def fail_with_enospc(_writer, _data):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     with monkeypatch.context() as patched:
-        patched.setattr(Writer, "write", full)
+        patched.setattr(Writer, "write", fail_with_enospc)
         result = ctl("backup", tmp_path / "a")
     assert (result.code, result.out) == (1, "")
     assert "a.part: No space left on device; fix the problem" in result.err
@@ -228,7 +228,7 @@ def test_skips_a_lagging_follower_even_if_it_has_the_base(ctl, ts, faults, tmp_p
 @pytest.mark.parametrize("lag_in_status", [True, False])
 def test_named_lagging_node_fails(ctl, ts, faults, tmp_path, monkeypatch, lag_in_status):
     faults.lag["n2"], faults.lag_in_status = 1, lag_in_status
-    give_up_at_once(monkeypatch)
+    disable_retries(monkeypatch)
     result = ctl("backup", "--node", "n2", tmp_path / "a")
     assert (result.code, list(tmp_path.iterdir())) == (1, [])
     assert f"has only {ts(-1)} of the {ts(0)} commits" in result.err

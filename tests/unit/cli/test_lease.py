@@ -20,8 +20,8 @@ def test_list_distinguishes_claims_from_leases(ctl, ts):
     claim, lease = ctl("lease", "list").lines[1:]
     assert claim.startswith("a      (claim)  worker 1  600 s")
     assert lease.startswith("b      map      worker 2  600.5 s")
-    (only,) = json.loads(ctl("lease", "list", "b", "-o", "json").out)
-    assert (only["holder"], only["commit_ts"]) == ("worker 2", ts(2))
+    (listed,) = json.loads(ctl("lease", "list", "b", "-o", "json").out)
+    assert (listed["holder"], listed["commit_ts"]) == ("worker 2", ts(2))
 
 
 def test_revoke(ctl, client):

@@ -300,21 +300,21 @@ def _seconds(arguments: list[str]) -> float:
 
 
 def test_help_does_not_import_heavy_dependencies():
-    program = (
+    script = (
         "import sys; from statehouse.cli.main import run; run(['--help']);"
         "heavy = {'rich', 'grpc', 'rocksdict', 'pysyncobj', 'cryptography'};"
         "print(sorted(heavy & set(sys.modules)))"
     )
-    result = subprocess.run([sys.executable, "-c", program], check=True, capture_output=True)
+    result = subprocess.run([sys.executable, "-c", script], check=True, capture_output=True)
     assert result.stdout.endswith(b"\n[]\n")
 
 
 def test_broken_pipe_exits_with_141_silently():
-    program = "from statehouse.cli.main import *; import click\n"
-    program += "@click.command()\ndef much():\n    for _ in range(100_000): click.echo('x' * 80)\n"
-    program += "LazyGroup.get_command = lambda *_: much\nsys.exit(run(['much']))"
+    script = "from statehouse.cli.main import *; import click\n"
+    script += "@click.command()\ndef much():\n    for _ in range(100_000): click.echo('x' * 80)\n"
+    script += "LazyGroup.get_command = lambda *_: much\nsys.exit(run(['much']))"
     result = subprocess.run(
-        ["bash", "-c", '"$0" -c "$1" | head -n 1; exit ${PIPESTATUS[0]}', sys.executable, program],
+        ["bash", "-c", '"$0" -c "$1" | head -n 1; exit ${PIPESTATUS[0]}', sys.executable, script],
         capture_output=True,
         check=False,
         env=os.environ,

@@ -45,28 +45,30 @@ def test_all_nodes_apply_commands_in_the_same_order(cluster: Cluster) -> None:
         assert cluster.commit(f"w{number}") == number + 1
     expected = [f"w{number}" for number in range(20)]
     for node in cluster.nodes.values():
-        eventually(lambda node=node: node.machine.words == expected, what=f"{node.name} caught up")
+        eventually(
+            lambda node=node: node.machine.words == expected, description=f"{node.name} caught up"
+        )
 
 
 def test_single_node_cluster(tmp_path: Path) -> None:
-    alone = Cluster(tmp_path, 1)
-    assert alone.commit("word") == 1
-    assert alone.leader().barrier() >= 1
-    alone.kill("n1")
-    alone.start("n1")
-    assert alone.commit("more") == 2
-    alone.close()
+    cluster = Cluster(tmp_path, 1)
+    assert cluster.commit("word") == 1
+    assert cluster.leader().barrier() >= 1
+    cluster.kill("n1")
+    cluster.start("n1")
+    assert cluster.commit("more") == 2
+    cluster.close()
 
 
 def test_idle_node_ticks_once_per_heartbeat(tmp_path: Path) -> None:
-    alone = Cluster(tmp_path, 1)
-    alone.commit("word")
-    engine = alone.leader().consensus._require_parts().engine
+    cluster = Cluster(tmp_path, 1)
+    cluster.commit("word")
+    engine = cluster.leader().consensus._require_parts().engine
     step, ticks = engine.step, []
     engine.step = lambda timeout_s: (ticks.append(1), step(timeout_s))  # type: ignore[method-assign]  # counts ticks
     time.sleep(1.0)
     assert 0 < len(ticks) <= 1.0 / QUICK.heartbeat_s + 3
-    alone.close()
+    cluster.close()
 
 
 def test_follower_rejects_commands_and_reads(cluster: Cluster) -> None:
@@ -96,7 +98,7 @@ def test_leader_reports_followers_low_on_disk_space(tmp_path: Path) -> None:
         journal.free_bytes = lambda free_bytes=free_bytes: free_bytes  # type: ignore[method-assign]  # fakes the disk
         eventually(
             lambda expected=expected: low_on_disk_space() == expected,
-            what="the leader's status updated",
+            description="the leader's status updated",
         )
     cluster.close()
 
@@ -119,7 +121,7 @@ def test_reads_are_served_while_every_disk_is_busy(
     with ThreadPoolExecutor() as threads:
         commit = threads.submit(leader.commit, "x" * LONG_BYTES)
         try:
-            eventually(lambda: len(busy) == 3, what="three busy disks")
+            eventually(lambda: len(busy) == 3, description="three busy disks")
             before = leader.barrier()
             assert leader.barrier() == before
             assert not commit.done()
@@ -137,7 +139,7 @@ def _suppress_elections(cluster: Cluster) -> None:
     cluster.commit("patience")
     eventually(
         lambda: all(node.machine.words for node in cluster.nodes.values()),
-        what="all nodes applied the write",
+        description="all nodes applied the write",
     )
 
 
@@ -160,7 +162,7 @@ def test_leadership_is_transferred_on_request_and_on_shutdown(cluster: Cluster) 
     leader = cluster.leader()
     target = next(name for name in cluster.nodes if name != leader.name)
     assert leader.consensus.transfer(target).name == target
-    eventually(lambda: cluster.leader().name == target, what=f"{target} elected")
+    eventually(lambda: cluster.leader().name == target, description=f"{target} elected")
     cluster.nodes.pop(target).stop(transfer_leadership=True)
     assert cluster.leader().name != target
 
@@ -169,14 +171,14 @@ def test_transfer_to_an_unknown_or_disconnected_node_is_rejected(cluster: Cluste
     leader = cluster.leader()
     with pytest.raises(MembershipRejectedError, match="n9 is not one of the other members"):
         leader.consensus.transfer("n9")
-    gone = next(name for name in cluster.nodes if name != leader.name)
-    cluster.kill(gone)
+    removed_name = next(name for name in cluster.nodes if name != leader.name)
+    cluster.kill(removed_name)
     eventually(
-        lambda: not leader.consensus.call(lambda engine: engine.is_connected(gone)),
-        what=f"{gone} disconnected",
+        lambda: not leader.consensus.call(lambda engine: engine.is_connected(removed_name)),
+        description=f"{removed_name} disconnected",
     )
-    with pytest.raises(MembershipRejectedError, match=f"{gone} is not connected"):
-        leader.consensus.transfer(gone)
+    with pytest.raises(MembershipRejectedError, match=f"{removed_name} is not connected"):
+        leader.consensus.transfer(removed_name)
     assert cluster.leader() is leader
 
 
@@ -187,48 +189,52 @@ def test_a_node_is_added_catches_up_by_snapshot_and_another_is_removed(tmp_path:
     leader = cluster.leader()
     newcomer = cluster.join("n4")
     address = newcomer.peer_address
-    eventually(lambda: newcomer.consensus._parts, what="n4 started")
+    eventually(lambda: newcomer.consensus._parts, description="n4 started")
     steps: list[str] = []
     member = leader.consensus.add_member(address, lambda step: steps.append(step.phase))
     assert member.name == "n4"
     assert steps[-1] == "voting"
-    eventually(lambda: newcomer.machine.words == leader.machine.words, what="n4 caught up")
-    gone = next(name for name in ("n1", "n2", "n3") if name != leader.name)
-    leader.consensus.remove_member(gone)
+    eventually(lambda: newcomer.machine.words == leader.machine.words, description="n4 caught up")
+    removed_name = next(name for name in ("n1", "n2", "n3") if name != leader.name)
+    leader.consensus.remove_member(removed_name)
     eventually(
-        lambda: cluster.nodes[gone].consensus.status().role is Role.REMOVED, what=f"{gone} removed"
+        lambda: cluster.nodes[removed_name].consensus.status().role is Role.REMOVED,
+        description=f"{removed_name} removed",
     )
-    assert cluster.nodes[gone].consensus._parts.links._outgoing == {}, "it must stop dialing"
-    cluster.kill(gone)
+    assert cluster.nodes[removed_name].consensus._parts.links._outgoing == {}, (
+        "it must stop dialing"
+    )
+    cluster.kill(removed_name)
     cluster.commit("after")
 
     def names() -> set[str]:
         return {status.member.name for status in cluster.leader().consensus.status().members}
 
-    remaining = {"n1", "n2", "n3", "n4"} - {gone}
-    eventually(lambda: names() == remaining, what="the leader reports the remaining members")
+    remaining = {"n1", "n2", "n3", "n4"} - {removed_name}
+    eventually(lambda: names() == remaining, description="the leader reports the remaining members")
     cluster.close()
 
 
 def test_running_removed_node_does_not_evict_other_members(cluster: Cluster) -> None:
     for name in ("n4", "n5"):
         newcomer = cluster.join(name)
-        eventually(lambda node=newcomer: node.consensus._parts, what=f"{name} started")
+        eventually(lambda node=newcomer: node.consensus._parts, description=f"{name} started")
         leader = cluster.leader()
         # n5 may get the snapshot created for n4, in which the removed node is still a member. It
         # then connects to that node, and must not mistake the reply for its own removal.
         leader.consensus.add_member(newcomer.peer_address, lambda step: None)
         if name == "n4":
-            gone = next(name for name in ("n1", "n2", "n3") if name != leader.name)
-            leader.consensus.remove_member(gone)
+            removed_name = next(name for name in ("n1", "n2", "n3") if name != leader.name)
+            leader.consensus.remove_member(removed_name)
     cluster.commit("on")
-    remaining = [node for name, node in cluster.nodes.items() if name != gone]
+    remaining = [node for name, node in cluster.nodes.items() if name != removed_name]
     eventually(
         lambda: all(node.machine.words == ["on"] for node in remaining),
-        what="all nodes applied the write",
+        description="all nodes applied the write",
     )
     eventually(
-        lambda: cluster.nodes[gone].consensus.status().role is Role.REMOVED, what=f"{gone} removed"
+        lambda: cluster.nodes[removed_name].consensus.status().role is Role.REMOVED,
+        description=f"{removed_name} removed",
     )
     assert [node.name for node in remaining if node.consensus.status().role is Role.REMOVED] == []
 
@@ -236,13 +242,13 @@ def test_running_removed_node_does_not_evict_other_members(cluster: Cluster) -> 
 def test_the_name_of_a_removed_member_may_be_used_again(cluster: Cluster, tmp_path: Path) -> None:
     for word in ("first", "second"):
         newcomer = cluster.join("n4")
-        eventually(lambda node=newcomer: node.consensus._parts, what="n4 started")
+        eventually(lambda node=newcomer: node.consensus._parts, description="n4 started")
         leader = cluster.leader()
         leader.consensus.add_member(newcomer.peer_address, lambda step: None)
         cluster.commit(word)
         eventually(
             lambda node=newcomer, word=word: node.machine.words[-1:] == [word],
-            what=f"n4 has {word}",
+            description=f"n4 has {word}",
         )
         if word == "first":
             leader.consensus.remove_member("n4")
@@ -253,7 +259,7 @@ def test_the_name_of_a_removed_member_may_be_used_again(cluster: Cluster, tmp_pa
 
 def test_node_whose_addition_was_not_committed_can_be_added_again(cluster: Cluster) -> None:
     newcomer = cluster.join("n4")
-    eventually(lambda: newcomer.consensus._parts, what="n4 started")
+    eventually(lambda: newcomer.consensus._parts, description="n4 started")
     old = cluster.leader()
     links, others = old.consensus._parts.links, {"n1", "n2", "n3"} - {old.name}
     for node in (old, newcomer):
@@ -269,21 +275,21 @@ def test_node_whose_addition_was_not_committed_can_be_added_again(cluster: Clust
     del links.is_full
     eventually(
         lambda: newcomer.consensus.status().role is Role.FOLLOWER,
-        what="n4 considers itself a member",
+        description="n4 considers itself a member",
     )
     new = cluster.leader()
     assert "n4" not in {status.member.name for status in new.consensus.status().members}
     new.consensus.add_member(newcomer.peer_address, lambda step: None)
     cluster.commit("on")
-    eventually(lambda: newcomer.machine.words == ["on"], what="n4 replicates")
+    eventually(lambda: newcomer.machine.words == ["on"], description="n4 replicates")
 
 
 def test_new_member_forms_a_quorum_with_a_member_that_missed_its_addition(cluster: Cluster) -> None:
     leader = cluster.leader()
-    behind, gone = sorted({"n1", "n2", "n3"} - {leader.name})
-    leader.consensus.remove_member(gone)
+    behind, removed_name = sorted({"n1", "n2", "n3"} - {leader.name})
+    leader.consensus.remove_member(removed_name)
     newcomer = cluster.join("n4")
-    eventually(lambda: newcomer.consensus._parts, what="n4 started")
+    eventually(lambda: newcomer.consensus._parts, description="n4 started")
 
     def on_progress(step: AddProgress) -> None:
         if step.phase == "catching up":
@@ -291,7 +297,7 @@ def test_new_member_forms_a_quorum_with_a_member_that_missed_its_addition(cluste
 
     leader.consensus.add_member(newcomer.peer_address, on_progress)
     cluster.kill(leader.name)
-    cluster.kill(gone)
+    cluster.kill(removed_name)
     known = {status.member.name for status in cluster.nodes[behind].consensus.status().members}
     assert known == {behind, leader.name}
     # No remaining node can confirm that n4 is a member.
@@ -306,35 +312,35 @@ def test_follower_behind_compaction_gets_a_snapshot_once_it_has_disk_space(
     monkeypatch.setattr(transfer, "PROBLEM_S", 1.0)
     cluster = Cluster(tmp_path, 3, journal_bytes_retained_max=20_000)
     cluster.commit("first")
-    away = next(name for name in cluster.nodes if name != cluster.leader().name)
-    cluster.kill(away)
+    offline = next(name for name in cluster.nodes if name != cluster.leader().name)
+    cluster.kill(offline)
     for number in range(60):
         cluster.commit(f"{number}" + "x" * 1000)
 
     cluster.bounds["disk_reserve_bytes"] = 2**60
-    cluster.start(away)
+    cluster.start(offline)
 
     def problem() -> str:
         members = cluster.leader().consensus.status().members
-        return next(status.problem for status in members if status.member.name == away)
+        return next(status.problem for status in members if status.member.name == offline)
 
-    assert "MiB are free" in eventually(problem, what="the leader reports the full disk")
-    cluster.kill(away)
+    assert "MiB are free" in eventually(problem, description="the leader reports the full disk")
+    cluster.kill(offline)
     del cluster.bounds["disk_reserve_bytes"]
-    back = cluster.start(away)
+    restarted = cluster.start(offline)
     words = cluster.leader().machine.words
-    eventually(lambda: back.machine.words == words, what=f"{away} caught up")
+    eventually(lambda: restarted.machine.words == words, description=f"{offline} caught up")
     cluster.close()
 
 
 def test_a_node_that_lost_its_journal_refuses_to_start(tmp_path: Path) -> None:
-    alone = Cluster(tmp_path, 1)
-    alone.commit("kept")
-    alone.kill("n1")
+    cluster = Cluster(tmp_path, 1)
+    cluster.commit("kept")
+    cluster.kill("n1")
     for part in ("journal", "state"):
         shutil.rmtree(tmp_path / "n1" / part)
-    restarted = alone.start("n1")
-    eventually(lambda: restarted.faults, what="a startup error")
+    restarted = cluster.start("n1")
+    eventually(lambda: restarted.faults, description="a startup error")
     assert isinstance(restarted.faults[0], StartupError)
     assert "its journal is lost" in str(restarted.faults[0])
     restarted.stop()

@@ -33,7 +33,7 @@ def restart(cluster: Cluster, name: str, level: int) -> Node:
 
 
 def fault_of(node: Node) -> BaseException:
-    return eventually(lambda: node.faults and node.faults.pop(), what=f"{node.name} stops")
+    return eventually(lambda: node.faults and node.faults.pop(), description=f"{node.name} stops")
 
 
 def test_level_rises_only_when_all_members_support_it(cluster: Cluster) -> None:
@@ -47,7 +47,8 @@ def test_level_rises_only_when_all_members_support_it(cluster: Cluster) -> None:
         return {peer.member.name: peer.level for peer in status.members}
 
     eventually(
-        lambda: levels() == {"n1": NEWEST, "n2": NEWEST, "n3": OLD}, what="the leader knows of all"
+        lambda: levels() == {"n1": NEWEST, "n2": NEWEST, "n3": OLD},
+        description="the leader knows of all",
     )
 
     # A downgrade is still possible, because nothing was written at the higher level.
@@ -57,7 +58,8 @@ def test_level_rises_only_when_all_members_support_it(cluster: Cluster) -> None:
     restart(cluster, "n3", NEW)
     for node in cluster.nodes.values():
         eventually(
-            lambda node=node: node.consensus.status().level == NEW, what="all at the new level"
+            lambda node=node: node.consensus.status().level == NEW,
+            description="all at the new level",
         )
     cluster.commit("raised")
     assert cluster.leader().machine.levels[-1] == NEW
@@ -66,7 +68,9 @@ def test_level_rises_only_when_all_members_support_it(cluster: Cluster) -> None:
 def test_outdated_node_cannot_start_or_join(cluster: Cluster) -> None:
     for name in cluster.nodes.copy():
         restart(cluster, name, NEW)
-    eventually(lambda: cluster.leader().consensus.status().level == NEW, what="the level raised")
+    eventually(
+        lambda: cluster.leader().consensus.status().level == NEW, description="the level raised"
+    )
 
     # The node detects this from its own log.
     cluster.kill("n3")
@@ -84,7 +88,7 @@ def test_outdated_node_cannot_start_or_join(cluster: Cluster) -> None:
             cluster.leader().consensus.add_member(address, lambda progress: None)
         return "upgrade n4 to a newer release" in str(error.value)
 
-    eventually(is_rejected, what="n4 is rejected")
+    eventually(is_rejected, description="n4 is rejected")
 
 
 def test_node_downgraded_during_level_change_is_rejected_by_peers(cluster: Cluster) -> None:
@@ -98,7 +102,7 @@ def test_node_downgraded_during_level_change_is_rejected_by_peers(cluster: Clust
 
     # Simulate that n3 reported the new level and was downgraded immediately afterwards.
     leader.consensus.call(lambda engine: setattr(engine, "level_of", lambda member: NEW))
-    eventually(lambda: leader.consensus.status().level == NEW, what="the level raised")
+    eventually(lambda: leader.consensus.status().level == NEW, description="the level raised")
     cluster.commit("raised")
     fault = fault_of(cluster.start("n3", OLD))
     assert isinstance(fault, OutdatedNodeError)
@@ -107,7 +111,7 @@ def test_node_downgraded_during_level_change_is_rejected_by_peers(cluster: Clust
     cluster.start("n3", NEW)
     cluster.settle()
     words = ["two-of-three", "raised"]
-    eventually(lambda: cluster.nodes["n3"].machine.words == words, what="n3 has caught up")
+    eventually(lambda: cluster.nodes["n3"].machine.words == words, description="n3 has caught up")
 
 
 def test_removing_outdated_member_raises_level(cluster: Cluster) -> None:
@@ -117,4 +121,6 @@ def test_removing_outdated_member_raises_level(cluster: Cluster) -> None:
         cluster.start(name, NEW)
     cluster.commit("word")
     cluster.leader().consensus.remove_member("n3")
-    eventually(lambda: cluster.leader().consensus.status().level == NEW, what="the level raised")
+    eventually(
+        lambda: cluster.leader().consensus.status().level == NEW, description="the level raised"
+    )

@@ -19,4 +19,4 @@ FORBIDDEN = {
 @pytest.mark.parametrize("template", TEMPLATES, ids=lambda path: path.name)
 def test_template_has_no_unsafe_pattern(template):
     text = template.read_text("utf-8")
-    assert [why for pattern, why in FORBIDDEN.items() if re.search(pattern, text)] == []
+    assert [reason for pattern, reason in FORBIDDEN.items() if re.search(pattern, text)] == []

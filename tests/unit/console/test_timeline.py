@@ -24,22 +24,22 @@ def test_long_idle_period_is_collapsed():
 
 
 def test_steady_activity_is_one_bucket():
-    (only,) = time_buckets(activity(*range(0, COLUMNS, 10)))
-    assert (only.left, only.first, only.last) == (0, 1, COLUMNS // 10)
+    (bucket,) = time_buckets(activity(*range(0, COLUMNS, 10)))
+    assert (bucket.left, bucket.first, bucket.last) == (0, 1, COLUMNS // 10)
 
 
 def test_short_idle_period_is_not_collapsed():
-    (only,) = time_buckets(activity(0, 120, 239, minutes=0.5))
-    assert (only.first, only.last) == (1, 3)
+    (bucket,) = time_buckets(activity(0, 120, 239, minutes=0.5))
+    assert (bucket.first, bucket.last) == (1, 3)
 
 
 def test_number_of_buckets_is_bounded():
     result = time_buckets(activity(*range(0, COLUMNS, 12), *range(0, COLUMNS, 21)))
     assert 1 <= len(result) <= BUCKETS_MAX
-    apart = time_buckets(activity(*range(0, 1000, 40), columns=1000))
-    assert len(apart) == BUCKETS_MAX
-    assert apart[0].first == 1
-    assert apart[-1].last == 25
+    sparse = time_buckets(activity(*range(0, 1000, 40), columns=1000))
+    assert len(sparse) == BUCKETS_MAX
+    assert sparse[0].first == 1
+    assert sparse[-1].last == 25
 
 
 def test_agent_without_commits_has_an_empty_timeline():

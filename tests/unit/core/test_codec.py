@@ -80,8 +80,8 @@ DECODERS = [
 
 
 @given(transactions)
-def test_transaction_round_trips(made):
-    assert codec.decode_transaction(codec.encode_transaction(made)) == made
+def test_transaction_round_trips(original):
+    assert codec.decode_transaction(codec.encode_transaction(original)) == original
 
 
 @given(numbers, numbers, raws)
@@ -148,15 +148,15 @@ def test_garbage_is_a_codec_error(decode, data):
 
 
 @given(transactions, st.data())
-def test_corrupt_transaction_is_rejected_or_decodes_differently(made, data):
-    encoded = bytearray(codec.encode_transaction(made))
-    place = data.draw(st.integers(0, len(encoded) - 1))
-    encoded[place] ^= 1 << data.draw(st.integers(0, 7))
+def test_corrupt_transaction_is_rejected_or_decodes_differently(original, data):
+    encoded = bytearray(codec.encode_transaction(original))
+    index = data.draw(st.integers(0, len(encoded) - 1))
+    encoded[index] ^= 1 << data.draw(st.integers(0, 7))
     try:
         decoded = codec.decode_transaction(bytes(encoded))
     except CodecError:
         return
-    assert decoded != made
+    assert decoded != original
 
 
 def test_unknown_format_is_rejected_with_a_clear_error():

@@ -22,18 +22,20 @@ def test_names_round_trip(name):
 
 
 @given(names, names)
-def test_keys_sort_like_their_names(one, other):
-    assert (keys.latest_key(*one) < keys.latest_key(*other)) == (in_bytes(one) < in_bytes(other))
+def test_keys_sort_like_their_names(first, other):
+    assert (keys.latest_key(*first) < keys.latest_key(*other)) == (
+        in_bytes(first) < in_bytes(other)
+    )
 
 
 @given(names, names)
-def test_no_key_is_a_prefix_of_another(one, other):
-    if one != other:
-        assert not keys.latest_key(*one).startswith(keys.latest_key(*other))
+def test_no_key_is_a_prefix_of_another(first, other):
+    if first != other:
+        assert not keys.latest_key(*first).startswith(keys.latest_key(*other))
 
 
 @pytest.mark.parametrize(
-    ("one", "other"),
+    ("first", "other"),
     [
         (("n", "a:b", "c"), ("n", "a", "b:c")),
         (("n", "a\x00b", "c"), ("n", "a", "b\x00c")),
@@ -41,15 +43,15 @@ def test_no_key_is_a_prefix_of_another(one, other):
         (("n", "a", "b\x00\x01"), ("n", "a\x00\x01b", "")),
     ],
 )
-def test_names_with_separators_do_not_collide(one, other):
-    assert keys.latest_key(*one) != keys.latest_key(*other)
+def test_names_with_separators_do_not_collide(first, other):
+    assert keys.latest_key(*first) != keys.latest_key(*other)
 
 
 @given(awkward, awkward, awkward, awkward)
-def test_prefix_matches_exactly_the_names_that_start_with_it(namespace, agent, name, beginning):
-    prefix = keys.agent_key(namespace, agent) + keys.escaped(beginning)
+def test_prefix_matches_exactly_the_names_that_start_with_it(namespace, agent, name, key_prefix):
+    prefix = keys.agent_key(namespace, agent) + keys.escaped(key_prefix)
     key = keys.latest_key(namespace, agent, name)
-    assert key.startswith(prefix) == name.startswith(beginning)
+    assert key.startswith(prefix) == name.startswith(key_prefix)
 
 
 @given(awkward, awkward, awkward)
@@ -78,9 +80,9 @@ def test_seeking_a_commit_finds_its_last_version(name, commit_ts, version):
 
 
 @given(st.integers(0, 2**64 - 1), st.integers(0, 2**64 - 1))
-def test_numbers_are_ordered(one, other):
-    assert (keys.u64(one) < keys.u64(other)) == (one < other)
-    assert keys.number_of(keys.u64(one)) == one
+def test_numbers_are_ordered(first, other):
+    assert (keys.u64(first) < keys.u64(other)) == (first < other)
+    assert keys.number_of(keys.u64(first)) == first
 
 
 def test_key_truncated_inside_a_name_is_corruption():

@@ -9,7 +9,7 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Kind, Metadata, Operation, Precondition, Submission
 from statehouse_server.core.system_records import Cursor, Fork, Label
 
-from tests.oracle.writing import mark, transaction, version_is, write
+from tests.oracle.writing import system_operation, transaction, version_is, write
 
 
 def rejection(check, *arguments):
@@ -133,19 +133,19 @@ def test_values_have_a_kind_and_a_size():
 
 def test_valid_transaction_passes():
     metadata = Metadata("me", "why", "run", "call", (1, 2), (("a", "1"), ("b", "2")))
-    good = transaction(
+    valid = transaction(
         write("k"), sequence=1, preconditions=[version_is("k", 0)], metadata=metadata
     )
-    validation.check_transaction(good)
+    validation.check_transaction(valid)
     validation.check_transaction(transaction(sequence=2**63 - 1))
 
 
 SYSTEM_RECORDS = [
-    mark(Label("l", 1)),
-    mark(Label("l", 0)),
-    mark(Fork("parent", 1)),
-    mark(Cursor("c", 0, "a", "p")),
-    mark(Cursor("c", 0, deleted=True)),
+    system_operation(Label("l", 1)),
+    system_operation(Label("l", 0)),
+    system_operation(Fork("parent", 1)),
+    system_operation(Cursor("c", 0, "a", "p")),
+    system_operation(Cursor("c", 0, deleted=True)),
 ]
 
 
@@ -166,23 +166,25 @@ def test_client_key_that_looks_like_a_system_record_is_rejected(operation):
     assert "control character" in rejection(validation.check_transaction, txn).message
     assert "control character" in rejection(validation.check_operation, operation).message
     request = version_is(operation.key, 0, namespace=operation.namespace, agent=operation.agent_id)
-    alone = transaction(mark(Label("other", 1)), sequence=1, preconditions=[request])
-    failure = rejection(validation.check_transaction, alone, frozenset({0}))
+    label_only = transaction(
+        system_operation(Label("other", 1)), sequence=1, preconditions=[request]
+    )
+    failure = rejection(validation.check_transaction, label_only, frozenset({0}))
     assert failure.message.startswith("preconditions[0].")
 
 
 @pytest.mark.parametrize(
     ("record", "expected"),
     [
-        (mark(Label("", 1)), "operations[0].mark.label.name is empty"),
-        (mark(Label("a\nb", 1)), "operations[0].mark.label.name contains the control"),
-        (mark(Label("l", 1), agent="a\nb"), "operations[0].agent_id"),
-        (mark(Label("l", 1), namespace=""), "operations[0].namespace is empty"),
-        (mark(Fork("", 1)), "operations[0].mark.fork.parent_id is empty"),
-        (mark(Fork("\x01", 1)), "operations[0].mark.fork.parent_id contains"),
-        (mark(Cursor("", 1)), "operations[0].mark.cursor.name is empty"),
-        (mark(Cursor("c", 1, "\x01")), "operations[0].mark.cursor.agent_id"),
-        (mark(Cursor("c", 1, "a", "\x01")), "operations[0].mark.cursor.prefix"),
+        (system_operation(Label("", 1)), "operations[0].mark.label.name is empty"),
+        (system_operation(Label("a\nb", 1)), "operations[0].mark.label.name contains the control"),
+        (system_operation(Label("l", 1), agent="a\nb"), "operations[0].agent_id"),
+        (system_operation(Label("l", 1), namespace=""), "operations[0].namespace is empty"),
+        (system_operation(Fork("", 1)), "operations[0].mark.fork.parent_id is empty"),
+        (system_operation(Fork("\x01", 1)), "operations[0].mark.fork.parent_id contains"),
+        (system_operation(Cursor("", 1)), "operations[0].mark.cursor.name is empty"),
+        (system_operation(Cursor("c", 1, "\x01")), "operations[0].mark.cursor.agent_id"),
+        (system_operation(Cursor("c", 1, "a", "\x01")), "operations[0].mark.cursor.prefix"),
         (
             Operation("n", "a", "\x00odd", 1, b"1"),
             "operations[0].mark: key '\\x00odd' is not a valid system record",
@@ -202,21 +204,21 @@ def test_invalid_system_record_is_rejected_with_its_field(record, expected):
 def test_system_record_name_may_have_the_maximum_length():
     longest = "x" * limits.NAME_BYTES_MAX
     for item in (Label(longest, 1), Fork(longest, 1), Cursor(longest, 1, longest, longest)):
-        txn = transaction(mark(item, agent=longest), sequence=1)
+        txn = transaction(system_operation(item, agent=longest), sequence=1)
         validation.check_transaction(txn, frozenset({0}))
-    longer = transaction(mark(Label(longest + "x", 1)), sequence=1)
+    longer = transaction(system_operation(Label(longest + "x", 1)), sequence=1)
     failure = rejection(validation.check_transaction, longer, frozenset({0}))
     assert failure.limit.name == "name_bytes_max"
 
 
 def test_fork_must_be_the_only_operation():
-    txn = transaction(mark(Fork("a", 1), agent="f"), write("k"), sequence=1)
+    txn = transaction(system_operation(Fork("a", 1), agent="f"), write("k"), sequence=1)
     failure = rejection(validation.check_transaction, txn, frozenset({0}))
     assert "commit it alone" in failure.message
 
 
 @pytest.mark.parametrize(
-    ("more", "expected"),
+    ("overrides", "expected"),
     [
         ({"sequence": 0}, "op_id.sequence is 0"),
         ({"sequence": 2**63}, "op_id.sequence"),
@@ -230,8 +232,8 @@ def test_fork_must_be_the_only_operation():
         ({"metadata": Metadata(actor="\ud800")}, "lone surrogate"),
     ],
 )
-def test_invalid_transaction_is_rejected_with_its_field(more, expected):
-    failure = rejection(validation.check_transaction, transaction(**{"sequence": 1, **more}))
+def test_invalid_transaction_is_rejected_with_its_field(overrides, expected):
+    failure = rejection(validation.check_transaction, transaction(**{"sequence": 1, **overrides}))
     assert failure.reason is Reason.INVALID_ARGUMENT
     assert expected in failure.message
 
@@ -247,7 +249,7 @@ def test_a_client_id_has_sixteen_bytes():
 
 
 @pytest.mark.parametrize(
-    ("made", "limit"),
+    ("oversized", "limit"),
     [
         (
             transaction(sequence=1, metadata=Metadata(reason="x" * 16385)),
@@ -265,18 +267,20 @@ def test_a_client_id_has_sixteen_bytes():
         ),
     ],
 )
-def test_oversized_input_names_the_limit(made, limit):
-    failure = rejection(validation.check_transaction, made)
+def test_oversized_input_names_the_limit(oversized, limit):
+    failure = rejection(validation.check_transaction, oversized)
     assert failure.reason is Reason.TOO_LARGE
     assert failure.limit.name == limit
     assert failure.limit.actual > failure.limit.maximum
 
 
 def test_validated_transaction_passes_the_engines_shape_check():
-    good = transaction(write("k"), sequence=2, preconditions=[version_is("k", 0)])
-    assert validation.shape_fault(Submission(0, 1, b""), good, has_system=False) is None
+    valid = transaction(write("k"), sequence=2, preconditions=[version_is("k", 0)])
+    assert validation.shape_fault(Submission(0, 1, b""), valid, has_system=False) is None
     assert "acknowledged_through 2" in validation.shape_fault(
-        Submission(0, 2, b""), good, has_system=False
+        Submission(0, 2, b""), valid, has_system=False
     )
-    odd = transaction(Operation("n", "a", "k", 3, b""), sequence=1)
-    assert "unknown kind 3" in validation.shape_fault(Submission(0, 0, b""), odd, has_system=False)
+    invalid = transaction(Operation("n", "a", "k", 3, b""), sequence=1)
+    assert "unknown kind 3" in validation.shape_fault(
+        Submission(0, 0, b""), invalid, has_system=False
+    )

@@ -20,8 +20,8 @@ DAY_S = 24 * 60 * 60
 @pytest.fixture
 def analyze():
     if shutil.which("systemd-analyze") is None:
-        why = "systemd-analyze was not found: install systemd"
-        (pytest.fail if os.environ.get("CI") else pytest.skip)(why)
+        reason = "systemd-analyze was not found: install systemd"
+        (pytest.fail if os.environ.get("CI") else pytest.skip)(reason)
 
     def analyze(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
@@ -33,8 +33,8 @@ def analyze():
 
 def test_the_units_are_valid(analyze, tmp_path):
     # systemd-analyze requires the executables to exist.
-    for program in ("statehoused", "statehouse-backup"):
-        (tmp_path / program).symlink_to("/bin/true")
+    for executable in ("statehoused", "statehouse-backup"):
+        (tmp_path / executable).symlink_to("/bin/true")
     for unit in [*UNITS.glob("*.service"), *UNITS.glob("*.timer")]:
         text = unit.read_text().replace("/opt/statehouse/bin/", f"{tmp_path}/")
         (tmp_path / unit.name).write_text(text)
@@ -58,17 +58,17 @@ def backup(tmp_path, monkeypatch):
     old = tmp_path / "2020-01-01.backup"
     old.touch()
     os.utime(old, (time.time() - 20 * DAY_S,) * 2)
-    programs = tmp_path / "bin"
-    programs.mkdir()
-    monkeypatch.setenv("PATH", f"{programs}:{os.environ['PATH']}")
+    bin_directory = tmp_path / "bin"
+    bin_directory.mkdir()
+    monkeypatch.setenv("PATH", f"{bin_directory}:{os.environ['PATH']}")
 
     def backup(failing: str = "") -> tuple[int, int, bool]:
-        program = programs / "statehousectl"
-        program.write_text(
+        executable = bin_directory / "statehousectl"
+        executable.write_text(
             '#!/bin/sh\nstep=create\n[ "$2" = verify ] && step=verify\n'
             f'[ $step != "{failing}" ] || exit 1\n[ $step = verify ] || touch "$2"\n'
         )
-        program.chmod(0o755)
+        executable.chmod(0o755)
         result = subprocess.run([UNITS / "statehouse-backup", tmp_path, "14"], timeout=60)
         return result.returncode, len(list(tmp_path.glob("*.backup"))), old.exists()
 

@@ -10,7 +10,7 @@ from planner import FINAL, Action, ModelPlanner, PlanError, RulePlanner, Step
 QUESTION = "How many lines of Python are there?"
 
 
-def _played(question, results):
+def _planned_actions(question, results):
     """The actions of the built-in planner when each tool returns its entry of `results`."""
     steps = []
     while True:
@@ -27,7 +27,7 @@ def test_rule_planner_runs_the_steps_in_order():
         "count": {"count": 10},
         "calculate": {"value": 20},
     }
-    actions = _played(QUESTION, results)
+    actions = _planned_actions(QUESTION, results)
     assert [action.tool for action in actions] == [
         "list_files",
         "count",
@@ -48,27 +48,27 @@ def test_the_same_steps_lead_to_the_same_action():
 
 
 def test_directory_without_matching_files_is_answered_immediately():
-    actions = _played(QUESTION, {"list_files": {"directories": {}, "files": 0}})
+    actions = _planned_actions(QUESTION, {"list_files": {"directories": {}, "files": 0}})
     assert [action.tool for action in actions] == ["list_files", "final"]
 
 
 def test_remaining_directories_are_counted_in_one_step():
     directories = {f"f{number:02}": 1 for number in range(30)}
-    actions = _played(QUESTION, {"list_files": {"directories": directories, "files": 30}})
-    counted = [
+    actions = _planned_actions(QUESTION, {"list_files": {"directories": directories, "files": 30}})
+    visited = [
         f for action in actions if action.tool == "count" for f in action.arguments["directories"]
     ]
-    assert counted == list(directories)
+    assert visited == list(directories)
 
 
 def test_quoted_text_and_words_are_recognized():
     listed = {"list_files": {"directories": {"a": 1}, "files": 1}}
-    assert _played("How often is 'commit_ts' in markdown?", listed)[1].arguments == {
+    assert _planned_actions("How often is 'commit_ts' in markdown?", listed)[1].arguments == {
         "directories": ["a"],
         "suffix": ".md",
         "what": "commit_ts",
     }
-    assert _played("How many words?", listed)[1].arguments["what"] == "words"
+    assert _planned_actions("How many words?", listed)[1].arguments["what"] == "words"
 
 
 def test_a_model_decides_from_the_question_and_the_recorded_steps():

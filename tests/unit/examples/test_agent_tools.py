@@ -31,9 +31,9 @@ def test_files_are_listed_by_top_level_directory_without_hidden_files_or_symlink
     }
 
 
-@pytest.mark.parametrize(("what", "count"), [("lines", 3), ("words", 4), ("four", 1)])
-def test_lines_words_and_occurrences_are_counted(tools, what, count):
-    arguments = {"directories": ["src"], "suffix": ".py", "what": what}
+@pytest.mark.parametrize(("unit", "count"), [("lines", 3), ("words", 4), ("four", 1)])
+def test_lines_words_and_occurrences_are_counted(tools, unit, count):
+    arguments = {"directories": ["src"], "suffix": ".py", "what": unit}
     assert tools.run("count", arguments) == {"files": 2, "count": count}
 
 

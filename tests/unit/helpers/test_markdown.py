@@ -85,8 +85,8 @@ def test_not_run_blocks_are_skipped(tmp_path):
 
 
 def test_console_block_output_must_match(tmp_path):
-    good = "```console\n$ echo a 1234 b\na ... b\n$ true\n$ echo unseen\n```\n"
-    assert run(good, tmp_path) == 1
+    valid = "```console\n$ echo a 1234 b\na ... b\n$ true\n$ echo unseen\n```\n"
+    assert run(valid, tmp_path) == 1
     with pytest.raises(markdown.PageFailure, match=r"(?s)prints:\na\n.*not:\nb"):
         run("```console\n$ echo a\nb\n```\n", tmp_path)
 

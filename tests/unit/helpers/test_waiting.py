@@ -34,7 +34,7 @@ def test_a_cluster_without_a_leader_means_not_yet():
 
 def test_timeout_reports_the_condition_and_its_last_value():
     with pytest.raises(AssertionError, match=r"a leader did not hold within 0 s; last: none yet"):
-        eventually(lambda: NoneYet(), timeout_s=0, what="a leader")
+        eventually(lambda: Falsy(), timeout_s=0, description="a leader")
 
 
 def test_other_exceptions_propagate():
@@ -42,7 +42,7 @@ def test_other_exceptions_propagate():
         eventually(lambda: {}["missing"])
 
 
-class NoneYet:
+class Falsy:
     def __bool__(self) -> bool:
         return False
 

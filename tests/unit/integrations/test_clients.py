@@ -32,12 +32,12 @@ class Recorder:
 @pytest.mark.parametrize("kind", [Statehouse, AsyncStatehouse])
 def test_every_method_that_can_verify_does(kind):
     client = verifying(Recorder())
-    able = {"transact"}  # It begins transactions.
+    sync_methods = {"transact"}  # It begins transactions.
     for name, method in inspect.getmembers(kind, callable):
         if not name.startswith("_") and "verified" in inspect.signature(method).parameters:
-            able.add(name)
-    assert {"get_state", "read", "scan_prefix", "begin_transaction"} < able
-    for name in able:
+            sync_methods.add(name)
+    assert {"get_state", "read", "scan_prefix", "begin_transaction"} < sync_methods
+    for name in sync_methods:
         assert getattr(client, name)("a") == (name, ("a",), {"verified": True})
     assert client.list_agents(namespace="a") == ("list_agents", (), {"namespace": "a"})
 
@@ -63,9 +63,9 @@ def test_verifying_client_returns_real_transactions(statehouse):
 
 
 def test_head_file_can_be_shared(tmp_path):
-    def keep_many(kept):
+    def keep_many(head_file):
         for commit_ts in range(1, 200):
-            kept.advance(Head(commit_ts, b"7" * 32))
+            head_file.advance(Head(commit_ts, b"7" * 32))
 
     with ThreadPoolExecutor() as pool:
         list(pool.map(keep_many, [HeadFile(tmp_path / "head.json") for _ in range(4)]))
@@ -75,8 +75,8 @@ def test_head_file_can_be_shared(tmp_path):
 
 def test_lagging_process_keeps_the_later_head(tmp_path):
     first, second = (HeadFile(tmp_path / "head.json") for _ in range(2))
-    for kept, commit_ts in ((first, 5), (second, 9), (first, 6)):
-        kept.advance(Head(commit_ts, b"7" * 32))
+    for head_file, commit_ts in ((first, 5), (second, 9), (first, 6)):
+        head_file.advance(Head(commit_ts, b"7" * 32))
     assert HeadFile(tmp_path / "head.json").head == first.head == Head(9, b"7" * 32)
 
 

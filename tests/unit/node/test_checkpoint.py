@@ -39,8 +39,8 @@ def test_checkpoint_is_complete_and_skips_known_files(tmp_path):
             assert sha256(first[-16 * 1024 :]).digest() == tables[0].fingerprint
 
             known = [file.fingerprint for file in tables]
-            again, rest = unpacked(await node.call("cluster", "CopyState", known=known))
-            others = [file for file in again.files if file.fingerprint not in known]
+            repeated, rest = unpacked(await node.call("cluster", "CopyState", known=known))
+            others = [file for file in repeated.files if file.fingerprint not in known]
             assert len(rest) == sum(file.size_bytes for file in others) < len(data)
             error = await node.expect_error("cluster", "CopyState", known=[b"short"])
             assert error.reason == "REASON_INVALID_ARGUMENT"
@@ -54,8 +54,8 @@ def test_checkpoint_works_below_the_disk_reserve(tmp_path, monkeypatch):
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
             settings = node.node._settings
-            full = replace(settings, bounds=replace(settings.bounds, disk_reserve_bytes=2**62))
-            monkeypatch.setattr(node.node, "_settings", full)
+            no_space = replace(settings, bounds=replace(settings.bounds, disk_reserve_bytes=2**62))
+            monkeypatch.setattr(node.node, "_settings", no_space)
             copy, _ = unpacked(await node.call("cluster", "CopyState"))
             assert copy.commit_ts == 1
             monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=0))

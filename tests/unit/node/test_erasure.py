@@ -21,12 +21,12 @@ from statehouse_server.storage.database import Database
 from statehouse_server.storage.state_store import StateStore
 
 from tests.helpers.waiting import eventually
-from tests.oracle.writing import START_US, Writer, mark, write
+from tests.oracle.writing import START_US, Writer, system_operation, write
 
 
 def test_snapshot_installed_during_a_purge_is_purged_too(tmp_path):
     writer, store = Writer(), StateStore(tmp_path / "state", now_us=lambda: START_US)
-    for index, item in enumerate((write("k"), mark(Erasure("k")), write("l")), 1):
+    for index, item in enumerate((write("k"), system_operation(Erasure("k")), write("l")), 1):
         store.apply([Entry(index, 1, store.group([writer.submit(item)]))], Position(index, 1), None)
     store.copy(tmp_path / "copy")
     cleared = asyncio.run(_clear_while_a_copy_arrives(store, tmp_path / "copy"))
@@ -51,18 +51,18 @@ def test_erasure_is_not_confirmed_while_readers_pin_old_files(tmp_path, monkeypa
     late = store.view()
     walk = late.verify()
     next(walk)
-    apply(2, mark(Erasure("k")))
+    apply(2, system_operation(Erasure("k")))
     apply(3, write("l"))
 
     async def scenario():
-        erasing, faults = _erasing(store, tmp_path, lambda _index: None)
+        worker, faults = _start_erasure_worker(store, tmp_path, lambda _index: None)
         for end in (early.close, walk.close):
             await asyncio.sleep(0.5)
             assert any(secret in file.read_bytes() for file in tmp_path.rglob("*.sst"))
             assert not store.erased_through
             end()
         await _until_clear(store, faults)
-        erasing.cancel()
+        worker.cancel()
 
     asyncio.run(scenario())
     assert not any(secret in file.read_bytes() for file in tmp_path.rglob("*.sst"))
@@ -97,7 +97,7 @@ class Follower:
         return secret
 
     def erase(self, **scope):
-        self.apply(mark(Erasure(**scope)))
+        self.apply(system_operation(Erasure(**scope)))
         commit_ts = self.store.head.commit_ts
         self.apply(write("other"))
         return commit_ts
@@ -246,21 +246,21 @@ async def _clear_while_a_copy_arrives(store, copy):
         return compact(after)
 
     store.compact_erased = compact_erased
-    erasing, faults = _erasing(store, copy.parent, erase_log)
+    worker, faults = _start_erasure_worker(store, copy.parent, erase_log)
     await _until_clear(store, faults)
-    erasing.cancel()
+    worker.cancel()
     return cleared
 
 
-def _erasing(store, node_dir, erase_log):
+def _start_erasure_worker(store, node_dir, erase_log):
     """Start purging a follower's disk. Also returns the list of its fatal errors."""
     faults = []
     consensus = SimpleNamespace(
         erase_log=erase_log, status=lambda: SimpleNamespace(log_first_index=99)
     )
     node = SimpleNamespace(leads=lambda: False, fail=faults.append)
-    erasing = ErasureWorker(node, _settings(node_dir), store, consensus)
-    return start_work(erasing.clear_disk(), node.fail), faults
+    worker = ErasureWorker(node, _settings(node_dir), store, consensus)
+    return start_work(worker.clear_disk(), node.fail), faults
 
 
 async def _until_clear(store, faults):

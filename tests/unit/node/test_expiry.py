@@ -99,17 +99,17 @@ def test_clock_far_ahead_of_the_median_is_detected(ahead_s, days):
     assert excess_us(ahead_s) == days * DAY_S * 1e6
 
 
-def taken(agent, name, ttl_s):
+def acquire(agent, name, ttl_s):
     lease = {"name": name, "holder": "me", "ttl_us": int(ttl_s * 1e6)}
     return {"namespace": "ns", "agent_id": agent, "mark": {"lease": lease}}
 
 
-async def gone_after(served, is_there, began_s=None):
+async def seconds_until_expired(served, exists, began_s=None):
     """The seconds until something disappears, measured from now by default."""
     began_s = time.monotonic() if began_s is None else began_s
     while True:
         with served.node._store.view() as view:
-            if not is_there(view):
+            if not exists(view):
                 return time.monotonic() - began_s
         await asyncio.sleep(0.01)
 
@@ -119,9 +119,9 @@ def test_leader_expires_values_and_leases_on_time(tmp_path):
         async with serving(tmp_path) as served:
             began_s = time.monotonic()
             await served.commit(operation("a", "k", "1") | {"ttl_us": 1_000_000})
-            await served.commit(taken("a", "lock", 1))
-            value = gone_after(served, lambda view: list(view.keys("ns", "a")), began_s)
-            lease = gone_after(served, lambda view: list(view.timers.leases()), began_s)
+            await served.commit(acquire("a", "lock", 1))
+            value = seconds_until_expired(served, lambda view: list(view.keys("ns", "a")), began_s)
+            lease = seconds_until_expired(served, lambda view: list(view.timers.leases()), began_s)
             for seconds in await asyncio.gather(value, lease):
                 assert seconds > 0.9
 
@@ -133,14 +133,14 @@ def test_clock_skew_stops_expiry_and_is_reported_in_the_status(tmp_path):
         async with serving(tmp_path) as served:
             served.consensus.clocks_ahead = {"n2": 60.0}
             await served.commit(operation("a", "k", "1") | {"ttl_us": 1_000_000})
-            await served.commit(taken("a", "lock", 1))
-            await gone_after(served, lambda view: list(view.timers.leases()))
+            await served.commit(acquire("a", "lock", 1))
+            await seconds_until_expired(served, lambda view: list(view.timers.leases()))
             status = await served.call("cluster", "Status")
             assert "n2 is +60.0 s away" in status.expiry_fault
             with served.node._store.view() as view:
                 assert list(view.keys("ns", "a")) == ["k"]
             served.consensus.clocks_ahead = {"n2": 0.0}
-            await gone_after(served, lambda view: list(view.keys("ns", "a")))
+            await seconds_until_expired(served, lambda view: list(view.keys("ns", "a")))
             assert not (await served.call("cluster", "Status")).expiry_fault
 
     run(scenario)
@@ -149,13 +149,13 @@ def test_clock_skew_stops_expiry_and_is_reported_in_the_status(tmp_path):
 def test_follower_expires_nothing_and_a_new_leader_restarts_ttls(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
-            await served.commit(taken("a", "lock", 1))
+            await served.commit(acquire("a", "lock", 1))
             served.consensus.follow(served.consensus.other)
             await asyncio.sleep(1.2)
             with served.node._store.view() as view:
                 assert list(view.timers.leases())
             served.consensus.lead()
-            seconds = await gone_after(served, lambda view: list(view.timers.leases()))
+            seconds = await seconds_until_expired(served, lambda view: list(view.timers.leases()))
             assert seconds > 0.9
 
     run(scenario)
@@ -164,10 +164,10 @@ def test_follower_expires_nothing_and_a_new_leader_restarts_ttls(tmp_path):
 def test_suspended_node_grants_the_full_ttl_again(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
-            await served.commit(taken("a", "lock", 1))
+            await served.commit(acquire("a", "lock", 1))
             # Nothing runs here meanwhile, as if the process were stopped.
             time.sleep(2.5)
-            seconds = await gone_after(served, lambda view: list(view.timers.leases()))
+            seconds = await seconds_until_expired(served, lambda view: list(view.timers.leases()))
             assert seconds > 0.9
 
     run(scenario)
@@ -177,7 +177,7 @@ def test_each_lease_wakes_its_waiters(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             expirations, key = served.node._expiry, latest_key("ns", "a", LEASE + "lock")
-            await served.commit(taken("a", "lock", 60))
+            await served.commit(acquire("a", "lock", 60))
             first = asyncio.ensure_future(expirations.wait_for_end(key, 5))
             await asyncio.sleep(0)
             second = asyncio.ensure_future(expirations.wait_for_end(key, 5))

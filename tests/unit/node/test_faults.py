@@ -39,8 +39,8 @@ def test_outdated_advertised_address_is_logged(logged):
 
 def test_ineffective_peer_settings_are_logged(logged):
     def give_peers(served):
-        noted = served.node._faults
-        noted._settings = replace(noted._settings, peer_listen="127.0.0.1:9")
+        monitor = served.node._faults
+        monitor._settings = replace(monitor._settings, peer_listen="127.0.0.1:9")
         served.consensus.me = replace(served.consensus.me, peer_address="")
 
     ((message, _),) = logged(give_peers)

@@ -49,14 +49,14 @@ def test_commits_are_counted_by_outcome(tmp_path):
             assert (await commit_error(served)).reason == "REASON_OUTCOME_UNKNOWN"
             served.consensus.set_full_disks("n1", "n2")
             assert (await commit_error(served)).reason == "REASON_STORAGE_FULL"
-            counted = samples(monitor)
-            assert counted['statehouse_commits_total{outcome="committed"}'] == 2
-            assert counted['statehouse_commits_total{outcome="outcome_unknown"}'] == 1
-            assert counted['statehouse_commits_total{outcome="storage_full"}'] == 1
-            assert counted["statehouse_commit_duration_seconds_count"] == 3
-            assert counted["statehouse_apply_duration_seconds_count"] == 3
-            assert counted["statehouse_commits_in_flight"] == 0
-            assert counted["statehouse_commit_ts"] == 3
+            metrics = samples(monitor)
+            assert metrics['statehouse_commits_total{outcome="committed"}'] == 2
+            assert metrics['statehouse_commits_total{outcome="outcome_unknown"}'] == 1
+            assert metrics['statehouse_commits_total{outcome="storage_full"}'] == 1
+            assert metrics["statehouse_commit_duration_seconds_count"] == 3
+            assert metrics["statehouse_apply_duration_seconds_count"] == 3
+            assert metrics["statehouse_commits_in_flight"] == 0
+            assert metrics["statehouse_commit_ts"] == 3
 
     async def commit_error(served):
         return await served.expect_error(
@@ -98,8 +98,8 @@ def test_calls_are_counted_by_method_and_code_on_every_path(tmp_path):
             await served.expect_error("history", "Resolve", namespace="ns", at={"commit_ts": 99})
             while calls_of(samples(monitor)).get("StateService/Exchange OK") != 1:
                 await asyncio.sleep(0.01)
-            counted = samples(monitor)
-            assert calls_of(counted) == {
+            metrics = samples(monitor)
+            assert calls_of(metrics) == {
                 "StateService/Commit OK": 1,
                 "StateService/Get OK": 1,
                 "StateService/Get INVALID_ARGUMENT": 1,
@@ -108,18 +108,18 @@ def test_calls_are_counted_by_method_and_code_on_every_path(tmp_path):
                 "HistoryService/Resolve OUT_OF_RANGE": 1,
             }
             duration = "statehouse_request_duration_seconds"
-            assert counted[duration + '_bucket{le="+Inf",method="StateService/Get"}'] == 2
-            assert counted[duration + '_count{method="StateService/Get"}'] == 2
+            assert metrics[duration + '_bucket{le="+Inf",method="StateService/Get"}'] == 2
+            assert metrics[duration + '_count{method="StateService/Get"}'] == 2
             assert (
-                counted['statehouse_requests_total{code="INTERNAL",method="StateService/Get"}'] == 0
+                metrics['statehouse_requests_total{code="INTERNAL",method="StateService/Get"}'] == 0
             )
 
     run(scenario)
 
 
-def calls_of(counted):
+def calls_of(metrics):
     """The non-zero call counts, by method and code."""
-    results = [(CALLS.fullmatch(name), number) for name, number in counted.items()]
+    results = [(CALLS.fullmatch(name), number) for name, number in metrics.items()]
     return {f"{match[2]} {match[1]}": number for match, number in results if match and number}
 
 
@@ -140,16 +140,20 @@ def test_follower_omits_leader_only_metrics(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             monitor = monitor_of(served)
-            leading = samples(monitor)
-            assert leading["statehouse_is_leader"] == 1
-            assert leading["statehouse_voters"] == leading["statehouse_voters_connected"] == 2
-            assert 'statehouse_peer_behind_entries{peer="n2"}' in leading
+            leader_metrics = samples(monitor)
+            assert leader_metrics["statehouse_is_leader"] == 1
+            assert (
+                leader_metrics["statehouse_voters"]
+                == leader_metrics["statehouse_voters_connected"]
+                == 2
+            )
+            assert 'statehouse_peer_behind_entries{peer="n2"}' in leader_metrics
             served.consensus.follow(served.consensus.other)
-            following = samples(monitor)
-            assert following["statehouse_is_leader"] == 0
-            assert following["statehouse_has_leader"] == 1
-            assert "statehouse_voters" not in following
-            assert not [name for name in following if "peer_behind" in name]
+            follower_metrics = samples(monitor)
+            assert follower_metrics["statehouse_is_leader"] == 0
+            assert follower_metrics["statehouse_has_leader"] == 1
+            assert "statehouse_voters" not in follower_metrics
+            assert not [name for name in follower_metrics if "peer_behind" in name]
 
     run(scenario)
 
@@ -171,8 +175,8 @@ def test_scrape_has_every_metric_and_no_user_data(tmp_path):
 def test_label_values_are_escaped(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
-            counted = samples(monitor_of(served, ('1"} 5\n\\', "abc")))
-            assert 'statehouse_build_info{git_sha="abc",version="1\\"} 5\\n\\\\"}' in counted
+            metrics = samples(monitor_of(served, ('1"} 5\n\\', "abc")))
+            assert 'statehouse_build_info{git_sha="abc",version="1\\"} 5\\n\\\\"}' in metrics
 
     run(scenario)
 

@@ -272,7 +272,7 @@ def test_drain_waits_for_commits_in_flight_with_a_timeout(tmp_path, monkeypatch)
             await served.node.shutdown(1)
             assert served.consensus.stopped
 
-    async def impatient():
+    async def drain_with_timeout():
         monkeypatch.setattr(node_module, "_DRAIN_WAIT_S", 0.05)
         async with serving(tmp_path / "second") as served:
             served.consensus.hold = True
@@ -283,7 +283,7 @@ def test_drain_waits_for_commits_in_flight_with_a_timeout(tmp_path, monkeypatch)
             await commit
 
     run(scenario)
-    run(impatient)
+    run(drain_with_timeout)
 
 
 def test_a_fault_fails_the_node_and_ends_the_process(tmp_path):

@@ -15,7 +15,7 @@ from statehouse_server.storage.compaction import CompactionError
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.state_store import StateStore
 
-from tests.oracle.writing import START_US, Writer, mark, write
+from tests.oracle.writing import START_US, Writer, system_operation, write
 
 MIB = 1024 * 1024
 MORE_THAN_ANY_DISK = 2**62
@@ -47,7 +47,7 @@ def trimmed_store(directory):
         position = Position(store.position().index + 1, 1)
         store.apply([Entry(*position, store.group([command]))], position, None)
 
-    apply(writer.submit(mark(Rule(versions=1))))
+    apply(writer.submit(system_operation(Rule(versions=1))))
     for _ in range(20):
         apply(writer.submit(write("k", b'"%b"' % os.urandom(50_000).hex().encode())))
     store._database.flush()
@@ -57,7 +57,7 @@ def trimmed_store(directory):
     return store
 
 
-def reclaiming(directory, store, reserve_bytes):
+def make_reclaimer(directory, store, reserve_bytes):
     paths = SimpleNamespace(path=directory, outgoing=directory / "out", incoming=directory / "in")
     bounds = SimpleNamespace(disk_reserve_bytes=reserve_bytes)
     return SpaceReclaimer(SimpleNamespace(directory=paths, bounds=bounds), store)
@@ -73,9 +73,9 @@ def test_a_few_large_versions_are_reclaimed_when_space_is_short(tmp_path, restar
     if restarts:
         store.close()
         store = StateStore(tmp_path / "state", now_us=lambda: START_US)
-    reclaiming(tmp_path, store, reserve_bytes=0)._advance()
+    make_reclaimer(tmp_path, store, reserve_bytes=0)._advance()
     assert table_bytes(tmp_path) > 1.5 * MIB
-    reclaiming(tmp_path, store, MORE_THAN_ANY_DISK)._advance()
+    make_reclaimer(tmp_path, store, MORE_THAN_ANY_DISK)._advance()
     assert table_bytes(tmp_path) < 0.3 * MIB
     store.close()
 
@@ -83,7 +83,7 @@ def test_a_few_large_versions_are_reclaimed_when_space_is_short(tmp_path, restar
 def test_a_failed_compaction_is_not_logged_as_done_and_is_retried(tmp_path, monkeypatch, caplog):
     caplog.set_level("INFO")
     store = trimmed_store(tmp_path)
-    job = reclaiming(tmp_path, store, MORE_THAN_ANY_DISK)
+    job = make_reclaimer(tmp_path, store, MORE_THAN_ANY_DISK)
     with monkeypatch.context() as patch:
         patch.setattr(Database, "compact_range", lambda *_: None)
         with pytest.raises(CompactionError):
@@ -98,7 +98,7 @@ def test_backup_on_a_full_disk_is_aborted_only_once_it_uses_space(tmp_path):
     store, copy = trimmed_store(tmp_path), tmp_path / "out" / "copy-1"
     copy.parent.mkdir()
     store.copy(copy)
-    job = reclaiming(tmp_path, store, MORE_THAN_ANY_DISK)
+    job = make_reclaimer(tmp_path, store, MORE_THAN_ANY_DISK)
     job._advance()
     assert copy.exists()
     job._advance()

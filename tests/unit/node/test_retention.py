@@ -15,7 +15,7 @@ from statehouse_server.core.system_records import Rule
 from statehouse_server.node import reclaiming, retention
 
 from tests.helpers.served_node import CallError, cursor, label, rule, serving
-from tests.oracle.writing import Writer, mark, write
+from tests.oracle.writing import Writer, system_operation, write
 
 DAY_US = 24 * 60 * 60 * 1_000_000
 
@@ -84,10 +84,10 @@ async def _trim_on_a_running_node(tmp_path, monkeypatch):
 
 
 def test_trimming_is_throttled_to_an_eighth_under_write_load():
-    asyncio.run(_trim_beside_commits())
+    asyncio.run(_trim_during_commits())
 
 
-async def _trim_beside_commits():
+async def _trim_during_commits():
     loop, began_s = asyncio.get_running_loop(), []
     store = SimpleNamespace(head=SimpleNamespace(commit_ts=0), trimming_s=0.01)
     store.view = lambda: nullcontext(SimpleNamespace(sweep=Sweep()))
@@ -110,15 +110,15 @@ async def _lead_with_a_wrong_clock(tmp_path, monkeypatch):
     monkeypatch.setattr(retention, "_POLL_S", 0.01)
     async with serving(tmp_path) as served:
         expirations = served.node._retention._expiry
-        looked = asyncio.Event()
+        checked = asyncio.Event()
 
         def clock_fault():
-            looked.set()
+            checked.set()
             return "the clock is off"
 
         monkeypatch.setattr(expirations, "_clock_fault", clock_fault)
         await served.commit(rule("a", versions=1))
-        await looked.wait()
+        await checked.wait()
         with served.node._store.view() as view:
             assert view.sweep == Sweep()
 
@@ -171,11 +171,14 @@ async def _free_space_on_a_full_disk(tmp_path):
         assert (await served.commit(rule("a", versions=1))).commit_ts == 2
         # Even in a batch with a commit that is rejected.
         writer, responses = Writer(), asyncio.Queue()
-        some = [write("k"), mark(Rule("a", versions=2)), write("k")]
+        operations = [write("k"), system_operation(Rule("a", versions=2)), write("k")]
         served.node.submit(
-            [(codec.decode_submission(writer.submit(item)), responses.put_nowait) for item in some]
+            [
+                (codec.decode_submission(writer.submit(item)), responses.put_nowait)
+                for item in operations
+            ]
         )
-        result = [await responses.get() for _ in some]
+        result = [await responses.get() for _ in operations]
         assert [item.commit_ts for item in result if isinstance(item, Committed)] == [3]
 
 

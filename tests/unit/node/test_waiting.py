@@ -111,18 +111,18 @@ def run(scenario):
 
 def test_reads_of_one_loop_iteration_share_a_barrier():
     async def scenario():
-        asked = []
-        barriers = Barriers(asyncio.get_running_loop(), asked.append, Histogram())
+        requests = []
+        barriers = Barriers(asyncio.get_running_loop(), requests.append, Histogram())
         first = [asyncio.create_task(barriers.wait()) for _ in range(5)]
-        while not asked:
+        while not requests:
             await asyncio.sleep(0)
         late = asyncio.create_task(barriers.wait())
-        asked[0].complete(Outcome(asked[0], result=7))
+        requests[0].complete(Outcome(requests[0], result=7))
         await asyncio.gather(*first)
         assert not late.done()
-        while len(asked) < 2:
+        while len(requests) < 2:
             await asyncio.sleep(0)
-        asked[1].complete(Outcome(asked[1], result=8))
+        requests[1].complete(Outcome(requests[1], result=8))
         await late
 
     run(scenario)
@@ -130,12 +130,12 @@ def test_reads_of_one_loop_iteration_share_a_barrier():
 
 def test_failed_barrier_fails_every_reader():
     async def scenario():
-        asked = []
-        barriers = Barriers(asyncio.get_running_loop(), asked.append, Histogram())
+        requests = []
+        barriers = Barriers(asyncio.get_running_loop(), requests.append, Histogram())
         reads = [asyncio.create_task(barriers.wait()) for _ in range(2)]
-        while not asked:
+        while not requests:
             await asyncio.sleep(0)
-        asked[0].complete(Outcome(asked[0], error=NotLeaderError()))
+        requests[0].complete(Outcome(requests[0], error=NotLeaderError()))
         for read in reads:
             with pytest.raises(NotLeaderError):
                 await read
@@ -145,16 +145,16 @@ def test_failed_barrier_fails_every_reader():
 
 def test_cancelled_reader_does_not_affect_the_others():
     async def scenario():
-        asked = []
-        barriers = Barriers(asyncio.get_running_loop(), asked.append, Histogram())
-        gone = asyncio.create_task(barriers.wait())
-        stays = asyncio.create_task(barriers.wait())
-        while not asked:
+        requests = []
+        barriers = Barriers(asyncio.get_running_loop(), requests.append, Histogram())
+        cancelled = asyncio.create_task(barriers.wait())
+        waiter = asyncio.create_task(barriers.wait())
+        while not requests:
             await asyncio.sleep(0)
-        gone.cancel()
+        cancelled.cancel()
         await asyncio.sleep(0)
-        asked[0].complete(Outcome(asked[0], result=1))
-        await stays
+        requests[0].complete(Outcome(requests[0], result=1))
+        await waiter
 
     run(scenario)
 

@@ -50,14 +50,14 @@ Color = Enum("Color", {"RED": 1, "BLUE": 2})
 Size = StrEnum("Size", {"SMALL": "s"})
 
 
-def question(value):
+def request_for(value):
     return _Tool(lambda value: None, None).call_request((value,), {}, DIGESTS)[0]
 
 
-def is_served(recorded, asked, **options):
-    about = {"kind": TOOL, "name": "<lambda>", "state": "done", "format": FORMAT}
-    call = Call(1, about, question(recorded).request, {"result": 1})
-    return Tape([call], live=True, resuming=True, **options).take(question(asked)) is not None
+def is_served(recorded, actual, **options):
+    summary = {"kind": TOOL, "name": "<lambda>", "state": "done", "format": FORMAT}
+    call = Call(1, summary, request_for(recorded).request, {"result": 1})
+    return Tape([call], live=True, resuming=True, **options).take(request_for(actual)) is not None
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def is_served(recorded, asked, **options):
     ],
 )
 def test_common_types_are_stored_by_value(value, stored):
-    assert question(value).request["arguments"] == {"value": stored}
+    assert request_for(value).request["arguments"] == {"value": stored}
     assert is_served(value, value)
     assert not is_served(value, stored)
     assert not is_served(stored, value)
@@ -111,15 +111,15 @@ def test_different_arguments_do_not_match(first, second, options):
 
 def test_secrets_are_stored_as_placeholders():
     call = (Shop("north", "k-1"), "ada"), {"password": "k-2"}
-    asked, _ = _Tool(Shop.orders, None).call_request(*call, DIGESTS)
-    assert "k-" not in str(asked.request)
-    assert len(set(PLACEHOLDER.findall(str(asked.request)))) == 2
+    actual, _ = _Tool(Shop.orders, None).call_request(*call, DIGESTS)
+    assert "k-" not in str(actual.request)
+    assert len(set(PLACEHOLDER.findall(str(actual.request)))) == 2
     assert is_served({"password": "k-2"}, {"password": "k-2"})
 
 
 def test_arguments_of_a_partial_are_recorded():
-    asked, _ = _Tool(partial(Shop.orders, None, "ada"), None).call_request(("",), {}, DIGESTS)
-    assert (asked.name, asked.request["arguments"]["customer"]) == ("orders", "ada")
+    actual, _ = _Tool(partial(Shop.orders, None, "ada"), None).call_request(("",), {}, DIGESTS)
+    assert (actual.name, actual.request["arguments"]["customer"]) == ("orders", "ada")
 
 
 def test_unrepresentable_argument_fails_a_replay_unless_it_is_ignored(client, agent_id):

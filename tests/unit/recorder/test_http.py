@@ -12,13 +12,13 @@ class Recorder:
     def __init__(self):
         self.recorder = self
         self.error = None
-        self.noted = {}
+        self.recorded = {}
 
     def end(self, response, error):
         self.error = error
 
     def note(self, **fields):
-        self.noted |= fields
+        self.recorded |= fields
 
     def elapsed_ms(self):
         return 1
@@ -58,19 +58,19 @@ def test_response_that_is_not_fully_read(chunk, left):
     reply.begin(Response())
     for _ in _Stream(Response(chunk=chunk), reply):
         break
-    assert (recorder.error, recorder.noted.get("left", False)) == ("", left)
+    assert (recorder.error, recorder.recorded.get("left", False)) == ("", left)
 
 
 @pytest.mark.parametrize(
-    ("content_type", "answer"),
+    ("content_type", "template"),
     [("application/json", b"%s"), ("text/event-stream", b'data: {"response": %s}\n\n')],
 )
-def test_failure_with_a_successful_status_is_recorded_as_failed(content_type, answer):
+def test_failure_with_a_successful_status_is_recorded_as_failed(content_type, template):
     """A resumed run therefore calls the model again."""
     recorder, response = Recorder(), Response()
     response.headers = {"content-type": content_type}
     reply = _ResponseBuffer(recorder)
     reply.begin(response)
-    reply.add(answer % b'{"status": "failed", "error": {"message": "overloaded"}}')
+    reply.add(template % b'{"status": "failed", "error": {"message": "overloaded"}}')
     reply.end()
     assert recorder.error == "failed overloaded"

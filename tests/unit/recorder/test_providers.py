@@ -27,7 +27,7 @@ GEMINI = {"promptTokenCount": 10, "candidatesTokenCount": 3, "thoughtsTokenCount
 INTERACTION = {"total_input_tokens": 10, "total_output_tokens": 3, "total_thought_tokens": 2}
 INTERACTION |= {"total_cached_tokens": 4, "total_tokens": 15}
 
-ANSWERS = {
+RESPONSES = {
     "chat": {"body": {"choices": [{"message": {"content": "a well"}}], "usage": USAGE}},
     "chat, streamed": stream(
         {"choices": [{"delta": {"content": "a "}}], "usage": None},
@@ -85,16 +85,16 @@ ANSWERS = {
 }
 
 
-@pytest.mark.parametrize("provider", ANSWERS)
+@pytest.mark.parametrize("provider", RESPONSES)
 def test_tokens_and_text_of_a_response(provider):
     written = {"cache_write": 3} if "anthropic" in provider else {}
-    assert providers.tokens_of(ANSWERS[provider]) == {
+    assert providers.tokens_of(RESPONSES[provider]) == {
         "input": 10,
         "output": 5,
         "cache_read": 4,
         **written,
     }
-    assert providers.response_preview(ANSWERS[provider]) == "a well"
+    assert providers.response_preview(RESPONSES[provider]) == "a well"
 
 
 @pytest.mark.parametrize(
@@ -128,17 +128,17 @@ NAMES = (
 )
 
 
-def anything(draw, levels=5):
+def random_json(draw, levels=5):
     kind = draw.randrange(5 if levels else 3)
     if kind < 3:
         return (None, draw.randrange(9), draw.choice(NAMES))[kind]
-    items = [anything(draw, levels - 1) for _ in range(draw.randrange(4))]
+    items = [random_json(draw, levels - 1) for _ in range(draw.randrange(4))]
     return items if kind == 3 else dict(zip(draw.sample(NAMES, len(items)), items, strict=True))
 
 
 def test_unknown_response_shapes_never_raise():
     for seed in range(2000):
-        body = anything(Random(seed))
+        body = random_json(Random(seed))
         providers.tokens_of({"body": body})
         texts = (
             providers.error_text({"body": body}),
@@ -161,7 +161,7 @@ def test_model_substitution(target, body, expected):
     assert providers.with_models(target, body, {"old": "new"}) == expected
 
 
-def asked(content=b"", query=b"", content_type="", salt="salt"):
+def request_for(content=b"", query=b"", content_type="", salt="salt"):
     url = SimpleNamespace(path="/v1/audio", query=query)
     headers = {"content-type": content_type}
     request = SimpleNamespace(method="POST", url=url, headers=headers)
@@ -169,24 +169,26 @@ def asked(content=b"", query=b"", content_type="", salt="salt"):
 
 
 def test_different_queries_and_uploads_are_different_requests():
-    assert asked(query=b"city=Rome") != asked(query=b"city=Oslo")
-    assert asked(query=b"city=Rome&api_key=k1") == asked(query=b"city=Rome&api_key=k2")
-    assert "Rome" not in str(asked(query=b"city=Rome"))
+    assert request_for(query=b"city=Rome") != request_for(query=b"city=Oslo")
+    assert request_for(query=b"city=Rome&api_key=k1") == request_for(query=b"city=Rome&api_key=k2")
+    assert "Rome" not in str(request_for(query=b"city=Rome"))
 
     def upload(boundary, file):
         content_type = f"multipart/form-data; boundary={boundary}"
-        return asked(f"--{boundary} {file} --{boundary}--".encode(), content_type=content_type)
+        return request_for(
+            f"--{boundary} {file} --{boundary}--".encode(), content_type=content_type
+        )
 
     assert upload("b1", "wav 1") == upload("b2", "wav 1")
     assert upload("b1", "wav 1") != upload("b1", "wav 2")
 
 
 def test_queries_are_compared_even_with_a_body_or_secret_like_names():
-    assert asked(b"{}", b"city=Rome") != asked(b"{}", b"city=Oslo")
-    assert asked(query=b"keyword=a") != asked(query=b"keyword=b")
-    assert asked(query=b"token=BTC") != asked(query=b"token=ETH")
+    assert request_for(b"{}", b"city=Rome") != request_for(b"{}", b"city=Oslo")
+    assert request_for(query=b"keyword=a") != request_for(query=b"keyword=b")
+    assert request_for(query=b"token=BTC") != request_for(query=b"token=ETH")
 
 
 def test_digests_depend_on_the_salt_of_the_run():
-    assert asked(query=b"pin=1") != asked(query=b"pin=1", salt="other")
-    assert asked(b"pin=1") != asked(b"pin=1", salt="other")
+    assert request_for(query=b"pin=1") != request_for(query=b"pin=1", salt="other")
+    assert request_for(b"pin=1") != request_for(b"pin=1", salt="other")

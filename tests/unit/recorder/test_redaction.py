@@ -51,8 +51,8 @@ def test_a_stream_with_nothing_to_hide_reads_the_same():
 
 def test_non_event_lines_and_plain_text_are_redacted():
     page = {"content_type": "text/html", "text": "1234 5678", "error": {"text": "1234 5678"}}
-    shown = {"text": "<card>"}
-    assert Redaction(hide).of(page) == {"content_type": "text/html", **shown, "error": shown}
+    redacted = {"text": "<card>"}
+    assert Redaction(hide).of(page) == {"content_type": "text/html", **redacted, "error": redacted}
 
 
 def test_a_text_is_not_stored_when_the_function_fails():
@@ -93,8 +93,8 @@ def test_keys_in_urls_are_not_stored():
     assert without_credentials({"database_url": "postgresql://ada:k1@db/agents"}, hidden) == {
         "database_url": f"postgresql://ada:{HIDDEN}@db/agents"
     }
-    refused = PermissionError("403 for 'https://maps.example/v1?api_key=k1' at once")
-    assert described(refused) == (
+    error = PermissionError("403 for 'https://maps.example/v1?api_key=k1' at once")
+    assert described(error) == (
         f"PermissionError: 403 for 'https://maps.example/v1?api_key={HIDDEN}' at once"
     )
 

@@ -38,7 +38,7 @@ from statehouse import (
 )
 
 
-class Desk:
+class TravelAgent:
     """An agent with two tools that count their real invocations."""
 
     def __init__(self):
@@ -58,20 +58,20 @@ class Desk:
 
 @pytest.fixture
 def desk():
-    return Desk()
+    return TravelAgent()
 
 
 def test_replay_does_not_call_tools(client, agent_id, desk, tmp_path):
-    def program():
+    def application():
         return now(), random_numbers().random(), desk.work("Rome", "Paris")
 
     with record(agent_id, "trip", client=client):
-        first = program()
+        first = application()
     run = Run.load(agent_id, "trip", client)
     run.save(tmp_path / "trip.json")
     with replay(run):
-        assert program() == first
-    assert replay(tmp_path / "trip.json")(program)() == first
+        assert application() == first
+    assert replay(tmp_path / "trip.json")(application)() == first
     assert desk.calls == ["Rome", "Paris"]
     assert [(call.kind, call.info["state"]) for call in run.calls] == [
         ("clock", "done"),
@@ -159,21 +159,21 @@ def test_failed_run_resumes_and_complete_run_does_not(client, agent_id, desk):
 
 
 def test_id_of_a_deleted_run_can_be_reused(client, agent_id, desk):
-    for forget in (lambda: client.erase(agent_id, prefix="runs/trip"), lambda: None):
+    for erase in (lambda: client.erase(agent_id, prefix="runs/trip"), lambda: None):
         with record(agent_id, "trip", client=client):
             desk.work("Rome")
-        forget()
+        erase()
     assert len(Run.load(agent_id, "trip", client).calls) == 1
 
 
 def test_fork_continues_from_a_call(client, agent_id, desk):
-    def program(agent):
+    def application(agent):
         for city in ("Rome", "Paris", "Oslo"):
             desk.work(city)
             client.append(agent, "seen/", city)
 
     with record(agent_id, "trip", client=client):
-        program(agent_id)
+        application(agent_id)
     run = Run.load(agent_id, "trip", client)
     with fork(run, 3, f"{agent_id}-b", client=client) as forked:
         assert client.get_state(forked.agent_id, "seen/").exists is False
@@ -183,23 +183,23 @@ def test_fork_continues_from_a_call(client, agent_id, desk):
         ]
         desk.work("Oslo", "Bern")
     assert desk.calls == ["Rome", "Paris", "Oslo", "Oslo", "Bern"]
-    again = Run.load(f"{agent_id}-b", "trip", client)
-    assert [call.request["arguments"]["city"] for call in again.calls] == [
+    reloaded = Run.load(f"{agent_id}-b", "trip", client)
+    assert [call.request["arguments"]["city"] for call in reloaded.calls] == [
         "Rome",
         "Paris",
         "Oslo",
         "Bern",
     ]
-    assert again.info["forked_from"] == {"agent_id": agent_id, "run_id": "trip", "call": 3}
-    assert again.info["calls"] == {"tool": 4}
-    with fork(again, 2, f"{agent_id}-c", client=client):
+    assert reloaded.info["forked_from"] == {"agent_id": agent_id, "run_id": "trip", "call": 3}
+    assert reloaded.info["calls"] == {"tool": 4}
+    with fork(reloaded, 2, f"{agent_id}-c", client=client):
         desk.work("Rome", "Bonn")
     assert desk.calls[5:] == ["Bonn"]
     with pytest.raises(InvalidRequestError, match="no call 9"), fork(run, 9, "x", client=client):
         pass
 
 
-DYING = """
+CRASHING_SCRIPT = """
 import os, signal, sys
 from statehouse.recorder import record, tool
 
@@ -217,7 +217,7 @@ with record("scout", "trip"):
 
 def test_killed_run_resumes(server, tmp_path):
     environment = os.environ | {"STATEHOUSE_URL": server.url, "STATEHOUSE_NAMESPACE": "killed"}
-    (tmp_path / "program.py").write_text(DYING)
+    (tmp_path / "program.py").write_text(CRASHING_SCRIPT)
 
     def run(dies_at):
         command = [sys.executable, str(tmp_path / "program.py"), dies_at]
@@ -230,7 +230,7 @@ def test_killed_run_resumes(server, tmp_path):
     assert run("nowhere").stdout.split() == ["Paris", "Oslo", "13"]
 
 
-FORKING = """
+FORKING_SCRIPT = """
 import os, sys
 from statehouse.recorder import record, tool
 from statehouse.recorder.sessions import current
@@ -244,7 +244,7 @@ with record("scout", "forked"):
 
 def test_a_forked_process_is_not_recorded(server, tmp_path):
     environment = os.environ | {"STATEHOUSE_URL": server.url, "STATEHOUSE_NAMESPACE": "forked"}
-    command = [sys.executable, "-W", "ignore", "-c", FORKING]
+    command = [sys.executable, "-W", "ignore", "-c", FORKING_SCRIPT]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert (done.stdout, done.returncode) == ("3\n", 0), done.stderr
 
@@ -254,10 +254,10 @@ def test_async_functions_can_be_decorated(client, agent_id):
         asyncio.run(slow(1))
 
     @replay(Run.load(agent_id, "trip", client))
-    async def program():
+    async def application():
         return await slow(1)
 
-    assert asyncio.run(program()) == asyncio.run(program()) == 1
+    assert asyncio.run(application()) == asyncio.run(application()) == 1
 
 
 def test_claim_holder_can_record(client, agent_id, desk):
@@ -267,13 +267,13 @@ def test_claim_holder_can_record(client, agent_id, desk):
 
 
 def test_concurrent_runs_are_separate(client, agent_id, desk):
-    async def one(name):
+    async def run_agent(name):
         async with record(agent_id, name, client=client):
             await slow(len(name))
             await asyncio.to_thread(desk.work, name)
 
     async def main():
-        await asyncio.gather(*map(one, ("a", "bb", "ccc")))
+        await asyncio.gather(*map(run_agent, ("a", "bb", "ccc")))
 
     asyncio.run(main())
     for name in ("a", "bb", "ccc"):
@@ -289,7 +289,7 @@ def test_thread_patch_is_compatible_with_sentry(monkeypatch, desk):
 
     def start_watched(thread):
         run = getattr(thread.run, "__func__", thread.run)
-        thread.run = lambda *given: run(thread, *given[1:])
+        thread.run = lambda *arguments: run(thread, *arguments[1:])
         start(thread)
 
     monkeypatch.setattr(Thread, "start", start_watched)
@@ -329,15 +329,17 @@ def test_run_records_only_the_threads_that_it_starts(client, agent_id, desk):
 
 
 def test_self_recording_application_can_be_replayed_and_forked(client, agent_id, desk):
-    def program(*cities):
+    def application(*cities):
         with record(agent_id, "trip", client=client) as recorder:
             desk.work(*cities)
             return recorder.agent_id
 
-    assert program("Rome", "Paris") == agent_id
+    assert application("Rome", "Paris") == agent_id
     run = Run.load(agent_id, "trip", client)
-    replay(run)(program)("Rome", "Paris")
-    assert fork(run, 2, f"{agent_id}-b", client=client)(program)("Rome", "Oslo") == f"{agent_id}-b"
+    replay(run)(application)("Rome", "Paris")
+    assert (
+        fork(run, 2, f"{agent_id}-b", client=client)(application)("Rome", "Oslo") == f"{agent_id}-b"
+    )
     assert desk.calls == ["Rome", "Paris", "Oslo"]
     assert Run.load(agent_id, "trip", client) == run
 
@@ -355,21 +357,21 @@ async def slow(number):
 
 def test_concurrent_calls_are_matched(client, agent_id):
     # Many clients have methods that are not async, and return a coroutine.
-    both = slow, tool(lambda number: slow.__wrapped__(number))
+    tools = slow, tool(lambda number: slow.__wrapped__(number))
 
-    async def program():
+    async def application():
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(both[number % 2](number)) for number in range(12)]
+            tasks = [group.create_task(tools[number % 2](number)) for number in range(12)]
         with ThreadPoolExecutor(4) as pool:
             names = list(pool.map(tool(str.upper), "abcdef"))
         return [task.result() for task in tasks], names
 
     async def main():
         async with record(agent_id, "trip", client=client):
-            first = await program()
+            first = await application()
         run = Run.load(agent_id, "trip", client)
         async with replay(run):
-            assert await program() == first
+            assert await application() == first
         assert len({call.info["line"] for call in run.calls}) > 1
 
     asyncio.run(main())
@@ -380,7 +382,7 @@ def test_cancelled_call_is_cancelled_in_the_replay(client, agent_id):
     async def hang():
         await asyncio.sleep(60)
 
-    async def program():
+    async def application():
         try:
             async with asyncio.timeout(0.05):
                 await hang()
@@ -389,9 +391,9 @@ def test_cancelled_call_is_cancelled_in_the_replay(client, agent_id):
 
     async def main():
         async with record(agent_id, "trip", client=client):
-            await program()
+            await application()
         async with replay(Run.load(agent_id, "trip", client)):
-            assert await program() == 1
+            assert await application() == 1
 
     asyncio.run(main())
 
@@ -419,13 +421,13 @@ class Place:
 
 def test_load_rebuilds_non_json_results(client, agent_id, caplog):
     find = tool(load=lambda fields: Place(**fields))(lambda name: Place(name))
-    careless = tool(lambda: Place("Rome"))
+    untyped = tool(lambda: Place("Rome"))
     with record(agent_id, "trip", client=client):
-        assert find("Rome") == careless() == Place("Rome")
+        assert find("Rome") == untyped() == Place("Rome")
     assert "see load=" in caplog.text
     with replay(Run.load(agent_id, "trip", client)):
         assert find("Rome") == Place("Rome")
-        assert careless() == {"name": "Rome"}
+        assert untyped() == {"name": "Rome"}
 
 
 class Table:
@@ -444,7 +446,7 @@ def test_unencodable_values_do_not_break_the_application(client, agent_id):
     table, endless = Table(), []
     endless.append(endless)
     with record(agent_id, "trip", client=client):
-        assert tool(lambda given: table)(endless) is table
+        assert tool(lambda argument: table)(endless) is table
     (call,) = Run.load(agent_id, "trip", client).calls
     assert (call.request, call.response) == (
         {"arguments": {"given": "<list>"}, "opaque": {"arguments.given": "list"}},
@@ -543,17 +545,17 @@ def test_task_that_outlives_its_block(client, agent_id, desk):
     """After a recording it runs normally; after a replay it is stopped."""
 
     async def main():
-        ends = asyncio.Event()
+        finished = asyncio.Event()
 
         async def background():
-            await ends.wait()
+            await finished.wait()
             return desk.work("Oslo")
 
         async with record(agent_id, "trip", client=client):
             late = asyncio.create_task(background())
         async with replay(Run.load(agent_id, "trip", client)):
             too_late = asyncio.create_task(background())
-        ends.set()
+        finished.set()
         await asyncio.wait([late, too_late])
         assert late.result() == [4]
         assert type(too_late.exception()).__name__ == "Stop"
@@ -613,11 +615,11 @@ def test_redacted_arguments_are_distinguished(client, agent_id, desk):
 
 
 def test_resumed_run_does_not_serve_a_result_that_was_not_stored(client, agent_id):
-    connect = tool(lambda: Desk())
+    connect = tool(lambda: TravelAgent())
     with pytest.raises(KeyError), record(agent_id, "trip", client=client):
         vars(connect())["crash"]
     with record(agent_id, "trip", client=client):
-        assert isinstance(connect(), Desk)
+        assert isinstance(connect(), TravelAgent)
 
 
 def test_merge_revert_and_partial_rollback_are_rejected(client, agent_id, desk):
@@ -628,10 +630,10 @@ def test_merge_revert_and_partial_rollback_are_rejected(client, agent_id, desk):
     # This fork changes no call, only the totals.
     with fork(run, 2, f"{agent_id}-b", client=client):
         pass
-    answered = client.get_state(agent_id, "runs/trip/responses/000001").commit_ts
+    responded_at = client.get_state(agent_id, "runs/trip/responses/000001").commit_ts
     for operation in (
         lambda: client.merge(f"{agent_id}-b", agent_id, strategy="source"),
-        lambda: client.revert(agent_id, answered),
+        lambda: client.revert(agent_id, responded_at),
         lambda: client.rollback(agent_id, start, prefix="runs/trip/requests/"),
     ):
         with pytest.raises(ManagedKeyError, match="recorded run"):

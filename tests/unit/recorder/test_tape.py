@@ -16,13 +16,13 @@ def tool(**arguments):
     return CallRequest(TOOL, "look", {"arguments": arguments})
 
 
-def call(number, question, response=None, **about):
-    known = {"kind": question.kind, "name": question.name, "state": "done", "line": 0}
-    return Call(number, known | about, question.request, response or {"number": number})
+def call(number, request, response=None, **summary):
+    known = {"kind": request.kind, "name": request.name, "state": "done", "line": 0}
+    return Call(number, known | summary, request.request, response or {"number": number})
 
 
-def recorded(*questions, **about):
-    return [call(number, question, **about) for number, question in enumerate(questions, 1)]
+def recorded(*requests, **summary):
+    return [call(number, request, **summary) for number, request in enumerate(requests, 1)]
 
 
 def test_single_thread_is_served_in_order():
@@ -50,11 +50,11 @@ def test_first_difference_is_reported():
 
 
 def test_order_is_enforced_only_for_a_single_thread():
-    questions = [tool(x=1), tool(x=2)]
+    requests = [tool(x=1), tool(x=2)]
     with pytest.raises(DivergenceError):
-        Tape(recorded(*questions)).take(questions[1])
-    overlapping = [call(1, questions[0], line=1), call(2, questions[1], line=2)]
-    assert Tape(overlapping).take(questions[1]).number == 2
+        Tape(recorded(*requests)).take(requests[1])
+    overlapping = [call(1, requests[0], line=1), call(2, requests[1], line=2)]
+    assert Tape(overlapping).take(requests[1]).number == 2
 
 
 def test_extra_or_missing_calls_diverge():
@@ -66,13 +66,14 @@ def test_extra_or_missing_calls_diverge():
 
 
 def test_ignored_fields_may_differ():
-    was, now = model("a", metadata={"trace": 1}), model("a", metadata={"trace": 2})
-    assert Tape(recorded(was), ignore=["metadata"]).take(now).number == 1
+    before, now = model("a", metadata={"trace": 1}), model("a", metadata={"trace": 2})
+    assert Tape(recorded(before), ignore=["metadata"]).take(now).number == 1
     assert (
-        Tape(recorded(was), ignore=["messages[].content", "metadata"]).take(model("b")).number == 1
+        Tape(recorded(before), ignore=["messages[].content", "metadata"]).take(model("b")).number
+        == 1
     )
     with pytest.raises(DivergenceError):
-        Tape(recorded(was), ignore=["meta", "messages[].role"]).take(now)
+        Tape(recorded(before), ignore=["meta", "messages[].role"]).take(now)
 
 
 def test_sdk_retries_are_served_the_last_attempt():
@@ -81,31 +82,31 @@ def test_sdk_retries_are_served_the_last_attempt():
     tape = Tape(calls)
     assert [tape.take(model("a")).number, tape.take(model("b")).number] == [2, 3]
 
-    gave_up = [call(1, model("a"), **limited), call(2, model("a"), retry=1, **limited)]
-    tape = Tape(gave_up)
+    failed_attempts = [call(1, model("a"), **limited), call(2, model("a"), retry=1, **limited)]
+    tape = Tape(failed_attempts)
     assert [tape.take(model("a"), retry).number for retry in (0, 1, 2)] == [2, 2, 2]
 
 
 def test_replay_stops_at_a_call_without_a_response():
-    broken_off = [Call(1, call(1, tool(x=1)).info, tool(x=1).request, None)]
+    incomplete = [Call(1, call(1, tool(x=1)).info, tool(x=1).request, None)]
     with pytest.raises(DivergenceError, match="was interrupted"):
-        Tape(broken_off).take(tool(x=1))
+        Tape(incomplete).take(tool(x=1))
 
 
 def test_fork_may_start_mid_run_but_not_diverge():
-    questions = [tool(x=1), tool(x=2), tool(x=3)]
-    tape = Tape(recorded(*questions), live=True)
-    assert tape.take(questions[1]).number == 2
+    requests = [tool(x=1), tool(x=2), tool(x=3)]
+    tape = Tape(recorded(*requests), live=True)
+    assert tape.take(requests[1]).number == 2
     with pytest.raises(DivergenceError):
         tape.take(tool(x=9))
-    assert tape.take(questions[2]).number == 3
+    assert tape.take(requests[2]).number == 3
     assert tape.take(tool(x=9)) is None
 
 
 def test_resumed_run_may_make_any_call():
     tape = Tape(recorded(tool(x=1), tool(x=2), tool(x=3)), live=True, resuming=True)
     assert [
-        found and found.number for found in map(tape.take, (tool(x=1), tool(x=9), tool(x=3)))
+        match and match.number for match in map(tape.take, (tool(x=1), tool(x=9), tool(x=3)))
     ] == [
         1,
         None,

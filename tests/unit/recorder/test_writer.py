@@ -24,47 +24,47 @@ def test_decorating_a_generator_is_rejected():
     with pytest.raises(InvalidRequestError, match="generator"):
 
         @record("scout")
-        def answers():
+        def respond():
             yield now()
 
 
 def test_resuming_takes_over_from_a_live_recorder(statehouse, monkeypatch, tmp_path):
     monkeypatch.setattr(writer.tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(writer, "WAIT_TIMEOUT_S", 60)
-    asked, elsewhere, find = [], Context(), Run.find
+    lookups, other_context, find = [], Context(), Run.find
 
     @tool
-    def look(city):
-        asked.append(city)
+    def lookup(city):
+        lookups.append(city)
 
     def find_while_it_goes_on(*names):
-        found = find(*names)
-        if asked == ["Rome"]:
-            elsewhere.run(look, "Paris")
-        return found
+        result = find(*names)
+        if lookups == ["Rome"]:
+            other_context.run(lookup, "Paris")
+        return result
 
     first = record("scout", "trip", client=statehouse)
-    elsewhere.run(first.__enter__)
-    elsewhere.run(look, "Rome")
+    other_context.run(first.__enter__)
+    other_context.run(lookup, "Rome")
     monkeypatch.setattr(Run, "find", find_while_it_goes_on)
     with record("scout", "trip", client=statehouse):
         for city in ("Rome", "Paris", "Oslo"):
-            look(city)
-    elsewhere.run(first.__exit__, None, None, None)
-    assert asked == ["Rome", "Paris", "Oslo"]
+            lookup(city)
+    other_context.run(first.__exit__, None, None, None)
+    assert lookups == ["Rome", "Paris", "Oslo"]
     assert len(Run.load("scout", "trip", statehouse).calls) == 3
 
 
 def test_recording_continues_after_a_permanently_unknown_outcome(statehouse, monkeypatch):
     """This happens after the machine has been suspended for hours."""
-    forgotten, commit = [], Transaction.commit
-    look = tool(lambda city: city)
+    expired, commit = [], Transaction.commit
+    lookup = tool(lambda city: city)
 
     def commit_in_vain(tx):
-        if not forgotten:
+        if not expired:
             commit(tx)
-            forgotten.append(tx)
-        if tx in forgotten:
+            expired.append(tx)
+        if tx in expired:
             raise OutcomeUnknownError("forgotten", UnavailableError("expired"), is_final=True)
         return commit(tx)
 
@@ -72,7 +72,7 @@ def test_recording_continues_after_a_permanently_unknown_outcome(statehouse, mon
         monkeypatch.setattr(Transaction, "commit", commit_in_vain)
         monkeypatch.setattr(writer, "END_TIMEOUT_S", 5)
         for city in ("Rome", "Oslo"):
-            look(city)
+            lookup(city)
     run = Run.load("scout", "trip", statehouse)
     assert ([call.response for call in run.calls], run.info["state"]) == (
         [{"result": "Rome"}, {"result": "Oslo"}],

@@ -32,8 +32,13 @@ from statehouse_server.recovery.force_new_cluster import (
 
 from tests.oracle.writing import START_US, Writer, write
 
-NOWHERE = "127.0.0.1:1"
-PLACE = {"name": "n2", "peer_address": "p", "client_address": "c", "now_us": lambda: START_US}
+UNREACHABLE = "127.0.0.1:1"
+NODE_OPTIONS = {
+    "name": "n2",
+    "peer_address": "p",
+    "client_address": "c",
+    "now_us": lambda: START_US,
+}
 
 
 def open_files(directory):
@@ -45,7 +50,7 @@ def make_member(directory, removed="n1"):
     files = open_files(directory)
     identity = files.directory.identify("n2")
     uuids = {"n1": "u1", "n2": identity.uuid, "n3": "u3"}
-    members = tuple(Member(name, uuid, NOWHERE, "") for name, uuid in uuids.items())
+    members = tuple(Member(name, uuid, UNREACHABLE, "") for name, uuid in uuids.items())
     identity = msgspec.structs.replace(
         identity, cluster_id="old", bound_members=members, begun=True
     )
@@ -54,9 +59,9 @@ def make_member(directory, removed="n1"):
     recovery.bootstrap(journal, files.store, Configuration(members))
     writer = Writer()
     commits = [files.store.group([writer.submit(write(f"k{number}"))]) for number in range(3)]
-    gone = next(member for member in members if member.name == removed)
+    removed_name = next(member for member in members if member.name == removed)
     payloads = [APPLICATION + commit for commit in commits]
-    payloads.insert(2, MEMBERSHIP + encode_change(Change.REMOVE, gone))
+    payloads.insert(2, MEMBERSHIP + encode_change(Change.REMOVE, removed_name))
     for index, payload in enumerate(payloads, 2):
         journal.append(payload, index, 7)
     journal.flush()
@@ -78,16 +83,16 @@ def test_unapplied_entries_are_recovered_and_the_source_is_unchanged(tmp_path):
     survivor = examine(source)
     assert (survivor.head.commit_ts, survivor.log_index, survivor.log_term) == (1, 5, 7)
     assert [member.name for member in survivor.members] == ["n2", "n3"]
-    cluster = make_cluster(source, target, **PLACE)
+    cluster = make_cluster(source, target, **NODE_OPTIONS)
     cluster_id, head = cluster.cluster_id, cluster.head
     assert seen(source) == before
     assert head.commit_ts == 3
 
     files = open_files(target)
     identity = files.directory.identify("n2")
-    (only,) = decode_configuration(files.store.configuration()).members
-    assert only == Member("n2", identity.uuid, "p", "c")
-    assert (identity.cluster_id, identity.bound_members) == (cluster_id, (only,))
+    (member,) = decode_configuration(files.store.configuration()).members
+    assert member == Member("n2", identity.uuid, "p", "c")
+    assert (identity.cluster_id, identity.bound_members) == (cluster_id, (member,))
     assert identity.uuid != survivor.identity.uuid
     journal = Journal.open(files.directory.journal, RealFiles(), report=print)
     assert files.store.position() == (journal.first_index, 7) == (journal.last_index, 7)
@@ -106,7 +111,7 @@ def test_corrupt_log_can_be_skipped_and_a_self_generated_ca_is_copied(tmp_path):
     with pytest.raises(JournalCorruptError, match="recover --from DIR --without-log"):
         examine(source)
     assert examine(source, without_log=True).log_index == 2
-    head = make_cluster(source, target, without_log=True, **PLACE).head
+    head = make_cluster(source, target, without_log=True, **NODE_OPTIONS).head
     assert head.commit_ts == 1
     assert (target / "secure/ca.key").read_text() == "secret"
 
@@ -114,12 +119,12 @@ def test_corrupt_log_can_be_skipped_and_a_self_generated_ca_is_copied(tmp_path):
 def test_failed_copy_leaves_nothing_behind(tmp_path, monkeypatch):
     source = make_member(tmp_path / "n2")
 
-    def full(*_):
+    def fail_with_enospc(*_):
         raise OSError("No space left on device")
 
-    monkeypatch.setattr(recovery, "make_sole_member", full)
+    monkeypatch.setattr(recovery, "make_sole_member", fail_with_enospc)
     with pytest.raises(OSError, match="No space left"):
-        make_cluster(source, tmp_path / "new", **PLACE)
+        make_cluster(source, tmp_path / "new", **NODE_OPTIONS)
     assert not (tmp_path / "new").exists()
 
 
@@ -132,12 +137,12 @@ def test_unsafe_recovery_is_rejected(tmp_path, monkeypatch):
         examine(make_member(tmp_path / "removed", removed="n2"))
     for target in (source, source / "new", tmp_path):
         with pytest.raises(RecoveryError, match="overlap"):
-            make_cluster(source, target, **PLACE)
+            make_cluster(source, target, **NODE_OPTIONS)
     with pytest.raises(RecoveryError, match="is not empty"):
-        make_cluster(source, tmp_path / "removed", **PLACE)
+        make_cluster(source, tmp_path / "removed", **NODE_OPTIONS)
     monkeypatch.setattr(shutil, "disk_usage", lambda directory: SimpleNamespace(free=1000))
     with pytest.raises(RecoveryError, match="has 1000 free"):
-        make_cluster(source, tmp_path / "new", **PLACE)
+        make_cluster(source, tmp_path / "new", **NODE_OPTIONS)
     assert not (tmp_path / "new").exists()
 
 
@@ -146,15 +151,16 @@ def test_unreadable_response_does_not_count_as_quorum_loss(monkeypatch):
     monkeypatch.setattr(force_new_cluster, "_PROBE_S", 0.2)
     identity = SimpleNamespace(cluster_id="old", name="n1")
     with socket.create_server(("127.0.0.1", 0)) as n2, socket.create_server(("127.0.0.1", 0)) as n3:
-        there = [f"127.0.0.1:{item.getsockname()[1]}" for item in (n2, n3)]
+        addresses = [f"127.0.0.1:{item.getsockname()[1]}" for item in (n2, n3)]
         members = [
-            Member(name, name, at, "") for name, at in zip("abc", (NOWHERE, *there), strict=True)
+            Member(name, name, at, "")
+            for name, at in zip("abc", (UNREACHABLE, *addresses), strict=True)
         ]
         with pytest.raises(
             RecoveryError, match=r"may be alive: a process is listening for b at .*--certs-dir"
         ):
             check_lost(SimpleNamespace(identity=identity, members=members), None)
-        members[2] = Member("c", "c", NOWHERE, "")
+        members[2] = Member("c", "c", UNREACHABLE, "")
         check_lost(SimpleNamespace(identity=identity, members=members), None)
     # This is how a node that was bootstrapped without a peer address gets one.
     check_lost(SimpleNamespace(identity=identity, members=[Member("a", "a", "", "")]), None)
@@ -165,6 +171,6 @@ def test_recovering_a_second_disk_warns_about_the_first_new_cluster(monkeypatch)
     monkeypatch.setattr(force_new_cluster, "probe", lambda *_: reply)
     survivor = SimpleNamespace(
         identity=SimpleNamespace(cluster_id="old", name="n2"),
-        members=[Member("n1", "a", NOWHERE, ""), Member("n2", "b", "", "")],
+        members=[Member("n1", "a", UNREACHABLE, ""), Member("n2", "b", "", "")],
     )
     assert "n1 runs in cluster new, n2 runs in cluster new already" in check_lost(survivor, None)

@@ -27,11 +27,16 @@ from statehouse import ErasureStatus
 from statehouse import _backup_format as backup_file
 from tests.helpers.backups import back_up
 from tests.oracle.stores import OnRocksDB
-from tests.oracle.writing import START_US, Writer, group, mark, write
+from tests.oracle.writing import START_US, Writer, group, system_operation, write
 
 DAY_US = 24 * 60 * 60 * 1_000_000
 
-PLACE = {"name": "n1", "peer_address": "p", "client_address": "c", "now_us": lambda: START_US}
+NODE_OPTIONS = {
+    "name": "n1",
+    "peer_address": "p",
+    "client_address": "c",
+    "now_us": lambda: START_US,
+}
 
 
 def make_store(node_dir, *commits):
@@ -45,14 +50,14 @@ def make_store(node_dir, *commits):
 
 @pytest.fixture
 def backup(tmp_path):
-    lease = mark(system_records.Lease("writer", "me", 10_000_000))
+    lease = system_operation(system_records.Lease("writer", "me", 10_000_000))
     store = make_store(tmp_path, write("k", b"1"), write("k", b"2"), lease)
     yield back_up(store, tmp_path / "n1", tmp_path / "backup")
     store.close()
 
 
 def test_new_cluster_continues_from_the_backup(backup, tmp_path):
-    cluster = restore(backup, tmp_path / "new", **PLACE)
+    cluster = restore(backup, tmp_path / "new", **NODE_OPTIONS)
     cluster_id, head = cluster.cluster_id, cluster.head
     assert cluster_id != "old"
     files = NodeFiles(tmp_path / "new", "n1", now_us=lambda: START_US)
@@ -69,14 +74,14 @@ def test_new_cluster_continues_from_the_backup(backup, tmp_path):
 
 @pytest.mark.parametrize("at", [2, datetime.fromtimestamp(START_US / 1e6, UTC)])
 def test_point_in_time_restore(backup, tmp_path, at):
-    head = restore(backup, tmp_path / "new", **PLACE, at=at).head
+    head = restore(backup, tmp_path / "new", **NODE_OPTIONS, at=at).head
     assert head.commit_ts == (2 if at == 2 else 4)
 
 
 def test_epoch_increases_when_one_backup_is_restored_repeatedly(backup, tmp_path):
     def epoch(name, now_us, **options):
         return restore(
-            backup, tmp_path / name, **PLACE | {"now_us": lambda: now_us}, **options
+            backup, tmp_path / name, **NODE_OPTIONS | {"now_us": lambda: now_us}, **options
         ).epoch
 
     first = epoch("first", START_US)
@@ -86,31 +91,31 @@ def test_epoch_increases_when_one_backup_is_restored_repeatedly(backup, tmp_path
 
 
 def test_epoch_increases_along_a_chain_of_restores_whatever_the_clock(backup, tmp_path):
-    first = restore(backup, tmp_path / "first", **PLACE)
-    stopped_clock = PLACE | {"now_us": lambda: 0}
+    first = restore(backup, tmp_path / "first", **NODE_OPTIONS)
+    stopped_clock = NODE_OPTIONS | {"now_us": lambda: 0}
     recovered = make_cluster(tmp_path / "first", tmp_path / "second", **stopped_clock)
     assert recovered.epoch > first.epoch
-    again = make_cluster(
+    second = make_cluster(
         tmp_path / "first", tmp_path / "third", **stopped_clock, after_epoch=recovered.epoch
     )
-    assert again.epoch > recovered.epoch
+    assert second.epoch > recovered.epoch
 
 
 def test_restore_warns_of_a_stale_backup(backup, tmp_path):
     store, warnings = make_store(tmp_path / "source", write("k")), []
     stale = back_up(store, tmp_path / "n2", tmp_path / "stale", stale=True)
     store.close()
-    restore(backup, tmp_path / "first", **PLACE, warn=warnings.append)
+    restore(backup, tmp_path / "first", **NODE_OPTIONS, warn=warnings.append)
     assert warnings == []
-    restore(stale, tmp_path / "second", **PLACE, warn=warnings.append)
+    restore(stale, tmp_path / "second", **NODE_OPTIONS, warn=warnings.append)
     assert warnings == [f"{stale} is {backup_file.STALE}"]
 
 
 def test_point_outside_the_backup_is_rejected(backup, tmp_path):
     with pytest.raises(StoreOpenError, match="no commit 9: the history has 1 to 3"):
-        restore(backup, tmp_path / "new", **PLACE, at=9)
+        restore(backup, tmp_path / "new", **NODE_OPTIONS, at=9)
     with pytest.raises(StoreOpenError, match="no commit that early"):
-        restore(backup, tmp_path / "new", **PLACE, at=datetime(2001, 1, 1, tzinfo=UTC))
+        restore(backup, tmp_path / "new", **NODE_OPTIONS, at=datetime(2001, 1, 1, tzinfo=UTC))
     assert not (tmp_path / "new").exists()
 
 
@@ -119,17 +124,17 @@ def test_failed_restore_leaves_nothing_behind(backup, tmp_path):
     new.mkdir()
     (new / "mine").write_text("precious")
     with pytest.raises(RecoveryError, match="is not empty"):
-        restore(backup, new, **PLACE)
+        restore(backup, new, **NODE_OPTIONS)
     assert [path.name for path in new.iterdir()] == ["mine"]
-    whole = tmp_path / "whole"
-    whole.write_bytes(backup.read_bytes())
-    backup.write_bytes(whole.read_bytes()[:-5000])
+    complete = tmp_path / "whole"
+    complete.write_bytes(backup.read_bytes())
+    backup.write_bytes(complete.read_bytes()[:-5000])
     with pytest.raises(BackupError, match="not a complete backup"):
-        restore(backup, tmp_path / "other", **PLACE)
+        restore(backup, tmp_path / "other", **NODE_OPTIONS)
     assert not (tmp_path / "other").exists()
     (new / "mine").unlink()
     with pytest.raises(StoreOpenError):
-        restore(whole, new, **PLACE, at=9)
+        restore(complete, new, **NODE_OPTIONS, at=9)
     assert list(new.iterdir()) == []
 
 
@@ -143,14 +148,14 @@ def test_killed_restore_cannot_be_started_and_can_be_rerun(backup, tmp_path, mon
     with monkeypatch.context() as patched:
         patched.setattr(restoring, "take_over", kill)
         with pytest.raises(KeyboardInterrupt):
-            restore(backup, new, **PLACE)
+            restore(backup, new, **NODE_OPTIONS)
     assert not new.exists()
     with pytest.raises(IdentityError, match="run it again"):
         NodeFiles(killed, "n1", now_us=lambda: START_US).directory.identify("n1")
-    head = restore(backup, killed, **PLACE).head
+    head = restore(backup, killed, **NODE_OPTIONS).head
     assert head.commit_ts == 4
     with pytest.raises(RecoveryError, match="an earlier run of this command"):
-        restore(backup, killed, **PLACE)
+        restore(backup, killed, **NODE_OPTIONS)
 
 
 def test_leftovers_of_a_killed_restore_are_reused_but_other_files_are_not(backup, tmp_path):
@@ -159,9 +164,9 @@ def test_leftovers_of_a_killed_restore_are_reused_but_other_files_are_not(backup
     (new / "secure").mkdir()
     (new / "secure" / "mine").write_text("precious")
     with pytest.raises(RecoveryError, match="is not empty: it contains secure"):
-        restore(backup, new, **PLACE)
+        restore(backup, new, **NODE_OPTIONS)
     shutil.rmtree(new / "secure")
-    assert restore(backup, new, **PLACE).head.commit_ts == 4
+    assert restore(backup, new, **NODE_OPTIONS).head.commit_ts == 4
 
 
 def test_a_restore_that_fails_removes_only_what_it_made(backup, tmp_path, monkeypatch):
@@ -173,7 +178,7 @@ def test_a_restore_that_fails_removes_only_what_it_made(backup, tmp_path, monkey
 
     monkeypatch.setattr(restoring, "take_over", fail)
     with pytest.raises(OSError, match="No space left"):
-        restore(backup, new, **PLACE)
+        restore(backup, new, **NODE_OPTIONS)
     assert [path.name for path in new.iterdir()] == ["mine"]
 
 
@@ -188,7 +193,7 @@ def test_later_erasures_are_repeated(backup, tmp_path):
 {"namespace": "default", "agent": "later", "prefix": "k", "commit_ts": 7}
 """)
     erasures = read_list(listed)
-    head = restore(backup, tmp_path / "new", **PLACE, erasures=erasures).head
+    head = restore(backup, tmp_path / "new", **NODE_OPTIONS, erasures=erasures).head
     files = NodeFiles(tmp_path / "new", "n1", now_us=lambda: START_US)
     try:
         with files.store.view() as view:
@@ -207,14 +212,14 @@ def test_data_lost_after_a_restore_is_not_mistaken_for_trimmed(tmp_path, at):
     """This holds even if the restore ends before the rule that trimmed the earlier history."""
     store, writer = OnRocksDB(tmp_path), Writer()
     operations = [write("beat"), write("beat"), write("goal", b"1"), write("goal", b"2")]
-    rule = mark(system_records.Rule("", "beat", versions=1))
+    rule = system_operation(system_records.Rule("", "beat", versions=1))
     for day, operation in enumerate((*operations, rule, write("now"))):
         store.commit(writer.submit(operation), at_us=START_US + day * DAY_US)
     for _ in range(2):
         store.apply(group(at_us=START_US + 9 * DAY_US, trims=True))
     backup = back_up(store.store, tmp_path / "n1", tmp_path / "backup")
     store.close()
-    restore(backup, tmp_path / "new", **PLACE, at=at)
+    restore(backup, tmp_path / "new", **NODE_OPTIONS, at=at)
 
     files = NodeFiles(tmp_path / "new", "n1", now_us=lambda: START_US)
     try:
@@ -251,7 +256,11 @@ def test_invalid_erasure_list_is_rejected(tmp_path, text, fault):
 
 
 def test_a_result_of_the_sdk_is_repeated_with_its_forks_and_its_removal(tmp_path):
-    commits = write("k"), mark(system_records.Fork("a", 1), agent="f"), write("own", agent="f")
+    commits = (
+        write("k"),
+        system_operation(system_records.Fork("a", 1), agent="f"),
+        write("own", agent="f"),
+    )
     store = make_store(tmp_path, *commits)
     backup = back_up(store, tmp_path / "n1", tmp_path / "backup")
     store.close()
@@ -262,7 +271,7 @@ def test_a_result_of_the_sdk_is_repeated_with_its_forks_and_its_removal(tmp_path
     with pytest.raises(RecoveryError, match="dry run"):
         read_list(listed)
     listed.write_text(json.dumps([erased.to_dict()]))
-    restore(backup, tmp_path / "new", **PLACE, erasures=read_list(listed))
+    restore(backup, tmp_path / "new", **NODE_OPTIONS, erasures=read_list(listed))
     files = NodeFiles(tmp_path / "new", "n1", now_us=lambda: START_US)
     try:
         with files.store.view() as view:
@@ -274,21 +283,21 @@ def test_a_result_of_the_sdk_is_repeated_with_its_forks_and_its_removal(tmp_path
 
 def test_erasure_in_the_backup_is_skipped_and_one_from_another_history_is_rejected(tmp_path):
     store = make_store(
-        tmp_path, write("k"), mark(system_records.Erasure("k")), write("k", agent="b")
+        tmp_path, write("k"), system_operation(system_records.Erasure("k")), write("k", agent="b")
     )
     backup = back_up(store, tmp_path / "n1", tmp_path / "backup")
     store.close()
     known, diverged = (PastErasure("default", agent, 2, "k") for agent in ("a", "b"))
     with pytest.raises(RecoveryError, match="not an erasure of 'b'"):
-        restore(backup, tmp_path / "new", **PLACE, erasures=[known, diverged])
+        restore(backup, tmp_path / "new", **NODE_OPTIONS, erasures=[known, diverged])
     assert not (tmp_path / "new").exists()
-    assert restore(backup, tmp_path / "new", **PLACE, erasures=[known]).head.commit_ts == 3
+    assert restore(backup, tmp_path / "new", **NODE_OPTIONS, erasures=[known]).head.commit_ts == 3
 
 
 def test_invalid_erasure_is_rejected(backup, tmp_path):
     wrong = PastErasure("default", "a\x00", 9)
     with pytest.raises(RecoveryError, match="the erasure at commit_ts 9"):
-        restore(backup, tmp_path / "new", **PLACE, erasures=[wrong])
+        restore(backup, tmp_path / "new", **NODE_OPTIONS, erasures=[wrong])
     assert not (tmp_path / "new").exists()
 
 
@@ -296,7 +305,7 @@ def test_backup_of_release_0_1_0_is_rejected(tmp_path):
     store = make_store(tmp_path, write("k"))
     old = back_up(store, tmp_path / "n1", tmp_path / "old", store_format=3)
     with pytest.raises(BackupError, match="run commit 868b382c"):
-        restore(old, tmp_path / "new", **PLACE)
+        restore(old, tmp_path / "new", **NODE_OPTIONS)
     assert not (tmp_path / "new").exists()
     store.close()
 
@@ -310,7 +319,7 @@ def test_backup_of_a_later_release_is_rejected(tmp_path, overrides):
     later = back_up(store, tmp_path / "n1", tmp_path / "later", **overrides)
     (held,) = overrides.values()
     with pytest.raises(BackupError, match=f"{held}, but this release supports at most {held - 1}"):
-        restore(later, tmp_path / "new", **PLACE)
+        restore(later, tmp_path / "new", **NODE_OPTIONS)
     assert not (tmp_path / "new").exists()
     store.close()
 

@@ -8,16 +8,16 @@ from statehouse_proto.v2 import cluster_pb2
 from statehouse_server.rpc.backpressure import sockets
 from statehouse_server.rpc.channels import Channels, server_credentials
 
-from tests.helpers.certificates import Authority
+from tests.helpers.certificates import CertificateAuthority
 from tests.helpers.served_node import run
 
 STATUS = methods(CLUSTER_SERVICE)["Status"]
 
 
 def test_new_ca_is_trusted_without_a_restart(tmp_path):
-    authorities = [Authority(tmp_path / name) for name in ("old", "new")]
-    created = [(item.pair.certificate, item.make("node/n1")) for item in authorities]
-    pems = [(authority, pair.certificate, pair.key) for authority, pair in created]
+    cas = [CertificateAuthority(tmp_path / name) for name in ("old", "new")]
+    created = [(item.pair.certificate, item.make("node/n1")) for item in cas]
+    pems = [(ca, pair.certificate, pair.key) for ca, pair in created]
     used, clients = pems[0], []
 
     async def status(_, context):

@@ -29,7 +29,7 @@ def member(number, *, voter=True, address=None):
     return SimpleNamespace(name=f"n{number}", client_address=address, voter=voter)
 
 
-class SomeView:
+class FakeView:
     def __init__(self, commit_ts):
         self.commit_ts = commit_ts
         self.closed = False
@@ -45,7 +45,7 @@ class SomeView:
         self.closed = True
 
 
-class SomeNode:
+class FakeNode:
     """Node n1 at commit_ts 10, with the given peers."""
 
     def __init__(self, *members, phase=Phase.SERVING):
@@ -63,7 +63,7 @@ class SomeNode:
 
     async def view(self, *, stale):
         assert stale
-        self.views.append(SomeView(10))
+        self.views.append(FakeView(10))
         return self.views[-1]
 
     def confirm_history(self):
@@ -73,16 +73,16 @@ class SomeNode:
         self.faults.append(str(error))
 
 
-class SomeChannels:
+class FakeChannels:
     """Peers by address, with their progress and branch. Other addresses do not respond."""
 
     def __init__(self, **nodes):
         self.nodes = nodes
-        self.asked = []
+        self.requests = []
 
     async def unary(self, address, method, request, *, timeout_s):
         name = address.partition(":")[0]
-        self.asked.append((name, method.name))
+        self.requests.append((name, method.name))
         if name not in self.nodes:
             raise RequestError(Reason.OUTCOME_UNKNOWN, "no answer")
         commit_ts, branch = self.nodes[name]
@@ -108,22 +108,22 @@ def after(node, channels, rounds=1):
     return settled
 
 
-GOOD, BAD, ELSE = b"good", b"bad", b"else"
+GOOD, BAD, THIRD = b"good", b"bad", b"else"
 
 
 def test_nodes_are_compared_at_their_last_common_commit():
-    node = SomeNode(member(2), member(3))
-    channels = SomeChannels(n2=(7, GOOD), n3=(15, GOOD))
+    node = FakeNode(member(2), member(3))
+    channels = FakeChannels(n2=(7, GOOD), n3=(15, GOOD))
     assert after(node, channels) == [True]
-    assert sorted(channels.asked) == [("n2", "Status"), ("n3", "Resolve"), ("n3", "Status")]
+    assert sorted(channels.requests) == [("n2", "Status"), ("n3", "Resolve"), ("n3", "Status")]
     assert not node.faults
     assert node.confirmations == 1
 
 
 @pytest.mark.parametrize("ahead", [5, 10, 15])
 def test_diverged_node_stops_and_reports_the_commit(ahead):
-    node = SomeNode(member(2), member(3))
-    after(node, SomeChannels(n2=(ahead, BAD), n3=(ahead, BAD)))
+    node = FakeNode(member(2), member(3))
+    after(node, FakeChannels(n2=(ahead, BAD), n3=(ahead, BAD)))
     (fault,) = node.faults
     assert f"commit_ts {min(ahead, 10)}" in fault
     assert not node.confirmations
@@ -131,15 +131,15 @@ def test_diverged_node_stops_and_reports_the_commit(ahead):
 
 def test_confirmed_node_continues_and_logs_the_diverged_peer_once(caplog):
     caplog.set_level("WARNING", "statehouse")
-    node = SomeNode(member(2), member(3))
-    assert after(node, SomeChannels(n2=(10, GOOD), n3=(12, BAD)), rounds=5) == [True] * 5
+    node = FakeNode(member(2), member(3))
+    assert after(node, FakeChannels(n2=(10, GOOD), n3=(12, BAD)), rounds=5) == [True] * 5
     assert not node.faults
     assert [record.getMessage() for record in caplog.records] == ["A member's history has diverged"]
 
 
 def test_repeated_doubtful_rounds_stop_the_node():
-    node = SomeNode(member(2), member(3))
-    channels = SomeChannels(n3=(10, BAD))
+    node = FakeNode(member(2), member(3))
+    channels = FakeChannels(n3=(10, BAD))
     assert after(node, channels, rounds=DOUBTS_MAX - 1) == [False] * (DOUBTS_MAX - 1)
     assert not node.faults
     after(node, channels, rounds=DOUBTS_MAX)
@@ -147,7 +147,7 @@ def test_repeated_doubtful_rounds_stop_the_node():
 
 
 def test_conclusive_round_resets_the_doubt_count():
-    node, channels = SomeNode(member(2), member(3)), SomeChannels(n3=(10, BAD))
+    node, channels = FakeNode(member(2), member(3)), FakeChannels(n3=(10, BAD))
     comparison = DivergenceCheck(node, channels, 10)
 
     async def rounds():
@@ -163,28 +163,28 @@ def test_conclusive_round_resets_the_doubt_count():
 
 
 def test_silent_non_voting_and_foreign_nodes_are_ignored():
-    silent = SomeNode(member(2), member(3))
-    assert after(silent, SomeChannels()) == [False]
+    silent = FakeNode(member(2), member(3))
+    assert after(silent, FakeChannels()) == [False]
     assert not silent.confirmations
-    joining = SomeNode(member(2), member(3), member(4, voter=False))
-    assert after(joining, SomeChannels(n2=(10, GOOD), n3=(10, GOOD), n4=(10, BAD))) == [True]
-    moved = SomeNode(member(2), member(3, address=""), member(4, address="n2:1"))
-    assert after(moved, SomeChannels(n2=(10, ELSE), n3=(10, BAD))) == [False]
+    joining = FakeNode(member(2), member(3), member(4, voter=False))
+    assert after(joining, FakeChannels(n2=(10, GOOD), n3=(10, GOOD), n4=(10, BAD))) == [True]
+    moved = FakeNode(member(2), member(3, address=""), member(4, address="n2:1"))
+    assert after(moved, FakeChannels(n2=(10, THIRD), n3=(10, BAD))) == [False]
     for node in (silent, joining, moved):
         assert not node.faults
 
 
 @pytest.mark.parametrize("phase", [phase for phase in Phase if phase is not Phase.SERVING])
 def test_a_node_that_does_not_serve_compares_nothing(phase):
-    channels = SomeChannels(n2=(10, BAD), n3=(10, BAD))
-    assert after(SomeNode(member(2), member(3), phase=phase), channels) == [False]
-    assert not channels.asked
+    channels = FakeChannels(n2=(10, BAD), n3=(10, BAD))
+    assert after(FakeNode(member(2), member(3), phase=phase), channels) == [False]
+    assert not channels.requests
 
 
 def test_single_node_makes_no_calls():
-    channels = SomeChannels()
-    assert after(SomeNode(), channels) == [True]
-    assert not channels.asked
+    channels = FakeChannels()
+    assert after(FakeNode(), channels) == [True]
+    assert not channels.requests
 
 
 OWN, OTHER = b"\x01" * 32, b"\x02" * 32
@@ -233,12 +233,12 @@ def test_peer_lagging_behind_the_difference_confirms_nothing():
 
 def test_healthy_quorum_never_stops_and_a_diverged_node_always_does():
     """Every way to be silent or lag: right ones are 3 of 5, so they never come to WRONG."""
-    for ones in product(("silent", "lags", "reported"), repeat=4):
+    for behaviors in product(("silent", "lags", "reported"), repeat=4):
         right = [
             differs(f"n{number}")
             if number > 3
             else agrees(f"n{number}", 10 if item == "reported" else 5)
-            for number, item in enumerate(ones, 2)
+            for number, item in enumerate(behaviors, 2)
             if item != "silent" and (number <= 3 or item == "reported")
         ]
         assert evaluate(5, right) is not Verdict.WRONG

@@ -49,7 +49,7 @@ def test_expanding_requests_are_processed_one_at_a_time():
     async def scenario():
         in_flight = []
 
-        async def answer(request):
+        async def respond(request):
             in_flight.append(request)
             assert len(in_flight) == 1
             await asyncio.sleep(0)
@@ -59,7 +59,7 @@ def test_expanding_requests_are_processed_one_at_a_time():
         method = methods(V1_SERVICE)["Write"]
         large = method.request(key="k" * 100_000).SerializeToString()
         handlers = Handlers(Mock(large_request=AsyncMock(return_value=large)), Mock(), Counts())
-        write = handlers.unary(method, answer, is_large=True, expands=True).stream_unary
+        write = handlers.unary(method, respond, is_large=True, expands=True).stream_unary
         context = Mock()
         context.time_remaining.return_value = None
         assert await asyncio.gather(*[write(None, context) for _ in range(3)]) == [b""] * 3

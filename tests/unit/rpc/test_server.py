@@ -74,17 +74,17 @@ def test_freed_memory_is_returned_to_the_os(tmp_path):
 
 
 def test_memory_job_survives_running_out_of_file_descriptors(tmp_path, monkeypatch):
-    looks = Counter()
+    call_counts = Counter()
 
     def no_file_is_free():
-        looks[sys._getframe(1).f_code.co_filename] += 1
+        call_counts[sys._getframe(1).f_code.co_filename] += 1
         raise OSError(errno.EMFILE, "Too many open files")
 
     async def scenario():
         async with serving(tmp_path):
             await asyncio.sleep(0)
             monkeypatch.setattr(process, "memory_bytes", no_file_is_free)
-            while len(looks) < 2 or min(looks.values()) < 2:
+            while len(call_counts) < 2 or min(call_counts.values()) < 2:
                 await asyncio.sleep(0.05)
 
     run(scenario)

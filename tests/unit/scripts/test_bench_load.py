@@ -56,17 +56,17 @@ def test_failing_task_stops_the_load():
 
 def test_threads_call_concurrently():
     barrier = threading.Barrier(4, timeout=10)
-    met = set()
+    threads = set()
 
     def call():
-        if threading.get_ident() not in met:
+        if threading.get_ident() not in threads:
             barrier.wait()
-            met.add(threading.get_ident())
+            threads.add(threading.get_ident())
         time.sleep(0.001)
 
     window = Window(0.0, 0.5)
     by_threads([call] * 4, window)
-    assert len(met) == 4
+    assert len(threads) == 4
     assert window.latencies_s
 
 
@@ -106,7 +106,7 @@ def test_cpu_time_of_a_process_is_read_from_the_kernel():
     counts = (time.process_time, lambda: processes.cpu_s([os.getpid()]))
     begun_s = [count() for count in counts]
     deadline_s = time.monotonic() + 10.0
-    while min(count() - begun for count, begun in zip(counts, begun_s, strict=True)) < 0.03:
+    while min(count() - start_s for count, start_s in zip(counts, begun_s, strict=True)) < 0.03:
         assert time.monotonic() < deadline_s
         sum(range(10_000))
     usage.read()

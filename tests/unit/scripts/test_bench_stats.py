@@ -11,11 +11,11 @@ from scripts.bench.targets import TARGETS, Target
 from scripts.bench.workloads import COMMIT, EVERYTHING, GET, QUICK, REPLAY, Workload, chosen
 
 COMMITS = Workload(COMMIT, 64)
-SPENT = CpuUsage(client_s=0.002, server_s=0.004, others=0.1)
+CPU_USAGE = CpuUsage(client_s=0.002, server_s=0.004, others=0.1)
 
 
 def sample(workload, per_s, p50_ms=1.0):
-    return sample_of(workload, [p50_ms / 1000] * per_s, 1.0, SPENT)
+    return sample_of(workload, [p50_ms / 1000] * per_s, 1.0, CPU_USAGE)
 
 
 def results(**samples):
@@ -31,7 +31,7 @@ def test_percentile_is_a_measured_value():
 
 def test_sample_has_throughput_latencies_and_cpu_time_per_operation():
     latencies_s = [0.004, 0.001, 0.002, 0.003]
-    result = sample_of(COMMITS, latencies_s, 2.0, SPENT)
+    result = sample_of(COMMITS, latencies_s, 2.0, CPU_USAGE)
     assert result.per_s == 2.0
     assert (result.p50_ms, result.p99_ms) == (2.0, 4.0)
     assert (result.client_us, result.server_us) == (500.0, 1000.0)
@@ -39,13 +39,13 @@ def test_sample_has_throughput_latencies_and_cpu_time_per_operation():
 
 
 def test_a_replay_has_a_rate_and_no_latency():
-    result = sample_of(Workload(REPLAY), [], 0.5, SPENT, count=100)
+    result = sample_of(Workload(REPLAY), [], 0.5, CPU_USAGE, count=100)
     assert (result.per_s, result.p50_ms, result.p99_ms) == (200.0, None, None)
 
 
 def test_window_without_responses_is_an_error():
     with pytest.raises(ValueError, match=r"commit, 64 callers: no response in 0\.5 s"):
-        sample_of(COMMITS, [], 0.5, SPENT)
+        sample_of(COMMITS, [], 0.5, CPU_USAGE)
 
 
 def test_spread_has_median_minimum_and_maximum():
@@ -85,12 +85,12 @@ def test_unknown_results_format_is_rejected():
 
 
 def test_target_checks_lower_and_upper_bounds():
-    least = Target("rate", RATE, COMMITS, 2.5, other="etcd")
-    assert least.met(Spread(2.5, 1.0, 9.0))
-    assert not least.met(Spread(2.49, 1.0, 9.0))
-    most = Target("latency", P50, COMMITS, 1.0, False, "etcd")
-    assert most.met(Spread(1.0, 0.5, 2.0))
-    assert not most.met(Spread(1.01, 0.5, 2.0))
+    lower_bound = Target("rate", RATE, COMMITS, 2.5, other="etcd")
+    assert lower_bound.met(Spread(2.5, 1.0, 9.0))
+    assert not lower_bound.met(Spread(2.49, 1.0, 9.0))
+    upper_bound = Target("latency", P50, COMMITS, 1.0, False, "etcd")
+    assert upper_bound.met(Spread(1.0, 0.5, 2.0))
+    assert not upper_bound.met(Spread(1.01, 0.5, 2.0))
 
 
 def test_target_can_compare_two_workloads_of_one_system():
@@ -103,7 +103,7 @@ def test_target_can_compare_two_workloads_of_one_system():
 
 def test_target_without_another_system_is_absolute():
     replay = next(target for target in TARGETS if target.workload == Workload(REPLAY))
-    run = results(statehouse=[sample_of(Workload(REPLAY), [], 0.5, SPENT, count=100_000)])
+    run = results(statehouse=[sample_of(Workload(REPLAY), [], 0.5, CPU_USAGE, count=100_000)])
     spread = replay.measured(run)
     assert spread.median == 200_000
     assert replay.met(spread)

@@ -13,17 +13,17 @@ from scripts.bench.results import Results, System
 from scripts.bench.stats import CpuUsage, sample_of
 from scripts.bench.workloads import COMMIT, GET_AT, REPLAY, Workload
 
-SPENT = CpuUsage(client_s=0.1, server_s=0.2, others=0.25)
+CPU_USAGE = CpuUsage(client_s=0.1, server_s=0.2, others=0.25)
 
 
 def sample(workload, per_s):
-    return sample_of(workload, [0.001] * per_s, 1.0, SPENT)
+    return sample_of(workload, [0.001] * per_s, 1.0, CPU_USAGE)
 
 
 @pytest.fixture
 def results():
     """Two rounds: Statehouse twice as fast at 64 callers, half as fast alone."""
-    one, many = Workload(COMMIT), Workload(COMMIT, 64)
+    single, concurrent = Workload(COMMIT), Workload(COMMIT, 64)
     return Results(
         machine={"CPUs": "2 x fast"},
         settings={"measured": "2 rounds"},
@@ -31,10 +31,15 @@ def results():
         left_out={"redis": "redis-server not found: apt-get install redis-server"},
         samples={
             "statehouse": [
-                *(sample(one, 50), sample(many, 2000), sample(Workload(GET_AT), 10)),
-                *(sample(one, 50), sample(many, 2200)),
+                *(sample(single, 50), sample(concurrent, 2000), sample(Workload(GET_AT), 10)),
+                *(sample(single, 50), sample(concurrent, 2200)),
             ],
-            "etcd": [sample(one, 100), sample(many, 1000), sample(one, 100), sample(many, 1000)],
+            "etcd": [
+                sample(single, 100),
+                sample(concurrent, 1000),
+                sample(single, 100),
+                sample(concurrent, 1000),
+            ],
         },
         failovers_s={"dies": {"etcd": [1.0, 3.0, 2.0]}},
     )
@@ -126,15 +131,15 @@ def test_page_without_markers_is_rejected(results):
 
 def test_plots_are_reproducible(results, tmp_path, plots):
     drawn = plots.draw(results, tmp_path / "one")
-    again = plots.draw(results, tmp_path / "two")
+    second = plots.draw(results, tmp_path / "two")
     assert [path.name for path in drawn] == ["commits.svg", "latency.svg", "ratios.svg"]
-    for one, other in zip(drawn, again, strict=True):
-        assert one.read_bytes() == other.read_bytes()
+    for first, other in zip(drawn, second, strict=True):
+        assert first.read_bytes() == other.read_bytes()
     assert "Durable commits per second" in drawn[0].read_text()
 
 
 def test_a_replay_alone_draws_nothing(tmp_path, plots):
-    replay = sample_of(Workload(REPLAY), [], 1.0, SPENT, count=10)
+    replay = sample_of(Workload(REPLAY), [], 1.0, CPU_USAGE, count=10)
     assert plots.draw(Results({}, {}, samples={"etcd": [replay]}), tmp_path) == []
 
 

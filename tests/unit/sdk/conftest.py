@@ -29,7 +29,7 @@ def connect(request):
 
 
 @pytest.fixture
-def giving_up(monkeypatch):
+def no_retries(monkeypatch):
     """Makes calls give up after their first failure, regardless of machine speed."""
 
     @contextmanager
@@ -44,19 +44,19 @@ def giving_up(monkeypatch):
 @pytest.fixture
 def client(connect, fake):
     """A client that knows all nodes."""
-    with connect(fake.url) as made:
-        yield made
+    with connect(fake.url) as client:
+        yield client
 
 
 @pytest.fixture
 def blocking(fake):
     """Like `client`, but only the synchronous one."""
-    with Statehouse(fake.url) as made:
-        yield made
+    with Statehouse(fake.url) as client:
+        yield client
 
 
 @pytest.fixture
-def elsewhere():
+def external_url():
     """The URL of a fake cluster in a separate process, unaffected if the test forks."""
     code = (
         "from tests.fakes.fake_cluster import FakeCluster; import sys;"

@@ -38,10 +38,10 @@ class Wire:
             raise asyncio.InvalidStateError("the stream is over")
 
     async def __aiter__(self):
-        while (found := await self._replies.get()) is not _END:
-            if isinstance(found, BaseException):
-                raise found
-            yield found
+        while (message := await self._replies.get()) is not _END:
+            if isinstance(message, BaseException):
+                raise message
+            yield message
 
     async def done_writing(self):
         self.end()
@@ -79,15 +79,15 @@ class Stream:
         self.wire = Wire()
         self.exchange = AsyncExchange(self.wire)
 
-    def ask(self, key="k", timeout_s=20.0):
+    def start_get(self, key="k", timeout_s=20.0):
         return self.exchange.call("get", state.GetRequest(key=key), timeout_s)
 
 
-def on_a_stream(scenario):
+def with_stream(scenario):
     """Run an async test with a stream on a new event loop, with a 10 s timeout."""
 
     def test(self, monkeypatch):
-        async def whole():
+        async def main():
             async with asyncio.timeout(60):
                 stream = Stream()
                 try:
@@ -96,64 +96,64 @@ def on_a_stream(scenario):
                     await stream.exchange.close()
                 assert asyncio.all_tasks() == {asyncio.current_task()}
 
-        asyncio.run(whole())
+        asyncio.run(main())
 
     test.__name__ = scenario.__name__
     return test
 
 
 class TestMessages:
-    @on_a_stream
+    @with_stream
     async def test_calls_from_one_loop_iteration_share_a_message(self, stream, monkeypatch):
-        asked = [stream.ask(f"k{number}") for number in range(5)]
+        pending = [stream.start_get(f"k{number}") for number in range(5)]
         calls = await stream.wire.take()
         assert [call.get.key for call in calls] == [f"k{number}" for number in range(5)]
         stream.wire.reply(*[call.id for call in calls])
-        replies = await asyncio.gather(*asked)
+        replies = await asyncio.gather(*pending)
         assert [reply.get.served_at for reply in replies] == [call.id for call in calls]
 
-    @on_a_stream
+    @with_stream
     async def test_single_call_is_sent_immediately(self, stream, monkeypatch):
-        first = stream.ask()
+        first = stream.start_get()
         assert len(await stream.wire.take()) == 1
-        second = stream.ask()
+        second = stream.start_get()
         (call,) = await stream.wire.take()
         stream.wire.reply(call.id)
         await second
         assert not first.done()
 
-    @on_a_stream
+    @with_stream
     async def test_calls_are_batched_while_a_message_is_in_flight(self, stream, monkeypatch):
-        asked = [stream.ask("first")]
+        pending = [stream.start_get("first")]
         message = await stream.wire.messages.get()
         assert len(state.ExchangeRequest.FromString(message).calls) == 1
         for number in range(4):
-            asked.append(stream.ask(f"k{number}"))
+            pending.append(stream.start_get(f"k{number}"))
             await asyncio.sleep(0)
         assert stream.wire.messages.empty()
         stream.wire.taken.release()
         assert len(await stream.wire.take()) == 4
 
-    @on_a_stream
+    @with_stream
     async def test_replies_may_arrive_in_any_order_and_grouping(self, stream, monkeypatch):
-        asked = [stream.ask() for _ in range(4)]
+        pending = [stream.start_get() for _ in range(4)]
         ids = [call.id for call in await stream.wire.take()]
         stream.wire.reply(ids[3], ids[1])
         stream.wire.reply(ids[0])
         stream.wire.reply(ids[2], 12345)
-        assert [(await one).id for one in asked] == ids
+        assert [(await future).id for future in pending] == ids
 
-    @on_a_stream
+    @with_stream
     async def test_first_batch_sends_again_while_later_replies_are_delivered(
         self, stream, monkeypatch
     ):
         monkeypatch.setattr(exchange_module, "TURN_READS_MIN", 2)
 
         async def ask_twice():
-            await stream.ask()
-            await stream.ask()
+            await stream.start_get()
+            await stream.start_get()
 
-        asking = [asyncio.create_task(ask_twice()) for _ in range(6)]
+        tasks = [asyncio.create_task(ask_twice()) for _ in range(6)]
         stream.wire.reply(*[call.id for call in await stream.wire.take()])
         sizes = []
         while sum(sizes) < 6:
@@ -161,9 +161,9 @@ class TestMessages:
             sizes.append(len(calls))
             stream.wire.reply(*[call.id for call in calls])
         assert sizes == [3, 3]
-        await asyncio.gather(*asking)
+        await asyncio.gather(*tasks)
 
-    @on_a_stream
+    @with_stream
     async def test_commit_replies_to_cpu_heavy_tasks_are_delivered_in_batches(
         self, stream, monkeypatch
     ):
@@ -174,158 +174,158 @@ class TestMessages:
             for _ in range(3):
                 await stream.exchange.call("commit", state.CommitRequest(), 20.0)
 
-        committing = [asyncio.create_task(commit_on()) for _ in range(6)]
+        tasks = [asyncio.create_task(commit_on()) for _ in range(6)]
         sizes = []
         while sum(sizes) < 18:
             calls = await stream.wire.take()
             sizes.append(len(calls))
             stream.wire.reply_commits(*[call.id for call in calls])
         assert sizes == [6, 6, 3, 3]
-        await asyncio.gather(*committing)
+        await asyncio.gather(*tasks)
 
-    @on_a_stream
+    @with_stream
     async def test_message_call_count_is_bounded(self, stream, monkeypatch):
         monkeypatch.setattr(exchange_module, "EXCHANGE_CALLS_MAX", 2)
-        asked = [stream.ask() for _ in range(5)]
+        pending = [stream.start_get() for _ in range(5)]
         assert [len(await stream.wire.take()) for _ in range(3)] == [2, 2, 1]
-        assert not any(one.done() for one in asked)
+        assert not any(future.done() for future in pending)
 
-    @on_a_stream
+    @with_stream
     async def test_message_size_is_bounded_but_admits_one_large_call(self, stream, monkeypatch):
         monkeypatch.setattr(exchange_module.framing, "FULL_BYTES", 100)
-        asked = [stream.ask("x" * size) for size in (10, 500, 10, 10)]
+        pending = [stream.start_get("x" * size) for size in (10, 500, 10, 10)]
         assert [len(await stream.wire.take()) for _ in range(3)] == [1, 1, 2]
-        assert not any(one.done() for one in asked)
+        assert not any(future.done() for future in pending)
 
-    @on_a_stream
+    @with_stream
     async def test_oversized_call_is_rejected(self, stream, monkeypatch):
         with pytest.raises(TooLargeForExchange):
-            stream.ask("x" * MESSAGE_BYTES_MAX)
+            stream.start_get("x" * MESSAGE_BYTES_MAX)
 
 
 class TestTimeoutsAndCancellation:
-    @on_a_stream
+    @with_stream
     async def test_reply_received_while_the_loop_was_blocked_does_not_time_out(
         self, stream, monkeypatch
     ):
-        asked = stream.ask(timeout_s=0.05)
+        future = stream.start_get(timeout_s=0.05)
         (call,) = await stream.wire.take()
         time.sleep(0.3)  # Simulates a CPU-bound task.
         # The loop sees the reply one iteration later, as with a socket.
         asyncio.get_running_loop().call_soon(stream.wire.reply, call.id)
-        assert (await asked).id == call.id
+        assert (await future).id == call.id
 
-    @on_a_stream
+    @with_stream
     async def test_each_call_has_its_own_deadline(self, stream, monkeypatch):
-        patient = stream.ask(timeout_s=20)
-        late = [stream.ask(timeout_s=timeout_s) for timeout_s in (0.06, 0.03)]
+        longer = stream.start_get(timeout_s=20)
+        late = [stream.start_get(timeout_s=timeout_s) for timeout_s in (0.06, 0.03)]
         calls = await stream.wire.take()
-        for one in late:
+        for future in late:
             with pytest.raises(TimeoutError):
-                await one
+                await future
         stream.wire.reply(*[call.id for call in calls])
-        assert (await patient).id == calls[0].id
+        assert (await longer).id == calls[0].id
 
-    @on_a_stream
+    @with_stream
     async def test_cancelled_unsent_call_is_never_sent(self, stream, monkeypatch):
-        first = stream.ask("first")
+        first = stream.start_get("first")
         await stream.wire.messages.get()
-        given_up, kept = stream.ask("given up"), stream.ask("kept")
-        given_up.cancel()
+        cancelled, active = stream.start_get("given up"), stream.start_get("kept")
+        cancelled.cancel()
         stream.wire.taken.release()
         assert [call.get.key for call in await stream.wire.take()] == ["kept"]
         assert not first.done()
-        assert not kept.done()
+        assert not active.done()
 
-    @on_a_stream
+    @with_stream
     async def test_no_message_is_sent_if_all_queued_calls_were_cancelled(self, stream, monkeypatch):
-        stream.ask("given up").cancel()
+        stream.start_get("given up").cancel()
         await asyncio.sleep(0.01)
-        stream.ask("kept")
+        stream.start_get("kept")
         assert [call.get.key for call in await stream.wire.take()] == ["kept"]
 
-    @on_a_stream
+    @with_stream
     async def test_reply_to_a_cancelled_call_is_dropped(self, stream, monkeypatch):
-        asked = stream.ask()
+        future = stream.start_get()
         (call,) = await stream.wire.take()
-        asked.cancel()
+        future.cancel()
         stream.wire.reply(call.id)
-        other = stream.ask()
+        other = stream.start_get()
         (call,) = await stream.wire.take()
         stream.wire.reply(call.id)
         await other
 
-    @on_a_stream
+    @with_stream
     async def test_abandoned_calls_are_eventually_removed(self, stream, monkeypatch):
         for _ in range(3):
-            stream.ask(timeout_s=0.02).cancel()
-        patient = stream.ask(timeout_s=0.04)
+            stream.start_get(timeout_s=0.02).cancel()
+        longer = stream.start_get(timeout_s=0.04)
         with pytest.raises(TimeoutError):
-            await patient
+            await longer
         assert stream.exchange._pending == {}
 
 
 class TestStreamEnd:
-    @on_a_stream
+    @with_stream
     async def test_broken_stream_fails_every_call(self, stream, monkeypatch):
-        asked = [stream.ask() for _ in range(3)]
+        pending = [stream.start_get() for _ in range(3)]
         await stream.wire.take()
         stream.wire.end(grpc.StatusCode.UNAVAILABLE)
-        for one in asked:
+        for future in pending:
             with pytest.raises(ReplyLost) as caught:
-                await one
+                await future
             assert caught.value.error.code() is grpc.StatusCode.UNAVAILABLE
             assert not caught.value.unknown_method
         with pytest.raises(ExchangeClosed):
-            stream.ask()
+            stream.start_get()
 
-    @on_a_stream
+    @with_stream
     async def test_stream_closed_by_the_node_differs_from_a_broken_one(self, stream, monkeypatch):
-        asked = stream.ask()
+        future = stream.start_get()
         stream.wire.end()
         with pytest.raises(ReplyLost) as caught:
-            await asked
+            await future
         assert caught.value.error is None
 
-    @on_a_stream
+    @with_stream
     async def test_unimplemented_exchange_differs_from_a_broken_stream(self, stream, monkeypatch):
-        asked = stream.ask()
+        future = stream.start_get()
         stream.wire.end(grpc.StatusCode.UNIMPLEMENTED)
         with pytest.raises(ReplyLost) as caught:
-            await asked
+            await future
         assert caught.value.unknown_method
 
-    @on_a_stream
+    @with_stream
     async def test_close_fails_calls_in_flight(self, stream, monkeypatch):
-        asked = stream.ask()
+        future = stream.start_get()
         await stream.exchange.close()
         with pytest.raises(ReplyLost):
-            await asked
+            await future
         with pytest.raises(ExchangeClosed):
-            stream.ask()
+            stream.start_get()
 
-    @on_a_stream
+    @with_stream
     async def test_idle_stream_closes_unless_a_task_is_waiting(self, stream, monkeypatch):
         monkeypatch.setattr(exchange_module.framing, "IDLE_S", 0.02)
         stream.exchange._set_timer(0)
-        asked = stream.ask()
+        future = stream.start_get()
         (call,) = await stream.wire.take()
         stream.exchange._on_timer()
         assert not stream.exchange.ended
         stream.wire.reply(call.id)
-        await asked
+        await future
         stream.exchange._set_timer(0)
         while stream.wire.open:
             await asyncio.sleep(0.005)
         assert stream.exchange.ended
         with pytest.raises(ExchangeClosed):
-            stream.ask()
+            stream.start_get()
 
 
 def test_replies_received_before_a_failed_write_are_delivered():
     """Uses real gRPC, where read() reports the end of a stream as soon as a write fails."""
 
-    def answer(requests, context):
+    def respond(requests, context):
         for call in state.ExchangeRequest.FromString(next(requests)).calls:
             reply = state.Reply(id=call.id, get=state.GetResponse(served_at=call.id))
             yield state.ExchangeResponse(replies=[reply]).SerializeToString()
@@ -340,13 +340,13 @@ def test_replies_received_before_a_failed_write_are_delivered():
             await receive(message)
 
         exchange._receive = late
-        asked = [exchange.call("get", state.GetRequest(), 20.0) for _ in range(3)]
+        pending = [exchange.call("get", state.GetRequest(), 20.0) for _ in range(3)]
         lost = []
         while not exchange._writing.done():
             await asyncio.sleep(0.01)
             lost.append(exchange.call("get", state.GetRequest(), 20.0))
         may_go_on.set()
-        assert [(await reply).get.served_at for reply in asked] == [1, 2, 3]
+        assert [(await reply).get.served_at for reply in pending] == [1, 2, 3]
         for call in lost:
             with pytest.raises(ReplyLost):
                 await call
@@ -354,19 +354,19 @@ def test_replies_received_before_a_failed_write_are_delivered():
         while len(asyncio.all_tasks()) > 1:
             await asyncio.sleep(0.001)
 
-    async def whole(port):
+    async def main(port):
         async with asyncio.timeout(60), grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
             await scenario(channel)
 
     class Handlers(grpc.GenericRpcHandler):
         def service(self, call):
-            return grpc.stream_stream_rpc_method_handler(answer)
+            return grpc.stream_stream_rpc_method_handler(respond)
 
     server = grpc.server(futures.ThreadPoolExecutor(4))
     server.add_generic_rpc_handlers((Handlers(),))
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
     try:
-        asyncio.run(whole(port))
+        asyncio.run(main(port))
     finally:
         server.stop(None).wait()

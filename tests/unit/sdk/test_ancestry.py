@@ -20,13 +20,13 @@ from statehouse._merge.ancestry import (
 )
 from statehouse.models.history import ForkPoint, Label, Lineage
 
-THEN = datetime(2026, 1, 1, tzinfo=UTC)
+TIMESTAMP = datetime(2026, 1, 1, tzinfo=UTC)
 texts = st.text(st.sampled_from("ab~\U0010ffff\ud7ff"), max_size=3)
 ranges = st.builds(KeyRange, texts, st.none() | texts)
 
 
 def label(name, commit_ts):
-    return Label(name, commit_ts, 1, commit_ts + 1, THEN)
+    return Label(name, commit_ts, 1, commit_ts + 1, TIMESTAMP)
 
 
 def ancestry(agent_id, at, *forks, **merged):
@@ -39,8 +39,8 @@ def ancestry(agent_id, at, *forks, **merged):
     return Ancestry(State(agent_id, at), Lineage(agent_id, tuple(points), ()), labels)
 
 
-def common(one, other):
-    return common_states(one.points(""), other.points(""))
+def common(first, other):
+    return common_states(first.points(""), other.points(""))
 
 
 def test_fork_and_parent_share_the_fork_point():
@@ -59,8 +59,8 @@ def test_fork_point_before_the_parent_was_created_bounds_all_ancestors():
 
 
 def test_merged_states_are_shared_newest_first():
-    one, other = ancestry("f", 90, ("p", 5), x=7), ancestry("p", 90, f=20, x=9)
-    assert common(one, other) == [("f", 20), ("x", 7), ("p", 5)]
+    first, other = ancestry("f", 90, ("p", 5), x=7), ancestry("p", 90, f=20, x=9)
+    assert common(first, other) == [("f", 20), ("x", 7), ("p", 5)]
 
 
 def test_unrelated_agents_share_nothing():
@@ -73,9 +73,11 @@ def test_prefix_range_covers_keys_with_that_prefix(prefix, key):
 
 
 @given(ranges, ranges, texts)
-def test_overlap_is_the_intersection(one, other, key):
-    overlap = one.overlap(other)
-    assert (overlap is not None and overlap.covers(key)) == (one.covers(key) and other.covers(key))
+def test_overlap_is_the_intersection(first, other, key):
+    overlap = first.overlap(other)
+    assert (overlap is not None and overlap.covers(key)) == (
+        first.covers(key) and other.covers(key)
+    )
 
 
 @given(ranges, texts)
@@ -96,8 +98,8 @@ def test_other_labels_are_not_merge_labels(name):
 
 
 def test_ranges_split_at_partial_merge_boundaries():
-    some = label_name(Part(State("b", 3), KeyRange("k", "m")))
-    one = Ancestry(State("a", 9), Lineage("a", (), ()), [label(some, 3)])
-    assert list(uniform_ranges(ALL_KEYS, one)) == [("", "k"), ("k", "m"), ("m", None)]
-    assert list(uniform_ranges(KeyRange("l", "z"), one)) == [("l", "m"), ("m", "z")]
-    assert [one.points(key).get("b") for key in ("j", "k", "l", "m")] == [None, 3, 3, None]
+    name = label_name(Part(State("b", 3), KeyRange("k", "m")))
+    source = Ancestry(State("a", 9), Lineage("a", (), ()), [label(name, 3)])
+    assert list(uniform_ranges(ALL_KEYS, source)) == [("", "k"), ("k", "m"), ("m", None)]
+    assert list(uniform_ranges(KeyRange("l", "z"), source)) == [("l", "m"), ("m", "z")]
+    assert [source.points(key).get("b") for key in ("j", "k", "l", "m")] == [None, 3, 3, None]

@@ -60,7 +60,7 @@ class TestConcurrency:
     async def test_concurrent_first_reads_share_one_snapshot(self, client, fake):
         snapshots = iter((7, 8))
 
-        async def get_by_address(session, place, key, at, **_):
+        async def get_by_address(session, location, key, at, **_):
             served_at = next(snapshots) if at is None else at
             await asyncio.sleep(0)
             return StateResult(1, 1, 1, True, key, served_at=served_at)
@@ -136,11 +136,11 @@ class TestCancellation:
         tx = client.begin_transaction()
         tx.write("a", "k", 2)
         fake.nodes[0].script("Commit", Stall(after=True))
-        committing = asyncio.create_task(tx.commit())
+        commit_task = asyncio.create_task(tx.commit())
         await until(lambda: fake.state.commit_ts == 2)
-        committing.cancel()
+        commit_task.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await committing
+            await commit_task
         with pytest.raises(OutcomeUnknownError):
             tx.abort()
         with pytest.raises(OutcomeUnknownError):
@@ -273,12 +273,12 @@ class TestIterators:
                 if len(seen) == 20:
                     return
 
-        following = asyncio.create_task(follow())
+        task = asyncio.create_task(follow())
         for number in range(20):
             if number == 10:
                 fake.elect(fake.nodes[1])
             await put(client, f"k{number}")
-        await following
+        await task
         assert seen == list(range(1, 21))
 
     @with_client
@@ -287,12 +287,12 @@ class TestIterators:
             async for _ in client.replay("a", follow=True):
                 pass
 
-        following = asyncio.create_task(follow())
+        task = asyncio.create_task(follow())
         await put(client)
         await until(lambda: fake.nodes[0].count("Replay") == 1)
-        following.cancel()
+        task.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await following
+            await task
 
 
 class TestClosing:
@@ -309,9 +309,9 @@ class TestClosing:
         await until(lambda: {"Get", "Scan"} <= set(fake.nodes[0].calls))
         await until(lambda: fake.nodes[0].count("Commit") == 2)
         await client.close()
-        got, unknown, scanned = await asyncio.gather(*calls, return_exceptions=True)
+        record, unknown, scanned = await asyncio.gather(*calls, return_exceptions=True)
         message = "this client is closed; create a new AsyncStatehouse()"
-        assert str(got) == str(scanned) == message
+        assert str(record) == str(scanned) == message
         assert isinstance(unknown, OutcomeUnknownError)
         assert message in str(unknown)
 
@@ -320,11 +320,11 @@ class TestClosing:
         await put(client)
         events = client.replay("a", follow=True)
         assert (await anext(events)).commit_ts == 1
-        waiting = asyncio.ensure_future(anext(events))
+        task = asyncio.ensure_future(anext(events))
         await asyncio.sleep(0)
         await client.close()
         with pytest.raises(StatehouseError, match="closed"):
-            await waiting
+            await task
 
     @with_client
     async def test_closed_client_raises_and_close_is_idempotent(self, client, fake):
@@ -343,13 +343,13 @@ class TestClosing:
 
         asyncio.run(main())
 
-    def test_unclosed_client_exits_without_warnings(self, elsewhere):
+    def test_unclosed_client_exits_without_warnings(self, external_url):
         code = (
             "import asyncio; from statehouse import AsyncStatehouse\n"
             "async def main():\n"
             # Avoid slow-callback warnings on a busy machine.
             "    asyncio.get_running_loop().slow_callback_duration = 60\n"
-            f"    client = AsyncStatehouse({elsewhere!r})\n"
+            f"    client = AsyncStatehouse({external_url!r})\n"
             "    async with client.begin_transaction() as tx:\n"
             "        tx.write('a', 'k', 1)\n"
             "    async for event in client.replay('a', follow=True):\n"

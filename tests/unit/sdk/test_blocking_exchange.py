@@ -21,7 +21,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from tests.fakes.fake_cluster import Break, DropResponse, Reject, Stall
 
 
-class Ended(grpc.RpcError, grpc.Call):
+class StreamError(grpc.RpcError, grpc.Call):
     """A gRPC error that ends a stream with this code."""
 
     def __init__(self, code):
@@ -34,7 +34,7 @@ class Ended(grpc.RpcError, grpc.Call):
     time_remaining = trailing_metadata = None
 
 
-Ended.__abstractmethods__ = frozenset()
+StreamError.__abstractmethods__ = frozenset()
 
 
 class Wire:
@@ -59,10 +59,10 @@ class Wire:
         raise StopIteration if end is None else end
 
     def cancel(self):
-        self._ends.put(Ended(grpc.StatusCode.CANCELLED))
+        self._ends.put(StreamError(grpc.StatusCode.CANCELLED))
 
     def end(self, code=None):
-        self._ends.put(None if code is None else Ended(code))
+        self._ends.put(None if code is None else StreamError(code))
 
     def take(self):
         """The calls of the next message."""
@@ -80,17 +80,17 @@ def wire():
 
 @pytest.fixture
 def exchange(wire):
-    made = Exchange(wire)
-    yield made
-    made.close()
+    exchange = Exchange(wire)
+    yield exchange
+    exchange.close()
 
 
-class Asking(threading.Thread):
+class Caller(threading.Thread):
     """One call in its own thread. `result` is its reply or error."""
 
     def __init__(self, exchange, key="k", timeout_s=60.0):
         super().__init__()
-        self._ask = lambda: exchange.call("get", state.GetRequest(key=key), timeout_s)
+        self._call = lambda: exchange.call("get", state.GetRequest(key=key), timeout_s)
         before = len(exchange._pending)
         self.start()
         while len(exchange._pending) == before and self.is_alive():
@@ -98,7 +98,7 @@ class Asking(threading.Thread):
 
     def run(self):
         try:
-            self.result = self._ask()
+            self.result = self._call()
         except Exception as error:
             self.result = error
 
@@ -108,29 +108,29 @@ class Asking(threading.Thread):
         return self.result
 
 
-def answer_together(wire, exchange, count):
+def reply_in_one_batch(wire, exchange, count):
     """Return callers whose calls shared one message, as did their replies."""
-    asking = [Asking(exchange) for _ in range(count)]
+    callers = [Caller(exchange) for _ in range(count)]
     calls = wire.take()
     assert len(calls) == count
     wire.reply(*[call.id for call in calls])
-    for one in asking:
-        one.end()
-    return asking
+    for caller in callers:
+        caller.end()
+    return callers
 
 
 class TestOneStream:
     def test_queued_calls_share_a_message(self, wire, exchange):
-        asking = [Asking(exchange, f"k{number}") for number in range(5)]
+        callers = [Caller(exchange, f"k{number}") for number in range(5)]
         calls = wire.take()
         assert [call.get.key for call in calls] == [f"k{number}" for number in range(5)]
         wire.reply(*[call.id for call in calls])
-        assert [one.end().get.served_at for one in asking] == [call.id for call in calls]
+        assert [caller.end().get.served_at for caller in callers] == [call.id for call in calls]
 
     def test_single_call_is_sent_immediately(self, wire, exchange):
-        first = Asking(exchange)
+        first = Caller(exchange)
         assert len(wire.take()) == 1
-        second = Asking(exchange)
+        second = Caller(exchange)
         (call,) = wire.take()
         wire.reply(call.id)
         second.end()
@@ -139,70 +139,70 @@ class TestOneStream:
 
     def test_callers_that_got_replies_together_are_batched_again(self, wire, exchange, monkeypatch):
         monkeypatch.setattr(exchange_module, "HOLD_S", 20.0)
-        asking = answer_together(wire, exchange, 3)
+        callers = reply_in_one_batch(wire, exchange, 3)
         message = SimpleQueue()
         threading.Thread(target=lambda: message.put(wire.take())).start()
-        again = [Asking(exchange, f"k{number}") for number in range(3)]
+        next_callers = [Caller(exchange, f"k{number}") for number in range(3)]
         calls = message.get(timeout=60)
         assert [call.get.key for call in calls] == ["k0", "k1", "k2"]
         wire.reply(*[call.id for call in calls])
-        for one in (*asking, *again):
-            one.end()
+        for caller in (*callers, *next_callers):
+            caller.end()
 
     def test_caller_that_does_not_return_is_awaited_once_and_briefly(
         self, wire, exchange, monkeypatch
     ):
         monkeypatch.setattr(exchange_module, "HOLD_S", 0.02)
-        answer_together(wire, exchange, 3)
-        asking = [Asking(exchange) for _ in range(2)]
+        reply_in_one_batch(wire, exchange, 3)
+        callers = [Caller(exchange) for _ in range(2)]
         assert len(wire.take()) == 2
         monkeypatch.setattr(exchange_module, "HOLD_S", 20.0)
-        asking.append(Asking(exchange))
+        callers.append(Caller(exchange))
         began_s = time.monotonic()
         assert len(wire.take()) == 1
         assert time.monotonic() - began_s < 10
         wire.reply(*[4, 5, 6])
-        for one in asking:
-            one.end()
+        for caller in callers:
+            caller.end()
 
     def test_single_caller_is_not_delayed(self, wire, exchange, monkeypatch):
         monkeypatch.setattr(exchange_module, "HOLD_S", 20.0)
         began_s = time.monotonic()
         for _ in range(3):
-            answer_together(wire, exchange, 1)
+            reply_in_one_batch(wire, exchange, 1)
         assert time.monotonic() - began_s < 10
 
     def test_replies_may_arrive_in_any_order_and_grouping(self, wire, exchange):
-        asking = [Asking(exchange) for _ in range(4)]
+        callers = [Caller(exchange) for _ in range(4)]
         ids = [call.id for call in wire.take()]
         wire.reply(ids[3], ids[1])
         wire.reply(ids[0])
         wire.reply(ids[2])
-        assert [one.end().id for one in asking] == ids
+        assert [caller.end().id for caller in callers] == ids
 
     def test_message_call_count_is_bounded(self, wire, exchange, monkeypatch):
         monkeypatch.setattr(exchange_module, "EXCHANGE_CALLS_MAX", 2)
-        asking = [Asking(exchange) for _ in range(5)]
+        callers = [Caller(exchange) for _ in range(5)]
         sizes = []
         for _ in range(3):
             calls = wire.take()
             sizes.append(len(calls))
             wire.reply(*[call.id for call in calls])
         assert sizes == [2, 2, 1]
-        for one in asking:
-            one.end()
+        for caller in callers:
+            caller.end()
 
     def test_message_size_is_bounded_but_admits_one_large_call(self, wire, exchange, monkeypatch):
         monkeypatch.setattr(exchange_module.framing, "FULL_BYTES", 100)
-        asking = [Asking(exchange, "x" * size) for size in (10, 500, 10, 10)]
+        callers = [Caller(exchange, "x" * size) for size in (10, 500, 10, 10)]
         sizes = []
         for _ in range(3):
             calls = wire.take()
             sizes.append(len(calls))
             wire.reply(*[call.id for call in calls])
         assert sizes == [1, 1, 2]
-        for one in asking:
-            one.end()
+        for caller in callers:
+            caller.end()
 
     def test_oversized_call_is_rejected(self, exchange):
         request = state.GetRequest(key="x" * MESSAGE_BYTES_MAX)
@@ -210,7 +210,7 @@ class TestOneStream:
             exchange.call("get", request, 1.0)
 
     def test_late_reply_is_dropped(self, wire, exchange):
-        late = Asking(exchange, timeout_s=0.05)
+        late = Caller(exchange, timeout_s=0.05)
         (call,) = wire.take()
         assert isinstance(late.end(), TimeoutError)
         wire.reply(call.id, 12345)
@@ -218,11 +218,11 @@ class TestOneStream:
 
     @pytest.mark.parametrize("code", [grpc.StatusCode.UNAVAILABLE, None], ids=str)
     def test_stream_end_fails_every_call(self, wire, exchange, code):
-        asking = [Asking(exchange) for _ in range(3)]
+        callers = [Caller(exchange) for _ in range(3)]
         wire.take()
         wire.end(code)
-        for one in asking:
-            lost = one.end()
+        for caller in callers:
+            lost = caller.end()
             assert isinstance(lost, ReplyLost)
             assert (lost.error and lost.error.code()) == code
             assert not lost.unknown_method
@@ -230,20 +230,20 @@ class TestOneStream:
             exchange.call("get", state.GetRequest(), 1.0)
 
     def test_unimplemented_exchange_differs_from_a_broken_stream(self, wire, exchange):
-        asking = Asking(exchange)
+        caller = Caller(exchange)
         wire.end(grpc.StatusCode.UNIMPLEMENTED)
-        assert asking.end().unknown_method
+        assert caller.end().unknown_method
 
     def test_close_ends_calls_and_messages(self, wire, exchange):
-        asking = Asking(exchange)
+        caller = Caller(exchange)
         wire.take()
         exchange.close()
-        assert isinstance(asking.end(), ReplyLost)
+        assert isinstance(caller.end(), ReplyLost)
         assert next(wire._messages, None) is None
 
     def test_idle_stream_closes_unless_a_caller_is_waiting(self, wire, exchange, monkeypatch):
         monkeypatch.setattr(exchange_module.framing, "IDLE_S", 0.02)
-        asking = Asking(exchange)
+        caller = Caller(exchange)
         (call,) = wire.take()
         ended = threading.Thread(target=lambda: next(wire._messages, None))
         ended.start()
@@ -251,7 +251,7 @@ class TestOneStream:
         assert ended.is_alive()
         assert not exchange.ended
         wire.reply(call.id)
-        asking.end()
+        caller.end()
         ended.join(60)
         assert exchange.ended
         with pytest.raises(ExchangeClosed):
@@ -290,9 +290,9 @@ class TestThroughTheClient:
         def work(number):
             for turn in range(10):
                 put(client, f"k{number}", [number, turn])
-                found = client.get_state("a", f"k{number}")
-                if (found.value, found.version) != ([number, turn], turn + 1):
-                    wrong.append((number, turn, found))
+                record = client.get_state("a", f"k{number}")
+                if (record.value, record.version) != ([number, turn], turn + 1):
+                    wrong.append((number, turn, record))
 
         threads = [threading.Thread(target=work, args=(number,)) for number in range(16)]
         for thread in threads:
@@ -383,7 +383,7 @@ class TestThroughTheClient:
 
 class TestNodeWithoutExchange:
     @pytest.fixture(autouse=True)
-    def older(self, fake):
+    def without_exchange(self, fake):
         for node in fake.nodes:
             node.exchanges = False
 

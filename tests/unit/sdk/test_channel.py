@@ -85,12 +85,12 @@ def test_calls_succeed_when_two_threads_reload_credentials_concurrently(tmp_path
     read = Credentials.renewed
 
     def read_while_another_thread_is_faster(credentials):
-        found = read(credentials)
+        loaded = read(credentials)
         monkeypatch.setattr(Credentials, "renewed", read)
         other = Thread(target=asyncio.run, args=(pool._reload_credentials(),))
         other.start()
         other.join()
-        return found
+        return loaded
 
     monkeypatch.setattr(Credentials, "renewed", read_while_another_thread_is_faster)
     asyncio.run(pool._reload_credentials())

@@ -153,9 +153,9 @@ class TestReads:
         assert client.list_namespaces() == ["default", "other"]
 
     def test_calls_default_to_the_client_namespace(self, connect, fake):
-        with connect(fake.url, namespace="mine") as mine, connect(fake.url) as other:
-            put(mine, "k", 1)
-            assert mine.get_state("a", "k").exists
+        with connect(fake.url, namespace="mine") as scoped, connect(fake.url) as other:
+            put(scoped, "k", 1)
+            assert scoped.get_state("a", "k").exists
             assert other.get_state("a", "k", "mine").exists
             assert not other.get_state("a", "k").exists
 
@@ -361,12 +361,12 @@ class TestClose:
             except StatehouseError as error:
                 errors.append(error)
 
-        committing = threading.Thread(target=commit)
-        committing.start()
+        thread = threading.Thread(target=commit)
+        thread.start()
         while fake.nodes[0].count("Commit") < 2:
             time.sleep(0.001)
         client.close()
-        committing.join()
+        thread.join()
         assert isinstance(errors[0], OutcomeUnknownError)
         for call in (tx.commit, tx.abort):
             with pytest.raises(OutcomeUnknownError):

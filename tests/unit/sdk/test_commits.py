@@ -33,10 +33,10 @@ def op_of(client_id, born_at, sequence):
 
 
 def precondition_bytes(namespace, agent_id, key, kind, number):
-    place = commits.key_address(namespace, agent_id, key)
+    encoded_key = commits.key_address(namespace, agent_id, key)
     if kind == "absent":
-        return commits.expects_absent(place)
-    return getattr(commits, f"expects_{kind}")(place, number)
+        return commits.expects_absent(encoded_key)
+    return getattr(commits, f"expects_{kind}")(encoded_key, number)
 
 
 @given(
@@ -47,14 +47,14 @@ def precondition_bytes(namespace, agent_id, key, kind, number):
     txn_ids,
 )
 def test_encoded_commit_matches_the_protobuf_message(
-    writes, demands, op_id, metadata_fields, txn_id
+    writes, preconditions, op_id, metadata_fields, txn_id
 ):
     client_id, born_at, sequence, acknowledged = op_id
     fields = [
         commits.operation(commits.key_address(namespace, agent_id, key), value)
         for namespace, agent_id, key, value in writes
     ]
-    fields += [precondition_bytes(*demand) for demand in demands]
+    fields += [precondition_bytes(*precondition) for precondition in preconditions]
     fields.append(
         commits.field(commits.METADATA, state.Metadata(**metadata_fields).SerializeToString())
     )
@@ -72,9 +72,9 @@ def test_encoded_commit_matches_the_protobuf_message(
         added = expected.operations.add(namespace=namespace, agent_id=agent_id, key=key)
         if value is not None:
             setattr(added.value, "json" if value.is_json else "raw", value.data)
-    for namespace, agent_id, key, kind, number in demands:
-        what = {kind: True if kind == "absent" else number}
-        expected.preconditions.add(namespace=namespace, agent_id=agent_id, key=key, **what)
+    for namespace, agent_id, key, kind, number in preconditions:
+        condition = {kind: True if kind == "absent" else number}
+        expected.preconditions.add(namespace=namespace, agent_id=agent_id, key=key, **condition)
     assert state.CommitRequest.FromString(encoded_request) == expected
 
 
@@ -85,13 +85,13 @@ def test_encoded_call_matches_the_protobuf_message(call_id, value):
         expected = state.ExchangeRequest(calls=[state.Call(id=call_id, **{kind: call})])
         assert encode(call_id, kind, call) == expected.SerializeToString()
         assert encode(call_id, kind, call.SerializeToString()) == expected.SerializeToString()
-    many = state.GetManyRequest(keys=["x"])
-    expected = state.ExchangeRequest(calls=[state.Call(id=call_id, get_many=many)])
-    assert encode(call_id, "get_many", many) == expected.SerializeToString()
+    get_many = state.GetManyRequest(keys=["x"])
+    expected = state.ExchangeRequest(calls=[state.Call(id=call_id, get_many=get_many)])
+    assert encode(call_id, "get_many", get_many) == expected.SerializeToString()
 
 
 def test_varints_of_every_length():
-    for number in [2**power + more for power in range(64) for more in (-1, 0, 1)]:
+    for number in [2**power + offset for power in range(64) for offset in (-1, 0, 1)]:
         message = state.ReplayResponse(served_at=number)
         assert message.SerializeToString() == (b"\x10" + varint(number) if number else b"")
 

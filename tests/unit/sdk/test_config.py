@@ -67,7 +67,7 @@ def test_invalid_namespace_is_rejected_immediately():
 
 
 @pytest.mark.parametrize(
-    ("given", "endpoint"),
+    ("url", "endpoint"),
     [
         ("host", "host:50051"),
         ("host:1", "host:1"),
@@ -76,8 +76,8 @@ def test_invalid_namespace_is_rejected_immediately():
         (" host:1 ", "host:1"),
     ],
 )
-def test_endpoint_formats(given, endpoint):
-    assert resolve(given, None, None, {}).endpoints == (endpoint,)
+def test_endpoint_formats(url, endpoint):
+    assert resolve(url, None, None, {}).endpoints == (endpoint,)
 
 
 def test_endpoint_list_is_deduplicated():

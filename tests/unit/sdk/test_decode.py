@@ -20,12 +20,14 @@ def test_every_nested_message_has_all_fields_of_its_model():
 
 def test_times_lists_and_nested_messages_are_decoded_by_name():
     token = state_pb2.AccessToken(token_id="t", digest="d")
-    mark = state_pb2.UserMark(name="ada", roles=["reader"], tokens=[token])
-    message = access_pb2.AccessUser(user=mark, version=2, commit_ts=9, committed_at_us=1_000_000)
+    system_record = state_pb2.UserMark(name="ada", roles=["reader"], tokens=[token])
+    message = access_pb2.AccessUser(
+        user=system_record, version=2, commit_ts=9, committed_at_us=1_000_000
+    )
     timestamp = datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
     ada = User("ada", ("reader",), (AccessToken("t", "d"),), 2, 9, timestamp)
     assert decode.as_read(message) == ada
-    assert decode.as_read(access_pb2.AccessUser(user=mark)).committed_at is None
+    assert decode.as_read(access_pb2.AccessUser(user=system_record)).committed_at is None
 
 
 def test_fields_missing_from_the_response_come_from_the_request():

@@ -75,10 +75,10 @@ def test_a_value_does_not_differ_from_itself(value):
 
 @given(values, values)
 def test_reverse_diff_has_the_same_paths(before, after):
-    there = {(change.path, change.kind) for change in json_diff(before, after)}
-    back = {(change.path, change.kind) for change in json_diff(after, before)}
-    turned = {"added": "removed", "removed": "added", "changed": "changed"}
-    assert {(path, turned[kind]) for path, kind in there} == back
+    forward = {(change.path, change.kind) for change in json_diff(before, after)}
+    backward = {(change.path, change.kind) for change in json_diff(after, before)}
+    opposite = {"added": "removed", "removed": "added", "changed": "changed"}
+    assert {(path, opposite[kind]) for path, kind in forward} == backward
 
 
 def paths(before, after):
@@ -109,10 +109,10 @@ def test_lists_are_compared_by_index_and_shrink_from_the_end():
 
 
 @pytest.mark.parametrize(
-    ("one", "other"), [(1, 1.0), (1, True), (0, False), (0.0, -0.0), (None, False), ("1", 1)]
+    ("first", "other"), [(1, 1.0), (1, True), (0, False), (0.0, -0.0), (None, False), ("1", 1)]
 )
-def test_equal_looking_values_of_different_types_differ(one, other):
-    assert paths({"a": one}, {"a": other}) == [("a", "changed")]
+def test_equal_looking_values_of_different_types_differ(first, other):
+    assert paths({"a": first}, {"a": other}) == [("a", "changed")]
 
 
 def test_none_differs_from_absent():
@@ -146,9 +146,9 @@ REMOVED = KeyChange("old", result(b"\x00"), None)
 
 
 def test_diff_separates_added_removed_and_changed():
-    found = diff(CHANGED, ADDED, REMOVED)
-    assert (found.changed, found.added, found.removed) == ((CHANGED,), (ADDED,), (REMOVED,))
-    assert found
+    result = diff(CHANGED, ADDED, REMOVED)
+    assert (result.changed, result.added, result.removed) == ((CHANGED,), (ADDED,), (REMOVED,))
+    assert result
     assert not diff()
 
 
@@ -176,8 +176,8 @@ def test_field_order_is_ignored():
 
 
 def test_newline_in_a_key_is_escaped():
-    odd = KeyChange("a\nb", result({"c\nd": 1}), result({"c\nd": 2}))
-    assert all("\n" not in line for line in diff(odd).lines())
+    unusual = KeyChange("a\nb", result({"c\nd": 1}), result({"c\nd": 2}))
+    assert all("\n" not in line for line in diff(unusual).lines())
 
 
 def test_diff_converts_to_json():

@@ -21,12 +21,12 @@ from statehouse.models.events import (
 )
 from statehouse.models.state import Snapshot, StateResult, state_hash
 
-MOMENT = datetime(2026, 3, 4, 5, 6, 7, 890, tzinfo=UTC)
-WHEN = "2026-03-04 05:06:07Z  ts=34"
+TIMESTAMP = datetime(2026, 3, 4, 5, 6, 7, 890, tzinfo=UTC)
+LINE_PREFIX = "2026-03-04 05:06:07Z  ts=34"
 
 
 def event(*operations, **fields):
-    fields = {"agent_id": "agent-1", "committed_at": MOMENT} | fields
+    fields = {"agent_id": "agent-1", "committed_at": TIMESTAMP} | fields
     return ReplayEvent("0123456789abcdef", 34, list(operations), **fields)
 
 
@@ -36,21 +36,23 @@ def pretty(*operations, **fields):
 
 def test_a_line_has_time_agent_operation_key_version_and_summary():
     assert pretty(Operation("memory", {"x": 1}, 2)) == [
-        f'{WHEN}  agent=agent-1  WRITE  key=memory                v=2  {{"x":1}}'
+        f'{LINE_PREFIX}  agent=agent-1  WRITE  key=memory                v=2  {{"x":1}}'
     ]
 
 
 def test_line_ends_with_actor_and_reason():
-    why = Metadata(actor="me", reason="it\nrained", run_id="r1", tool_call_id="t1")
-    (line,) = pretty(Operation("k", 1, 1), metadata=why)
+    metadata = Metadata(actor="me", reason="it\nrained", run_id="r1", tool_call_id="t1")
+    (line,) = pretty(Operation("k", 1, 1), metadata=metadata)
     assert line.endswith("v=1  1  me: it\\nrained  run=r1  tool=t1")
-    (line,) = pretty(Operation("", None, 1, system_change=LabelChange("then", 5)), metadata=why)
+    (line,) = pretty(
+        Operation("", None, 1, system_change=LabelChange("then", 5)), metadata=metadata
+    )
     assert line.endswith("SYSTEM  label then -> 5  me: it\\nrained  run=r1  tool=t1")
 
 
 def test_delete_has_no_summary_and_a_padded_kind():
     assert pretty(Operation("k", None, 3, deleted=True)) == [
-        f"{WHEN}  agent=agent-1  DEL    key=k                     v=3"
+        f"{LINE_PREFIX}  agent=agent-1  DEL    key=k                     v=3"
     ]
 
 
@@ -60,7 +62,7 @@ def test_written_none_has_a_summary():
 
 def test_namespace_is_shown_unless_it_is_the_default():
     assert pretty(Operation("k", 1, 1), namespace="prod")[0].startswith(
-        f"{WHEN}  ns=prod  agent=agent-1  WRITE"
+        f"{LINE_PREFIX}  ns=prod  agent=agent-1  WRITE"
     )
 
 
@@ -93,9 +95,9 @@ def test_verbose_shows_transaction_index_and_full_value():
         )
     )
     assert lines == [
-        f"{WHEN}  agent=agent-1  WRITE  key=tool/x  v=2  txn=0123456789abcdef  event=0\n"
+        f"{LINE_PREFIX}  agent=agent-1  WRITE  key=tool/x  v=2  txn=0123456789abcdef  event=0\n"
         '  payload: {\n    "a": [\n      1\n    ]\n  }',
-        f"{WHEN}  agent=agent-1  DELETE  key=k  v=3  txn=0123456789abcdef  event=1",
+        f"{LINE_PREFIX}  agent=agent-1  DELETE  key=k  v=3  txn=0123456789abcdef  event=1",
     ]
 
 
@@ -150,7 +152,10 @@ EVENTS = [
 
 def test_replay_state_applies_writes_and_deletes():
     state = replay_state(EVENTS)
-    assert {key: (one.value, one.version, one.commit_ts) for key, one in state.records.items()} == {
+    assert {
+        key: (record.value, record.version, record.commit_ts)
+        for key, record in state.records.items()
+    } == {
         "a": ({"x": [1.0, None]}, 1, 3),
         "b": (3, 3, 5),
         "ü": (b"\xff", 1, 8),
@@ -180,9 +185,11 @@ def test_no_events_give_an_empty_state():
 
 def test_state_hash_ignores_commit_times():
     state = replay_state(EVENTS)
-    later = {key: replace(one, commit_ts=99, served_at=99) for key, one in state.records.items()}
-    turned = dict(reversed(later.items()))
-    assert state_hash(Snapshot("other", "b", 99, turned)) == state_hash(state)
+    later = {
+        key: replace(record, commit_ts=99, served_at=99) for key, record in state.records.items()
+    }
+    reordered = dict(reversed(later.items()))
+    assert state_hash(Snapshot("other", "b", 99, reordered)) == state_hash(state)
 
 
 def one_key(value, version=1, key="k"):

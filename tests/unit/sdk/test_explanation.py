@@ -32,7 +32,7 @@ def commit(commit_ts, *reads, key="goal", value=1, distance=0, **metadata):
 
 
 def explained(*commits, truncated=False):
-    by_number = {one.commit_ts: one for one in commits}
+    by_number = {commit.commit_ts: commit for commit in commits}
     root = commits[0] if commits else None
     return Explanation("n", "a", "goal", root, by_number, truncated, 90)
 
@@ -41,7 +41,7 @@ def read(key, version, commit_ts):
     return Read("n", "a", key, version, commit_ts)
 
 
-WHOLE = explained(
+EXPLANATION = explained(
     commit(
         9,
         read("plan", 2, 7),
@@ -58,7 +58,7 @@ WHOLE = explained(
 
 
 def test_a_tree_shows_causes_and_reads_and_each_commit_once():
-    assert WHOLE.tree() == [
+    assert EXPLANATION.tree() == [
         "a/goal was set by 9  2023-11-14 22:13:20Z  navigator: shortest\\nway  a/goal v3 = 1",
         "├─ caused by 8  2023-11-14 22:13:20Z  run=run-1  tool=call-2  a/plan v3 = 1",
         "│  └─ read a/plan v1 of 5  2023-11-14 22:13:20Z  a/plan v3 = 1",
@@ -70,8 +70,8 @@ def test_a_tree_shows_causes_and_reads_and_each_commit_once():
 
 def test_only_the_explained_key_is_shown_as_null():
     root = commit(9, value=None, caused_by=(8,))
-    left_out = replace(commit(8), operations=(Operation("goal", None, 1, agent_id="other"),))
-    assert [line.rpartition("  ")[2] for line in explained(root, left_out).tree()] == [
+    omitted = replace(commit(8), operations=(Operation("goal", None, 1, agent_id="other"),))
+    assert [line.rpartition("  ")[2] for line in explained(root, omitted).tree()] == [
         "a/goal v3 = null",
         "other/goal v1",
     ]
@@ -86,9 +86,9 @@ def test_omitted_commits_are_reported():
 
 
 def test_a_key_never_written_has_nothing_to_explain():
-    nothing = explained()
-    assert nothing.root is None
-    assert nothing.tree() == ["a/goal was not written by commit_ts 90"]
+    empty = explained()
+    assert empty.root is None
+    assert empty.tree() == ["a/goal was not written by commit_ts 90"]
 
 
 def test_a_long_chain_of_causes_is_shown():
@@ -97,28 +97,32 @@ def test_a_long_chain_of_causes_is_shown():
 
 
 def test_large_commit_shows_only_some_keys():
-    many = tuple(Operation(f"k{index}", None, 1, agent_id="a") for index in range(9))
+    operations = tuple(Operation(f"k{index}", None, 1, agent_id="a") for index in range(9))
     root = commit(9)
-    root = ExplainedCommit(9, root.committed_at, "t", Metadata(), (*many, *root.operations), (), 0)
+    root = ExplainedCommit(
+        9, root.committed_at, "t", Metadata(), (*operations, *root.operations), (), 0
+    )
     (line,) = explained(root).tree()
     assert "a/goal v3 = 1  a/k0 v1  a/k1 v1  a/k2 v1  and 6 more" in line
 
 
 def test_causes_and_reads_can_be_walked():
-    assert [one.commit_ts for one in WHOLE.causes_of(9)] == [8, 5]
-    assert [(one.key, made.commit_ts if made else None) for one, made in WHOLE.reads_of(9)] == [
+    assert [commit.commit_ts for commit in EXPLANATION.causes_of(9)] == [8, 5]
+    assert [
+        (read.key, writer.commit_ts if writer else None) for read, writer in EXPLANATION.reads_of(9)
+    ] == [
         ("plan", 7),
         ("stock", 7),
         ("gone", None),
     ]
-    assert WHOLE.causes_of(WHOLE.commits[7]) == []
-    result = WHOLE.to_dict()
-    assert [one["commit_ts"] for one in result["commits"]] == [9, 8, 7, 5]
+    assert EXPLANATION.causes_of(EXPLANATION.commits[7]) == []
+    result = EXPLANATION.to_dict()
+    assert [commit["commit_ts"] for commit in result["commits"]] == [9, 8, 7, 5]
     assert result["commits"][0]["reads"][0]["key"] == "plan"
 
 
 def test_system_records_have_their_own_lines():
-    marks = [
+    changes = [
         LabelChange("then", 5),
         LabelChange("then", 0),
         ForkChange("parent", 4),
@@ -126,7 +130,7 @@ def test_system_records_have_their_own_lines():
         CursorChange("mailer", 0, deleted=True),
     ]
     event = ReplayEvent(
-        "t", 9, [Operation("", None, 1, agent_id="a", system_change=mark) for mark in marks]
+        "t", 9, [Operation("", None, 1, agent_id="a", system_change=change) for change in changes]
     )
     assert [line.partition("SYSTEM")[2].strip() for line in format_event_pretty(event)] == [
         "label then -> 5",

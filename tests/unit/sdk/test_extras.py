@@ -35,6 +35,6 @@ def test_starting_a_node_requires_the_server(monkeypatch):
 def test_every_extra_named_in_the_code_is_declared():
     declared = tomllib.loads((SDK / "pyproject.toml").read_text())["project"]
     source = "".join(path.read_text("utf-8") for path in (SDK / "statehouse").rglob("*.py"))
-    named = set(re.findall(r'requires_extra\("([^"]+)"\)', source))
-    assert named
-    assert named <= set(declared["optional-dependencies"])
+    mentioned = set(re.findall(r'requires_extra\("([^"]+)"\)', source))
+    assert mentioned
+    assert mentioned <= set(declared["optional-dependencies"])

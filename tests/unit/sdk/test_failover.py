@@ -43,12 +43,12 @@ def put(client, key="k", value=1):
 
 
 @pytest.fixture
-def impatient(connect, fake):
+def short_timeout_client(connect, fake):
     """A client with a 4 s timeout."""
-    with connect(fake.url) as made:
-        put(made, "warm up")
-        made._session.timeout_s = 4.0
-        yield made
+    with connect(fake.url) as client:
+        put(client, "warm up")
+        client._session.timeout_s = 4.0
+        yield client
 
 
 def all_times(node, method, step, times=200):
@@ -78,7 +78,7 @@ class TestFindingTheLeader:
 
     def test_all_known_nodes_may_be_replaced_one_by_one(self, connect, monkeypatch):
         fake = FakeCluster()
-        founders = list(fake.nodes)
+        initial_nodes = list(fake.nodes)
         with connect(fake.url) as client:
             put(client)
             # A leader change alone triggers a refresh of the member list.
@@ -87,9 +87,9 @@ class TestFindingTheLeader:
             fake.nodes += [FakeNode(fake, "n4"), FakeNode(fake, "n5")]
             fake.elect(fake.nodes[3])
             assert client.get_state("a", "k").value == 1
-            for founder in founders:
-                founder.stop()
-                fake.nodes.remove(founder)
+            for node in initial_nodes:
+                node.stop()
+                fake.nodes.remove(node)
             fake.nodes.append(FakeNode(fake, "n6"))
             assert client.get_state("a", "k").value == 1
             fake.elect(fake.nodes[-1])
@@ -131,15 +131,15 @@ class TestFindingTheLeader:
         threading.Timer(0.5, fake.elect, [fake.nodes[1]]).start()
         assert client.get_state("a", "k").value == 1
 
-    def test_read_without_a_leader_fails_with_a_clear_error(self, impatient, fake):
+    def test_read_without_a_leader_fails_with_a_clear_error(self, short_timeout_client, fake):
         fake.elect(None)
         with pytest.raises(NoLeaderError, match=r"gave up after \d\.\d s and \d+ attempts"):
-            impatient.get_state("a", "k")
+            short_timeout_client.get_state("a", "k")
 
-    def test_a_hint_to_a_dead_leader_does_not_spin(self, impatient, fake):
+    def test_a_hint_to_a_dead_leader_does_not_spin(self, short_timeout_client, fake):
         fake.nodes[0].stop()
         with pytest.raises(UnavailableError):
-            impatient.get_state("a", "k")
+            short_timeout_client.get_state("a", "k")
         assert sum(len(node.calls) for node in fake.nodes) < 40
 
     def test_stalled_leader_is_abandoned_quickly(self, client, fake):
@@ -153,32 +153,32 @@ class TestFindingTheLeader:
         put(client)
         silent, elected, other = fake.nodes
         silent.script("Get", Stall(), Stall(), Stall())
-        got = []
-        reader = threading.Thread(target=lambda: got.append(client.get_state("a", "k").value))
+        received = []
+        reader = threading.Thread(target=lambda: received.append(client.get_state("a", "k").value))
         reader.start()
         # Followers detect the failure later than the client, and keep redirecting to the silent
         # leader for longer than the backoff after a broken connection.
-        eventually(lambda: elected.count("Get") and other.count("Get"), what="both asked")
+        eventually(lambda: elected.count("Get") and other.count("Get"), description="both asked")
         noticed_s = time.monotonic() + 4 * AVOID_FIRST_S
         eventually(lambda: time.monotonic() > noticed_s)
         fake.elect(elected)
         reader.join()
-        assert got == [1]
+        assert received == [1]
         assert silent.count("Get") == 1
 
 
 class TestNoReachableNode:
     @pytest.fixture
     def lost(self, connect):
-        gone = FakeCluster(1)
-        gone.stop()
-        with connect(gone.url, timeout=0.5) as client:
+        stopped = FakeCluster(1)
+        stopped.stop()
+        with connect(stopped.url, timeout=0.5) as client:
             yield client
 
     def test_health_names_each_node_and_advises_once(self, connect):
-        gone = FakeCluster(2)
-        gone.stop()
-        with connect(gone.url, timeout=0.5) as client, pytest.raises(NoConnection) as raised:
+        stopped = FakeCluster(2)
+        stopped.stop()
+        with connect(stopped.url, timeout=0.5) as client, pytest.raises(NoConnection) as raised:
             client.health()
         assert str(raised.value).count("no connection to 127") == 2
         assert str(raised.value).count("is statehoused running there") == 1
@@ -249,8 +249,8 @@ class TestExactlyOnce:
             put(client)
         assert set(fake.state.acknowledged.values()) == {2}
 
-    def test_commit_resolves_an_unknown_outcome(self, impatient, fake):
-        tx = impatient.begin_transaction()
+    def test_commit_resolves_an_unknown_outcome(self, short_timeout_client, fake):
+        tx = short_timeout_client.begin_transaction()
         tx.write("a", "k", 1)
         fake.nodes[0].script("Commit", DropResponse())
         all_times(fake.nodes[0], "Commit", Break())
@@ -261,7 +261,7 @@ class TestExactlyOnce:
                 use()
         fake.nodes[0]._scripts.clear()
         assert tx.commit() == 2
-        assert impatient.get_state("a", "k").version == 1
+        assert short_timeout_client.get_state("a", "k").version == 1
 
     def test_unknown_outcome_of_an_implicit_transaction_can_be_resolved(self, blocking, fake):
         blocking.put("a", "k", 1)
@@ -273,34 +273,39 @@ class TestExactlyOnce:
         assert raised.value.transaction.commit() == 2
         assert fake.state.commit_ts == 2
 
-    def test_an_unknown_outcome_in_a_block_is_raised_as_a_transaction_error(self, impatient, fake):
+    def test_an_unknown_outcome_in_a_block_is_raised_as_a_transaction_error(
+        self, short_timeout_client, fake
+    ):
         all_times(fake.nodes[0], "Commit", DropResponse(grpc.StatusCode.UNKNOWN), times=1)
-        with pytest.raises(TransactionError) as caught, impatient.begin_transaction() as tx:
+        with (
+            pytest.raises(TransactionError) as caught,
+            short_timeout_client.begin_transaction() as tx,
+        ):
             tx.write("a", "k", 1)
         assert isinstance(caught.value, OutcomeUnknownError)
 
     def test_an_unknown_op_id_is_not_acknowledged_until_the_transaction_is_dropped(
-        self, impatient, fake
+        self, short_timeout_client, fake
     ):
-        tx = impatient.begin_transaction()
+        tx = short_timeout_client.begin_transaction()
         fake.nodes[0].script("Commit", DropResponse(grpc.StatusCode.UNKNOWN))
         with pytest.raises(OutcomeUnknownError):
             tx.commit()
-        put(impatient)
+        put(short_timeout_client)
         assert set(fake.state.acknowledged.values()) == {1}
         del tx
         gc.collect()
-        put(impatient)
+        put(short_timeout_client)
         assert set(fake.state.acknowledged.values()) == {3}
 
     def test_interrupted_commit_is_in_doubt_until_it_is_retried(self, blocking, fake, monkeypatch):
         put(blocking)
         tx = blocking.begin_transaction()
         tx.write("a", "k", 2)
-        really = Exchange.call
+        original = Exchange.call
 
         def interrupted(*arguments):
-            really(*arguments)
+            original(*arguments)
             raise KeyboardInterrupt
 
         with monkeypatch.context() as patched:
@@ -312,11 +317,13 @@ class TestExactlyOnce:
         assert tx.commit() == 2
         assert set(fake.state.executed.values()) == {1}
 
-    def test_rejection_until_the_deadline_is_a_retryable_abort(self, impatient, fake, monkeypatch):
+    def test_rejection_until_the_deadline_is_a_retryable_abort(
+        self, short_timeout_client, fake, monkeypatch
+    ):
         # Long enough for the last rejection to arrive, even on a busy machine.
         monkeypatch.setattr(retry, "LAST_ATTEMPT_S", 1.0)
         fake.elect(None)
-        tx = impatient.begin_transaction()
+        tx = short_timeout_client.begin_transaction()
         tx.write("a", "k", 1)
         with pytest.raises(TransactionAbortedError) as caught:
             tx.commit()
@@ -342,13 +349,15 @@ class TestExactlyOnce:
             put(client)
         assert isinstance(caught.value.cause, StorageFullError)
 
-    def test_a_cluster_down_after_the_first_commit_is_a_definite_abort(self, impatient, fake):
+    def test_a_cluster_down_after_the_first_commit_is_a_definite_abort(
+        self, short_timeout_client, fake
+    ):
         for node in fake.nodes:
             node.stop()
         with pytest.raises(TransactionError):
-            put(impatient)
+            put(short_timeout_client)
         with pytest.raises(TransactionAbortedError, match="no connection"):
-            put(impatient)
+            put(short_timeout_client)
 
     def test_client_survives_a_restart_of_all_nodes(self, client, fake):
         put(client)
@@ -472,7 +481,7 @@ class TestManyThreads:
                 assert fake.state.events[commit_ts - 1].txn_id == txn_id
         assert max(executed.values()) == 1
 
-    def test_sent_commit_is_never_reported_as_unsent(self, connect, fake, giving_up, monkeypatch):
+    def test_sent_commit_is_never_reported_as_unsent(self, connect, fake, no_retries, monkeypatch):
         """All calls on a connection fail at once. The first must not misclassify the rest."""
         monkeypatch.setattr(retry.RetryState, "_attempt_timeout_s", 60.0)
         outcomes = []
@@ -492,7 +501,7 @@ class TestManyThreads:
                 thread.start()
             while fake.state.commit_ts < 13:
                 time.sleep(0.01)
-            with giving_up():
+            with no_retries():
                 for node in fake.nodes:
                     node.stop()
                 for thread in threads:

@@ -52,27 +52,27 @@ def run(url, before, in_child, after=""):
 
 
 @pytest.mark.parametrize("use", ["put(client)", "put(Statehouse(url))", "asyncio.run(look())"])
-def test_no_client_works_in_a_child_forked_with_an_open_client(elsewhere, use):
+def test_no_client_works_in_a_child_forked_with_an_open_client(external_url, use):
     child, parent = run(
-        elsewhere, "client = Statehouse(url); put(client)", use, "print(put(client))"
+        external_url, "client = Statehouse(url); put(client)", use, "print(put(client))"
     )
     assert child.startswith("ForkedProcessError")
     assert "close clients before the fork" in child
     assert parent == "2"
 
 
-def test_iteration_started_before_the_fork_continues_only_in_the_parent(elsewhere):
+def test_iteration_started_before_the_fork_continues_only_in_the_parent(external_url):
     before = "client = Statehouse(url); put(client); put(client); events = client.replay('a')"
     child, parent = run(
-        elsewhere, before + "; next(events)", "next(events)", "print(next(events).commit_ts)"
+        external_url, before + "; next(events)", "next(events)", "print(next(events).commit_ts)"
     )
     assert child.startswith("ForkedProcessError")
     assert parent == "2"
 
 
-def test_closing_an_inherited_client_is_harmless(elsewhere):
+def test_closing_an_inherited_client_is_harmless(external_url):
     before = "client = Statehouse(url); put(client)"
-    assert run(elsewhere, before, "client.close()", "print(put(client))") == ["None", "2"]
+    assert run(external_url, before, "client.close()", "print(put(client))") == ["None", "2"]
 
 
 @pytest.mark.parametrize(
@@ -84,21 +84,21 @@ def test_closing_an_inherited_client_is_harmless(elsewhere):
         "Statehouse(url).list_keys('a')",
     ],
 )
-def test_new_client_works_if_none_was_open(elsewhere, before):
-    assert run(elsewhere, before, "put(Statehouse(url)) > 0") == ["True"]
+def test_new_client_works_if_none_was_open(external_url, before):
+    assert run(external_url, before, "put(Statehouse(url)) > 0") == ["True"]
 
 
-def test_a_client_not_used_before_the_fork_works_on_both_sides(elsewhere):
-    assert run(elsewhere, "client = Statehouse(url)", "put(client)", "print(put(client))") == [
+def test_a_client_not_used_before_the_fork_works_on_both_sides(external_url):
+    assert run(external_url, "client = Statehouse(url)", "put(client)", "print(put(client))") == [
         "1",
         "2",
     ]
 
 
 def test_client_imports_on_platforms_without_fork():
-    program = "import os; del os.fork, os.register_at_fork; import statehouse; "
-    program += "statehouse.Statehouse()"
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+    script = "import os; del os.fork, os.register_at_fork; import statehouse; "
+    script += "statehouse.Statehouse()"
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=60)
 
 
 @pytest.mark.parametrize("closes", [True, False])
@@ -118,8 +118,8 @@ def test_fork_waits_for_grpc_threads_to_exit(tmp_path, monkeypatch, closes):
     else:
         del user
     with ThreadPoolExecutor() as pool:
-        forking = pool.submit(forked_process._before_fork)
+        future = pool.submit(forked_process._before_fork)
         with pytest.raises(TimeoutError):
-            forking.result(0.05)
+            future.result(0.05)
         comm.write_text("python\n")
-        forking.result(60)
+        future.result(60)

@@ -8,19 +8,19 @@ import pytest
 
 from statehouse import formatting
 
-MOMENT = datetime(2026, 3, 4, 5, 6, 7, 890, tzinfo=UTC)
+TIMESTAMP = datetime(2026, 3, 4, 5, 6, 7, 890, tzinfo=UTC)
 
 
 def test_timestamps_are_formatted_in_utc():
     assert (
-        formatting.format_ts(MOMENT.astimezone(timezone(timedelta(hours=5))))
+        formatting.format_ts(TIMESTAMP.astimezone(timezone(timedelta(hours=5))))
         == "2026-03-04 05:06:07Z"
     )
     assert formatting.format_ts(None) == "-"
 
 
 @pytest.mark.parametrize(
-    ("value", "shown"),
+    ("value", "expected"),
     [
         (None, "null"),
         (True, "true"),
@@ -39,6 +39,6 @@ def test_timestamps_are_formatted_in_utc():
         ([[], {}, "x" * 200], "[[], {}, ...] len=3"),
     ],
 )
-def test_a_summary_is_one_short_line(value, shown):
-    assert formatting.format_value_summary(value) == shown
-    assert "\n" not in shown
+def test_a_summary_is_one_short_line(value, expected):
+    assert formatting.format_value_summary(value) == expected
+    assert "\n" not in expected

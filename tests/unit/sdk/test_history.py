@@ -50,7 +50,7 @@ class TestVersions:
             ]
         )
         assert versions_of(session) == [1, 2, 3, 4]
-        assert [asked.after_version for asked in session.requests["Versions"]] == [0, 2]
+        assert [request.after_version for request in session.requests["Versions"]] == [0, 2]
 
     def test_reverse_resumes_downwards(self):
         session = ScriptedSession(
@@ -94,7 +94,7 @@ class TestVersions:
             Versions=[[page(version(1)), lost()], [page(version(2))]],
         )
         assert versions_of(session, **requests.span(None, "then", None)) == [1, 2]
-        assert [asked.end.commit_ts for asked in session.requests["Versions"]] == [30, 30]
+        assert [request.end.commit_ts for request in session.requests["Versions"]] == [30, 30]
         assert session.requests["Resolve"][0].at.label == "then"
 
     def test_raises_when_no_node_responds(self, monkeypatch):
@@ -120,7 +120,7 @@ def watched(session, after, **options):
     """Return what a watch yields until its script ends with a final error."""
     request = requests.watch("n", "a", "", after, stale=False)
     plan = replay.events(session, request, from_now=after is None, **options)
-    items = session.collect(plan, ends=(PointOutOfRangeError,))
+    items = session.collect(plan, final_errors=(PointOutOfRangeError,))
     return [item if isinstance(item, Progress) else item.commit_ts for item in items]
 
 
@@ -131,8 +131,8 @@ class TestWatch:
     def test_resumes_after_the_last_event(self):
         session = ScriptedSession(Replay=[[events(3), events(5), lost()], [events(5, 7), END]])
         assert watched(session, 2) == [3, 5, 7]
-        assert [asked.start.commit_ts for asked in session.requests["Replay"]] == [3, 6]
-        assert all(asked.follow for asked in session.requests["Replay"])
+        assert [request.start.commit_ts for request in session.requests["Replay"]] == [3, 6]
+        assert all(request.follow for request in session.requests["Replay"])
 
     def test_watch_from_zero_skips_only_previously_trimmed_events(self):
         session = ScriptedSession(
@@ -140,7 +140,11 @@ class TestWatch:
             Replay=[[events(3), lost()], [events(9), lost()], [events(12), END]],
         )
         assert watched(session, 0) == [3, 9, 12]
-        assert [asked.what_is_left for asked in session.requests["Replay"]] == [True, True, False]
+        assert [request.what_is_left for request in session.requests["Replay"]] == [
+            True,
+            True,
+            False,
+        ]
 
     def test_range_reported_as_empty_is_not_requested_again(self):
         session = ScriptedSession(Replay=[[events(3), empty(40), lost()], [events(41), END]])
@@ -152,27 +156,27 @@ class TestWatch:
             Resolve=[wire.ResolveResponse(commit_ts=9)], Replay=[[events(10), END]]
         )
         assert watched(session, None) == [10]
-        (asked,) = session.requests["Replay"]
+        (request,) = session.requests["Replay"]
         # From here on, trimmed events must not be skipped silently.
-        assert (asked.start.commit_ts, asked.what_is_left) == (10, False)
+        assert (request.start.commit_ts, request.what_is_left) == (10, False)
 
     def test_stale_watch_does_not_ask_the_leader_for_its_start(self):
         resolved = wire.ResolveResponse(commit_ts=9)
         session = ScriptedSession(Resolve=[resolved], Replay=[[events(10), END]])
         request = requests.watch("n", "a", "", None, stale=True)
         session.collect(
-            replay.events(session, request, from_now=True), ends=(PointOutOfRangeError,)
+            replay.events(session, request, from_now=True), final_errors=(PointOutOfRangeError,)
         )
         assert session.requests["Resolve"][0].consistency == common.CONSISTENCY_STALE
 
     def test_last_is_resent_only_if_the_search_was_interrupted(self):
-        answers = [[empty(0), lost()], [empty(7), lost()], [events(8, 9), END]]
-        session = ScriptedSession(Resolve=[wire.ResolveResponse(commit_ts=9)], Replay=answers)
+        responses = [[empty(0), lost()], [empty(7), lost()], [events(8, 9), END]]
+        session = ScriptedSession(Resolve=[wire.ResolveResponse(commit_ts=9)], Replay=responses)
         plan = replay.events(session, requests.replay("n", "a", last=1, follow=True))
-        items = session.collect(plan, ends=(PointOutOfRangeError,))
+        items = session.collect(plan, final_errors=(PointOutOfRangeError,))
         assert [event.commit_ts for event in items] == [8, 9]
-        _, again, after = session.requests["Replay"]
-        assert (again.last, after.last, after.start.commit_ts) == (1, 0, 8)
+        _, retry, after = session.requests["Replay"]
+        assert (retry.last, after.last, after.start.commit_ts) == (1, 0, 8)
 
     def test_timeout_restarts_when_a_node_ends_the_stream(self, monkeypatch):
         now_s = 0.0
@@ -211,7 +215,7 @@ class TestReplayBounds:
         request = requests.replay("n", "a", None, "then")
         items = session.collect(replay.events(session, request))
         assert [event.commit_ts for event in items] == [3, 5]
-        assert [asked.end.commit_ts for asked in session.requests["Replay"]] == [7, 7]
+        assert [request.end.commit_ts for request in session.requests["Replay"]] == [7, 7]
 
 
 # -- Consistency proofs
@@ -219,8 +223,8 @@ class TestReplayBounds:
 
 def link(number, previous):
     body = b"\x01\x98" + bytes([number])
-    its_hash = sha256(previous + body).digest()
-    return state.Event(commit_ts=number, previous_hash=previous, body=body, hash=its_hash)
+    event_hash = sha256(previous + body).digest()
+    return state.Event(commit_ts=number, previous_hash=previous, body=body, hash=event_hash)
 
 
 def chain(count):
@@ -238,12 +242,12 @@ def at(number):
     return wire.ResolveResponse(commit_ts=number, chain_hash=LINKS[number - 1].hash)
 
 
-def proving(session, old):
+def verify_consistency(session, old):
     return session.run(history.verify_consistency(session, old, "n"))
 
 
 def messages(*links):
-    return [state.ReplayResponse(events=[one]) for one in links]
+    return [state.ReplayResponse(events=[event]) for event in links]
 
 
 OLD = Head(2, LINKS[1].hash)
@@ -252,20 +256,20 @@ OLD = Head(2, LINKS[1].hash)
 class TestVerifyConsistency:
     def test_a_longer_history_is_an_extension(self):
         session = ScriptedSession(Resolve=[at(6)], Replay=[messages(*LINKS[2:])])
-        assert proving(session, OLD).commit_ts == 6
-        (asked,) = session.requests["Replay"]
-        assert (asked.start.commit_ts, asked.end.commit_ts, asked.proof_only) == (3, 6, True)
-        assert (asked.namespace, asked.agent_id) == ("", "")
+        assert verify_consistency(session, OLD).commit_ts == 6
+        (request,) = session.requests["Replay"]
+        assert (request.start.commit_ts, request.end.commit_ts, request.proof_only) == (3, 6, True)
+        assert (request.namespace, request.agent_id) == ("", "")
 
     def test_unchanged_history_fetches_nothing(self):
         session = ScriptedSession(Resolve=[at(2)], Replay=[])
-        assert proving(session, OLD).chain_hash == OLD.chain_hash
+        assert verify_consistency(session, OLD).chain_hash == OLD.chain_hash
 
     def test_resumes_an_interrupted_stream(self):
         session = ScriptedSession(
             Resolve=[at(6)], Replay=[[*messages(*LINKS[2:4]), lost()], messages(*LINKS[4:])]
         )
-        assert proving(session, OLD).commit_ts == 6
+        assert verify_consistency(session, OLD).commit_ts == 6
         assert session.requests["Replay"][1].start.commit_ts == 5
 
     @pytest.mark.parametrize(
@@ -282,41 +286,41 @@ class TestVerifyConsistency:
     def test_mismatch_names_the_first_bad_commit(self, items, bad):
         session = ScriptedSession(Resolve=[at(6)], Replay=[items])
         with pytest.raises(HistoryRewrittenError) as raised:
-            proving(session, OLD)
+            verify_consistency(session, OLD)
         assert raised.value.commit_ts == bad
 
     def test_different_history_before_the_head_is_detected(self):
         session = ScriptedSession(Resolve=[at(6)], Replay=[messages(*LINKS[2:])])
         with pytest.raises(HistoryRewrittenError) as raised:
-            proving(session, Head(2, b"\x05" * 32))
+            verify_consistency(session, Head(2, b"\x05" * 32))
         assert raised.value.commit_ts == 3
 
     def test_different_head_at_the_same_commit_is_detected(self):
         session = ScriptedSession(Resolve=[at(2)])
         with pytest.raises(HistoryRewrittenError):
-            proving(session, Head(2, b"\x05" * 32))
+            verify_consistency(session, Head(2, b"\x05" * 32))
 
     def test_shorter_history_is_detected(self):
         session = ScriptedSession(Resolve=[at(2)])
         with pytest.raises(HistoryRewrittenError) as raised:
-            proving(session, Head(5, LINKS[4].hash))
+            verify_consistency(session, Head(5, LINKS[4].hash))
         assert raised.value.commit_ts == 3
 
     def test_head_from_before_a_restore_reports_the_restore(self):
-        kept = Head(5, LINKS[4].hash, cluster_id="before")
+        saved_head = Head(5, LINKS[4].hash, cluster_id="before")
         status = StatusResponse(lifecycle="serving", restored_from="before", restored_at=2)
         session = ScriptedSession(Resolve=[at(2)], Status=[status])
         with pytest.raises(HistoryReplacedError, match="restored from commit 2") as raised:
-            proving(session, kept)
+            verify_consistency(session, saved_head)
         assert (raised.value.restored_from, raised.value.at) == ("before", 2)
         session = ScriptedSession(Resolve=[at(6)], Replay=[messages(*LINKS[2:])])
-        assert proving(session, replace(OLD, cluster_id="before")).cluster_id == "now"
+        assert verify_consistency(session, replace(OLD, cluster_id="before")).cluster_id == "now"
 
     def test_head_that_does_not_match_the_chain_is_detected(self):
-        lying = wire.ResolveResponse(commit_ts=6, chain_hash=b"\x01" * 32)
-        session = ScriptedSession(Resolve=[lying], Replay=[messages(*LINKS[2:])])
+        forged = wire.ResolveResponse(commit_ts=6, chain_hash=b"\x01" * 32)
+        session = ScriptedSession(Resolve=[forged], Replay=[messages(*LINKS[2:])])
         with pytest.raises(HistoryRewrittenError) as raised:
-            proving(session, OLD)
+            verify_consistency(session, OLD)
         assert raised.value.commit_ts == 6
 
 
@@ -328,7 +332,7 @@ class TestVerify:
     def test_each_report_names_its_node(self):
         steps = [wire.VerifyResponse(events=1), wire.VerifyResponse(events=2, finished=True)]
         items = self.collect(ScriptedSession(Verify=[steps]), "127.0.0.1:9")
-        assert [(one.events, one.finished, one.address) for one in items] == [
+        assert [(report.events, report.finished, report.address) for report in items] == [
             (1, False, "127.0.0.1:9"),
             (2, True, "127.0.0.1:9"),
         ]

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from statehouse._session.ids import CLIENT_ID_BYTES, OpIds
 
 
-def born(at=5):
+def started_op_ids(at=5):
     op_ids = OpIds()
     assert op_ids.open() is None
     op_ids.begin(at)
@@ -18,7 +18,7 @@ def born(at=5):
 
 
 def test_sequences_count_from_one_under_one_client_id():
-    op_ids = born()
+    op_ids = started_op_ids()
     ops = [op_ids.open() for _ in range(3)]
     assert [op.sequence for op in ops] == [1, 2, 3]
     assert {op.identity.client_id for op in ops} == {ops[0].identity.client_id}
@@ -27,17 +27,17 @@ def test_sequences_count_from_one_under_one_client_id():
 
 
 def test_second_begin_changes_nothing():
-    op_ids = born(5)
+    op_ids = started_op_ids(5)
     op_ids.begin(9)
     assert op_ids.open().identity.born_at == 5
 
 
 @given(st.lists(st.integers(0, 9)))
-def test_acknowledges_exactly_the_sequences_below_the_lowest_open_one(closings):
-    op_ids = born()
+def test_acknowledges_exactly_the_sequences_below_the_lowest_open_one(close_order):
+    op_ids = started_op_ids()
     ops = [op_ids.open() for _ in range(10)]
     still_open = set(range(1, 11))
-    for index in closings:
+    for index in close_order:
         op_ids.close(ops[index])
         still_open.discard(ops[index].sequence)
         expected = min(still_open, default=11) - 1
@@ -45,14 +45,14 @@ def test_acknowledges_exactly_the_sequences_below_the_lowest_open_one(closings):
 
 
 def test_a_dropped_op_is_closed_with_the_next_call():
-    op_ids = born()
+    op_ids = started_op_ids()
     first, second = op_ids.open(), op_ids.open()
     op_ids.close(first)
     assert op_ids.acknowledged_through(second) == 1
 
 
 def test_expired_identity_is_replaced_once():
-    op_ids = born()
+    op_ids = started_op_ids()
     old = op_ids.open()
     op_ids.renew(old.identity)
     assert op_ids.open() is None
@@ -66,14 +66,14 @@ def test_expired_identity_is_replaced_once():
 
 
 def test_threads_never_share_a_sequence_nor_acknowledge_an_open_one():
-    op_ids = born()
-    taken, wrong = [], []
+    op_ids = started_op_ids()
+    sequences, wrong = [], []
 
     def work(seed):
         order = random.Random(seed)
         for _ in range(200):
             ops = [op_ids.open() for _ in range(order.randint(1, 4))]
-            taken.extend(op.sequence for op in ops)
+            sequences.extend(op.sequence for op in ops)
             lowest = min(op.sequence for op in ops)
             if op_ids.acknowledged_through(ops[0]) >= lowest:
                 wrong.append(lowest)
@@ -87,5 +87,5 @@ def test_threads_never_share_a_sequence_nor_acknowledge_an_open_one():
     for thread in threads:
         thread.join()
     assert not wrong
-    assert sorted(taken) == list(range(1, len(taken) + 1))
-    assert op_ids.acknowledged_through(op_ids.open()) == len(taken)
+    assert sorted(sequences) == list(range(1, len(sequences) + 1))
+    assert op_ids.acknowledged_through(op_ids.open()) == len(sequences)

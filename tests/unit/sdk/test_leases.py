@@ -82,8 +82,8 @@ def test_interrupted_acquisition_is_released(clock):
     )
     with pytest.raises(KeyboardInterrupt):
         session.run(leases.acquire(session, lease, 30))
-    sent, again, ended = session.requests["Commit"]
-    assert sent == again
+    sent, retry, ended = session.requests["Commit"]
+    assert sent == retry
     assert (ended.operations[0].mark.lease.ttl_us, ended.preconditions[0].lease) == (0, 7)
     with pytest.raises(LeaseLostError, match="not held"):
         lease.check()

@@ -27,11 +27,11 @@ def labels(step):
 
 
 def test_small_merge_is_one_commit():
-    most = written(TRANSACTION_OPERATIONS_MAX - 1)
+    largest = written(TRANSACTION_OPERATIONS_MAX - 1)
     for atomic in (True, False):
-        (step,) = planned(most[:-1], SOURCE, TARGET, ALL_KEYS, atomic=atomic)
-        assert (step.written, labels(step)) == (most[:-1], [("merged/s", 9)])
-    assert len(planned(most, SOURCE, TARGET, ALL_KEYS)) == 1
+        (step,) = planned(largest[:-1], SOURCE, TARGET, ALL_KEYS, atomic=atomic)
+        assert (step.written, labels(step)) == (largest[:-1], [("merged/s", 9)])
+    assert len(planned(largest, SOURCE, TARGET, ALL_KEYS)) == 1
 
 
 def test_large_merge_is_rejected_or_split():
@@ -64,12 +64,12 @@ def test_only_new_parts_of_the_source_are_labelled():
 
 
 def test_full_merge_replaces_partial_merge_labels():
-    some = KeyRange.of_prefix("a")
-    (step,) = planned((), SOURCE, TARGET, some)
+    key_range = KeyRange.of_prefix("a")
+    (step,) = planned((), SOURCE, TARGET, key_range)
     ((name, _),) = labels(step)
     assert name == 'merged-keys/["s","a","b"]'
     target = ancestry("t", 9)
-    target.merged[name] = target.parts[0]._replace(state=SOURCE.parts[0].state, keys=some)
+    target.merged[name] = target.parts[0]._replace(state=SOURCE.parts[0].state, keys=key_range)
     (step,) = planned((), SOURCE, target, ALL_KEYS)
     assert labels(step) == [("merged/s", 9), (name, 0)]
 

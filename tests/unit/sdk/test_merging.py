@@ -56,7 +56,7 @@ def test_a_key_that_the_target_deleted_stays_deleted(merge_on):
         await write(client, "t", wrong=None)
         await write(client, "s2", result=42)
         merge = await client.merge("s2", "t")
-        assert [one.key for one in merge.written] == ["result"]
+        assert [write.key for write in merge.written] == ["result"]
         assert (merge.base_agent_id, merge.base_ts) == ("s", 3)
         assert "wrong" not in await held(client, "t")
 
@@ -75,7 +75,7 @@ def test_reused_name_does_not_hide_earlier_merges(merge_on):
         await client.merge("s", "t")
         await write(client, "s2", c=1)
         merge = await client.merge("s2", "t")
-        assert [one.key for one in merge.written] == ["c"], "a was reverted after the merge"
+        assert [write.key for write in merge.written] == ["c"], "a was reverted after the merge"
 
     merge_on(scenario)
 
@@ -85,8 +85,8 @@ def test_merged_values_keep_their_ttl(merge_on):
         await client.put("s", "token", "abc", ttl=60)
         await client.put("s", "a", 1)
         await client.merge("s", "t")
-        about = {"namespace": "default", "agent_id": "t", "keys": ["token", "a"]}
-        request = requests.build(GetManyRequest, with_ttl=True, **about)
+        fields = {"namespace": "default", "agent_id": "t", "keys": ["token", "a"]}
+        request = requests.build(GetManyRequest, with_ttl=True, **fields)
         ttls = await client._session.run(reads.get_ttls, request)
         assert ttls == {"token": timedelta(seconds=60)}
 
@@ -106,7 +106,9 @@ def test_only_written_keys_have_preconditions(merge_on):
             "merge.base": "t",
             "merge.base_ts": "1",
         }
-        assert [one.key for one in event.operations if one.system_change is None] == ["a"]
+        assert [
+            operation.key for operation in event.operations if operation.system_change is None
+        ] == ["a"]
 
     merge_on(scenario)
 
@@ -135,7 +137,7 @@ def test_prefix_merge_followed_by_a_full_merge(merge_on):
         assert await held(client, "t") == {"a": 1, "b": 0, "c": 0}
         await write(client, "t", a=0)
         merge = await client.merge("s", "t")
-        assert [one.key for one in merge.written] == ["b"]
+        assert [write.key for write in merge.written] == ["b"]
         assert await held(client, "t") == {"a": 0, "b": 1, "c": 0}
         assert [label.name for label in await client.list_labels("t")] == ["merged/s"]
 
@@ -157,8 +159,8 @@ def test_source_at_merges_a_past_state(merge_on):
 
 def test_non_atomic_merge_resumes_after_an_interruption(merge_on, monkeypatch):
     async def scenario(client):
-        for thousand in range(3):
-            await write(client, "s", **{f"k{thousand}{number:03}": 1 for number in range(1000)})
+        for batch in range(3):
+            await write(client, "s", **{f"k{batch}{number:03}": 1 for number in range(1000)})
         commit, commits = merging.committed, []
 
         async def interrupted(*arguments):

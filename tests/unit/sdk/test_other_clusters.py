@@ -65,7 +65,7 @@ class TestTwoClusters:
     """Both clusters are in the address list, by mistake or after a recovery."""
 
     @pytest.fixture
-    def two(self, monkeypatch):
+    def two_clusters(self, monkeypatch):
         # A node that times out is ignored, and a busy machine may be slow.
         monkeypatch.setattr(session, "MEMBERS_TIMEOUT_S", 60.0)
         first, second = FakeCluster(1), FakeCluster(1)
@@ -74,8 +74,8 @@ class TestTwoClusters:
         first.stop()
         second.stop()
 
-    def test_nothing_is_written_while_both_accept_writes(self, connect, two):
-        first, second = two
+    def test_nothing_is_written_while_both_accept_writes(self, connect, two_clusters):
+        first, second = two_clusters
         with connect(f"{first.url},{second.url}") as client:
             for _ in range(2):
                 with pytest.raises(TransactionAbortedError, match="remove one of them") as aborted:
@@ -93,8 +93,8 @@ class TestTwoClusters:
                 put(client)
         assert second.state.commit_ts == 0
 
-    def test_the_new_cluster_may_have_the_address_of_a_lost_member(self, connect, two):
-        old, new = two
+    def test_the_new_cluster_may_have_the_address_of_a_lost_member(self, connect, two_clusters):
+        old, new = two_clusters
         old.lost.append(new.url)
         with (
             connect(f"{old.url},{new.url}") as client,
@@ -102,16 +102,16 @@ class TestTwoClusters:
         ):
             put(client)
 
-    def test_leftover_node_does_not_block_the_new_cluster(self, connect, two):
-        old, new = two
+    def test_leftover_node_does_not_block_the_new_cluster(self, connect, two_clusters):
+        old, new = two_clusters
         old.elect(None)
         for call in (put, lambda client: client.get_state("a", "k").value):
             with connect(f"{old.url},{new.url}") as client:
                 assert call(client) == 1
                 assert client._session.cluster_id == "second"
 
-    def test_client_that_read_from_a_leftover_node_stays_bound(self, connect, two):
-        old, new = two
+    def test_client_that_read_from_a_leftover_node_stays_bound(self, connect, two_clusters):
+        old, new = two_clusters
         with connect(old.url) as client:
             put(client)
         old.elect(None)
@@ -120,9 +120,9 @@ class TestTwoClusters:
             with pytest.raises(HistoryReplacedError):
                 client.get_state("a", "k")
 
-    def test_nodes_without_a_cluster_id_are_treated_as_one_cluster(self, connect, two):
-        first, second = two
-        for older, other in (two, two[::-1]):
+    def test_nodes_without_a_cluster_id_are_treated_as_one_cluster(self, connect, two_clusters):
+        first, second = two_clusters
+        for older, other in (two_clusters, two_clusters[::-1]):
             older.cluster_id, other.cluster_id = "", "other"
             with connect(f"{first.url},{second.url}") as client:
                 put(client)

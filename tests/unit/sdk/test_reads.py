@@ -17,7 +17,7 @@ from tests.helpers.served_node import run, serving
 
 
 @pytest.fixture
-def on_a_node(tmp_path):
+def with_node(tmp_path):
     """Run a scenario with a client of a new node."""
 
     def go(scenario):
@@ -30,7 +30,7 @@ def on_a_node(tmp_path):
     return go
 
 
-def test_batch_read_across_agents_uses_one_commit(on_a_node):
+def test_batch_read_across_agents_uses_one_commit(with_node):
     async def scenario(client):
         await client.put("a", "goal", "water")
         for number in range(4):
@@ -44,18 +44,18 @@ def test_batch_read_across_agents_uses_one_commit(on_a_node):
             Get("c", "k", "other"),
             Scan("b", "episode/", after="episode/2"),
         )
-        goal, newest, missing, nothing, other, later = await client.read(*queries)
-        assert (goal.value, other.value, nothing) == ("water", 1, [])
+        goal, newest, missing, empty, other, later = await client.read(*queries)
+        assert (goal.value, other.value, empty) == ("water", 1, [])
         assert (missing.key, missing.exists) == ("none", False)
-        assert [one.value for one in newest] == [3, 2]
-        assert [one.value for one in later] == [3]
-        assert {one.served_at for one in (goal, *newest, missing, other)} == {6}
+        assert [record.value for record in newest] == [3, 2]
+        assert [record.value for record in later] == [3]
+        assert {record.served_at for record in (goal, *newest, missing, other)} == {6}
         (early,) = await client.read(Scan("b"), at=3, stale=True)
-        assert [one.value for one in early] == [0, 1]
-        then = await client.as_of(3)
-        assert await then.read(Scan("b"), Get("b", "episode/2")) == [
+        assert [record.value for record in early] == [0, 1]
+        earlier = await client.as_of(3)
+        assert await earlier.read(Scan("b"), Get("b", "episode/2")) == [
             early,
-            await then.get_state("b", "episode/2"),
+            await earlier.get_state("b", "episode/2"),
         ]
         await client.label("b", "half", at=3)
         now, at_first, half = await client.read(
@@ -69,14 +69,14 @@ def test_batch_read_across_agents_uses_one_commit(on_a_node):
         with pytest.raises(InvalidRequestError, match="does not start with the prefix"):
             await client.read(Scan("b", "episode/", after="x"))
 
-    on_a_node(scenario)
+    with_node(scenario)
 
 
 def test_older_release_supports_batch_reads_but_not_per_query_points():
     class Session:
         async def collect(self, _):
-            answers = [state_pb2.Answer(record=state_pb2.Record(key="goal", exists=True))]
-            return [state_pb2.ReadManyResponse(answers=answers, served_at=7)]
+            responses = [state_pb2.Answer(record=state_pb2.Record(key="goal", exists=True))]
+            return [state_pb2.ReadManyResponse(answers=responses, served_at=7)]
 
     def read(query):
         return asyncio.run(
@@ -91,7 +91,7 @@ def test_older_release_supports_batch_reads_but_not_per_query_points():
         read(Get("a", "goal", at=1))
 
 
-def test_long_values_are_truncated_and_report_their_size(on_a_node):
+def test_long_values_are_truncated_and_report_their_size(with_node):
     async def scenario(client):
         text = "\u00e9" * 1000
         await client.put("a", "raw", b"x" * 1000)
@@ -110,27 +110,27 @@ def test_long_values_are_truncated_and_report_their_size(on_a_node):
 
         keys = ["raw", "short", "text"]
         check([(await client.get_state("a", key, **cut)).value for key in keys])
-        check([one.value for one in (await client.get_many("a", keys, **cut)).values()])
+        check([record.value for record in (await client.get_many("a", keys, **cut)).values()])
         scanned = await client.scan_prefix("a", "", **cut)
-        check([one.value for one in scanned])
+        check([record.value for record in scanned])
         assert scanned[0].to_dict()["size_bytes"] == 1000
-        check([one.value for one in (await client.read(Scan("a"), **cut))[0]])
+        check([record.value for record in (await client.read(Scan("a"), **cut))[0]])
         events = [event async for event in client.replay("a", **cut)]
         check([events[index].operations[0].value for index in (0, 2, 1)])
         assert str(size_bytes) in str(events[1])
-        versions = [one for key in keys async for one in client.history("a", key, **cut)]
-        check([one.value for one in versions])
+        versions = [record for key in keys async for record in client.history("a", key, **cut)]
+        check([record.value for record in versions])
         changes = (await client.diff("a", 0, **cut)).added
         check([change.after.value for change in changes])
         sizes = await client.scan_prefix("a", "", preview_bytes=0)
-        assert [one.value.size_bytes for one in sizes] == [1000, 3, size_bytes]
+        assert [record.value.size_bytes for record in sizes] == [1000, 3, size_bytes]
         with pytest.raises(InvalidRequestError):
             await client.get_state("a", "raw", preview_bytes=-1)
 
-    on_a_node(scenario)
+    with_node(scenario)
 
 
-def test_replay_reports_reads_and_previous_values(on_a_node):
+def test_replay_reports_reads_and_previous_values(with_node):
     async def scenario(client):
         await client.put("a", "k", 1)
         async with client.begin_transaction() as tx:
@@ -142,75 +142,77 @@ def test_replay_reports_reads_and_previous_values(on_a_node):
             tx.write("a", "new", 4)
         await client.fork("a", "f")
         await client.put("f", "k", 5)
-        events = [one async for one in client.replay("f", with_reads=True, with_before=True)]
+        events = [event async for event in client.replay("f", with_reads=True, with_before=True)]
         second, last = events[1], events[-1]
         assert [(read.key, read.version, read.commit_ts) for read in second.reads] == [
             ("k", 1, 1),
             ("none", 0, 0),
             ("k", 1, 1),
         ]
-        assert [str(one) for one in second.ranges] == ["a/k*"]
+        assert [str(key_range) for key_range in second.ranges] == ["a/k*"]
         before = [operation.before for operation in second.operations]
-        assert [(one.value, one.version, one.exists) for one in before] == [
+        assert [(record.value, record.version, record.exists) for record in before] == [
             (1, 1, True),
             (2, 2, True),
             (None, 0, False),
         ]
         assert last.operations[0].before.value == 3
         assert second.to_dict()["operations"][0]["before"]["value"] == 1
-        plain = [one async for one in client.replay("a")]
+        plain = [event async for event in client.replay("a")]
         assert (plain[1].reads, plain[1].operations[0].before) == (None, None)
         assert "reads" not in plain[1].to_dict()
 
-    on_a_node(scenario)
+    with_node(scenario)
 
 
-def test_recent_activity_is_paginated_and_grouped(on_a_node):
+def test_recent_activity_is_paginated_and_grouped(with_node):
     async def scenario(client):
         for name in ("chat/1", "a", "chat/2", "b"):
             await client.put(name, "k", name, run_id=f"run of {name}", actor="me")
         async with client.begin_transaction() as tx:
             tx.delete("a", "k")
         recent = await client.recent_agents(delimiter="/")
-        shown = [(one.agent_id, one.agents, one.is_live, one.events) for one in recent.agents]
-        assert shown == [("a", 0, False, 2), ("b", 0, True, 1), ("chat/", 2, True, 0)]
+        actual = [
+            (agent.agent_id, agent.agents, agent.is_live, agent.events) for agent in recent.agents
+        ]
+        assert actual == [("a", 0, False, 2), ("b", 0, True, 1), ("chat/", 2, True, 0)]
         assert recent.next is None
         assert recent.agents[1].last.metadata.actor == "me"
         assert recent.agents[1].to_dict()["last"]["commit_ts"] == 4
         page = await client.recent_agents("chat/", limit=1)
-        assert [one.agent_id for one in page.agents] == ["chat/2"]
+        assert [agent.agent_id for agent in page.agents] == ["chat/2"]
         page = await client.recent_agents("chat/", before=page.next)
-        assert [one.agent_id for one in page.agents] == ["chat/1"]
+        assert [agent.agent_id for agent in page.agents] == ["chat/1"]
         runs = await client.recent_runs(limit=2)
-        assert [(one.run_id, one.agents) for one in runs.runs] == [
+        assert [(run.run_id, run.agents) for run in runs.runs] == [
             ("run of b", ("b",)),
             ("run of chat/2", ("chat/2",)),
         ]
-        assert [one.run_id for one in (await client.recent_runs("a")).runs] == ["run of a"]
+        assert [run.run_id for run in (await client.recent_runs("a")).runs] == ["run of a"]
         assert await client.list_agents(live=True) == ["b", "chat/1", "chat/2"]
         assert (await client.recent_agents(limit=0)).agents == ()
 
-    on_a_node(scenario)
+    with_node(scenario)
 
 
-def test_activity_counts_the_events_of_an_agent_over_time(on_a_node):
+def test_activity_counts_the_events_of_an_agent_over_time(with_node):
     async def scenario(client):
         for _ in range(30):
             await client.put("a", "k", 1)
             await client.put("b", "k", 1)
-        whole = await client.activity("a", columns=7)
-        assert (sum(whole.counts), len(whole.counts), len(whole.points)) == (30, 7, 8)
-        assert (whole.events, whole.points[0], whole.points[-1]) == (30, 0, 59)
-        assert whole.start < whole.end
+        complete = await client.activity("a", columns=7)
+        assert (sum(complete.counts), len(complete.counts), len(complete.points)) == (30, 7, 8)
+        assert (complete.events, complete.points[0], complete.points[-1]) == (30, 0, 59)
+        assert complete.start < complete.end
         part = await client.activity("a", 11, 20, columns=1)
         assert (part.counts, part.events) == ((5,), 10)
-        nothing = await client.activity("nobody")
-        assert (nothing.counts, nothing.start, nothing.events) == ((), None, 0)
+        empty = await client.activity("nobody")
+        assert (empty.counts, empty.start, empty.events) == ((), None, 0)
         for columns in (0, 1001):
             with pytest.raises(InvalidRequestError, match="between 1 and 1000"):
                 await client.activity("a", columns=columns)
 
-    on_a_node(scenario)
+    with_node(scenario)
 
 
 def test_verified_reads_reject_data_modified_on_disk(tmp_path):
@@ -250,7 +252,7 @@ def test_verified_reads_reject_data_modified_on_disk(tmp_path):
                 return client.read(Get("b", "goal"), Get(agent_id, "goal", at=1), **verified)
 
             async def history(agent_id, **verified):
-                return [one async for one in client.history(agent_id, "goal", **verified)]
+                return [record async for record in client.history(agent_id, "goal", **verified)]
 
             def more_reads(agent_id, **verified):
                 return [
@@ -278,6 +280,6 @@ def test_verified_reads_reject_data_modified_on_disk(tmp_path):
 
 
 def test_unverified_empty_history_is_rejected():
-    asked = history_pb2.VersionsRequest(verified=common_pb2.Verified())
+    request = history_pb2.VersionsRequest(verified=common_pb2.Verified())
     with pytest.raises(UpgradeNeededError):
-        history._VersionsPosition(asked).new_items(history_pb2.VersionsResponse())
+        history._VersionsPosition(request).new_items(history_pb2.VersionsResponse())

@@ -21,7 +21,7 @@ def put(client, key, value=1, agent_id="a"):
 
 
 @pytest.fixture
-def ten(client):
+def ten_commits(client):
     for number in range(1, 11):
         put(client, f"k{number}", number)
     return client
@@ -32,34 +32,34 @@ def numbers(events):
 
 
 class TestBounds:
-    def test_unbounded(self, ten):
-        assert numbers(ten.replay("a")) == list(range(1, 11))
+    def test_unbounded(self, ten_commits):
+        assert numbers(ten_commits.replay("a")) == list(range(1, 11))
 
-    def test_both_bounds_are_inclusive(self, ten):
-        assert numbers(ten.replay("a", 3, 5)) == [3, 4, 5]
-        assert numbers(ten.replay("a", start_ts=0, end_ts=2)) == [1, 2]
+    def test_both_bounds_are_inclusive(self, ten_commits):
+        assert numbers(ten_commits.replay("a", 3, 5)) == [3, 4, 5]
+        assert numbers(ten_commits.replay("a", start_ts=0, end_ts=2)) == [1, 2]
 
-    def test_limit_and_last(self, ten):
-        assert numbers(ten.replay("a", limit=3)) == [1, 2, 3]
-        assert numbers(ten.replay("a", last=3)) == [8, 9, 10]
+    def test_limit_and_last(self, ten_commits):
+        assert numbers(ten_commits.replay("a", limit=3)) == [1, 2, 3]
+        assert numbers(ten_commits.replay("a", last=3)) == [8, 9, 10]
 
-    def test_zero_count_returns_nothing(self, ten):
-        assert numbers(ten.replay("a", limit=0)) == []
-        assert numbers(ten.replay("a", last=0)) == []
+    def test_zero_count_returns_nothing(self, ten_commits):
+        assert numbers(ten_commits.replay("a", limit=0)) == []
+        assert numbers(ten_commits.replay("a", last=0)) == []
 
-    def test_end_beyond_the_latest_commit_is_allowed(self, ten):
-        assert numbers(ten.replay("a", 9, 10**9)) == [9, 10]
-        assert numbers(ten.replay("a", 10**9)) == []
+    def test_end_beyond_the_latest_commit_is_allowed(self, ten_commits):
+        assert numbers(ten_commits.replay("a", 9, 10**9)) == [9, 10]
+        assert numbers(ten_commits.replay("a", 10**9)) == []
 
-    def test_mutually_exclusive_options_are_rejected(self, ten):
+    def test_mutually_exclusive_options_are_rejected(self, ten_commits):
         for wrong in ({"limit": 1}, {"last": 0}, {"end_ts": 3}):
             with pytest.raises(InvalidRequestError):
-                ten.replay("a", follow=True, **wrong)
+                ten_commits.replay("a", follow=True, **wrong)
         with pytest.raises(InvalidRequestError):
-            ten.replay("a", limit=1, last=1)
+            ten_commits.replay("a", limit=1, last=1)
 
-    def test_an_unknown_agent_has_no_history(self, ten):
-        assert list(ten.replay("nobody")) == []
+    def test_an_unknown_agent_has_no_history(self, ten_commits):
+        assert list(ten_commits.replay("nobody")) == []
 
     def test_only_the_agents_own_operations_are_returned(self, client):
         with client.begin_transaction() as tx:
@@ -80,15 +80,15 @@ class TestBounds:
             (None, True, 2),
         ]
 
-    def test_request_is_sent_lazily(self, ten, fake):
+    def test_request_is_sent_lazily(self, ten_commits, fake):
         before = fake.nodes[0].count("Replay")
-        events = ten.replay("a")
+        events = ten_commits.replay("a")
         assert fake.nodes[0].count("Replay") == before
         next(events)
         assert fake.nodes[0].count("Replay") == before + 1
 
-    def test_event_has_its_time_and_hash(self, ten):
-        event = next(ten.replay("a"))
+    def test_event_has_its_time_and_hash(self, ten_commits):
+        event = next(ten_commits.replay("a"))
         assert event.committed_at == datetime(2023, 11, 14, 22, 13, 21, tzinfo=UTC)
         assert len(event.hash) == 32
 
@@ -97,55 +97,55 @@ class TestFailures:
     @pytest.mark.parametrize(
         "step", [BreakAfter(4), Break(), Reject(common.REASON_NO_LEADER)], ids=repr
     )
-    def test_interrupted_replay_resumes(self, ten, fake, step):
+    def test_interrupted_replay_resumes(self, ten_commits, fake, step):
         fake.nodes[0].script("Replay", step, step)
-        assert numbers(ten.replay("a")) == list(range(1, 11))
+        assert numbers(ten_commits.replay("a")) == list(range(1, 11))
 
-    def test_limit_holds_across_a_failure(self, ten, fake):
+    def test_limit_holds_across_a_failure(self, ten_commits, fake):
         fake.nodes[0].script("Replay", BreakAfter(4))
-        assert numbers(ten.replay("a", limit=6)) == [1, 2, 3, 4, 5, 6]
+        assert numbers(ten_commits.replay("a", limit=6)) == [1, 2, 3, 4, 5, 6]
         fake.nodes[0].script("Replay", BreakAfter(3))
-        assert numbers(ten.replay("a", limit=3)) == [1, 2, 3]
+        assert numbers(ten_commits.replay("a", limit=3)) == [1, 2, 3]
 
-    def test_zero_count_returns_nothing(self, ten):
-        assert numbers(ten.replay("a", limit=0)) == []
-        assert numbers(ten.replay("a", last=0)) == []
+    def test_zero_count_returns_nothing(self, ten_commits):
+        assert numbers(ten_commits.replay("a", limit=0)) == []
+        assert numbers(ten_commits.replay("a", last=0)) == []
 
-    def test_end_beyond_the_latest_commit_is_allowed(self, ten):
-        assert numbers(ten.replay("a", 9, 10**9)) == [9, 10]
-        assert numbers(ten.replay("a", 10**9)) == []
+    def test_end_beyond_the_latest_commit_is_allowed(self, ten_commits):
+        assert numbers(ten_commits.replay("a", 9, 10**9)) == [9, 10]
+        assert numbers(ten_commits.replay("a", 10**9)) == []
 
-    def test_last_holds_across_a_failure(self, ten, fake):
+    def test_last_holds_across_a_failure(self, ten_commits, fake):
         fake.nodes[0].script("Replay", BreakAfter(2))
-        assert numbers(ten.replay("a", last=5)) == [6, 7, 8, 9, 10]
+        assert numbers(ten_commits.replay("a", last=5)) == [6, 7, 8, 9, 10]
 
-    def test_interrupted_list_restarts(self, ten, fake):
+    def test_interrupted_list_restarts(self, ten_commits, fake):
         fake.nodes[0].script("ListKeys", BreakAfter(2))
-        assert len(ten.list_keys("a")) == 10
+        assert len(ten_commits.list_keys("a")) == 10
 
-    def test_the_timeout_bounds_a_scan(self, ten, fake):
-        ten._session.timeout_s = 0.5
+    def test_the_timeout_bounds_a_scan(self, ten_commits, fake):
+        ten_commits._session.timeout_s = 0.5
         fake.nodes[0].script("Scan", Stall())
         began_s = time.monotonic()
         with pytest.raises(DeadlineExceededError):
-            ten.scan_prefix("a", "k")
+            ten_commits.scan_prefix("a", "k")
         # The node would never respond.
         assert time.monotonic() - began_s > 0.4
 
-    def test_stalled_replay_moves_to_another_node(self, ten, fake, monkeypatch):
+    def test_stalled_replay_moves_to_another_node(self, ten_commits, fake, monkeypatch):
         monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.3)
         fake.nodes[0].script("Replay", Stall())
-        assert numbers(ten.replay("a")) == list(range(1, 11))
+        assert numbers(ten_commits.replay("a")) == list(range(1, 11))
 
-    def test_a_slow_reader_misses_nothing(self, ten, fake, monkeypatch):
+    def test_a_slow_reader_misses_nothing(self, ten_commits, fake, monkeypatch):
         monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.2)
-        events = ten.replay("a")
+        events = ten_commits.replay("a")
         seen = [next(events).commit_ts]
         time.sleep(0.4)
         assert seen + numbers(events) == list(range(1, 11))
 
 
-class Follower:
+class Watcher:
     """Watches in its own thread and records the events."""
 
     def __init__(self, client, **options):
@@ -173,21 +173,21 @@ class Follower:
 
 
 class TestFollow:
-    def test_continues_with_new_commits(self, ten):
-        follower = Follower(ten)
+    def test_continues_with_new_commits(self, ten_commits):
+        follower = Watcher(ten_commits)
         follower.wait_for(10)
-        put(ten, "more")
+        put(ten_commits, "more")
         assert follower.wait_for(11) == list(range(1, 12))
 
-    def test_starts_at_the_given_commit(self, ten):
-        follower = Follower(ten, start_ts=11)
-        put(ten, "more")
+    def test_starts_at_the_given_commit(self, ten_commits):
+        follower = Watcher(ten_commits, start_ts=11)
+        put(ten_commits, "more")
         assert follower.wait_for(1) == [11]
-        follower = Follower(ten, last=2)
+        follower = Watcher(ten_commits, last=2)
         assert follower.wait_for(2) == [10, 11]
 
-    def test_no_gaps_or_duplicates_across_leader_changes(self, ten, fake):
-        follower = Follower(ten)
+    def test_no_gaps_or_duplicates_across_leader_changes(self, ten_commits, fake):
+        follower = Watcher(ten_commits)
         for number in range(60):
             if number % 10 == 5:
                 fake.elect(fake.nodes[(number // 10) % 3])
@@ -195,29 +195,29 @@ class TestFollow:
                 fake.nodes[1].stop()
             if number == 42:
                 fake.nodes[1].start()
-            put(ten, f"more{number}")
+            put(ten_commits, f"more{number}")
         assert follower.wait_for(70) == list(range(1, 71))
 
-    def test_idle_watcher_reconnects_and_misses_nothing(self, ten, fake, monkeypatch):
+    def test_idle_watcher_reconnects_and_misses_nothing(self, ten_commits, fake, monkeypatch):
         monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.3)
-        follower = Follower(ten)
+        follower = Watcher(ten_commits)
         follower.wait_for(10)
         eventually(lambda: fake.nodes[0].count("Replay") >= 3)
-        put(ten, "late")
+        put(ten_commits, "late")
         assert follower.wait_for(11) == list(range(1, 12))
 
-    def test_gives_up_when_no_node_responds_within_the_timeout(self, ten, fake):
-        ten._session.timeout_s = 0.5
-        follower = Follower(ten)
+    def test_gives_up_when_no_node_responds_within_the_timeout(self, ten_commits, fake):
+        ten_commits._session.timeout_s = 0.5
+        follower = Watcher(ten_commits)
         follower.wait_for(10)
         for node in fake.nodes:
             node.stop()
         follower.join()
         assert isinstance(follower.error, UnavailableError)
 
-    def test_closing_the_client_ends_it(self, ten):
-        follower = Follower(ten)
+    def test_closing_the_client_ends_it(self, ten_commits):
+        follower = Watcher(ten_commits)
         follower.wait_for(10)
-        ten.close()
+        ten_commits.close()
         follower.join()
         assert "closed" in str(follower.error)

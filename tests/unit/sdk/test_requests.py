@@ -23,7 +23,7 @@ CLIENT = Statehouse("127.0.0.1:1", "n", timeout=0.1)
 
 @pytest.mark.parametrize("at", BAD_POINTS, ids=repr)
 def test_invalid_point_is_rejected(at):
-    for ask in (
+    for call in (
         lambda: CLIENT.as_of(at, "a"),
         lambda: CLIENT.history("a", "k", end_ts=at),
         lambda: CLIENT.blame("a", at),
@@ -33,7 +33,7 @@ def test_invalid_point_is_rejected(at):
         lambda: CLIENT.get_state("a", "k", at=at),
     ):
         with pytest.raises(InvalidRequestError):
-            ask()
+            call()
 
 
 def test_naive_datetime_error_gives_advice():
@@ -52,7 +52,7 @@ def test_a_label_needs_its_agent():
 
 
 @pytest.mark.parametrize(
-    "ask",
+    "call",
     [
         lambda: CLIENT.list_labels(""),
         lambda: CLIENT.lineage(5),
@@ -78,14 +78,14 @@ def test_a_label_needs_its_agent():
         lambda: CLIENT.replay("a", run_id=5),
     ],
 )
-def test_invalid_requests_are_rejected(ask):
+def test_invalid_requests_are_rejected(call):
     with pytest.raises(InvalidRequestError):
-        ask()
+        call()
 
 
 @pytest.mark.parametrize("timeout", [float("nan"), -1, True, "1"])
 def test_invalid_timeout_is_rejected_before_any_request(timeout):
-    for ask in (
+    for call in (
         lambda: CLIENT.erase("a", everything=True, timeout=timeout),
         lambda: CLIENT.lease("a", "l", timeout=timeout),
         lambda: CLIENT.claim("a", timeout=timeout),
@@ -93,7 +93,7 @@ def test_invalid_timeout_is_rejected_before_any_request(timeout):
         lambda: Queue(CLIENT, "a").claim(timeout),
     ):
         with pytest.raises(InvalidRequestError, match="pass seconds or a timedelta, 0 or more"):
-            ask()
+            call()
 
 
 def test_infinite_timeout_is_capped():
@@ -113,10 +113,10 @@ def test_all_names_share_the_same_limits():
 
 
 def test_metadata_typed_dict_matches_the_accepted_fields():
-    taken = list(inspect.signature(requests.metadata).parameters)
-    assert list(MetadataFields.__annotations__) == taken
-    begins = inspect.signature(CLIENT.begin_transaction).parameters
-    assert set(TransactionFields.__annotations__) == begins.keys() - {"namespace", "timeout"}
+    accepted = list(inspect.signature(requests.metadata).parameters)
+    assert list(MetadataFields.__annotations__) == accepted
+    parameters = inspect.signature(CLIENT.begin_transaction).parameters
+    assert set(TransactionFields.__annotations__) == parameters.keys() - {"namespace", "timeout"}
     assert "MetadataFields" in inspect.signature(CLIENT.put).parameters["metadata"].annotation
 
 
@@ -144,6 +144,6 @@ def test_watch_starts_after_a_commit_ts():
 def test_excessive_max_age_error_states_the_maximum():
     with pytest.raises(InvalidRequestError, match=r"between 0 and .* \(11,574,074 d\)"):
         CLIENT.set_retention(max_age=1e13)
-    for odd in (-1, float("nan"), 10**400, "30d", True):
+    for invalid in (-1, float("nan"), 10**400, "30d", True):
         with pytest.raises(InvalidRequestError, match="max_age is "):
-            CLIENT.set_retention(max_age=odd)
+            CLIENT.set_retention(max_age=invalid)

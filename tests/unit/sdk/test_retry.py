@@ -25,7 +25,7 @@ from statehouse import errors
 BUSY = FailedAttempt(errors.OverloadedError("busy"), True, Certainty.ATTEMPT)
 LOST = FailedAttempt(errors.UnavailableError("lost"), True, Certainty.NONE)
 SILENT = FailedAttempt(errors.DeadlineExceededError("silent"), True, Certainty.NONE, timed_out=True)
-AWAY = FailedAttempt(errors.ConnectionError("away"), True, Certainty.ATTEMPT, reached=False)
+UNREACHABLE = FailedAttempt(errors.ConnectionError("away"), True, Certainty.ATTEMPT, reached=False)
 WRONG = FailedAttempt(errors.InvalidRequestError("wrong"), False, Certainty.ATTEMPT)
 BROKEN = FailedAttempt(errors.ServerError("broken"), False, Certainty.NONE)
 CONFLICT = FailedAttempt(errors.ConflictError("conflict"), False, Certainty.OPERATION)
@@ -113,18 +113,18 @@ class TestCommits:
         assert isinstance(error, errors.OutcomeUnknownError)
 
     def test_only_definite_failures_make_a_definite_abort(self):
-        error = final(retry_state(Rule.OP_ID), BUSY, AWAY, now_s=30.0)
+        error = final(retry_state(Rule.OP_ID), BUSY, UNREACHABLE, now_s=30.0)
         assert isinstance(error, errors.TransactionAbortedError)
         assert isinstance(error.cause, errors.ConnectionError)
 
     def test_no_short_last_attempt_puts_a_known_outcome_in_doubt(self):
-        soon_s = 30.0 - LAST_ATTEMPT_S / 2
-        error = final(retry_state(Rule.OP_ID), BUSY, now_s=soon_s)
+        near_deadline_s = 30.0 - LAST_ATTEMPT_S / 2
+        error = final(retry_state(Rule.OP_ID), BUSY, now_s=near_deadline_s)
         assert type(error) is errors.TransactionAbortedError
 
     def test_commit_in_doubt_is_retried_until_the_deadline(self):
-        soon_s = 30.0 - LAST_ATTEMPT_S / 2
-        assert retry_state(Rule.OP_ID).next_delay_s(LOST, soon_s) >= 0
+        near_deadline_s = 30.0 - LAST_ATTEMPT_S / 2
+        assert retry_state(Rule.OP_ID).next_delay_s(LOST, near_deadline_s) >= 0
 
     def test_conflict_resolves_an_unknown_outcome(self):
         assert final(retry_state(Rule.OP_ID), LOST, CONFLICT) is CONFLICT.error
@@ -158,13 +158,13 @@ class TestNonIdempotentCalls:
 class TestFirstContact:
     def test_a_client_that_never_reached_a_node_gives_up_early(self):
         retry = retry_state(Rule.READ, contacted=False)
-        assert retry.next_delay_s(AWAY, 1.0) >= 0
-        assert isinstance(final(retry, AWAY, now_s=FIRST_CONTACT_S), errors.ConnectionError)
+        assert retry.next_delay_s(UNREACHABLE, 1.0) >= 0
+        assert isinstance(final(retry, UNREACHABLE, now_s=FIRST_CONTACT_S), errors.ConnectionError)
 
     def test_any_contact_allows_the_full_timeout(self):
         retry = retry_state(Rule.READ, contacted=False)
         retry.next_delay_s(BUSY, 1.0)
-        assert retry.next_delay_s(AWAY, FIRST_CONTACT_S) >= 0
+        assert retry.next_delay_s(UNREACHABLE, FIRST_CONTACT_S) >= 0
         assert retry.patience_s(10.0) == 20.0
 
 

@@ -33,8 +33,8 @@ def test_timestamps_are_exact_to_the_microsecond(naive):
 
 def test_timestamp_is_independent_of_the_time_zone():
     timestamp = datetime(2026, 1, 1, tzinfo=UTC)
-    elsewhere = timestamp.astimezone(timezone(timedelta(hours=-7)))
-    assert us_of_datetime(elsewhere) == us_of_datetime(timestamp)
+    other_zone = timestamp.astimezone(timezone(timedelta(hours=-7)))
+    assert us_of_datetime(other_zone) == us_of_datetime(timestamp)
 
 
 def test_naive_datetime_is_rejected():

@@ -21,7 +21,7 @@ ONE_CLIENT = pytest.mark.parametrize("connect", [Statehouse], indirect=True, ids
 
 
 @pytest.fixture(scope="module")
-def lone():
+def single_node():
     running = FakeCluster(1)
     yield running
     running.stop()
@@ -33,21 +33,21 @@ def connect(request):
 
 
 @pytest.fixture(scope="module")
-def patient(connect, lone):
-    lone.nodes[0]._scripts.clear()
-    with connect(lone.url) as made:
-        made.begin_transaction().commit()
-        yield made
+def retrying_client(connect, single_node):
+    single_node.nodes[0]._scripts.clear()
+    with connect(single_node.url) as client:
+        client.begin_transaction().commit()
+        yield client
 
 
 @pytest.fixture
-def hasty(connect, lone, giving_up):
+def no_retry_client(connect, single_node, no_retries):
     """A client for retryable failures. It is new, so that no node is in backoff."""
-    lone.nodes[0]._scripts.clear()
-    with connect(lone.url) as made:
-        made.begin_transaction().commit()
-        with giving_up():
-            yield made
+    single_node.nodes[0]._scripts.clear()
+    with connect(single_node.url) as client:
+        client.begin_transaction().commit()
+        with no_retries():
+            yield client
 
 
 def test_every_reason_and_code_has_a_mapping():
@@ -57,29 +57,33 @@ def test_every_reason_and_code_has_a_mapping():
 
 @pytest.mark.parametrize("table", [status_codes.REASONS, status_codes.CODES])
 def test_only_unavailability_and_unknown_outcomes_are_retried(table):
-    for meaning in table.values():
-        if meaning.retry:
+    for mapping in table.values():
+        if mapping.retry:
             assert issubclass(
-                meaning.error, errors.UnavailableError | OutcomeUnknownError | errors.ServerError
+                mapping.error, errors.UnavailableError | OutcomeUnknownError | errors.ServerError
             )
 
 
 @ONE_CLIENT
 @pytest.mark.parametrize("reason", REASONS, ids=common.Reason.Name)
-def test_a_read_raises_the_class_of_the_reason(lone, hasty, patient, reason):
-    client = hasty if status_codes.REASONS[reason].retry else patient
-    lone.nodes[0]._scripts.clear()
-    lone.nodes[0].script("Get", *[Reject(reason, "in its own words")] * 50)
+def test_a_read_raises_the_class_of_the_reason(
+    single_node, no_retry_client, retrying_client, reason
+):
+    client = no_retry_client if status_codes.REASONS[reason].retry else retrying_client
+    single_node.nodes[0]._scripts.clear()
+    single_node.nodes[0].script("Get", *[Reject(reason, "in its own words")] * 50)
     with pytest.raises(status_codes.REASONS[reason].error, match="in its own words"):
         client.get_state("a", "k")
 
 
 @ONE_CLIENT
 @pytest.mark.parametrize("reason", REASONS, ids=common.Reason.Name)
-def test_a_commit_raises_a_transaction_error_for_every_reason(lone, hasty, patient, reason):
-    client = hasty if status_codes.REASONS[reason].retry else patient
-    lone.nodes[0]._scripts.clear()
-    lone.nodes[0].script("Commit", *[Reject(reason)] * 50)
+def test_a_commit_raises_a_transaction_error_for_every_reason(
+    single_node, no_retry_client, retrying_client, reason
+):
+    client = no_retry_client if status_codes.REASONS[reason].retry else retrying_client
+    single_node.nodes[0]._scripts.clear()
+    single_node.nodes[0].script("Commit", *[Reject(reason)] * 50)
     with pytest.raises(errors.TransactionError) as caught:
         client.begin_transaction().commit()
     if status_codes.REASONS[reason].certainty is Certainty.NONE:
@@ -90,10 +94,12 @@ CODES = [code for code in grpc.StatusCode if code is not grpc.StatusCode.OK]
 
 
 @pytest.mark.parametrize("code", CODES, ids=str)
-def test_bare_code_raises_its_sdk_error_and_never_a_grpc_error(lone, hasty, patient, code):
-    client = hasty if status_codes.CODES[code].retry else patient
-    lone.nodes[0]._scripts.clear()
-    lone.nodes[0].script("Get", *[Break(code)] * 50)
+def test_bare_code_raises_its_sdk_error_and_never_a_grpc_error(
+    single_node, no_retry_client, retrying_client, code
+):
+    client = no_retry_client if status_codes.CODES[code].retry else retrying_client
+    single_node.nodes[0]._scripts.clear()
+    single_node.nodes[0].script("Get", *[Break(code)] * 50)
     with pytest.raises(StatehouseError) as caught:
         client.get_state("a", "k")
     if code not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
@@ -121,11 +127,11 @@ def test_foreign_details_are_ignored():
     assert str(failure.error) == "n1 answered NOT_FOUND: gone with lines"
 
 
-def test_unknown_reason_falls_back_to_its_code(lone, hasty):
-    lone.nodes[0]._scripts.clear()
-    lone.nodes[0].script("Get", *[Reject(999)] * 50)
+def test_unknown_reason_falls_back_to_its_code(single_node, no_retry_client):
+    single_node.nodes[0]._scripts.clear()
+    single_node.nodes[0].script("Get", *[Reject(999)] * 50)
     with pytest.raises(errors.UnavailableError):
-        hasty.get_state("a", "k")
+        no_retry_client.get_state("a", "k")
 
 
 def test_limit_error_has_its_numbers():

@@ -23,10 +23,10 @@ from statehouse_proto.v2 import state_pb2 as state
 from tests.fakes.scripted_session import ScriptedSession, lost, rejected
 
 MOVED = rejected(ConflictError("no", (Conflict("n", "", "cursor c", 1, actual_version=2),)))
-FORGOTTEN = FailedAttempt(
+RECEIPT_EXPIRED = FailedAttempt(
     OutcomeUnknownError("too old"), False, Certainty.ATTEMPT, needs_new_op_id=True
 )
-BIRTH = [cluster.StatusResponse()]
+INITIAL_STATUS = [cluster.StatusResponse()]
 
 
 def stored(**fields):
@@ -38,15 +38,15 @@ def done(version, commit_ts=50):
     return state.CommitResponse(commit_ts=commit_ts, versions=[version])
 
 
-def begun(session, start=None, **scope):
+def started_reader(session, start=None, **scope):
     reader = SubscriptionReader("n", "c", **({"agent_id": "a", "prefix": ""} | scope))
     return session.run(reader._start(session, start))
 
 
 def existing(*commits, **script):
-    script |= {"Status": BIRTH * 9, "GetCursor": [stored()], "Commit": list(commits)}
+    script |= {"Status": INITIAL_STATUS * 9, "GetCursor": [stored()], "Commit": list(commits)}
     session = ScriptedSession(**script)
-    return session, begun(session)
+    return session, started_reader(session)
 
 
 def cursor_of(request, operation=0):
@@ -61,35 +61,35 @@ class TestStart:
 
     def test_new_cursor_is_stored_immediately(self):
         session = ScriptedSession(
-            Status=BIRTH * 9,
+            Status=INITIAL_STATUS * 9,
             GetCursor=[wire.GetCursorResponse()],
             Resolve=[wire.ResolveResponse(commit_ts=8)],
             Commit=[done(1)],
         )
-        reader = begun(session)
+        reader = started_reader(session)
         assert (reader.position, reader.version) == (8, 1)
-        mark = cursor_of(session.requests["Commit"][0])
-        assert (mark.cursor.name, mark.cursor.through, mark.cursor.agent_id) == ("c", 8, "a")
-        assert (mark.if_version, mark.if_version_given) == (0, True)
+        update = cursor_of(session.requests["Commit"][0])
+        assert (update.cursor.name, update.cursor.through, update.cursor.agent_id) == ("c", 8, "a")
+        assert (update.if_version, update.if_version_given) == (0, True)
 
     def test_deleted_cursor_is_recreated_at_its_version(self):
-        gone = wire.GetCursorResponse(cursor=wire.Cursor(name="c", version=4))
-        session = ScriptedSession(Status=BIRTH * 9, GetCursor=[gone], Commit=[done(5)])
-        assert begun(session, start=0).version == 5
+        deleted = wire.GetCursorResponse(cursor=wire.Cursor(name="c", version=4))
+        session = ScriptedSession(Status=INITIAL_STATUS * 9, GetCursor=[deleted], Commit=[done(5)])
+        assert started_reader(session, start=0).version == 5
         assert cursor_of(session.requests["Commit"][0]).if_version == 4
 
     def test_loser_of_a_creation_race_adopts_the_cursor(self):
         session = ScriptedSession(
-            Status=BIRTH * 9,
+            Status=INITIAL_STATUS * 9,
             GetCursor=[wire.GetCursorResponse(), stored(through=2, version=1)],
             Commit=[MOVED],
         )
-        assert begun(session, start=0).position == 2
+        assert started_reader(session, start=0).position == 2
 
     @pytest.mark.parametrize("scope", [{"agent_id": "b"}, {"prefix": "x"}, {"agent_id": ""}])
     def test_cursor_with_another_scope_is_rejected(self, scope):
         with pytest.raises(InvalidRequestError, match="belongs to agent 'a'"):
-            begun(ScriptedSession(GetCursor=[stored()]), **scope)
+            started_reader(ScriptedSession(GetCursor=[stored()]), **scope)
 
 
 class TestAcknowledging:
@@ -98,8 +98,11 @@ class TestAcknowledging:
         assert session.run(reader._acknowledge_event(session, 7)) == 7
         event = ReplayEvent("t", 9, [])
         assert session.run(reader._acknowledge_event(session, event)) == 9
-        marks = [cursor_of(request) for request in session.requests["Commit"]]
-        assert [(mark.if_version, mark.cursor.through) for mark in marks] == [(3, 7), (4, 9)]
+        updates = [cursor_of(request) for request in session.requests["Commit"]]
+        assert [(update.if_version, update.cursor.through) for update in updates] == [
+            (3, 7),
+            (4, 9),
+        ]
 
     def test_repeated_ack_is_ignored(self):
         session, reader = existing()
@@ -120,8 +123,8 @@ class TestAcknowledging:
             session.run(reader._acknowledge_event(session, 7))
         monkeypatch.setattr(session, "deadline_s", deadline_s)
         assert session.run(reader._acknowledge_event(session, 9)) == 9
-        first, again, last = session.requests["Commit"]
-        assert first.op_id.sequence == again.op_id.sequence
+        first, retry, last = session.requests["Commit"]
+        assert first.op_id.sequence == retry.op_id.sequence
         assert cursor_of(last).if_version == 4
 
     def test_interrupted_ack_is_not_mistaken_for_another_subscriber(self):
@@ -129,13 +132,13 @@ class TestAcknowledging:
         with pytest.raises(KeyboardInterrupt):
             session.run(reader._acknowledge_event(session, 7))
         assert session.run(reader._acknowledge_event(session, 9)) == 9
-        first, again, last = session.requests["Commit"]
-        assert first.op_id.sequence == again.op_id.sequence
+        first, retry, last = session.requests["Commit"]
+        assert first.op_id.sequence == retry.op_id.sequence
         assert cursor_of(last).if_version == 4
 
     def test_ack_with_an_expired_receipt_does_not_block_later_ones(self):
         session, reader = existing(
-            lost(), FORGOTTEN, FORGOTTEN, done(4), GetMany=[state.GetManyResponse()]
+            lost(), RECEIPT_EXPIRED, RECEIPT_EXPIRED, done(4), GetMany=[state.GetManyResponse()]
         )
         with pytest.raises(OutcomeUnknownError, match="acknowledge again") as raised:
             session.run(reader._acknowledge_event(session, 7))
@@ -192,8 +195,10 @@ class TestInATransaction:
         tx.acknowledge(reader, 3)
         session.run(tx._commit(session))
         assert (reader.position, reader.version) == (9, 5)
-        marks = [one.mark.cursor.through for one in session.requests["Commit"][0].operations]
-        assert marks == [7, 9]
+        positions = [
+            operation.mark.cursor.through for operation in session.requests["Commit"][0].operations
+        ]
+        assert positions == [7, 9]
 
     def test_concurrent_subscriber_is_detected(self):
         session, reader = existing(MOVED)

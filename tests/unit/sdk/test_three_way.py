@@ -20,7 +20,7 @@ def merged(side, choose=None, resolve=None):
     """Return the key's value after the merge, and whether it is a conflict."""
     values = KeyValues(side.key, (side.base,), side.source, side.target)
     outcome = merge([values], Choices(choose, resolve))
-    written = {one.key: one.value for one in outcome.written}
+    written = {write.key: write.value for write in outcome.written}
     return written.get(side.key, side.target), bool(outcome.conflicts)
 
 
@@ -38,8 +38,8 @@ def test_one_sided_change_is_never_lost(side):
 
 @given(sides)
 def test_conflicts_are_symmetric(side):
-    turned = MergeConflict(side.key, side.base, side.target, side.source)
-    assert merged(side)[1] == merged(turned)[1]
+    swapped = MergeConflict(side.key, side.base, side.target, side.source)
+    assert merged(side)[1] == merged(swapped)[1]
 
 
 @given(leaves, leaves)
@@ -64,21 +64,27 @@ def test_choosing_a_side_resolves_every_conflict(side, word):
 
 @given(items, items, items)
 def test_a_union_keeps_every_addition_and_every_removal(base, target, source):
-    def counted(values):
+    def count_items(values):
         return Counter(repr(value) for value in values)
 
-    kept, was = counted(union(base, target, source)), counted(base)
-    for item in kept | was | counted(target) | counted(source):
-        here, there = (counted(side)[item] - was[item] for side in (target, source))
-        both = max(here, there) if min(here, there) >= 0 else min(here, there)
-        expected = both if here * there >= 0 else here + there
-        assert kept[item] == was[item] + expected
+    merged, base_counts = count_items(union(base, target, source)), count_items(base)
+    for item in merged | base_counts | count_items(target) | count_items(source):
+        target_delta, source_delta = (
+            count_items(side)[item] - base_counts[item] for side in (target, source)
+        )
+        delta = (
+            max(target_delta, source_delta)
+            if min(target_delta, source_delta) >= 0
+            else min(target_delta, source_delta)
+        )
+        expected = delta if target_delta * source_delta >= 0 else target_delta + source_delta
+        assert merged[item] == base_counts[item] + expected
 
 
 @given(items, items)
 def test_union_with_one_unchanged_side_has_the_items_of_the_other(base, changed):
-    for kept in (union(base, changed, base), union(base, base, changed)):
-        assert Counter(map(repr, kept)) == Counter(map(repr, changed))
+    for merged in (union(base, changed, base), union(base, base, changed)):
+        assert Counter(map(repr, merged)) == Counter(map(repr, changed))
 
 
 def test_union_orders_base_items_before_additions():
@@ -101,15 +107,15 @@ def test_longest_prefix_wins():
 
 
 def test_resolver_handles_the_remaining_conflicts():
-    asked = []
+    conflicts = []
 
     def resolve(key, base, ours, theirs):
-        asked.append((key, base, ours, theirs))
+        conflicts.append((key, base, ours, theirs))
         return ours + theirs
 
     assert merged(CONFLICT, {"goal": "source"}, resolve) == (5, False)
     assert merged(CONFLICT, {"plan/": "target"}, resolve) == (3, False)
-    assert asked == [("plan/a", 1, 3, 2)]
+    assert conflicts == [("plan/a", 1, 3, 2)]
     assert merged(CONFLICT, {"plan/": lambda *_: ABSENT}) == (ABSENT, False)
 
 

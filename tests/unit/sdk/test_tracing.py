@@ -40,13 +40,13 @@ def exporter():
 def spans(exporter):
     """A function that returns the spans finished since its last call."""
 
-    def taken():
+    def drain():
         ended = exporter.get_finished_spans()
         exporter.clear()
         return list(ended)
 
-    taken()
-    return taken
+    drain()
+    return drain
 
 
 @pytest.fixture
@@ -56,9 +56,9 @@ def traced(connect, fake):
 
 
 def test_each_call_is_a_client_span_with_names_and_no_value(traced, spans):
-    about = {"run_id": "run-1", "tool_call_id": "call-7"}
+    metadata = {"run_id": "run-1", "tool_call_id": "call-7"}
     with trace.get_tracer("agent").start_as_current_span("step") as step:
-        commit_ts = traced.put("scout", "goal", SECRET, **about)
+        commit_ts = traced.put("scout", "goal", SECRET, **metadata)
     commit, _ = spans()
     assert (commit.name, commit.kind) == ("upsert_memory", trace.SpanKind.CLIENT)
     assert commit.parent.span_id == step.get_span_context().span_id
@@ -83,12 +83,12 @@ def test_each_call_is_a_client_span_with_names_and_no_value(traced, spans):
     with traced.begin_transaction() as tx:
         tx.delete("scout", "goal")
         tx.delete("crew", "goal")
-    read, scanned, many, deleted = ended = spans()
+    read, scanned, get_many, deleted = ended = spans()
     assert [span.name for span in ended] == ["search_memory"] * 3 + ["delete_memory"]
     assert read.attributes["gen_ai.memory.record.id"] == "goal"
     assert read.attributes["statehouse.commit_ts"] == commit_ts
     assert scanned.attributes["gen_ai.memory.record.count"] == 1
-    assert many.attributes["gen_ai.memory.record.count"] == 2
+    assert get_many.attributes["gen_ai.memory.record.count"] == 2
     assert "gen_ai.memory.store.id" not in deleted.attributes
     assert not [span for span in [commit, *ended] if SECRET in span.to_json()]
 
@@ -138,17 +138,20 @@ def test_event_links_to_the_span_of_its_commit(traced, spans):
     (event,) = traced.replay("scout")
     assert event.metadata.extra["city"] == "Paris"
     context = TraceContextTextMapPropagator().extract(event.metadata.extra)
-    found = trace.get_current_span(context).get_span_context()
-    assert (found.trace_id, found.span_id) == (span.context.trace_id, span.context.span_id)
+    span_context = trace.get_current_span(context).get_span_context()
+    assert (span_context.trace_id, span_context.span_id) == (
+        span.context.trace_id,
+        span.context.span_id,
+    )
     own = "00-" + "a" * 32 + "-" + "b" * 16 + "-01"
     traced.put("scout", "goal", 2, extra={"traceparent": own})
     traced.put("scout", "goal", 3, extra={"long": "x" * 16_370})
-    _, given, crowded = traced.replay("scout")
-    assert given.metadata.extra["traceparent"] == own
+    _, explicit, crowded = traced.replay("scout")
+    assert explicit.metadata.extra["traceparent"] == own
     assert set(crowded.metadata.extra) == {"long"}
 
 
-def test_retried_commit_is_identical(connect, fake, spans, giving_up):
+def test_retried_commit_is_identical(connect, fake, spans, no_retries):
     with connect(fake.url, tracing=True) as client:
         client.put("scout", "goal", 1)
         spans()
@@ -156,7 +159,7 @@ def test_retried_commit_is_identical(connect, fake, spans, giving_up):
             node.script("Commit", *[DropResponse()] * 50)
         tx = client.begin_transaction()
         tx.write("scout", "goal", 2)
-        with giving_up(), pytest.raises(OutcomeUnknownError):
+        with no_retries(), pytest.raises(OutcomeUnknownError):
             tx.commit()
         for node in fake.nodes:
             node._scripts.clear()
@@ -178,9 +181,9 @@ def test_concurrent_commit_calls_send_identical_requests(fake, spans):
 
 def test_lease_renewals_have_no_span():
     renewal = state.Operation(namespace="n", agent_id="a", mark={"lease": {"renew": 7}})
-    taken = state.Operation(namespace="n", agent_id="a", mark={"lease": {"ttl_us": 7}})
+    acquire = state.Operation(namespace="n", agent_id="a", mark={"lease": {"ttl_us": 7}})
     assert tracing._attributes("Commit", state.CommitRequest(operations=[renewal])) is None
-    recorded = tracing._attributes("Commit", state.CommitRequest(operations=[taken]))
+    recorded = tracing._attributes("Commit", state.CommitRequest(operations=[acquire]))
     assert tracing.OPERATION not in recorded
 
 

@@ -87,8 +87,8 @@ def test_all_kinds_of_read_share_one_snapshot(run_with_client):
             assert not (await tx.get_state("room", "b")).exists
             with pytest.raises(ConflictError):
                 await tx.commit()
-            async with client.begin_transaction() as clearing:
-                clearing.delete("room", "b")
+            async with client.begin_transaction() as deleter:
+                deleter.delete("room", "b")
 
     run_with_client(scenario)
 
@@ -126,16 +126,16 @@ def test_pages_include_own_writes(run_with_client):
         for _ in range(60):
             agent, names = f"agent-{random.random()}", "abcdefgh"
             state = {}
-            for where in ("committed", "own"):
+            for case in ("committed", "own"):
                 tx = client.begin_transaction()
                 for key in random.sample(names, random.randint(0, 6)):
                     if key in state and random.random() < 0.6:
                         tx.delete(agent, key)
                         del state[key]
                     else:
-                        tx.write(agent, key, where)
-                        state[key] = where
-                if where == "committed":
+                        tx.write(agent, key, case)
+                        state[key] = case
+                if case == "committed":
                     await tx.commit()
             for reverse in (False, True):
                 limit, after = random.randint(1, 4), random.choice(["", *names])
@@ -190,8 +190,8 @@ def test_read_validates_each_query(run_with_client):
                     await tx.commit()
             else:
                 await tx.commit()
-                async with client.begin_transaction() as again:
-                    again.write("room", "b3", 1)
+                async with client.begin_transaction() as retry:
+                    retry.write("room", "b3", 1)
         assert await client.begin_transaction().read() == []
         with pytest.raises(InvalidRequestError, match="reads from one snapshot"):
             await client.begin_transaction().read(Get("room", "a", at=1))

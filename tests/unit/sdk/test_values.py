@@ -50,7 +50,7 @@ def test_json_round_trips_with_types_and_order(value):
     assert same(round_trip(value), value)
 
 
-ODD = (
+UNUSUAL_VALUES = (
     st.floats()
     | st.integers(-(2**70), 2**70)
     | st.tuples(LEAVES)
@@ -58,10 +58,12 @@ ODD = (
     | st.just({1})
     | st.dictionaries(st.none() | st.integers(0, 1), LEAVES, min_size=1, max_size=1)
 )
-ANYTHING = st.recursive(LEAVES | ODD, lambda inner: st.lists(inner) | st.dictionaries(TEXT, inner))
+ANY_VALUE = st.recursive(
+    LEAVES | UNUSUAL_VALUES, lambda inner: st.lists(inner) | st.dictionaries(TEXT, inner)
+)
 
 
-@given(ANYTHING)
+@given(ANY_VALUE)
 def test_fast_path_agrees_with_full_validation(value):
     if values._is_plain(value, values._PLAIN_LEVELS):
         values._check(value)

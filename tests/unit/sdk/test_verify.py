@@ -115,11 +115,11 @@ def test_invalid_body_is_rejected_with_a_clear_error(data):
 
 @given(bodies, st.data())
 def test_truncated_body_is_rejected(body, data):
-    whole = encoded(body)
+    complete = encoded(body)
     with pytest.raises(BodyError):
-        body_of(whole[: data.draw(st.integers(0, len(whole) - 1))])
+        body_of(complete[: data.draw(st.integers(0, len(complete) - 1))])
     with pytest.raises(BodyError):
-        body_of(whole + b"\x00")
+        body_of(complete + b"\x00")
 
 
 def test_bogus_length_allocates_nothing():
@@ -151,17 +151,17 @@ STORED = {0: (b'{"find":"water"}', b"\x00")}
 
 def recorded(operation, stored, salt):
     """Return the operation as it appears in the server's log."""
-    mark = operation.system_change
-    if isinstance(mark, LabelChange):
-        mark = system_records.Label(mark.name, mark.commit_ts)
-    elif isinstance(mark, ForkChange):
-        mark = system_records.Fork(mark.parent_id, mark.commit_ts)
-    elif isinstance(mark, CursorChange):
-        mark = system_records.Cursor(
-            mark.name, mark.position, mark.agent_id, mark.prefix, mark.deleted
+    change = operation.system_change
+    if isinstance(change, LabelChange):
+        change = system_records.Label(change.name, change.commit_ts)
+    elif isinstance(change, ForkChange):
+        change = system_records.Fork(change.parent_id, change.commit_ts)
+    elif isinstance(change, CursorChange):
+        change = system_records.Cursor(
+            change.name, change.position, change.agent_id, change.prefix, change.deleted
         )
-    if mark is not None:
-        reported = system_records.operation_of("default", operation.agent_id, mark)
+    if change is not None:
+        reported = system_records.operation_of("default", operation.agent_id, change)
     else:
         kind = 0 if operation.deleted else 2 if isinstance(operation.value, bytes) else 1
         reported = model.Operation(
@@ -203,7 +203,7 @@ def record(level=2):
                 level,
             )
         )
-        its_hash = codec.event_hash(previous, body)
+        event_hash = codec.event_hash(previous, body)
         events.append(
             ReplayEvent(
                 f"txn-{number}",
@@ -212,11 +212,11 @@ def record(level=2):
                 agent_id="",
                 committed_at=datetime_of_us(1_700_000_000_000_000 + number),
                 metadata=metadata,
-                hash=its_hash,
+                hash=event_hash,
                 proof=Proof(previous, body, stored, salts),
             )
         )
-        previous = its_hash
+        previous = event_hash
     return events
 
 
@@ -278,10 +278,10 @@ FORGERIES = {
 }
 
 
-@pytest.mark.parametrize("what", FORGERIES)
-def test_a_forged_event_is_the_first_bad_one(what):
+@pytest.mark.parametrize("forgery", FORGERIES)
+def test_a_forged_event_is_the_first_bad_one(forgery):
     events = record()
-    events[0] = FORGERIES[what](events[0])
+    events[0] = FORGERIES[forgery](events[0])
     assert check_event(events[0])
     checked = check_events(events)
     assert (checked.ok, checked.bad_commit_ts, checked.events) == (False, 1, 0)
@@ -291,9 +291,9 @@ def test_a_forged_event_is_the_first_bad_one(what):
 def test_forged_system_record_is_detected(number):
     events = record()
     changes = {"version": 9} if number == 5 else {}
-    mark = events[number].operations[0].system_change
-    field = "parent_id" if isinstance(mark, ForkChange) else "name"
-    forged = replace(mark, **{field: "other"})
+    change = events[number].operations[0].system_change
+    field = "parent_id" if isinstance(change, ForkChange) else "name"
+    forged = replace(change, **{field: "other"})
     events[number] = first_operation(events[number], system_change=forged, **changes)
     assert check_events(events).bad_commit_ts == number + 1
 
@@ -358,8 +358,8 @@ class TestChain:
 
     def test_wrong_commit_ts_is_detected(self):
         _, body, _ = self.links()[1]
-        its_hash = codec.event_hash(GENESIS, body)
-        assert "commit_ts 1" in Chain().advance(GENESIS, body, its_hash)
+        event_hash = codec.event_hash(GENESIS, body)
+        assert "commit_ts 1" in Chain().advance(GENESIS, body, event_hash)
 
 
 def test_every_system_record_type_verifies_in_a_full_replay():

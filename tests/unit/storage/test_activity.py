@@ -11,7 +11,7 @@ from statehouse_server.core.system_records import Fork, Removal
 from statehouse_server.storage.mvcc import recent
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import Writer, delete, group, mark, write
+from tests.oracle.writing import Writer, delete, group, system_operation, write
 
 AGENTS = ("a", "b", "chat/", "chat/1", "chat/2", "chat/x/1", "team/a", "team/b")
 
@@ -26,8 +26,8 @@ def writer():
     return Writer()
 
 
-def commit(store, writer, *operations, **more):
-    store.apply(group(writer.submit(*operations, **more)))
+def commit(store, writer, *operations, **options):
+    store.apply(group(writer.submit(*operations, **options)))
 
 
 def pages(read, limit):
@@ -50,7 +50,7 @@ def test_agents_and_folders_appear_once_ordered_by_last_commit(
     for commit_ts in range(1, 61):
         names = random.sample(AGENTS, random.choice((1, 1, 2)))
         if commit_ts % 20 == 0 and last.get(("default", names[0])):
-            commit(store, writer, mark(Removal(), agent=names[0]))
+            commit(store, writer, system_operation(Removal(), agent=names[0]))
             del last["default", names[0]]
             continue
         namespace = random.choice(("default", "default", "n"))
@@ -69,9 +69,9 @@ def test_agents_and_folders_appear_once_ordered_by_last_commit(
             for limit in (1, 3, 100):
                 with store.view() as view:
                     rows = pages(
-                        lambda before, most, view=view, prefix=prefix, delimiter=delimiter: (
+                        lambda before, maximum, view=view, prefix=prefix, delimiter=delimiter: (
                             view.activity.agents(
-                                "default", prefix, delimiter, min(before, 61), most
+                                "default", prefix, delimiter, min(before, 61), maximum
                             )
                         ),
                         limit,
@@ -84,7 +84,7 @@ def test_agents_and_folders_appear_once_ordered_by_last_commit(
 
 def test_agent_has_its_details_and_folder_its_size(store, writer):
     commit(store, writer, write("k", agent="chat/1"), write("k", agent="a"))
-    commit(store, writer, mark(Fork("a", 1), agent="chat/2"))
+    commit(store, writer, system_operation(Fork("a", 1), agent="chat/2"))
     commit(store, writer, delete("k", agent="a"))
     with store.view() as view:
         directory, fork, a = (
@@ -105,12 +105,13 @@ def test_runs_are_ordered_by_last_commit(store, writer):
         def runs(agent_id="", prefix="", limit=9):
             read = view.activity.runs
             return pages(
-                lambda before, most: read("default", agent_id, prefix, min(before, 6), most), limit
+                lambda before, maximum: read("default", agent_id, prefix, min(before, 6), maximum),
+                limit,
             )
 
         rows = runs()
-        shown = [(row.run_id, row.first.commit_ts, row.last.commit_ts, row.agents) for row in rows]
-        assert shown == [("r3", 5, 5, ("a",)), ("r1", 1, 3, ("a", "b")), ("r2", 2, 2, ("b",))]
+        actual = [(row.run_id, row.first.commit_ts, row.last.commit_ts, row.agents) for row in rows]
+        assert actual == [("r3", 5, 5, ("a",)), ("r1", 1, 3, ("a", "b")), ("r2", 2, 2, ("b",))]
         rows = runs(limit=1)
         assert [row.run_id for row in rows] == ["r3", "r1", "r2"]
         assert [row.run_id for row in runs("a")] == ["r3", "r1"]
@@ -120,19 +121,19 @@ def test_runs_are_ordered_by_last_commit(store, writer):
 def test_events_are_counted_across_forks_and_reused_names(store, writer):
     expected = {"a": [0], "f": [0]}
 
-    def made(*operations, **counts):
+    def record_commit(*operations, **counts):
         commit(store, writer, *operations)
         for agent, known in expected.items():
             known.append(counts.get(agent, known[-1]))
 
-    made(write("k"), a=1)
-    made(write("k", agent="f"))
-    made(write("k"), a=2)
-    made(mark(Removal(), agent="f"))
-    made(write("k"), a=3)
-    made(mark(Fork("a", 3), agent="f"))
-    made(write("k"), a=4)
-    made(write("k", agent="f"))
+    record_commit(write("k"), a=1)
+    record_commit(write("k", agent="f"))
+    record_commit(write("k"), a=2)
+    record_commit(system_operation(Removal(), agent="f"))
+    record_commit(write("k"), a=3)
+    record_commit(system_operation(Fork("a", 3), agent="f"))
+    record_commit(write("k"), a=4)
+    record_commit(write("k", agent="f"))
     # The fork sees its parent's first two events, then its own.
     expected["f"] = [0, 1, 1, 2, 2, 2, 3, 3, 4]
     with store.view() as view:

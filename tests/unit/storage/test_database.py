@@ -81,14 +81,14 @@ def test_batches_contain_the_rows_of_the_scan(database, prefix, rest):
 
 @given(
     stored=st.sets(st.integers(0, 60)),
-    wanted=st.sets(st.integers(0, 60)),
+    requested=st.sets(st.integers(0, 60)),
     backward=st.booleans(),
 )
-def test_get_many_matches_individual_gets(database_once, stored, wanted, backward):
-    gone = [(Table.EVENTS, key) for key, _ in database_once.forward(Table.EVENTS, b"", b"")]
-    database_once.write([], gone)
+def test_get_many_matches_individual_gets(database_once, stored, requested, backward):
+    deletes = [(Table.EVENTS, key) for key, _ in database_once.forward(Table.EVENTS, b"", b"")]
+    database_once.write([], deletes)
     put(database_once, *[b"%02d" % number for number in stored])
-    keys = [b"%02d" % number for number in sorted(wanted, reverse=backward)]
+    keys = [b"%02d" % number for number in sorted(requested, reverse=backward)]
     actual = list(database_once.get_many(Table.EVENTS, keys, backward))
     assert actual == [database_once.get(Table.EVENTS, key) for key in keys]
 

@@ -41,7 +41,7 @@ def test_read_ahead_size_does_not_affect_events(
     commits, read_ahead, scope, prefix, newest_first, with_proof
 ):
     view = store_of(*commits).view()
-    one_by_one, together = [
+    unbatched, batched = [
         [
             event
             for event in view.events(
@@ -55,7 +55,7 @@ def test_read_ahead_size_does_not_affect_events(
         ]
         for ahead in (1, read_ahead)
     ]
-    assert together == one_by_one
+    assert batched == unbatched
 
 
 @pytest.mark.parametrize("lost", [1, 3, 7, 10])
@@ -64,9 +64,9 @@ def test_a_missing_value_is_an_error_when_its_event_is_read(lost):
     records = store.rows.tables[Table.RECORDS]
     events = store.view().events("default", "a")
     (operation,) = [event.operations[0] for event in events if event.commit_ts == lost]
-    gone = [key for key in records if _is_of(key, operation.key, operation.version)]
-    assert len(gone) == 1
-    del records[gone[0]]
+    deletes = [key for key in records if _is_of(key, operation.key, operation.version)]
+    assert len(deletes) == 1
+    del records[deletes[0]]
     observed = filter(None, store.view().events("default", "a", read_ahead=512))
     for commit_ts in range(1, lost):
         assert next(observed).commit_ts == commit_ts
@@ -80,7 +80,7 @@ def _is_of(row_key, name, version):
     return name.encode() in row_key and row_key.endswith((2**64 - 1 - version).to_bytes(8, "big"))
 
 
-class Counted:
+class CountingRows:
     """Rows that count the bytes of values read."""
 
     def __init__(self, rows):
@@ -103,7 +103,7 @@ def test_read_ahead_is_bounded():
     small, large = 16, READ_AHEAD_BYTES_MAX // 2
     sizes = [small] * 100 + [large] * 100
     store = store_of(*[[write(f"k{n:03}", b"x" * size)] for n, size in enumerate(sizes)])
-    store.rows = rows = Counted(store.rows)
+    store.rows = rows = CountingRows(store.rows)
     read_bytes = 0
     for event in filter(None, store.view().events("default", "a", read_ahead=512)):
         read_bytes += len(event.operations[0].value)
@@ -112,7 +112,7 @@ def test_read_ahead_is_bounded():
 
 def test_no_more_is_read_than_needed():
     store = store_of(*[[write(f"k{number:03}", b"x" * 20)] for number in range(100)])
-    store.rows = rows = Counted(store.rows)
+    store.rows = rows = CountingRows(store.rows)
     events = filter(None, store.view().events("default", "a", read_ahead=10))
     assert [next(events).commit_ts for _ in range(10)] == list(range(1, 11))
     # A header, a salt and the value.
@@ -120,14 +120,14 @@ def test_no_more_is_read_than_needed():
 
 
 def test_events_with_many_values_yield_to_other_calls():
-    many = 2 * YIELD_AFTER_ROWS
-    writes = [write(f"k{number:03}") for number in range(many)]
+    count = 2 * YIELD_AFTER_ROWS
+    writes = [write(f"k{number:03}") for number in range(count)]
     store = store_of(*[writes] * 30)
-    store.rows = rows = Counted(store.rows)
+    store.rows = rows = CountingRows(store.rows)
     events_read = []
 
-    def batches(*place):
-        for batch in store.rows.forward(*place):
+    def batches(*arguments):
+        for batch in store.rows.forward(*arguments):
             events_read.append(batch)
             yield [batch]
 

@@ -15,7 +15,7 @@ from statehouse_server.storage.events import _SAMPLE, _WINDOW_MAX, Events
 from statehouse_server.storage.table_rows import MissingRowError
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import Writer, group, mark, write
+from tests.oracle.writing import Writer, group, system_operation, write
 
 
 def store_of(agents):
@@ -25,8 +25,8 @@ def store_of(agents):
     return store
 
 
-def commits_of(view, *scope, **only):
-    return [event.commit_ts for event in view.events(*scope, **only) if event is not None]
+def commits_of(view, *scope, **filters):
+    return [event.commit_ts for event in view.events(*scope, **filters) if event is not None]
 
 
 # Dense, sparse, then nearly dense: the scan strategy changes in between.
@@ -41,9 +41,9 @@ mixed = st.lists(
 def test_each_event_appears_once_in_dense_and_sparse_ranges(agents, first, cut):
     view = store_of(agents).view()
     last = len(agents) - cut
-    wanted = [n for n, agent in enumerate(agents, 1) if agent == "a" and first <= n <= last]
-    assert commits_of(view, "default", "a", first, last) == wanted
-    assert commits_of(view, "default", "a", first, last, newest_first=True) == wanted[::-1]
+    expected = [n for n, agent in enumerate(agents, 1) if agent == "a" and first <= n <= last]
+    assert commits_of(view, "default", "a", first, last) == expected
+    assert commits_of(view, "default", "a", first, last, newest_first=True) == expected[::-1]
 
 
 @given(
@@ -62,7 +62,7 @@ def test_forward_scan_is_the_reverse_of_the_backward_scan(
     store, writer = MemoryStore(), Writer()
     for number, (agents, times) in enumerate(parts):
         if number == forked_after and store.head.commit_ts:
-            fork = mark(Fork("a", store.head.commit_ts), agent="g")
+            fork = system_operation(Fork("a", store.head.commit_ts), agent="g")
             store.apply(group(writer.submit(fork)))
         for time in range(times):
             writes = [
@@ -97,18 +97,18 @@ def test_overscan_after_a_burst_is_bounded_by_its_length(
 
 @pytest.mark.parametrize("scope", [(), ("default",), ("default", "a")])
 @pytest.mark.parametrize("newest_first", [False, True])
-@given(first=st.integers(1, 60), last=st.integers(1, 60), gone=st.integers(1, 60))
-def test_missing_event_is_detected(scope, newest_first, first, last, gone):
+@given(first=st.integers(1, 60), last=st.integers(1, 60), missing=st.integers(1, 60))
+def test_missing_event_is_detected(scope, newest_first, first, last, missing):
     store = store_of("a" * 60)
-    del store.rows.tables[Table.EVENTS][u64(gone)]
+    del store.rows.tables[Table.EVENTS][u64(missing)]
     bounds = {"start_ts": first, "end_ts": last, "newest_first": newest_first}
-    if first <= gone <= last:
-        with pytest.raises(MissingRowError, match=f"commit_ts {gone} is not"):
+    if first <= missing <= last:
+        with pytest.raises(MissingRowError, match=f"commit_ts {missing} is not"):
             commits_of(store.view(), *scope, **bounds)
     else:
         ascending = list(range(first, last + 1))
-        wanted = ascending[::-1] if newest_first else ascending
-        assert commits_of(store.view(), *scope, **bounds) == wanted
+        expected = ascending[::-1] if newest_first else ascending
+        assert commits_of(store.view(), *scope, **bounds) == expected
 
 
 @pytest.mark.parametrize(("first", "last"), [(5, 4), (5, 3), (9, 5), (10, 3), (1, 0)])
@@ -130,13 +130,13 @@ def events_in(database, rows):
     return Events(database, max(rows), None)
 
 
-@pytest.mark.parametrize("gone", range(1, 31))
-def test_event_missing_from_rocksdb_is_detected(database, gone):
-    events = events_in(database, {n: b"%d" % n for n in range(1, 31) if n != gone})
-    with pytest.raises(MissingRowError, match=f"commit_ts {gone} is not"):
+@pytest.mark.parametrize("missing", range(1, 31))
+def test_event_missing_from_rocksdb_is_detected(database, missing):
+    events = events_in(database, {n: b"%d" % n for n in range(1, 31) if n != missing})
+    with pytest.raises(MissingRowError, match=f"commit_ts {missing} is not"):
         list(events.every(1, 30))
-    assert len(list(events.every(1, gone - 1))) == gone - 1
-    assert len(list(events.every(gone + 1, 30))) == 30 - gone
+    assert len(list(events.every(1, missing - 1))) == missing - 1
+    assert len(list(events.every(missing + 1, 30))) == 30 - missing
 
 
 def test_few_large_events_are_held_in_memory_at_once(database):

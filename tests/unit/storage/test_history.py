@@ -7,7 +7,7 @@ from statehouse_server.core.errors import RequestError
 from statehouse_server.core.model import Expectation, Kind, Metadata, ReadRow
 from statehouse_server.core.system_records import Cursor, Fork, Label
 
-from tests.oracle.writing import START_US, delete, expect, mark, version_is, write
+from tests.oracle.writing import START_US, delete, expect, system_operation, version_is, write
 
 
 class TestVersions:
@@ -19,8 +19,8 @@ class TestVersions:
         store.commit(writer.submit(write("j")), writer.submit(delete("k")), at_us=START_US + 9)
         return store
 
-    def shown(self, view, *range_, **more):
-        rows = view.versions("default", "a", "k", *range_, **more)
+    def shown(self, view, *range_, **options):
+        rows = view.versions("default", "a", "k", *range_, **options)
         return [(row.record.commit_ts, row.record.version, row.record.value) for row in rows]
 
     def test_each_version_has_its_commit(self, versioned):
@@ -96,7 +96,7 @@ class TestBlame:
 
     def test_blame_names_the_ancestor_that_set_an_inherited_key(self, store, writer):
         store.commit(writer.submit(write("k", b'{"x":1,"y":1}'), write("j", b"{}")))
-        store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
+        store.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
         store.commit(writer.submit(write("k", b'{"x":1,"y":2}', agent="f")))
         with store.view() as view:
             inherited, own = view.blame("default", "f", fields=True)
@@ -109,8 +109,8 @@ class TestBlame:
 
 
 class TestExplain:
-    def shown(self, view, key="k", **more):
-        rows = view.explain("default", more.pop("agent", "a"), key, **more)
+    def shown(self, view, key="k", **options):
+        rows = view.explain("default", options.pop("agent", "a"), key, **options)
         return [(row.event.commit_ts, row.distance) for row in rows]
 
     @pytest.fixture
@@ -165,7 +165,7 @@ class TestExplain:
             assert rows[0].event.hash == view.chain_hash_at(5)
 
     def test_fork_explains_inherited_values(self, explained, writer):
-        explained.commit(writer.submit(mark(Fork("a", 5), agent="f")))
+        explained.commit(writer.submit(system_operation(Fork("a", 5), agent="f")))
         request = [version_is("k", 1, agent="f")]
         explained.commit(writer.submit(write("own", agent="f"), preconditions=request))
         with explained.view() as view:
@@ -178,13 +178,13 @@ class TestExplain:
 
     def test_explanation_continues_through_a_merge(self, store, writer):
         store.commit(writer.submit(write("goal"), write("other")))
-        store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
+        store.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
         decided = [version_is("goal", 1, agent="f")]
         store.commit(writer.submit(write("k", b"3", agent="f"), preconditions=decided))
         store.commit(writer.submit(write("other", b"4", agent="f")))
         extra = (("merge.source", "f"), ("merge.source_ts", "4"))
-        both = write("k", b"3"), write("other", b"4")
-        store.commit(writer.submit(*both, metadata=Metadata(extra=extra)))
+        operations = write("k", b"3"), write("other", b"4")
+        store.commit(writer.submit(*operations, metadata=Metadata(extra=extra)))
         store.commit(writer.submit(write("x"), preconditions=[version_is("k", 1)]))
         with store.view() as view:
             assert self.shown(view) == [(5, 0), (3, 1), (1, 2)]
@@ -202,7 +202,7 @@ class TestExplain:
 
     def test_system_records_have_values_and_are_not_reads(self, store, writer):
         store.commit(writer.submit(write("k")))
-        label, cursor = mark(Label("l", 1)), mark(Cursor("c", 1))
+        label, cursor = system_operation(Label("l", 1)), system_operation(Cursor("c", 1))
         request = [version_is(label.key, 0), version_is("c", 0, agent=cursor.agent_id)]
         store.commit(writer.submit(write("k", b"2"), label, cursor, preconditions=request))
         with store.view() as view:
@@ -244,7 +244,7 @@ class TestDiff:
 
     def test_a_fork_and_its_parent(self, store, writer):
         store.commit(writer.submit(write("k", b"1"), write("j", b"1")))
-        store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
+        store.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
         store.commit(writer.submit(write("k", b"3", agent="f")), writer.submit(delete("j")))
         with store.view() as view:
             actual = self.shown(view.diff("default", "a", 4, "f", 4))

@@ -27,7 +27,7 @@ def blamed(*values, kinds=None):
 
 
 @pytest.mark.parametrize(
-    ("one", "other"),
+    ("first", "other"),
     [
         (b"1", b"1"),
         (b"1e2", b"100.0"),
@@ -37,9 +37,9 @@ def blamed(*values, kinds=None):
         (b"123456789012345678901234567890", b" 123456789012345678901234567890"),
     ],
 )
-def test_equivalent_json_texts_are_the_same(one, other):
-    assert same(one, other)
-    assert same(other, one)
+def test_equivalent_json_texts_are_the_same(first, other):
+    assert same(first, other)
+    assert same(other, first)
 
 
 def test_different_values_differ():

@@ -33,8 +33,8 @@ class Log:
         self.store = store
         self.writer = writer or Writer()
 
-    def commit(self, *operations, **more):
-        return self.entry([self.writer.submit(*operations, **more)])[0]
+    def commit(self, *operations, **options):
+        return self.entry([self.writer.submit(*operations, **options)])[0]
 
     def entry(self, commands, configuration=None):
         index = self.store.position().index + 1
@@ -269,9 +269,9 @@ class TestCheckpoint:
     def test_prepared_store_has_nothing_left_to_flush(self, store, tmp_path):
         log = Log(store)
         log.commit(*[write(f"k{n:03d}") for n in range(500)])
-        eventually(store.prepare_checkpoint, what="the tables on disk")
-        waiting = "rocksdb.num-entries-active-mem-table"
-        assert {table.property_value(waiting) for table in store._database._tables} == {"0"}
+        eventually(store.prepare_checkpoint, description="the tables on disk")
+        property_name = "rocksdb.num-entries-active-mem-table"
+        assert {table.property_value(property_name) for table in store._database._tables} == {"0"}
 
     def test_power_failure_between_two_table_flushes_leaves_a_consistent_state(
         self, store, tmp_path, monkeypatch
@@ -280,16 +280,16 @@ class TestCheckpoint:
         log = Log(store)
         log.commit(*[write(f"k{n:03d}") for n in range(500)])
         prepared, synced = store.position(), {}
-        really = store._database.sync
+        original = store._database.sync
 
         def sync():
-            really()
+            original()
             synced.update({p.name: p.stat().st_size for p in wal_of(tmp_path / "state")})
 
         monkeypatch.setattr(store._database, "sync", sync)
         only_events = [store._database._tables[Table.EVENTS]]
         monkeypatch.setattr(store._database, "_tables", only_events)
-        eventually(store.prepare_checkpoint, what="the events on disk")
+        eventually(store.prepare_checkpoint, description="the events on disk")
         shutil.copytree(tmp_path / "state", tmp_path / "left")
         for path in wal_of(tmp_path / "left"):
             os.truncate(path, synced.get(path.name, 0))
@@ -400,9 +400,9 @@ class TestCrashDuringInstall:
             store.checkpoint(tmp_path / "copy")
         for step in range(1, 200, 2):
             with failure_context(f"step {step}"):
-                place = tmp_path / str(step)
-                shutil.copytree(tmp_path / "copy", place / "copy")
-                if self._finishes(place, monkeypatch, step):
+                directory = tmp_path / str(step)
+                shutil.copytree(tmp_path / "copy", directory / "copy")
+                if self._finishes(directory, monkeypatch, step):
                     assert step > 10, "an install has more steps than that"
                     return
         pytest.fail("an install takes more steps than were tried")
@@ -413,11 +413,11 @@ class TestCrashDuringInstall:
         left = [step]
 
         def crashing(call):
-            def stepping(*arguments, **more):
+            def stepping(*arguments, **options):
                 left[0] -= 1
                 if left[0] == 0:
                     raise self.Crash
-                return call(*arguments, **more)
+                return call(*arguments, **options)
 
             return stepping
 

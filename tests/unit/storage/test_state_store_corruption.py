@@ -31,7 +31,7 @@ def rows_of(store):
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory):
+def intact_store(tmp_path_factory):
     """A store with SST files and a WAL, and all its rows at each index."""
     path = tmp_path_factory.mktemp("whole")
     writer, known = Writer(), {}
@@ -54,33 +54,37 @@ def files(path, pattern):
 
 
 @pytest.mark.parametrize("pattern", ["*.sst", "*.log", "MANIFEST-*", "CURRENT", "OPTIONS-*"])
-def test_flipped_byte_is_rejected_or_harmless(whole, tmp_path, pattern):
+def test_flipped_byte_is_rejected_or_harmless(intact_store, tmp_path, pattern):
     for seed in range(40):
         random = Random(f"{pattern} {seed}")
-        file = random.choice([file for file in files(whole[0], pattern) if file.stat().st_size])
-        place = random.randrange(file.stat().st_size)
-        with failure_context(f"seed {seed}: {file.name}, byte {place}"):
-            flip_and_open(whole, tmp_path, file.name, place, 1 << random.randrange(8))
+        file = random.choice(
+            [file for file in files(intact_store[0], pattern) if file.stat().st_size]
+        )
+        offset = random.randrange(file.stat().st_size)
+        with failure_context(f"seed {seed}: {file.name}, byte {offset}"):
+            flip_and_open(intact_store, tmp_path, file.name, offset, 1 << random.randrange(8))
 
 
-def test_flip_at_the_start_of_the_last_manifest_record_is_rejected_or_harmless(whole, tmp_path):
+def test_flip_at_the_start_of_the_last_manifest_record_is_rejected_or_harmless(
+    intact_store, tmp_path
+):
     """There, corruption looks most like a torn write."""
-    (file,) = files(whole[0], "MANIFEST-*")
+    (file,) = files(intact_store[0], "MANIFEST-*")
     content = file.read_bytes()
-    place = max(at for at in range(len(content)) if manifest._is_record(content, at))
+    offset = max(at for at in range(len(content)) if manifest._is_record(content, at))
     for bit in range(56):
         with failure_context(f"bit {bit}"):
-            flip_and_open(whole, tmp_path, file.name, place + bit // 8, 1 << bit % 8)
+            flip_and_open(intact_store, tmp_path, file.name, offset + bit // 8, 1 << bit % 8)
 
 
-def flip_and_open(whole, tmp_path, name, place, bits):
-    source, known = whole
+def flip_and_open(intact_store, tmp_path, name, offset, bits):
+    source, known = intact_store
     path = tmp_path / "state"
     shutil.rmtree(path, ignore_errors=True)
     shutil.copytree(source, path)
     file = path / "db-1" / name
     content = bytearray(file.read_bytes())
-    content[place] ^= bits
+    content[offset] ^= bits
     file.write_bytes(content)
     pattern = "*.log" if name.endswith(".log") else name
     try:
@@ -95,14 +99,14 @@ def flip_and_open(whole, tmp_path, name, place, bits):
         pass
 
 
-def test_truncated_wal_gives_an_earlier_state(whole, tmp_path):
-    source, known = whole
-    for kept in (0.2, 0.5, 0.9):
-        path = tmp_path / str(kept)
+def test_truncated_wal_gives_an_earlier_state(intact_store, tmp_path):
+    source, known = intact_store
+    for fraction in (0.2, 0.5, 0.9):
+        path = tmp_path / str(fraction)
         shutil.copytree(source, path)
         log = files(path, "*.log")[0]
         content = log.read_bytes()
-        log.write_bytes(content[: int(len(content) * kept)])
+        log.write_bytes(content[: int(len(content) * fraction)])
         with closing(StateStore(path, now_us=lambda: START_US)) as store:
             index = store.position().index
             assert COMMITS // 2 <= index < COMMITS

@@ -99,13 +99,15 @@ def row(commit_ts):
 
 
 @pytest.mark.parametrize("newest_first", [False, True])
-@given(wanted=st.sets(st.integers(1, COMMITS)), gone=st.sets(st.integers(1, COMMITS), max_size=9))
-def test_present_events_are_found_and_missing_ones_raise(newest_first, wanted, gone):
-    rows = CountedRows(set(range(1, COMMITS + 1)) - gone)
-    numbers = sorted(wanted, reverse=newest_first)
+@given(
+    requested=st.sets(st.integers(1, COMMITS)), missing=st.sets(st.integers(1, COMMITS), max_size=9)
+)
+def test_present_events_are_found_and_missing_ones_raise(newest_first, requested, missing):
+    rows = CountedRows(set(range(1, COMMITS + 1)) - missing)
+    numbers = sorted(requested, reverse=newest_first)
     actual = rows_of(rows, numbers, newest_first=newest_first)
     for commit_ts in numbers:
-        if commit_ts in gone:
+        if commit_ts in missing:
             with pytest.raises(MissingRowError, match=f"commit_ts {commit_ts} is not"):
                 next(actual)
             return
@@ -121,6 +123,6 @@ def test_nearby_events_are_reached_without_a_lookup():
 
 def test_events_far_apart_are_looked_up():
     rows = CountedRows(range(1, COMMITS + 1))
-    wanted = range(1, COMMITS + 1, NEAR_COMMITS + 1)
-    assert all(rows_of(rows, wanted, newest_first=False))
-    assert rows.looked_up == len(wanted)
+    requested = range(1, COMMITS + 1, NEAR_COMMITS + 1)
+    assert all(rows_of(rows, requested, newest_first=False))
+    assert rows.looked_up == len(requested)

@@ -18,7 +18,7 @@ from statehouse_server.rpc.wire.events import event_field
 
 from tests.helpers.chain import check_chain
 from tests.oracle.stores import Dictionaries, OnRocksDB
-from tests.oracle.writing import START_US, Writer, create, delete, group, mark, write
+from tests.oracle.writing import START_US, Writer, create, delete, group, system_operation, write
 
 HOUR_US = 60 * 60 * 1_000_000
 
@@ -31,9 +31,9 @@ class History:
         self.writer = Writer()
         self.now_us = START_US
 
-    def commit(self, *operations, **more):
+    def commit(self, *operations, **options):
         self.now_us += 60_000_000
-        (result,) = self.store.commit(self.writer.submit(*operations, **more), at_us=self.now_us)
+        (result,) = self.store.commit(self.writer.submit(*operations, **options), at_us=self.now_us)
         assert isinstance(result, Committed), result
         return result.commit_ts
 
@@ -65,7 +65,7 @@ def history(request, tmp_path):
 
 
 def test_heartbeats_leave_one_event_and_one_compacted_range(history):
-    history.commit(mark(Rule("a", "", versions=1)))
+    history.commit(system_operation(Rule("a", "", versions=1)))
     history.commit(write("old", agent="keeps"))
     for beat in range(600):
         history.commit(write("heartbeat", str(beat).encode()))
@@ -80,7 +80,7 @@ def test_heartbeats_leave_one_event_and_one_compacted_range(history):
 
 
 def test_reading_trimmed_history_reports_the_earliest_complete_commit(history):
-    history.commit(mark(Rule("", "", versions=1)))
+    history.commit(system_operation(Rule("", "", versions=1)))
     for number in range(5):
         history.commit(write("k", str(number).encode()))
     history.trim()
@@ -109,7 +109,7 @@ def test_reading_trimmed_history_reports_the_earliest_complete_commit(history):
 
 
 def test_full_scan_distinguishes_trimmed_events_from_lost_ones(history):
-    history.commit(mark(Rule("", "", versions=1)))
+    history.commit(system_operation(Rule("", "", versions=1)))
     for number in range(5):
         history.commit(write("k", str(number).encode()))
     history.commit(write("other"), delete("k"))
@@ -134,32 +134,32 @@ def test_full_scan_distinguishes_trimmed_events_from_lost_ones(history):
 
 def test_event_needed_by_another_key_is_kept_without_the_trimmed_value(history):
     history.commit(write("first"))
-    history.commit(mark(Rule("", "", versions=1)))
-    both = history.commit(write("k", b'"secret"'), write("l", b'"stays"'))
+    history.commit(system_operation(Rule("", "", versions=1)))
+    commit_ts = history.commit(write("k", b'"secret"'), write("l", b'"stays"'))
     history.commit(write("k", b'"new"'))
     history.trim()
     rows = [row for table in history.store.tables().values() for row in table.values()]
     assert not any(b"secret" in row for row in rows)
     with history.view() as view:
         check_chain(view)
-        (event,) = [item for item in view.events(start_ts=both, end_ts=both) if item]
+        (event,) = [item for item in view.events(start_ts=commit_ts, end_ts=commit_ts) if item]
         assert [len(event.rows), event.values[1]] == [2, b'"stays"']
 
 
 @pytest.mark.parametrize("need", ["label", "fork", "fork of a fork", "cursor"])
 def test_needed_history_is_kept_until_it_is_no_longer_needed(history, need):
-    history.commit(mark(Rule("", "", versions=1)))
+    history.commit(system_operation(Rule("", "", versions=1)))
     for number in range(6):
         history.commit(write("k", str(number).encode()))
     if need == "label":
-        history.commit(mark(Label("pin/x", 4)))
+        history.commit(system_operation(Label("pin/x", 4)))
     elif need == "cursor":
-        history.commit(mark(Cursor("reader", 3, agent_id="a")))
+        history.commit(system_operation(Cursor("reader", 3, agent_id="a")))
     else:
-        history.commit(mark(Fork("a", 4), agent="f"))
+        history.commit(system_operation(Fork("a", 4), agent="f"))
         if need != "fork":
-            history.commit(mark(Fork("f", 8), agent="g"))
-            history.commit(mark(Removal(), agent="f"))
+            history.commit(system_operation(Fork("f", 8), agent="g"))
+            history.commit(system_operation(Removal(), agent="f"))
     history.trim()
     with history.view() as view:
         check_chain(view)
@@ -170,11 +170,13 @@ def test_needed_history_is_kept_until_it_is_no_longer_needed(history, need):
             followed = view.events("default", "a", 4, complete=True)
             assert [item.values for item in followed if item] == [[b"2"], [b"3"], [b"4"], [b"5"]]
     if need == "label":
-        history.commit(mark(Label("pin/x", 0)))
+        history.commit(system_operation(Label("pin/x", 0)))
     elif need == "cursor":
-        history.commit(mark(Cursor("reader", history.store.store.head.commit_ts, agent_id="a")))
+        history.commit(
+            system_operation(Cursor("reader", history.store.store.head.commit_ts, agent_id="a"))
+        )
     else:
-        history.commit(mark(Removal(), agent="f" if need == "fork" else "g"))
+        history.commit(system_operation(Removal(), agent="f" if need == "fork" else "g"))
     history.trim()
     with history.view() as view:
         check_chain(view)
@@ -185,12 +187,12 @@ def test_needed_history_is_kept_until_it_is_no_longer_needed(history, need):
 
 
 def test_a_label_keeps_its_point_for_the_forks_that_inherited_it(history):
-    history.commit(mark(Rule("", "", versions=1)))
+    history.commit(system_operation(Rule("", "", versions=1)))
     for number in range(6):
         history.commit(write("k", str(number).encode()))
-    history.commit(mark(Label("l", 4)))
-    history.commit(mark(Fork("a", 8), agent="f"))
-    history.commit(mark(Label("l", 6)))
+    history.commit(system_operation(Label("l", 4)))
+    history.commit(system_operation(Fork("a", 8), agent="f"))
+    history.commit(system_operation(Label("l", 6)))
     history.trim()
     with history.view() as view:
         assert view.label("default", "f", "l") == 4
@@ -198,33 +200,33 @@ def test_a_label_keeps_its_point_for_the_forks_that_inherited_it(history):
 
 
 def test_a_recently_removed_fork_can_be_forked(history):
-    history.commit(mark(Rule("", "", versions=1)))
+    history.commit(system_operation(Rule("", "", versions=1)))
     point = history.commit(write("k", b"1"))
-    history.commit(mark(Fork("a", point), agent="f"))
+    history.commit(system_operation(Fork("a", point), agent="f"))
     for value in b"2", b"3":
         history.commit(write("k", value))
     history.trim()
     recent = history.commit(write("own", agent="f"))
-    history.commit(mark(Removal(), agent="f"))
+    history.commit(system_operation(Removal(), agent="f"))
     history.trim(after_us=0)
-    history.commit(mark(Fork("f", recent), agent="g"))
-    history.commit(mark(Removal(), agent="g"))
-    history.commit(mark(Fork("f", recent), agent="g"))
+    history.commit(system_operation(Fork("f", recent), agent="g"))
+    history.commit(system_operation(Removal(), agent="g"))
+    history.commit(system_operation(Fork("f", recent), agent="g"))
     with history.view() as view:
         assert view.get("default", "g", "k").value == b"1"
-    history.commit(mark(Removal(), agent="g"))
+    history.commit(system_operation(Removal(), agent="g"))
     history.trim()
-    assert history.rejected(mark(Fork("a", point), agent="h")).reason == Reason.TRIMMED
+    assert history.rejected(system_operation(Fork("a", point), agent="h")).reason == Reason.TRIMMED
 
 
 def test_merge_base_is_kept_while_a_retained_state_references_it(history):
-    history.commit(mark(Rule("", "", versions=1)))
+    history.commit(system_operation(Rule("", "", versions=1)))
     history.commit(write("k", agent="target"))
     base = history.commit(write("k", b"1"))
-    merged = history.commit(mark(Label("merged/a", base), agent="target"))
+    merged = history.commit(system_operation(Label("merged/a", base), agent="target"))
     newer = history.commit(write("k", b"2"))
     history.trim()
-    history.commit(mark(Label("merged/a", newer), agent="target"))
+    history.commit(system_operation(Label("merged/a", newer), agent="target"))
     history.trim(after_us=0)
     with history.view() as view:
         assert view.get("default", "a", "k", base).value == b"1"
@@ -236,10 +238,10 @@ def test_merge_base_is_kept_while_a_retained_state_references_it(history):
 
 
 def test_the_history_of_a_fork_has_no_trace_of_an_earlier_generation_of_its_parent(history):
-    history.commit(mark(Rule("", "", versions=1)))
+    history.commit(system_operation(Rule("", "", versions=1)))
     history.commit(write("k"))
-    history.commit(mark(Removal()))
-    history.commit(mark(Fork("a", history.commit(write("other"))), agent="f"))
+    history.commit(system_operation(Removal()))
+    history.commit(system_operation(Fork("a", history.commit(write("other"))), agent="f"))
     history.trim()
     with history.view() as view:
         for newest_first in False, True:
@@ -247,7 +249,7 @@ def test_the_history_of_a_fork_has_no_trace_of_an_earlier_generation_of_its_pare
 
 
 def test_a_duration_keeps_every_point_within_it(history):
-    history.commit(mark(Rule("", "", duration_us=3 * HOUR_US)))
+    history.commit(system_operation(Rule("", "", duration_us=3 * HOUR_US)))
     for number in range(240):
         history.commit(write("k", str(number).encode()))
     history.trim(after_us=0)
@@ -260,8 +262,8 @@ def test_a_duration_keeps_every_point_within_it(history):
 
 
 def test_longest_prefix_wins_and_no_rule_keeps_everything(history):
-    history.commit(mark(Rule("", "", versions=1)))
-    history.commit(mark(Rule("a", "keep/")))
+    history.commit(system_operation(Rule("", "", versions=1)))
+    history.commit(system_operation(Rule("a", "keep/")))
     for number in range(3):
         history.commit(write("keep/k", str(number).encode()), write("k"))
     history.trim()
@@ -270,7 +272,7 @@ def test_longest_prefix_wins_and_no_rule_keeps_everything(history):
         with pytest.raises(RequestError, match="no longer kept"):
             view.get("default", "a", "k", at=3)
     assert history.store.store.head.rules == 2
-    history.commit(mark(Rule("a", "keep/", deleted=True)))
+    history.commit(system_operation(Rule("a", "keep/", deleted=True)))
     history.trim()
     assert history.store.store.head.rules == 1
     with history.view() as view, pytest.raises(RequestError, match="no longer kept"):
@@ -278,23 +280,23 @@ def test_longest_prefix_wins_and_no_rule_keeps_everything(history):
 
 
 def test_label_or_fork_at_a_trimmed_point_is_rejected(history):
-    history.commit(mark(Rule("", "", versions=1)))
+    history.commit(system_operation(Rule("", "", versions=1)))
     for number in range(5):
         history.commit(write("k", str(number).encode()))
-    history.commit(mark(Label("kept", 4)))
+    history.commit(system_operation(Label("kept", 4)))
     history.trim()
     for item, agent in [(Label("l", 3), "a"), (Fork("a", 3), "f")]:
-        result = history.rejected(mark(item, agent=agent))
+        result = history.rejected(system_operation(item, agent=agent))
         assert (result.reason, result.earliest) == (Reason.TRIMMED, 6)
-    history.commit(mark(Label("l", 4)))
-    history.commit(mark(Fork("a", 4), agent="f"))
+    history.commit(system_operation(Label("l", 4)))
+    history.commit(system_operation(Fork("a", 4), agent="f"))
     with history.view() as view:
         assert view.get("default", "f", "k").value == b"2"
 
 
 def test_time_within_trimmed_events_resolves_to_retained_history(history):
     history.commit(write("notes"))
-    history.commit(mark(Rule("", "hb", versions=1)))
+    history.commit(system_operation(Rule("", "hb", versions=1)))
     for _ in range(100):
         history.commit(write("hb"))
     at_us = history.now_us - 50 * 60_000_000
@@ -310,11 +312,11 @@ def test_time_within_trimmed_events_resolves_to_retained_history(history):
 def test_timestamp_shared_with_a_retained_event_is_resolved(history):
     at_us, writer = history.now_us, history.writer
     for _ in range(2):
-        both = writer.submit(write("notes")), writer.submit(write("hb", agent="beat"))
-        history.store.commit(*both, at_us=history.now_us)
+        submissions = writer.submit(write("notes")), writer.submit(write("hb", agent="beat"))
+        history.store.commit(*submissions, at_us=history.now_us)
         for _ in range(3):
             history.commit(write("hb", agent="beat"))
-    history.commit(mark(Rule("beat", "", versions=1)))
+    history.commit(system_operation(Rule("beat", "", versions=1)))
     again_us = at_us + 3 * 60_000_000
     history.trim()
     with history.view() as view:
@@ -328,7 +330,7 @@ def test_timestamp_shared_with_a_retained_event_is_resolved(history):
 
 def test_explanations_report_trimmed_commits(history):
     history.commit(write("first"))
-    history.commit(mark(Rule("", "", versions=1)))
+    history.commit(system_operation(Rule("", "", versions=1)))
     cause = history.commit(write("plan"))
     history.commit(write("plan"))
     history.commit(write("result"), metadata=Metadata(caused_by=(cause,)))
@@ -340,7 +342,7 @@ def test_explanations_report_trimmed_commits(history):
 
 def test_deleted_key_stays_deleted_and_its_versions_continue(history):
     history.commit(write("first"))
-    history.commit(mark(Rule("", "", versions=1)))
+    history.commit(system_operation(Rule("", "", versions=1)))
     history.commit(write("k"))
     history.commit(delete("k"))
     history.trim()
@@ -354,10 +356,10 @@ def test_deleted_key_stays_deleted_and_its_versions_continue(history):
 
 def test_removed_agent_is_trimmed_after_an_hour(history):
     history.commit(write("first"))
-    history.commit(mark(Rule("", "", versions=3)))
+    history.commit(system_operation(Rule("", "", versions=3)))
     for _ in range(3):
         history.commit(write("k", b'"secret"'))
-    history.commit(mark(Removal()))
+    history.commit(system_operation(Removal()))
     history.trim()
     rows = [row for table in history.store.tables().values() for row in table.values()]
     assert not any(b"secret" in row for row in rows)
@@ -369,8 +371,8 @@ def test_removed_agent_is_trimmed_after_an_hour(history):
 
 def test_skipped_creates_follow_the_rule_of_their_keys(history):
     history.commit(write("keep/k"), write("k"))
-    history.commit(mark(Rule("", "k", versions=1)))
-    history.commit(mark(Rule("", "keep/")))
+    history.commit(system_operation(Rule("", "k", versions=1)))
+    history.commit(system_operation(Rule("", "keep/")))
     for key in ("keep/k", "k"):
         history.commit(create(key))
     history.trim()
@@ -381,18 +383,18 @@ def test_skipped_creates_follow_the_rule_of_their_keys(history):
 
 def test_number_of_rules_is_limited(history, monkeypatch):
     monkeypatch.setattr("statehouse_server.core.limits.RETENTION_RULES_MAX", 2)
-    history.commit(mark(Rule("a")))
-    history.commit(mark(Rule("b")))
-    assert history.rejected(mark(Rule("c"))).reason == Reason.TOO_LARGE
-    history.commit(mark(Rule("b", deleted=True)))
-    history.commit(mark(Rule("c")))
+    history.commit(system_operation(Rule("a")))
+    history.commit(system_operation(Rule("b")))
+    assert history.rejected(system_operation(Rule("c"))).reason == Reason.TOO_LARGE
+    history.commit(system_operation(Rule("b", deleted=True)))
+    history.commit(system_operation(Rule("c")))
 
 
 @pytest.mark.parametrize("scope", [(), (0, "default", "a")], ids=["everything", "an agent"])
 def test_verification_passes_during_concurrent_trimming(history, scope, monkeypatch):
     monkeypatch.setattr("statehouse_server.storage.table_rows.YIELD_AFTER_ROWS", 1)
     history.commit(write("first"))
-    history.commit(mark(Rule("", "", versions=1)))
+    history.commit(system_operation(Rule("", "", versions=1)))
     for pause in range(0, 60, 3):
         for number in range(6):
             history.commit(write("k", str(number).encode()), write(f"l{number % 2}"))
@@ -409,7 +411,7 @@ def test_verification_passes_during_concurrent_trimming(history, scope, monkeypa
 
 def test_verification_passes_when_a_rule_is_set_concurrently(history, monkeypatch):
     monkeypatch.setattr("statehouse_server.storage.table_rows.YIELD_AFTER_ROWS", 1)
-    history.commit(mark(Rule("a", "k", versions=1)))
+    history.commit(system_operation(Rule("a", "k", versions=1)))
     for pause in range(0, 24, 4):
         later = f"l{pause}"
         for number in range(4):
@@ -418,7 +420,7 @@ def test_verification_passes_when_a_rule_is_set_concurrently(history, monkeypatc
         with history.view() as view:
             checks = view.verify()
             rows = [next(checks, None) for _ in range(pause)]
-            history.commit(mark(Rule("a", later, versions=1)))
+            history.commit(system_operation(Rule("a", later, versions=1)))
             history.trim()
             last = [row for row in [*rows, *checks] if row is not None][-1]
             assert not last.fault

@@ -15,7 +15,7 @@ from statehouse_server.storage.table_rows import StoreFailedError
 from tests.helpers.chain import check_chain
 from tests.oracle.paging import in_pages
 from tests.oracle.stores import OnRocksDB
-from tests.oracle.writing import START_US, delete, mark, write
+from tests.oracle.writing import START_US, delete, system_operation, write
 
 
 def keys_of(view, prefix="", at=None):
@@ -117,14 +117,14 @@ def test_a_scope_selects_its_own_events(store, writer):
     store.commit(writer.submit(write("k"), write("k", agent="b"), write("k", namespace="n")))
     store.commit(writer.submit(write("k", agent="b")), writer.submit())
     with store.view() as view:
-        shown = {
+        actual = {
             scope: [(e.commit_ts, [o.agent_id for o in e.operations]) for e in view.events(*scope)]
             for scope in [(None, None), ("default", None), ("default", "a"), ("n", "b")]
         }
-        assert shown[None, None] == [(1, ["a", "b", "a"]), (2, ["b"]), (3, [])]
-        assert shown["default", None] == [(1, ["a", "b"]), (2, ["b"])]
-        assert shown["default", "a"] == [(1, ["a"])]
-        assert shown["n", "b"] == []
+        assert actual[None, None] == [(1, ["a", "b", "a"]), (2, ["b"]), (3, [])]
+        assert actual["default", None] == [(1, ["a", "b"]), (2, ["b"])]
+        assert actual["default", "a"] == [(1, ["a"])]
+        assert actual["n", "b"] == []
         with pytest.raises(ValueError, match="namespace"):
             next(view.events(agent_id="a"))
 
@@ -205,13 +205,14 @@ def test_access_rules_are_read_incrementally(writer, tmp_path):
     with closing(OnRocksDB(tmp_path)) as store:
         access = store.store.access
         assert access() == Access()
-        store.commit(writer.submit(mark(root)), writer.submit(mark(ada)))
+        store.commit(writer.submit(system_operation(root)), writer.submit(system_operation(ada)))
         first = access()
         assert list(first.records.values()) == [ada, root]
         store.commit(writer.submit(write("k")))
         assert access() is first
         store.commit(
-            writer.submit(mark(Revocation("1f"))), writer.submit(mark(User("ada", deleted=True)))
+            writer.submit(system_operation(Revocation("1f"))),
+            writer.submit(system_operation(User("ada", deleted=True))),
         )
         assert access() == Access(5, {"user/root": root, "ban/1f": Revocation("1f")})
         assert access().records["user/root"] is first.records["user/root"]

@@ -15,7 +15,7 @@ from statehouse_server.core.system_records import Cursor, Fork
 from statehouse_server.storage.views import StateView
 
 from tests.oracle.memory_store import EngineView, MemoryStore
-from tests.oracle.writing import Writer, delete, group, mark, transaction, write
+from tests.oracle.writing import Writer, delete, group, system_operation, transaction, write
 
 
 class CountedRows:
@@ -25,35 +25,35 @@ class CountedRows:
         self._rows = rows
         self.count = dict.fromkeys(Table, 0)
         for name in ("get", "first", "last"):
-            setattr(self, name, self._one(getattr(rows, name)))
+            setattr(self, name, self._count_lookup(getattr(rows, name)))
         self.forward, self.backward = self._many(rows.forward), self._many(rows.backward)
         self.get_many = self._many(rows.get_many)
         self.batches = self._in_batches
 
-    def _one(self, ask):
-        def counted(table, key):
+    def _count_lookup(self, lookup):
+        def counting(table, key):
             self.count[table] += 1
-            return ask(table, key)
+            return lookup(table, key)
 
-        return counted
+        return counting
 
     def _many(self, walk):
-        def counted(table, *where):
-            for row in walk(table, *where):
+        def counting(table, *bounds):
+            for row in walk(table, *bounds):
                 self.count[table] += 1
                 yield row
 
-        return counted
+        return counting
 
-    def _in_batches(self, table, *where):
-        for batch in self._rows.batches(table, *where):
+    def _in_batches(self, table, *bounds):
+        for batch in self._rows.batches(table, *bounds):
             self.count[table] += len(batch)
             yield batch
 
-    def spent(self, ask):
+    def rows_read_by(self, query):
         """Returns the number of rows that a query reads."""
         before = sum(self.count.values())
-        result = ask()
+        result = query()
         if hasattr(result, "__next__"):
             list(result)
         return sum(self.count.values()) - before
@@ -79,7 +79,7 @@ def cost_of_a_fork(store, writer):
     """Rows read and written by the commit of a fork."""
     rows = CountedRows(store.rows)
     engine = Engine(EngineView(rows, store.head))
-    fork = writer.submit(mark(Fork("a", store.head.commit_ts), agent="f"))
+    fork = writer.submit(system_operation(Fork("a", store.head.commit_ts), agent="f"))
     (result,) = engine.apply(group(fork), store.index + 1)
     assert result.commit_ts == store.head.commit_ts + 1
     effects = engine.effects()
@@ -100,23 +100,23 @@ def test_historical_read_takes_one_seek(at):
     for versions in (60, 120):
         store, _ = store_of(1, versions)
         rows, view = counted(store)
-        assert rows.spent(lambda: view.get("default", "a", "k00000", at)) == 1  # noqa: B023  # called at once
+        assert rows.rows_read_by(lambda: view.get("default", "a", "k00000", at)) == 1  # noqa: B023  # called at once
 
 
 def test_current_read_takes_two_reads():
     store, _ = store_of(1, 100)
     rows, view = counted(store)
-    assert rows.spent(lambda: view.get("default", "a", "k00000")) == 2
+    assert rows.rows_read_by(lambda: view.get("default", "a", "k00000")) == 2
 
 
 def test_fork_read_takes_one_more_seek_per_ancestor():
     store, writer = store_of(1, 50)
-    store.apply(group(writer.submit(mark(Fork("a", 40), agent="f"))))
-    store.apply(group(writer.submit(mark(Fork("f", 51), agent="g"))))
+    store.apply(group(writer.submit(system_operation(Fork("a", 40), agent="f"))))
+    store.apply(group(writer.submit(system_operation(Fork("f", 51), agent="g"))))
     rows, view = counted(store)
     # The lineage, the erasures of both forks, then the segments.
-    assert rows.spent(lambda: view.get("default", "g", "k00000")) == 3 + 2 + 3
-    assert rows.spent(lambda: view.get("default", "g", "k00000")) == 3
+    assert rows.rows_read_by(lambda: view.get("default", "g", "k00000")) == 3 + 2 + 3
+    assert rows.rows_read_by(lambda: view.get("default", "g", "k00000")) == 3
 
 
 def test_key_listing_cost_is_independent_of_versions():
@@ -124,7 +124,7 @@ def test_key_listing_cost_is_independent_of_versions():
     for versions in (2, 20):
         store, _ = store_of(50, versions)
         rows, view = counted(store)
-        costs.add(rows.spent(lambda: view.keys("default", "a")))  # noqa: B023  # called at once
+        costs.add(rows.rows_read_by(lambda: view.keys("default", "a")))  # noqa: B023  # called at once
     assert costs == {1 + 50 + 1}  # whether the agent was removed since; the keys; the end
 
 
@@ -134,7 +134,7 @@ def test_first_keys_cost_the_same_however_many_follow(reverse):
     for keys in (10, 300):
         store, _ = store_of(keys, 1)
         rows, view = counted(store)
-        costs.add(rows.spent(lambda: islice(view.keys("default", "a", reverse=reverse), 3)))  # noqa: B023  # called at once
+        costs.add(rows.rows_read_by(lambda: islice(view.keys("default", "a", reverse=reverse), 3)))  # noqa: B023  # called at once
     assert len(costs) == 1
 
 
@@ -144,7 +144,7 @@ def test_an_emptied_prefix_costs_nothing():
         store, writer = store_of(keys, 1)
         store.apply(group(writer.submit(*[delete(f"k{number:05}") for number in range(keys)])))
         rows, view = counted(store)
-        costs.add(rows.spent(lambda: view.keys("default", "a", "k")))  # noqa: B023  # called at once
+        costs.add(rows.rows_read_by(lambda: view.keys("default", "a", "k")))  # noqa: B023  # called at once
     assert len(costs) == 1
 
 
@@ -155,18 +155,18 @@ def test_diff_cost_depends_on_keys_and_changes_not_history():
         before = store.head.commit_ts
         store.apply(group(writer.submit(write("k00007", b'"new"'))))
         rows, view = counted(store)
-        costs.add(rows.spent(lambda: view.diff("default", "a", before, "a", before + 1)))  # noqa: B023  # called at once
+        costs.add(rows.rows_read_by(lambda: view.diff("default", "a", before, "a", before + 1)))  # noqa: B023  # called at once
     (cost,) = costs
     assert cost <= 2 * 200 + 8
 
 
 def test_diff_does_not_read_values_shared_by_fork_and_parent():
     store, writer = store_of(200, 5)
-    store.apply(group(writer.submit(mark(Fork("a", store.head.commit_ts), agent="f"))))
+    store.apply(group(writer.submit(system_operation(Fork("a", store.head.commit_ts), agent="f"))))
     store.apply(group(writer.submit(write("k00007", b'"new"', agent="f"))))
     rows, view = counted(store)
     last = store.head.commit_ts
-    rows.spent(lambda: view.diff("default", "a", last, "f", last))
+    rows.rows_read_by(lambda: view.diff("default", "a", last, "f", last))
     assert rows.count[Table.RECORDS] == 2 + 1  # both values, and a seek for the fork's erasures
 
 
@@ -175,7 +175,7 @@ def test_blame_stops_reading_once_all_fields_are_known():
     for number in range(100):
         store.apply(group(writer.submit(write("k", b'{"n":%d}' % number))))
     rows, view = counted(store)
-    rows.spent(lambda: view.blame("default", "a", fields=True))
+    rows.rows_read_by(lambda: view.blame("default", "a", fields=True))
     assert rows.count[Table.RECORDS] <= 4
 
 
@@ -184,7 +184,7 @@ def test_blame_decodes_a_commit_once_for_all_the_keys_it_wrote():
     keys = [write(f"k{number}", b"{}") for number in range(500)]
     store.apply(group(writer.submit(*keys)))
     rows, view = counted(store)
-    rows.spent(lambda: view.blame("default", "a", fields=True))
+    rows.rows_read_by(lambda: view.blame("default", "a", fields=True))
     assert rows.count[Table.EVENTS] == 1
 
 
@@ -207,7 +207,9 @@ def test_blame_does_not_retain_the_values_of_old_versions():
 
 def test_cursor_owner_is_read_without_decoding_operations():
     store, others = MemoryStore(), [write(f"k{number}") for number in range(1000)]
-    created = codec.encode_transaction(transaction(mark(Cursor("c", 0)), *others, sequence=1))
+    created = codec.encode_transaction(
+        transaction(system_operation(Cursor("c", 0)), *others, sequence=1)
+    )
     store.apply(group(codec.encode_submission(Submission(0, 0, created, "ada"))))
     view = store.view()
     assert view.cursor_owner("default", "none") == ""

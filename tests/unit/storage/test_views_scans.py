@@ -11,11 +11,11 @@ from statehouse_server.core.system_records import Fork
 from statehouse_server.storage.table_rows import YIELD_AFTER_BYTES, YIELD_AFTER_ROWS
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import delete, group, mark, version_is, write
+from tests.oracle.writing import delete, group, system_operation, version_is, write
 
 
-def commits_of(view, *scope, **only):
-    return [event.commit_ts for event in view.events(*scope, **only)]
+def commits_of(view, *scope, **filters):
+    return [event.commit_ts for event in view.events(*scope, **filters)]
 
 
 class TestFilters:
@@ -24,11 +24,11 @@ class TestFilters:
         store.commit(writer.submit(write("a/2", agent="b")), writer.submit())
         with store.view() as view:
             for scope in [(None, None), ("default", None)]:
-                shown = [
+                actual = [
                     (event.commit_ts, [operation.key for operation in event.operations])
                     for event in view.events(*scope, prefix="a/")
                 ]
-                assert shown == [(1, ["a/1"]), (3, ["a/2"])]
+                assert actual == [(1, ["a/1"]), (3, ["a/2"])]
             assert commits_of(view, "default", "a", prefix="a/") == [1]
             assert commits_of(view, "default", "a", prefix="c") == []
 
@@ -123,12 +123,12 @@ class TestYields:
     ROWS = 3 * YIELD_AFTER_ROWS
 
     @pytest.fixture
-    def barren(self, writer):
+    def sparse_view(self, writer):
         store = MemoryStore()
         names = [f"k{number:04}" for number in range(self.ROWS)]
         store.apply(group(*[writer.submit(write(name), write("z")) for name in names]))
         store.apply(group(*[writer.submit(delete(name)) for name in names]))
-        store.apply(group(writer.submit(mark(Fork("a", 1), agent="f"))))
+        store.apply(group(writer.submit(system_operation(Fork("a", 1), agent="f"))))
         return store.view()
 
     def yields(self, rows):
@@ -136,26 +136,26 @@ class TestYields:
         actual = list(rows)
         return actual.count(None), len(actual) - actual.count(None)
 
-    def test_over_keys_that_were_deleted(self, barren):
-        assert self.yields(barren.keys("default", "f", "k")) == (2, 1)
-        assert self.yields(barren.keys("default", "a", "k", at=0)) == (3, 0)
+    def test_over_keys_that_were_deleted(self, sparse_view):
+        assert self.yields(sparse_view.keys("default", "f", "k")) == (2, 1)
+        assert self.yields(sparse_view.keys("default", "a", "k", at=0)) == (3, 0)
 
-    def test_over_keys_that_did_not_exist_yet(self, barren):
-        assert self.yields(barren.keys("default", "a", at=0)) == (3, 0)
-        assert self.yields(barren.keys("default", "f")) == (2, 2)
+    def test_over_keys_that_did_not_exist_yet(self, sparse_view):
+        assert self.yields(sparse_view.keys("default", "a", at=0)) == (3, 0)
+        assert self.yields(sparse_view.keys("default", "f")) == (2, 2)
 
-    def test_over_events_out_of_scope(self, barren):
+    def test_over_events_out_of_scope(self, sparse_view):
         # Every prefix includes the fork record.
-        assert self.yields(barren.events("default", None, prefix="none")) == (6, 1)
-        assert self.yields(barren.events("default", "a", prefix="none")) == (6, 0)
-        assert self.yields(barren.events("other")) == (6, 0)
-        assert self.yields(barren.events("default", "a", prefix="z")) == (3, self.ROWS)
+        assert self.yields(sparse_view.events("default", None, prefix="none")) == (6, 1)
+        assert self.yields(sparse_view.events("default", "a", prefix="none")) == (6, 0)
+        assert self.yields(sparse_view.events("other")) == (6, 0)
+        assert self.yields(sparse_view.events("default", "a", prefix="z")) == (3, self.ROWS)
 
-    def test_over_keys_that_do_not_differ(self, barren):
-        last = barren.commit_ts
-        assert self.yields(barren.diff("default", "a", last, "a", 0)) == (3, 1)
+    def test_over_keys_that_do_not_differ(self, sparse_view):
+        last = sparse_view.commit_ts
+        assert self.yields(sparse_view.diff("default", "a", last, "a", 0)) == (3, 1)
         half = self.ROWS
-        assert self.yields(barren.diff("default", "a", half, "a", half)) == (3, 0)
+        assert self.yields(sparse_view.diff("default", "a", half, "a", half)) == (3, 0)
 
     def test_over_versions_that_resolve_no_field(self, writer):
         store = MemoryStore()
@@ -190,7 +190,7 @@ class TestYields:
         last = store.head.commit_ts
         assert self.yields(store.view().diff("default", "a", last, "b", last)) == (2, 0)
 
-    def test_over_a_long_verification(self, barren):
-        yields, rows = self.yields(barren.verify())
+    def test_over_a_long_verification(self, sparse_view):
+        yields, rows = self.yields(sparse_view.verify())
         # Its events, then its records.
         assert (yields, rows) == (6 + 9, 1)

@@ -129,10 +129,10 @@ def test_short_reads_and_writes_are_continued(tmp_path, monkeypatch):
 
 
 def test_os_error_propagates(tmp_path, monkeypatch):
-    def full(*_: object) -> int:
+    def fail_with_enospc(*_: object) -> int:
         raise OSError(errno.ENOSPC, "full")
 
-    monkeypatch.setattr(os, "pwrite", full)
+    monkeypatch.setattr(os, "pwrite", fail_with_enospc)
     with pytest.raises(OSError, match="full"):
         write_durably(RealFiles(), tmp_path / "a", b"1")
     assert not (tmp_path / "a").exists()

@@ -324,12 +324,12 @@ def test_corruption_while_open_is_detected_on_read():
 def test_corruption_leaves_older_generation_untouched():
     disk = Disk(b"last")
     old = disk.segments[-1]
-    kept = disk.files.content(old)
+    original = disk.files.content(old)
     journal = disk.open()
     journal.reset(500, 2)
     journal.close()
     disk.files.close(disk.files.create(old))
-    disk.files.corrupt(old, kept)
+    disk.files.corrupt(old, original)
     disk.flip(disk.last, 60, 2)
     disk.assert_corrupt("the record of entry 500")
     disk.flip(disk.last, 60, 2)

@@ -79,8 +79,8 @@ class Oracle:
     def truncate_from(self, journal: Journal, index: int) -> None:
         self.log = replace(self.log, durable=min(self.log.durable, index - 1))
         journal.truncate_from(index)
-        kept = {i: entry for i, entry in self.log.entries.items() if i < index}
-        self.log = replace(self.log, entries=kept)
+        retained = {i: entry for i, entry in self.log.entries.items() if i < index}
+        self.log = replace(self.log, entries=retained)
 
     def compact_to(self, journal: Journal, index: int) -> None:
         self.log = replace(self.log, cut=index)

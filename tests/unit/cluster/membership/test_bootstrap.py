@@ -24,7 +24,7 @@ class Crash(BaseException):
     """Simulates a crash of a bootstrapping node around one of its identity writes."""
 
 
-class Serving:
+class ServingNode:
     """A bootstrapped node that answers probes, as the Raft thread would."""
 
     def __init__(self, identity, listener):
@@ -95,7 +95,7 @@ class InitialMembers:
             )
         finally:
             directory.close()
-        self.serving.append(Serving(identity, self.listeners[name]))
+        self.serving.append(ServingNode(identity, self.listeners[name]))
         return identity
 
     def wipe(self, name):
@@ -169,8 +169,8 @@ def test_single_node_bootstraps_without_listener(tmp_path):
     formed = bootstrap_cluster(directory, directory.identify("n1"), {"n1": ""}, None, **options)
     assert formed == directory.load()
     assert formed.cluster_id == cluster_id_of(formed.bound_members)
-    again = bootstrap_cluster(directory, formed, {"n1": "", "n2": "h:1"}, None, **options)
-    assert again == formed
+    repeated = bootstrap_cluster(directory, formed, {"n1": "", "n2": "h:1"}, None, **options)
+    assert repeated == formed
     directory.close()
 
 
@@ -215,10 +215,10 @@ def test_bootstrapping_node_answers_probes(make_nodes):
 
 def test_stop_aborts_bootstrap(make_nodes):
     nodes = make_nodes()
-    waiting = nodes.start("n1")
+    future = nodes.start("n1")
     nodes.stop.set()
     with pytest.raises(BootstrapStoppedError, match="no response yet"):
-        result(waiting)
+        result(future)
 
 
 def test_timeout_aborts_bootstrap(make_nodes):
@@ -284,11 +284,11 @@ def test_data_directory_lost_during_bootstrap_fails_with_advice(make_nodes):
         directory = DataDirectory.open(nodes.root / name)
         directory.store(Identity(name=name, uuid=uuids[name], bound_members=bound))
         directory.close()
-    forming = [nodes.start(name) for name in nodes.listed]
+    futures = [nodes.start(name) for name in nodes.listed]
     # The first node to detect the conflict exits, and the others may then wait indefinitely.
-    eventually(lambda: any(future.done() for future in forming))
+    eventually(lambda: any(future.done() for future in futures))
     nodes.stop.set()
-    errors = [future.exception(DEADLINE_S) for future in forming]
+    errors = [future.exception(DEADLINE_S) for future in futures]
     assert all(isinstance(error, BootstrapError | BootstrapStoppedError) for error in errors)
     messages = [str(error) for error in errors if isinstance(error, BootstrapError)]
     assert messages

@@ -35,7 +35,8 @@ def test_restored_copy_stops_with_safe_advice(
     data, copy = cluster.directory / name, tmp_path / "copy"
     state = data / "state" / "words.json"
     eventually(
-        lambda: state.exists() and WordList(state).words == ["first"], what="the state on disk"
+        lambda: state.exists() and WordList(state).words == ["first"],
+        description="the state on disk",
     )
     if while_running:
         # Like a volume snapshot: the copy has all boot IDs but lacks later entries.
@@ -48,18 +49,18 @@ def test_restored_copy_stops_with_safe_advice(
     for number in range(5):
         cluster.commit(f"acknowledged{number}")
     words = cluster.leader().machine.words
-    eventually(lambda: cluster.nodes[name].machine.words == words, what="catch-up")
+    eventually(lambda: cluster.nodes[name].machine.words == words, description="catch-up")
     cluster.kill(name)
     leader = cluster.leader().name
     other = next(node for node in cluster.nodes if node != leader)
     # The next leader must detect the rollback without asking the previous one.
     cluster.nodes[leader].consensus.transfer(other)
-    eventually(lambda: cluster.leader().name == other, what="another leader")
+    eventually(lambda: cluster.leader().name == other, description="another leader")
     shutil.rmtree(data)
     shutil.copytree(copy, data)
     for expected in (StaleDataDirectoryError, StartupError):
         restored = cluster.start(name)
-        eventually(lambda node=restored: node.faults, what=f"{name} stops")
+        eventually(lambda node=restored: node.faults, description=f"{name} stops")
         assert isinstance(restored.faults[0], expected)
         assert "is an older copy" in str(restored.faults[0])
         assert f"remove {name} from the cluster" in str(restored.faults[0])
@@ -81,10 +82,10 @@ def test_copy_of_leader_is_detected_by_missing_entries(cluster: Cluster, tmp_pat
     for number in range(5):
         cluster.commit(f"acknowledged{number}")
     others = [node.machine for node in cluster.nodes.values() if node is not leader]
-    eventually(lambda: all(machine.words[5:] for machine in others), what="catch-up")
+    eventually(lambda: all(machine.words[5:] for machine in others), description="catch-up")
     cluster.kill(name)
     restored = restore(cluster, name, copy)
-    eventually(lambda: restored.faults, what=f"{name} stops")
+    eventually(lambda: restored.faults, description=f"{name} stops")
     assert "the node acknowledged entry" in str(restored.faults[0])
     cluster.kill(name)
 
@@ -97,13 +98,13 @@ def test_copy_from_single_node_era_does_not_form_second_cluster(tmp_path: Path) 
     cluster.start("n1")
     for name in ("n2", "n3"):
         joiner = cluster.join(name)
-        eventually(lambda joiner=joiner: joiner.consensus._parts, what=f"{name} waits")
+        eventually(lambda joiner=joiner: joiner.consensus._parts, description=f"{name} waits")
         cluster.leader().consensus.add_member(joiner.peer_address, lambda progress: None)
     cluster.settle()
     cluster.kill("n1")
     cluster.commit("on")
     restored = restore(cluster, "n1", tmp_path / "copy")
-    eventually(lambda: restored.faults, what="n1 stops")
+    eventually(lambda: restored.faults, description="n1 stops")
     assert isinstance(restored.faults[0], StaleDataDirectoryError)
     cluster.kill("n1")
     cluster.commit("further")
@@ -121,18 +122,20 @@ def test_second_process_is_rejected_and_logged_on_both_sides(
     second = Node(tmp_path / "elsewhere", name, {**cluster.peers, name: free_addresses(1)[0]})
     message = "two processes are using copies of one data directory"
     others = [node for node in cluster.nodes.values() if node.name != name]
-    eventually(lambda: message in "".join(second.lines), what="the second process logs it")
-    eventually(lambda: message in "".join(others[0].lines), what="a member logs it")
+    eventually(lambda: message in "".join(second.lines), description="the second process logs it")
+    eventually(lambda: message in "".join(others[0].lines), description="a member logs it")
     cluster.commit("on")
     original = cluster.nodes[name]
-    eventually(lambda: original.machine.words[-1] == "on", what="the member keeps replicating")
+    eventually(
+        lambda: original.machine.words[-1] == "on", description="the member keeps replicating"
+    )
     assert not any("lost the connection" in line for line in original.lines)
     second.stop()
 
 
 def test_joined_node_verifies_its_peers(cluster: Cluster) -> None:
     joiner = cluster.join("n4")
-    eventually(lambda: joiner.consensus._parts, what="n4 waits")
+    eventually(lambda: joiner.consensus._parts, description="n4 waits")
     leader = cluster.leader()
     leader.consensus.add_member(joiner.peer_address, lambda progress: None)
 
@@ -141,6 +144,6 @@ def test_joined_node_verifies_its_peers(cluster: Cluster) -> None:
         assert identity is not None
         return leader.consensus.status().uuid in {disk.uuid for disk in identity.peers}
 
-    eventually(has_verified_leader, what="n4 has verified the leader")
+    eventually(has_verified_leader, description="n4 has verified the leader")
     cluster.commit("on")
-    eventually(lambda: joiner.machine.words[-1:] == ["on"], what="n4 has caught up")
+    eventually(lambda: joiner.machine.words[-1:] == ["on"], description="n4 has caught up")

@@ -43,12 +43,12 @@ class Node:
     def code(self, presented, member=N1, acknowledged=NOTHING):
         return self.detector.check(presented, member, ME, acknowledged)[0]
 
-    def answer(self, answer):
-        self.probes.pop()[2](answer)
+    def reply(self, reply):
+        self.probes.pop()[2](reply)
 
     def verify(self, presented, member=N1):
         self.code(presented, member)
-        self.answer(reply(member.uuid, owns_boot=True))
+        self.reply(reply(member.uuid, owns_boot=True))
         assert self.code(presented, member) == ""
 
 
@@ -58,7 +58,7 @@ def test_member_is_accepted_after_its_address_confirms_boot_id():
     address, request, _ = node.probes[0]
     assert (address, request.purpose, request.boot_asked) == ("n1:1", "probe", "a")
     assert request.boots == BootHistory(), "a probe must not reveal boot IDs"
-    node.answer(reply(owns_boot=True))
+    node.reply(reply(owns_boot=True))
     assert node.code(hello("a")) == ""
     assert node.probes == []
     assert Node(node.stored).code(hello("a")) == "", "the boot ID is still known after a restart"
@@ -71,15 +71,15 @@ def test_only_one_probe_per_member_is_in_flight():
     assert len(node.probes) == 1
 
 
-@pytest.mark.parametrize("answer", [reply(owns_boot=False), reply("other UUID", owns_boot=True)])
-def test_process_at_another_address_is_rejected(answer):
+@pytest.mark.parametrize("reply", [reply(owns_boot=False), reply("other UUID", owns_boot=True)])
+def test_process_at_another_address_is_rejected(reply):
     node = Node()
     node.verify(hello("a"))
     for _ in range(3):
         node.code(hello("a", "copy"))
-        node.answer(answer)
+        node.reply(reply)
         assert node.code(hello("a", "copy")) == "two-processes"
-        node.answer(answer)
+        node.reply(reply)
         assert node.code(hello("a")) == "", "the real member is still accepted"
 
 
@@ -87,9 +87,9 @@ def test_impostor_does_not_lock_out_restarted_member():
     node = Node()
     node.verify(hello("a"))
     assert node.code(hello("a", "b")) == "unconfirmed"
-    node.answer(reply(owns_boot=True))
+    node.reply(reply(owns_boot=True))
     assert node.code(hello("a", "impostor")) == "unconfirmed"
-    node.answer(reply(owns_boot=False))
+    node.reply(reply(owns_boot=False))
     assert node.code(hello("a", "b")) == ""
 
 
@@ -97,14 +97,14 @@ def test_failed_probe_confirms_nothing():
     node = Node()
     for _ in range(2):
         assert node.code(hello("a")) == "unconfirmed"
-        node.answer("connection refused")
+        node.reply("connection refused")
     assert node.code(hello()) == "unconfirmed"
 
 
 def test_acknowledgements_before_first_verification_are_ignored():
     node = Node()
     node.code(hello("a", last_index=9), acknowledged=(1, 50))
-    node.answer(reply(owns_boot=True))
+    node.reply(reply(owns_boot=True))
     assert node.code(hello("a", last_index=9), acknowledged=(1, 50)) == ""
 
 
@@ -113,7 +113,7 @@ def test_older_copy_at_registered_address_is_rejected():
     node.verify(hello("a", "b"))
     copy = hello("a", "c")
     node.code(copy)
-    node.answer(reply(owns_boot=True))
+    node.reply(reply(owns_boot=True))
     code, text = node.detector.check(copy, N1, ME, NOTHING)
     assert code == "old-copy"
     assert "different boot ID for start 2" in text
@@ -129,7 +129,7 @@ def test_copy_of_running_node_is_detected_by_missing_entries(is_stored):
         node = Node(node.stored)
     copy = hello("a", "b")
     node.code(copy)
-    node.answer(reply(owns_boot=True))
+    node.reply(reply(owns_boot=True))
     assert node.code(copy, acknowledged=NOTHING if is_stored else (1, 10)) == "old-copy"
     intact = msgspec.structs.replace(copy, boots=BootHistory(2, ("a", "b"), 1, 10))
     assert node.code(intact) == ""

@@ -11,27 +11,27 @@ import pytest
 from statehouse_cluster.network import certificates
 from statehouse_cluster.network.certificates import CertificateError, NodeCertificates
 
-from tests.helpers.certificates import Authority
+from tests.helpers.certificates import CertificateAuthority
 
 
 @pytest.fixture
-def ca(tmp_path: Path) -> Authority:
-    return Authority(tmp_path)
+def ca(tmp_path: Path) -> CertificateAuthority:
+    return CertificateAuthority(tmp_path)
 
 
-def other_ca(ca: Authority) -> Path:
+def other_ca(ca: CertificateAuthority) -> Path:
     directory = ca.store("n1", ca.make("node/n1"))
-    (directory / "ca.crt").write_bytes(Authority(ca.directory).pair.certificate)
+    (directory / "ca.crt").write_bytes(CertificateAuthority(ca.directory).pair.certificate)
     return directory
 
 
-def other_key(ca: Authority) -> Path:
+def other_key(ca: CertificateAuthority) -> Path:
     directory = ca.store("n1", ca.make("node/n1"))
     (directory / "node.key").write_bytes(ca.make("node/n1").key)
     return directory
 
 
-def readable_key(ca: Authority) -> Path:
+def readable_key(ca: CertificateAuthority) -> Path:
     directory = ca.store("n1", ca.make("node/n1"))
     (directory / "node.key").chmod(0o644)
     return directory
@@ -60,14 +60,14 @@ INVALID_FILES = {
 
 
 @pytest.mark.parametrize("case", INVALID_FILES)
-def test_invalid_files_are_rejected_with_advice(ca: Authority, case: str) -> None:
+def test_invalid_files_are_rejected_with_advice(ca: CertificateAuthority, case: str) -> None:
     make, reason = INVALID_FILES[case]
     with pytest.raises(CertificateError, match=reason):
         NodeCertificates(make(ca), "n1", ["127.0.0.1"], print, print)
 
 
 def test_unreadable_files_report_permission_error(
-    ca: Authority, monkeypatch: pytest.MonkeyPatch
+    ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = ca.store("n1", ca.make("node/n1"))
 
@@ -92,7 +92,9 @@ def advance_clock(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     return forward
 
 
-def test_changed_files_are_reloaded(ca: Authority, advance_clock: Callable[[], None]) -> None:
+def test_changed_files_are_reloaded(
+    ca: CertificateAuthority, advance_clock: Callable[[], None]
+) -> None:
     lines: list[str] = []
     directory = ca.store("n1", ca.make("node/n1"))
     node = NodeCertificates(directory, "n1", [], lines.append, lines.append)
@@ -107,7 +109,9 @@ def test_changed_files_are_reloaded(ca: Authority, advance_clock: Callable[[], N
     assert lines == [f"loaded the new certificates in {directory}"]
 
 
-def test_failed_reload_is_retried(ca: Authority, advance_clock: Callable[[], None]) -> None:
+def test_failed_reload_is_retried(
+    ca: CertificateAuthority, advance_clock: Callable[[], None]
+) -> None:
     lines: list[str] = []
     directory = ca.store("n1", ca.make("node/n1"))
     node = NodeCertificates(directory, "n1", [], lines.append, lines.append)
@@ -123,7 +127,7 @@ def test_failed_reload_is_retried(ca: Authority, advance_clock: Callable[[], Non
 
 @pytest.mark.parametrize("text", [b"", b"half a certificate"])
 def test_invalid_files_keep_previous_certificates_in_use(
-    ca: Authority,
+    ca: CertificateAuthority,
     advance_clock: Callable[[], None],
     text: bytes,
 ) -> None:
@@ -147,7 +151,7 @@ def test_invalid_files_keep_previous_certificates_in_use(
 
 
 def test_group_readable_key_is_accepted_only_if_owned_by_root(
-    ca: Authority,
+    ca: CertificateAuthority,
 ) -> None:
     directory = ca.store("n1", ca.make("node/n1"))
     (directory / "node.key").chmod(0o640)
@@ -159,7 +163,7 @@ def test_group_readable_key_is_accepted_only_if_owned_by_root(
 
 
 def test_warns_30_7_and_1_days_before_expiry(
-    ca: Authority, advance_clock: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+    ca: CertificateAuthority, advance_clock: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     warnings: list[str] = []
     directory = ca.store("n1", ca.make("node/n1", days=40))

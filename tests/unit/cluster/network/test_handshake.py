@@ -110,9 +110,9 @@ def test_hello_without_feature_level_is_below_every_level():
 
 
 def test_oversized_hello_is_neither_encoded_nor_decoded():
-    many = tuple(Member("n" * 4000, "", "", "") for _ in range(20))
+    members = tuple(Member("n" * 4000, "", "", "") for _ in range(20))
     with pytest.raises(WireError, match="exceeds the limit"):
-        encode_reply(change(ME, members=many))
+        encode_reply(change(ME, members=members))
     with pytest.raises(WireError):
         decode_hello(bytes(HELLO_BYTES_MAX + 1))
 

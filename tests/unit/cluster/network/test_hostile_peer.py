@@ -118,7 +118,8 @@ def test_non_member_can_only_probe(cluster: Cluster) -> None:
     removed = next(name for name in cluster.nodes if name != cluster.leader().name)
     cluster.leader().consensus.remove_member(removed)
     eventually(
-        lambda: cluster.nodes[removed].consensus.status().role is Role.REMOVED, what="removed"
+        lambda: cluster.nodes[removed].consensus.status().role is Role.REMOVED,
+        description="removed",
     )
     for address in cluster.peers.values():
         for hello in hellos(probe(address, OUTSIDER, 5)):
@@ -131,7 +132,7 @@ def test_non_member_can_only_probe(cluster: Cluster) -> None:
 
 def test_joining_node_survives_forged_peers_and_can_still_be_added(cluster: Cluster) -> None:
     newcomer = cluster.join("n4")
-    eventually(lambda: newcomer.consensus._parts, what="n4 has started")
+    eventually(lambda: newcomer.consensus._parts, description="n4 has started")
     address = newcomer.peer_address
     forged = Hello("raft", "caller", "f" * 32, "no cluster", "127.0.0.1:9", "")
     for _, payload in itertools.chain(extreme_messages(1), extreme_appends(1, 0)):
@@ -141,7 +142,8 @@ def test_joining_node_survives_forged_peers_and_can_still_be_added(cluster: Clus
     for hello in hellos(probe(address, OUTSIDER, 5)):
         send_after_hello(address, hello, VOTE)
     eventually(
-        lambda: not newcomer.consensus.call(lambda engine: engine.guests()), what="disconnects"
+        lambda: not newcomer.consensus.call(lambda engine: engine.guests()),
+        description="disconnects",
     )
 
     def add() -> bool:
@@ -151,20 +153,20 @@ def test_joining_node_survives_forged_peers_and_can_still_be_added(cluster: Clus
             return True
         return False
 
-    eventually(add, what="n4 is added")
+    eventually(add, description="n4 is added")
     cluster.commit("after")
-    eventually(lambda: newcomer.machine.words[-1:] == ["after"], what="n4 follows")
+    eventually(lambda: newcomer.machine.words[-1:] == ["after"], description="n4 follows")
 
 
 def test_bootstrap_succeeds_despite_forged_hellos(tmp_path: Path) -> None:
     peers = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
     first = Node(tmp_path, "n1", peers)
-    eventually(lambda: _is_served(peers["n1"]), what="n1 answers")
+    eventually(lambda: _is_served(peers["n1"]), description="n1 answers")
     for hello in hellos(probe(peers["n1"], OUTSIDER, 5)):
         reply = send_after_hello(peers["n1"], hello, VOTE)
         assert reply is None or not reply.ok or hello.purpose == "probe", hello
     second = Node(tmp_path, "n2", peers)
-    eventually(lambda: first.leads or second.leads, what="a leader")
+    eventually(lambda: first.leads or second.leads, description="a leader")
     for node in (first, second):
         node.stop()
         assert node.faults == []

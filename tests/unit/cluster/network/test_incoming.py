@@ -9,9 +9,9 @@ from tests.helpers.peers import Peer, raw_link, until
 @pytest.fixture
 def peers():
     """A receiver that holds messages, and the sender."""
-    both = Peer("b"), Peer("a")
-    yield both
-    for peer in both:
+    peers = Peer("b"), Peer("a")
+    yield peers
+    for peer in peers:
         peer.close()
 
 

@@ -309,12 +309,12 @@ def test_node_does_not_connect_to_itself(peers):
     peer.links.dial("b", peer.address)
     until(lambda: peer.rejections, peer)
     assert peer.rejections[0] == ("b", "wrong-name")
-    alone = socket.socket()
-    alone.bind(("127.0.0.1", 0))
-    alone.connect(alone.getsockname())
-    assert is_connected_to_itself(alone)
-    alone.close()
-    assert not is_connected_to_itself(alone)
+    unconnected = socket.socket()
+    unconnected.bind(("127.0.0.1", 0))
+    unconnected.connect(unconnected.getsockname())
+    assert is_connected_to_itself(unconnected)
+    unconnected.close()
+    assert not is_connected_to_itself(unconnected)
 
 
 def test_listener_survives_descriptor_exhaustion(peers, sockets):
@@ -404,16 +404,16 @@ def is_closed_after_hello(connection):
 
 def test_connect_timeout(peers, sockets):
     peer = peers("a")
-    full = socket.socket()
-    full.bind(("127.0.0.1", 0))
-    full.listen(0)
-    sockets.append(full)
+    backlogged = socket.socket()
+    backlogged.bind(("127.0.0.1", 0))
+    backlogged.listen(0)
+    sockets.append(backlogged)
     for _ in range(4):  # Overflow the backlog, so that the kernel ignores further connects.
         hanging = socket.socket()
         hanging.setblocking(False)
-        hanging.connect_ex(full.getsockname())
+        hanging.connect_ex(backlogged.getsockname())
         sockets.append(hanging)
-    peer.links.dial("b", f"127.0.0.1:{full.getsockname()[1]}")
+    peer.links.dial("b", f"127.0.0.1:{backlogged.getsockname()[1]}")
     for _ in range(3):
         peer.turn()
     peer.ahead_s += 1.5

@@ -18,9 +18,9 @@ def poller():
 
 @pytest.fixture
 def pair():
-    ends = socket.socketpair()
-    yield ends
-    for end in ends:
+    sockets = socket.socketpair()
+    yield sockets
+    for end in sockets:
         end.close()
 
 

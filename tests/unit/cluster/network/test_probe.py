@@ -40,12 +40,12 @@ def served():
 
 
 @contextlib.contextmanager
-def answering(data, *, then_close=True):
+def replying_listener(data, *, then_close=True):
     """A listener that answers one connection with these bytes; yields its address."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         done = threading.Event()
 
-        def answer():
+        def respond():
             connection, _ = listener.accept()
             with connection:
                 connection.recv(65536)
@@ -54,7 +54,7 @@ def answering(data, *, then_close=True):
                 if not then_close:
                     done.wait(10)
 
-        thread = threading.Thread(target=answer)
+        thread = threading.Thread(target=respond)
         thread.start()
         yield f"127.0.0.1:{listener.getsockname()[1]}"
         done.set()
@@ -109,7 +109,7 @@ def test_unusable_address_raises_probe_error(address, outsider):
     ],
 )
 def test_invalid_reply_raises_probe_error(data, message, outsider):
-    with answering(data) as address, pytest.raises(ProbeError, match=message):
+    with replying_listener(data) as address, pytest.raises(ProbeError, match=message):
         probe(address, outsider, 5.0)
 
 
@@ -118,12 +118,18 @@ def test_data_after_reply_raises_probe_error(outsider):
     reply = frame(encode_reply(peer.admit(outsider)))
     peer.close()
     for extra in (b"\0", frame(encode_hello(outsider))):
-        with answering(reply + extra) as address, pytest.raises(ProbeError, match="unexpected"):
+        with (
+            replying_listener(reply + extra) as address,
+            pytest.raises(ProbeError, match="unexpected"),
+        ):
             probe(address, outsider, 5.0)
 
 
 def test_timeout_raises_probe_error(outsider):
-    with answering(b"", then_close=False) as address, pytest.raises(ProbeError, match="timed out"):
+    with (
+        replying_listener(b"", then_close=False) as address,
+        pytest.raises(ProbeError, match="timed out"),
+    ):
         probe(address, outsider, 0.2)
 
 

@@ -16,17 +16,17 @@ from statehouse_cluster.network.incoming import PENDING_MAX
 from statehouse_cluster.network.probe import ProbeError, open_stream, probe
 from statehouse_cluster.network.wire import frame
 
-from tests.helpers.certificates import Authority
+from tests.helpers.certificates import CertificateAuthority
 from tests.helpers.peers import Peer, linked, until
 
 
 @pytest.fixture
-def ca(tmp_path: Path) -> Authority:
-    return Authority(tmp_path)
+def ca(tmp_path: Path) -> CertificateAuthority:
+    return CertificateAuthority(tmp_path)
 
 
 @pytest.fixture
-def make(ca: Authority) -> Iterator[Callable[..., Peer]]:
+def make(ca: CertificateAuthority) -> Iterator[Callable[..., Peer]]:
     """Create peers with their own certificates, or with that of the node named `certificate`."""
     with contextlib.ExitStack() as stack:
 
@@ -56,16 +56,16 @@ def test_nodes_exchange_messages_of_any_size(make: Callable[..., Peer]) -> None:
     sizes = [1, 300, 16 * 1024, 3_000_000, 2]
     for size_bytes in sizes:
         assert a.links.send("b", message(size_bytes))
-    until(lambda: len(b.messages) == len(sizes), a, b, what="all messages")
+    until(lambda: len(b.messages) == len(sizes), a, b, description="all messages")
     arrived: list[Any] = [sent["entries"] for _, sent in b.messages]
     assert [len(entries[0][0]) - 1 for entries in arrived] == sizes
 
 
-def test_snapshot_stream_is_encrypted(make: Callable[..., Peer], ca: Authority) -> None:
+def test_snapshot_stream_is_encrypted(make: Callable[..., Peer], ca: CertificateAuthority) -> None:
     a = make("a")
     hello = a.hello(purpose="snapshot", name="b", uuid="uuid-b", target_name="a")
     fetched = in_thread(lambda: open_stream(a.address, hello, 5, ca.node("b")))
-    until(fetched.done, a, what="an answer to the hello")
+    until(fetched.done, a, description="an answer to the hello")
     follower, reply = fetched.result()
     leader, _ = a.fetchers[0]
     assert reply.ok
@@ -91,7 +91,7 @@ INVALID_CLIENTS = {
 
 @pytest.mark.parametrize("case", INVALID_CLIENTS)
 def test_invalid_client_is_rejected_and_logged(
-    make: Callable[..., Peer], ca: Authority, tmp_path: Path, case: str
+    make: Callable[..., Peer], ca: CertificateAuthority, tmp_path: Path, case: str
 ) -> None:
     a = make("a")
     kind, reason = INVALID_CLIENTS[case]
@@ -99,7 +99,7 @@ def test_invalid_client_is_rejected_and_logged(
     contexts = {
         "old": lambda: ca.context(ca.make("node/b"), **old),
         "none": lambda: ca.context(None),
-        "foreign": lambda: ca.context(Authority(tmp_path).make("node/b")),
+        "foreign": lambda: ca.context(CertificateAuthority(tmp_path).make("node/b")),
         "expired": lambda: ca.context(ca.make("node/b", age_days=9, days=2)),
         "user": lambda: ca.context(ca.make("user/b", hosts=())),
         "node": lambda: ca.context(ca.make("node/c")),
@@ -117,22 +117,22 @@ def test_invalid_client_is_rejected_and_logged(
         return b""
 
     response = in_thread(send_hello)
-    until(response.done, a, what="the connection closes")
+    until(response.done, a, description="the connection closes")
     assert response.result() == b"" or kind is None  # A plaintext client receives the TLS alert.
-    until(lambda: a.reports, a, what="a log line")
+    until(lambda: a.reports, a, description="a log line")
     assert reason in a.reports[0]
     assert not a.links._incoming._links.keys()
 
 
 def test_open_link_closes_when_its_ca_is_removed(
-    make: Callable[..., Peer], ca: Authority, monkeypatch: pytest.MonkeyPatch
+    make: Callable[..., Peer], ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("statehouse_cluster.network.certificates._CHECK_INTERVAL_S", 0.0)
     a, b = make("a"), make("b")
     linked(a, b)
-    successor = Authority(ca.directory)
+    successor = CertificateAuthority(ca.directory)
 
-    def trust(node: str, *cas: Authority) -> None:
+    def trust(node: str, *cas: CertificateAuthority) -> None:
         certificates = b"".join(trusted.pair.certificate for trusted in cas)
         (ca.directory / node / "ca.crt").write_bytes(certificates)
 
@@ -151,29 +151,34 @@ def test_open_link_closes_when_its_ca_is_removed(
     # a stops trusting the CA of b's certificate, as it would after a key compromise.
     successor.store("a", successor.make("node/a"))
     reload(a)
-    until(lambda: b.disconnected, a, b, what="the link closes")
-    until(lambda: any("failed verification" in line for line in a.reports), a, b, what="an error")
+    until(lambda: b.disconnected, a, b, description="the link closes")
+    until(
+        lambda: any("failed verification" in line for line in a.reports),
+        a,
+        b,
+        description="an error",
+    )
     assert not a.links._incoming._links.keys()
     successor.store("b", successor.make("node/b"))
     reload(b)
-    until(lambda: a.links._incoming._links.keys(), a, b, what="a new link")
+    until(lambda: a.links._incoming._links.keys(), a, b, description="a new link")
     assert not a.closed_by
 
 
 def test_dialer_rejects_certificate_of_another_node(make: Callable[..., Peer]) -> None:
     a, b = make("a"), make("b", certificate="c")
     a.dial(b)
-    until(lambda: a.reports, a, b, what="an error")
+    until(lambda: a.reports, a, b, description="an error")
     assert "has the certificate of node c" in a.reports[0]
     assert not a.links.connected
 
 
 def test_probe_rejects_name_that_differs_from_certificate(
-    make: Callable[..., Peer], ca: Authority
+    make: Callable[..., Peer], ca: CertificateAuthority
 ) -> None:
     impostor = make("b", certificate="c")
     probed = in_thread(lambda: probe(impostor.address, impostor.hello(name="a"), 5, ca.node("a")))
-    until(probed.done, impostor, what="the probe finishes")
+    until(probed.done, impostor, description="the probe finishes")
     with pytest.raises(ProbeError, match="claims to be b, but has the certificate of c"):
         probed.result()
 
@@ -183,7 +188,7 @@ def test_plaintext_peer_is_logged_with_advice(make: Callable[..., Peer]) -> None
     plain = Peer("b")
     with contextlib.closing(plain):
         a.dial(plain)
-        until(lambda: a.reports, a, plain, what="an error")
+        until(lambda: a.reports, a, plain, description="an error")
         assert "is it running without --certs-dir?" in a.reports[0]
 
 
@@ -195,7 +200,9 @@ def test_stalled_handshakes_do_not_block_peers(make: Callable[..., Peer]) -> Non
             a.turn(0)
         linked(a, b)
         a.ahead_s = 60.0
-        until(lambda: len(a.links._incoming._pending) == 0, a, b, what="the handshake timeout")
+        until(
+            lambda: len(a.links._incoming._pending) == 0, a, b, description="the handshake timeout"
+        )
 
 
 def in_thread(job: Callable[[], Any]) -> Future[Any]:

@@ -52,9 +52,9 @@ def test_removal_by_name_records_the_uuid():
 
 def test_removal_does_not_affect_a_later_member_with_the_same_name():
     old = cluster("n1", "n2").after(Change.REMOVE, member("n2"))
-    again = old.after(Change.ADD, member("n2", "a new disk"))
-    assert again.after(Change.REMOVE, member("n2")) == again
-    assert again.removed == ("uuid of n2",)
+    readded = old.after(Change.ADD, member("n2", "a new disk"))
+    assert readded.after(Change.REMOVE, member("n2")) == readded
+    assert readded.removed == ("uuid of n2",)
 
 
 def test_removing_an_unknown_member_changes_nothing():

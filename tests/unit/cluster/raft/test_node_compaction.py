@@ -39,8 +39,10 @@ def limit_window(cluster: RaftCluster, name: str) -> None:
     """Limit the messages in flight to the node to four."""
     links = cluster.nodes["A"]._links
     send = links.send
-    links.is_full = lambda to: to == name and len(cluster.queues["A", name]) >= 4
-    links.send = lambda to, message: not links.is_full(to) and send(to, message)
+    links.is_full = lambda destination: destination == name and len(cluster.queues["A", name]) >= 4
+    links.send = lambda destination, message: (
+        not links.is_full(destination) and send(destination, message)
+    )
 
 
 def fall_behind(cluster: RaftCluster, name: str) -> None:
@@ -164,7 +166,9 @@ def test_erasure_waits_for_a_snapshot_transfer_until_it_ends_or_stalls(cluster, 
             write_and_replicate(cluster, "w")
     else:
         cluster.snapshots["C"].is_broken = False
-        cluster.snapshots["C"].offered = lambda _, got: got == offer or pytest.fail("a second one")
+        cluster.snapshots["C"].offered = lambda _, received: (
+            received == offer or pytest.fail("a second one")
+        )
         cluster.snapshots["C"].incoming = offer
         cluster.settle("ABC", rounds=20)
         assert cluster.data("C") == cluster.data("A")

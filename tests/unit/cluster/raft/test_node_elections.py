@@ -111,8 +111,8 @@ def with_leader():
     cluster.close()
 
 
-def write_long(cluster, name, meanwhile):
-    """Run a tick whose write outlasts an election timeout. `meanwhile` runs before each poll."""
+def write_long(cluster, name, before_poll):
+    """Run a tick whose write outlasts an election timeout, calling `before_poll` each time."""
     engine = cluster.nodes[name]
 
     def offload(work, keep_alive):
@@ -120,7 +120,7 @@ def write_long(cluster, name, meanwhile):
         while cluster.now < ends_at:
             cluster.wait(TIMING.heartbeat_s)
             if is_polling:
-                meanwhile()
+                before_poll()
                 is_polling = keep_alive()
         work()
 
@@ -151,15 +151,15 @@ def test_follower_handles_heartbeats_during_a_long_write(with_leader):
 
 def test_leader_sends_heartbeats_during_a_long_write(with_leader):
     with_leader.write("A", "x" * LONG_BYTES)
-    heard_at = []
+    heartbeat_times = []
 
     def hear():
         if with_leader.queues["A", "B"]:
-            heard_at.append(with_leader.now)
+            heartbeat_times.append(with_leader.now)
             with_leader.queues["A", "B"].clear()
 
     write_long(with_leader, "A", hear)
-    assert len(heard_at) >= 4
+    assert len(heartbeat_times) >= 4
 
 
 def test_single_node_elects_itself_at_once_only_on_first_start():

@@ -8,7 +8,7 @@ from statehouse_cluster.raft.rules import TERM_JUMP_MAX
 
 from tests.simulation.scripted_cluster import RaftCluster
 
-FAR = 10**12
+HUGE = 10**12
 
 
 @pytest.fixture
@@ -43,8 +43,8 @@ def append(cluster, *, previous=None, **fields):
 @pytest.mark.parametrize(
     ("fields", "error"),
     [
-        ({"next_node_idx": FAR}, "acknowledged entry 999999999999, but the log ends at"),
-        ({"x_round": FAR}, "confirmed read round 1000000000000, which was not sent"),
+        ({"next_node_idx": HUGE}, "acknowledged entry 999999999999, but the log ends at"),
+        ({"x_round": HUGE}, "confirmed read round 1000000000000, which was not sent"),
     ],
 )
 def test_invalid_acknowledgement_does_not_stop_the_leader(cluster, fields, error):
@@ -94,13 +94,13 @@ def test_malformed_entry_is_not_stored(cluster, payload):
 
 
 def test_term_jumps_are_bounded_and_members_still_converge(cluster):
-    far = {"type": "x_reject", "x_term": 2**64 - 1}
+    huge_term = {"type": "x_reject", "x_term": 2**64 - 1}
     with pytest.raises(WireError, match="sent term 18446744073709551615"):
-        cluster.nodes["A"].received("unknown", far)
+        cluster.nodes["A"].received("unknown", huge_term)
     assert cluster.nodes["A"].term() == 1
     for _ in range(2):
         with pytest.raises(WireError, match="too far ahead of this node's"):
-            cluster.nodes["A"].received("B", far)
+            cluster.nodes["A"].received("B", huge_term)
     assert cluster.nodes["A"].term() == 1 + 2 * TERM_JUMP_MAX
     for _ in range(2):
         cluster.campaign("A")

@@ -68,7 +68,7 @@ class Pair:
             self.follower.offered("n1", self.leader.offer_for("n2", 0))
             return self.follower.take_fetched()
 
-        directory, _ = eventually(poll, what="the snapshot")
+        directory, _ = eventually(poll, description="the snapshot")
         return (directory / "000001.sst").read_bytes()
 
 

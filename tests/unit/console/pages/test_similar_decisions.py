@@ -28,13 +28,13 @@ def test_only_rare_changes_are_highlighted():
         ]
     )
     assert columns(table) == ["request/", "policy", "tally"]
-    marked = [
+    highlighted = [
         (row.outcome.key, name)
         for row in table
         for name, cell in row.cells.items()
         if cell.is_marked
     ]
-    assert marked == [("decision/5", "policy")]
+    assert highlighted == [("decision/5", "policy")]
     (change,) = table[4].cells["policy"].changes
     assert (change.path, change.before, change.after) == ("limit", 100, 1000)
     assert table[5].cells["policy"].changes == ()

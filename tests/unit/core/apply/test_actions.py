@@ -18,13 +18,13 @@ from tests.oracle.writing import (
     create,
     delete,
     group,
-    mark,
+    system_operation,
     version_is,
     write,
 )
 from tests.unit.core.apply.test_agents import cuts
 
-MOST = 2**63 - 1
+INT64_MAX = 2**63 - 1
 
 
 class History:
@@ -33,8 +33,8 @@ class History:
     def __init__(self):
         self.store, self.writer = MemoryStore(), Writer()
 
-    def commit(self, *operations, **more):
-        return self.store.apply(group(self.writer.submit(*operations, **more)))[0][0]
+    def commit(self, *operations, **options):
+        return self.store.apply(group(self.writer.submit(*operations, **options)))[0][0]
 
     def value(self, key, agent="a"):
         record = self.store.view().get("default", agent, key)
@@ -73,9 +73,9 @@ class TestAppends:
         assert result.versions == (1, 3, 1)
 
     def test_key_written_by_the_same_transaction_counts_as_taken(self, history):
-        taken = "l/0000000000000001-0001"
-        assert results(history.commit(write(taken, b"0"), append("l/"))) == [taken[:-1] + "2"]
-        assert history.value(taken) == b"0"
+        existing = "l/0000000000000001-0001"
+        assert results(history.commit(write(existing, b"0"), append("l/"))) == [existing[:-1] + "2"]
+        assert history.value(existing) == b"0"
 
     def test_append_conflicts_when_all_slots_are_taken(self, history):
         existing = [write(f"l/0000000000000011-{index:04}") for index in range(10_000)]
@@ -100,14 +100,16 @@ class TestSums:
         assert result.versions == (1, 2, 3, 4)
         assert history.value("n") == b"0"
 
-    @pytest.mark.parametrize(("there", "added"), [(MOST, 1), (-MOST - 1, -1), (MOST, MOST)])
-    def test_overflow_is_rejected(self, history, there, added):
-        assert results(history.commit(add("n", there))) == [there]
+    @pytest.mark.parametrize(
+        ("initial", "added"), [(INT64_MAX, 1), (-INT64_MAX - 1, -1), (INT64_MAX, INT64_MAX)]
+    )
+    def test_overflow_is_rejected(self, history, initial, added):
+        assert results(history.commit(add("n", initial))) == [initial]
         rejected = history.commit(write("k"), add("n", added))
         assert rejected.reason == Reason.NOT_A_NUMBER
         assert "64-bit" in rejected.message
         assert history.value("k") is None
-        assert results(history.commit(add("n", 0))) == [there]
+        assert results(history.commit(add("n", 0))) == [initial]
 
     @pytest.mark.parametrize(
         ("kind", "value", "holds"),
@@ -136,7 +138,7 @@ class TestSums:
 
     def test_fork_continues_from_the_inherited_value(self, history):
         history.commit(add("n", 5))
-        history.commit(mark(Fork("a", 1), agent="f"))
+        history.commit(system_operation(Fork("a", 1), agent="f"))
         assert results(history.commit(add("n", 2, agent="f"), add("n", 1))) == [7, 6]
         assert (history.value("n", "f"), history.value("n")) == (b"7", b"6")
 
@@ -154,7 +156,7 @@ def test_increment_after_removal_starts_at_zero_despite_version_gap(history):
         for operations in (
             [write("other"), write("other"), write("other")],
             [add("n", 5), create("k"), append("log/")],
-            [mark(Removal())],
+            [system_operation(Removal())],
             [add("n", 1), create("k"), append("log/")],
             [add("n", 1), create("k"), append("log/")],
         )
@@ -182,7 +184,7 @@ class TestCreations:
 
     def test_inherited_value_skips_the_create(self, history):
         history.commit(write("k", b"1"))
-        history.commit(mark(Fork("a", 1), agent="f"))
+        history.commit(system_operation(Fork("a", 1), agent="f"))
         assert results(history.commit(create("k", b"2", agent="f"))) == [True]
         assert history.value("k", "f") == b"1"
 
@@ -205,11 +207,16 @@ def test_preconditions_check_the_state_before_the_transaction(history):
 
 def test_system_records_can_be_combined_with_actions(history):
     history.commit(write("k"))
-    result = history.commit(mark(Label("before", 1)), append("log/"), create("k"), add("n", 3))
+    result = history.commit(
+        system_operation(Label("before", 1)), append("log/"), create("k"), add("n", 3)
+    )
     assert results(result) == ["log/0000000000000002-0001", True, 3]
     assert [label.name for label in history.store.view().labels("default", "a")] == ["before"]
     rejected = history.commit(
-        mark(Label("after", 1)), add("k", 1), add("log/x", MOST), add("k", MOST)
+        system_operation(Label("after", 1)),
+        add("k", 1),
+        add("log/x", INT64_MAX),
+        add("k", INT64_MAX),
     )
     assert rejected.reason == Reason.NOT_A_NUMBER
     assert [label.name for label in history.store.view().labels("default", "a")] == ["before"]
@@ -244,13 +251,13 @@ class TestRetries:
     def test_retry_returns_the_original_result_and_changes_nothing(self, history):
         history.commit(add("n", 100))
         sent = history.writer.submit(*self.operations())
-        (first, again) = history.store.apply(group(sent, sent))[0]
+        (first, retry) = history.store.apply(group(sent, sent))[0]
         head = history.store.head
         assert results(first) == [
             *("log/0000000000000002-0000", 105, 98, True, "raw/0000000000000002-0007"),
         ]
         assert first.versions == (1, 2, 3, 1, 1, 2, 3, 1)
-        assert first == again == history.store.apply(group(sent))[0][0]
+        assert first == retry == history.store.apply(group(sent))[0][0]
         assert history.store.head == head
 
     def test_retry_returns_the_original_result_after_other_writes(self, history):
@@ -294,10 +301,10 @@ def test_batching_does_not_affect_results_across_fork_generations():
         transactions = [
             [write("k", b"5")],
             [write("z", agent="b"), add("k", 7, agent="b")],
-            [mark(Fork("a", 1), **fork)],
+            [system_operation(Fork("a", 1), **fork)],
             [create("k", **fork), add("k", 1, **fork)],
-            [mark(Removal(), **fork)],
-            [mark(Fork("b", 2), **fork)],
+            [system_operation(Removal(), **fork)],
+            [system_operation(Fork("b", 2), **fork)],
             [add("k", 1, **fork), create("z", **fork), append("l/", **fork)],
         ]
         return [group(writer.submit(*operations)) for operations in transactions]

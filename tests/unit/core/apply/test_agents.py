@@ -14,7 +14,7 @@ from statehouse_server.core.model import Committed
 from statehouse_server.core.system_records import Fork
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import Writer, group, mark, write
+from tests.oracle.writing import Writer, group, system_operation, write
 
 FIRST = agent_key("default", "a")
 
@@ -22,8 +22,8 @@ FIRST = agent_key("default", "a")
 def cuts(length):
     """Every way to split a list of this length into batches."""
     for chosen in itertools.product([False, True], repeat=length - 1):
-        places = [0, *[at for at, cut in enumerate(chosen, 1) if cut], length]
-        yield list(itertools.pairwise(places))
+        boundaries = [0, *[at for at, cut in enumerate(chosen, 1) if cut], length]
+        yield list(itertools.pairwise(boundaries))
 
 
 def log():
@@ -32,12 +32,12 @@ def log():
     operations = [
         [write("k", b"1"), write("k", b"2")],
         [write("k", b"3"), write("j", b"1")],
-        [mark(Fork("a", 1), agent="f")],
+        [system_operation(Fork("a", 1), agent="f")],
         [write("k", b"4")],
         [write("k", b"5", agent="f")],
-        [mark(Fork("f", 3), agent="g")],
+        [system_operation(Fork("f", 3), agent="g")],
         [write("k", agent="g"), write("j", agent="g"), write("k", agent="f")],
-        [mark(Fork("g", 4), agent="h")],
+        [system_operation(Fork("g", 4), agent="h")],
     ]
     return [group(writer.submit(*created)) for created in operations]
 
@@ -100,11 +100,11 @@ def test_plain_agent_needs_no_extra_reads():
     request = []
     get = store.rows.get
 
-    def counted(table, key):
+    def counting_get(table, key):
         request.append(table)
         return get(table, key)
 
-    store.rows.get = counted
+    store.rows.get = counting_get
     ((result, _),) = store.apply(group(writer.submit(write("k")), writer.submit(write("new"))))
     assert isinstance(result, Committed)
     # Two keys, and the number of the agent's events.
@@ -114,7 +114,7 @@ def test_plain_agent_needs_no_extra_reads():
 def test_key_is_indexed_as_live_under_its_writer_only():
     store, writer = MemoryStore(), Writer()
     store.apply(group(writer.submit(write("j"), write("k"))))
-    store.apply(group(writer.submit(mark(Fork("a", 1), agent="f"))))
+    store.apply(group(writer.submit(system_operation(Fork("a", 1), agent="f"))))
     store.apply(group(writer.submit(write("k", agent="f"))))
     live = {names(key) for key in store.rows.tables[Table.LIVE]}
     own = {("default", "a", "j"), ("default", "a", "k"), ("default", "f", "k")}

@@ -230,11 +230,11 @@ def test_batching_does_not_affect_the_rows():
         )
         for n in range(30)
     ]
-    at_once, one_by_one = MemoryStore(), MemoryStore()
+    at_once, unbatched = MemoryStore(), MemoryStore()
     results = at_once.apply(*groups)
-    assert results == [one_by_one.apply(item)[0] for item in groups]
-    assert at_once.head == one_by_one.head
-    assert at_once.rows.tables == one_by_one.rows.tables
+    assert results == [unbatched.apply(item)[0] for item in groups]
+    assert at_once.head == unbatched.head
+    assert at_once.rows.tables == unbatched.rows.tables
 
 
 def test_chain_verifies_and_breaks_on_any_change(store, writer):

@@ -11,7 +11,16 @@ from statehouse_server.core.model import Committed, Expectation, Expiration, Sub
 from statehouse_server.core.system_records import Erasure, Fork, Label, Removal
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import START_US, Writer, delete, expect, group, mark, read_range, write
+from tests.oracle.writing import (
+    START_US,
+    Writer,
+    delete,
+    expect,
+    group,
+    read_range,
+    system_operation,
+    write,
+)
 
 KEYS = ("a", "job/", "job/1", "job/2", "job/3", "job/4", "job0", "z")
 
@@ -30,9 +39,9 @@ def apply(store, *submissions, at_us=START_US):
     return store.apply(group(*submissions, at_us=at_us))[0]
 
 
-def commits(store, writer, *ranges, **more):
+def commits(store, writer, *ranges, **options):
     """Whether a transaction that has read these ranges commits."""
-    result = apply(store, writer.submit(write("out", agent="other"), ranges=ranges), **more)[0]
+    result = apply(store, writer.submit(write("out", agent="other"), ranges=ranges), **options)[0]
     if isinstance(result, Committed):
         return True
     assert result.reason == Reason.CONFLICT
@@ -119,7 +128,7 @@ def test_fork_onto_a_name_read_as_empty_conflicts_but_its_history_does_not(store
     for _ in range(3):
         apply(store, writer.submit(write("job/1")))
     assert commits(store, writer, read_range("job/", agent="f", commit_ts=3))
-    apply(store, writer.submit(mark(Fork("a", 2), agent="f")))
+    apply(store, writer.submit(system_operation(Fork("a", 2), agent="f")))
     assert not commits(store, writer, read_range("job/", agent="f", commit_ts=3))
     read = read_range("job/", agent="f", commit_ts=5)
     # Later writes to the parent do not affect the fork.
@@ -131,7 +140,7 @@ def test_fork_onto_a_name_read_as_empty_conflicts_but_its_history_does_not(store
 
 def test_removal_and_later_writes_conflict(store, writer):
     apply(store, *[writer.submit(write("job/1")) for _ in range(3)])
-    apply(store, writer.submit(mark(Removal())))
+    apply(store, writer.submit(system_operation(Removal())))
     assert not commits(store, writer, read_range("job/", commit_ts=3))
     assert commits(store, writer, read_range("job/", commit_ts=4))
     apply(store, writer.submit(write("elsewhere")))
@@ -142,7 +151,7 @@ def test_removal_and_later_writes_conflict(store, writer):
 
 def test_erasure_conflicts(store, writer):
     apply(store, writer.submit(write("job/1")))
-    apply(store, writer.submit(mark(Erasure(key="job/1"))))
+    apply(store, writer.submit(system_operation(Erasure(key="job/1"))))
     store.apply(group(erases=True))
     assert not commits(store, writer, read_range("job/", commit_ts=1))
 
@@ -150,12 +159,12 @@ def test_erasure_conflicts(store, writer):
 def test_erasure_conflicts_with_reads_of_inheriting_forks(store, writer):
     apply(store, writer.submit(write("job/1")))
     apply(store, writer.submit(write("job/1", agent="other")))
-    apply(store, writer.submit(mark(Fork("a", 1), agent="f")))
-    apply(store, writer.submit(mark(Fork("f", 3), agent="g")))
-    apply(store, writer.submit(mark(Erasure(key="job/1"), agent="other")))
+    apply(store, writer.submit(system_operation(Fork("a", 1), agent="f")))
+    apply(store, writer.submit(system_operation(Fork("f", 3), agent="g")))
+    apply(store, writer.submit(system_operation(Erasure(key="job/1"), agent="other")))
     store.apply(group(erases=True))
     assert commits(store, writer, read_range("job/", agent="g", commit_ts=4))
-    erased = apply(store, writer.submit(mark(Erasure(key="job/1"))))[0].commit_ts
+    erased = apply(store, writer.submit(system_operation(Erasure(key="job/1"))))[0].commit_ts
     store.apply(group(erases=True))
     assert not commits(store, writer, read_range("job/", agent="g", commit_ts=erased - 1))
     assert commits(store, writer, read_range("job/", agent="g", commit_ts=erased))
@@ -163,32 +172,34 @@ def test_erasure_conflicts_with_reads_of_inheriting_forks(store, writer):
 
 def test_many_ranges_of_forks_read_each_erasure_once(store, writer, monkeypatch):
     apply(store, writer.submit(write("job/1")))
-    apply(store, writer.submit(mark(Fork("a", 1), agent="f")))
+    apply(store, writer.submit(system_operation(Fork("a", 1), agent="f")))
     for _ in range(9):
         apply(store, writer.submit(write("job/1", agent="other")))
-        apply(store, writer.submit(mark(Erasure(key="job/1"), agent="other")))
+        apply(store, writer.submit(system_operation(Erasure(key="job/1"), agent="other")))
         store.apply(group(erases=True))
-    looked, first = [], store.rows.first
-    monkeypatch.setattr(store.rows, "first", lambda *place: looked.append(place) or first(*place))
+    seeks, first = [], store.rows.first
+    monkeypatch.setattr(
+        store.rows, "first", lambda *arguments: seeks.append(arguments) or first(*arguments)
+    )
     ranges = [read_range("", agent="f", commit_ts=at) for at in (15, 9, 4, 2, 8, 2)]
     assert commits(store, writer, *ranges)
-    assert len([table for table, _ in looked if table is Table.ERASURES]) < 9 + 6
+    assert len([table for table, _ in seeks if table is Table.ERASURES]) < 9 + 6
 
 
 @pytest.mark.parametrize("label", ["merged/f", 'merged-keys/["f","","x"]'])
 def test_a_merge_fails_if_its_source_was_erased_after_it_was_read(store, writer, label):
     apply(store, writer.submit(write("job/1")))
-    apply(store, writer.submit(mark(Fork("a", 1), agent="f")))
+    apply(store, writer.submit(system_operation(Fork("a", 1), agent="f")))
     apply(store, writer.submit(write("job/2", agent="f")))
 
     def merge(read_at):
         unread = expect("job/2", Expectation.UNCHANGED_SINCE, read_at, agent="t")
-        written = write("job/2", agent="t"), mark(Label(label, 3), agent="t")
+        written = write("job/2", agent="t"), system_operation(Label(label, 3), agent="t")
         return apply(store, writer.submit(*written, preconditions=[unread]))[0]
 
     for source in ("f", "a"):
         read_at = apply(store, writer.submit(write("a", agent="t")))[0].commit_ts
-        apply(store, writer.submit(mark(Erasure(key="job/2"), agent=source)))
+        apply(store, writer.submit(system_operation(Erasure(key="job/2"), agent=source)))
         assert merge(read_at).reason == Reason.OVERLOADED
         store.apply(group(erases=True))
         rejected = merge(read_at)
@@ -199,7 +210,7 @@ def test_a_merge_fails_if_its_source_was_erased_after_it_was_read(store, writer,
 
 def test_labels_do_not_conflict(store, writer):
     apply(store, writer.submit(write("job/1")))
-    apply(store, writer.submit(mark(Label("l", 1))))
+    apply(store, writer.submit(system_operation(Label("l", 1))))
     assert commits(store, writer, read_range("", commit_ts=1))
 
 

@@ -38,8 +38,8 @@ def send(store, created, *, at_us=START_US, born_at=0, acknowledged=0):
     return store.apply(group(encoded, at_us=at_us))[0][0]
 
 
-def once(sequence, *operations, client=1, **more):
-    return transaction(*(operations or [write("k")]), client=client, sequence=sequence, **more)
+def once(sequence, *operations, client=1, **options):
+    return transaction(*(operations or [write("k")]), client=client, sequence=sequence, **options)
 
 
 def age(store, at_us):
@@ -75,8 +75,8 @@ def test_a_conflict_stays_a_conflict(store):
     assert send(store, conflicting).reason == Reason.CONFLICT
     send(store, once(3))
     # The precondition would hold now, but the client already got a conflict.
-    again = send(store, conflicting)
-    assert again.reason == Reason.CONFLICT
+    retry = send(store, conflicting)
+    assert retry.reason == Reason.CONFLICT
     assert store.head.commit_ts == 2
 
 

@@ -18,7 +18,7 @@ from statehouse_server.core.model import (
 from statehouse_server.core.system_records import Fork, Lease
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import START_US, Writer, delete, expect, group, mark, write
+from tests.oracle.writing import START_US, Writer, delete, expect, group, system_operation, write
 
 TTL_US = 5_000_000
 
@@ -33,11 +33,11 @@ class Log:
         submission = self.writer.submit(*operations, preconditions=preconditions)
         return self.store.apply(group(submission, at_us=START_US + after_us))[0][0]
 
-    def end(self, *endings, after_us=0):
-        submission = codec.encode_submission(Submission(0, 0, b"", expirations=endings))
+    def end(self, *expirations, after_us=0):
+        submission = codec.encode_submission(Submission(0, 0, b"", expirations=expirations))
         return self.store.apply(group(submission, at_us=START_US + after_us))[0][0]
 
-    def ends(self):
+    def expirations(self):
         """All expirations that a leader may propose now."""
         timers = self.store.view().timers
         leases = [Expiration(key, lease.renewed_at) for key, lease in timers.leases()]
@@ -52,16 +52,16 @@ def log():
     return Log()
 
 
-def lasting(key, ttl_us=TTL_US, **names):
+def write_with_ttl(key, ttl_us=TTL_US, **names):
     return structs.replace(write(key, **names), ttl_us=ttl_us)
 
 
-def taken(name="lock", agent="a", holder="me"):
-    return mark(Lease(name, holder, TTL_US), agent=agent)
+def acquire(name="lock", agent="a", holder="me"):
+    return system_operation(Lease(name, holder, TTL_US), agent=agent)
 
 
 def returned(name="lock", agent="a"):
-    return mark(Lease(name), agent=agent)
+    return system_operation(Lease(name), agent=agent)
 
 
 def holds(commit_ts, name="lock"):
@@ -75,8 +75,8 @@ def renewed(commit_ts, name="lock"):
 
 class TestValues:
     def test_value_expires_with_an_event_once_log_time_reaches_its_ttl(self, log):
-        log.commit(lasting("k"))
-        (due,) = log.ends()
+        log.commit(write_with_ttl("k"))
+        (due,) = log.expirations()
         assert log.end(due, after_us=TTL_US - 1).versions == ()
         assert log.keys() == ["k"]
         assert log.end(due, after_us=TTL_US) == Committed(2, START_US + TTL_US, (2,))
@@ -85,96 +85,98 @@ class TestValues:
         assert (event.txn_id, event.operations[0].kind) == ("expired", Kind.TOMBSTONE)
 
     def test_duplicate_expiration_is_ignored(self, log):
-        log.commit(lasting("k"))
-        (due,) = log.ends()
+        log.commit(write_with_ttl("k"))
+        (due,) = log.expirations()
         assert log.end(due, due, after_us=TTL_US).versions == (2,)
         assert log.end(due, after_us=TTL_US).versions == ()
         assert log.store.head.commit_ts == 2
 
     @pytest.mark.parametrize("later", [write("k"), delete("k")])
     def test_later_write_without_a_ttl_cancels_the_ttl(self, log, later):
-        log.commit(lasting("k"))
+        log.commit(write_with_ttl("k"))
         log.commit(later)
-        assert log.end(*log.ends(), after_us=TTL_US).versions == ()
+        assert log.end(*log.expirations(), after_us=TTL_US).versions == ()
         assert log.store.count(Table.EXPIRIES) == 0
 
     def test_last_write_of_a_key_in_a_transaction_decides(self, log):
-        log.commit(lasting("k"), write("k"), lasting("j"), lasting("j", 2 * TTL_US))
-        assert [end.number for end in log.ends()] == [START_US + 2 * TTL_US]
+        log.commit(
+            write_with_ttl("k"), write("k"), write_with_ttl("j"), write_with_ttl("j", 2 * TTL_US)
+        )
+        assert [end.number for end in log.expirations()] == [START_US + 2 * TTL_US]
 
     def test_inherited_value_does_not_expire_in_the_fork(self, log):
-        log.commit(lasting("k"))
-        log.commit(mark(Fork("a", 1), agent="b"))
-        log.end(*log.ends(), after_us=TTL_US)
+        log.commit(write_with_ttl("k"))
+        log.commit(system_operation(Fork("a", 1), agent="b"))
+        log.end(*log.expirations(), after_us=TTL_US)
         assert (log.keys("a"), log.keys("b")) == ([], ["k"])
 
     def test_value_inherited_from_an_earlier_generation_does_not_expire(self, log):
-        log.commit(lasting("k"))
-        log.commit(mark(system_records.Removal()))
-        log.commit(mark(Fork("a", 1), agent="a"))
-        assert log.end(*log.ends(), after_us=TTL_US).versions == ()
+        log.commit(write_with_ttl("k"))
+        log.commit(system_operation(system_records.Removal()))
+        log.commit(system_operation(Fork("a", 1), agent="a"))
+        assert log.end(*log.expirations(), after_us=TTL_US).versions == ()
         assert log.keys("a") == ["k"]
 
 
 class TestLeases:
     def test_lease_expires_only_if_not_renewed_since(self, log):
-        began = log.commit(taken()).commit_ts
-        (early,) = log.ends()
-        assert isinstance(log.commit(renewed(began)), Committed)
+        acquired_at = log.commit(acquire()).commit_ts
+        (early,) = log.expirations()
+        assert isinstance(log.commit(renewed(acquired_at)), Committed)
         assert log.end(early).versions == ()
-        assert log.end(*log.ends()).versions == (2,)
-        assert log.ends() == []
+        assert log.end(*log.expirations()).versions == (2,)
+        assert log.expirations() == []
 
     def test_renewal_creates_no_event_and_fails_after_expiry(self, log):
-        began = log.commit(taken()).commit_ts
-        log.commit(renewed(began))
-        assert log.store.head.commit_ts == began
-        log.end(*log.ends())
-        rejected = log.commit(renewed(began))
+        acquired_at = log.commit(acquire()).commit_ts
+        log.commit(renewed(acquired_at))
+        assert log.store.head.commit_ts == acquired_at
+        log.end(*log.expirations())
+        rejected = log.commit(renewed(acquired_at))
         assert rejected.reason == Reason.LEASE_LOST
         assert "it is free now" in rejected.message
 
     def test_former_holder_is_fenced_and_learns_the_new_holder(self, log):
-        first = log.commit(taken()).commit_ts
+        first = log.commit(acquire()).commit_ts
         log.commit(returned())
-        second = log.commit(taken(holder="next")).commit_ts
+        second = log.commit(acquire(holder="next")).commit_ts
         rejected = log.commit(write("k"), preconditions=[holds(first)])
         assert rejected.reason == Reason.LEASE_LOST
         assert "'next'" in rejected.message
         assert isinstance(log.commit(write("k"), preconditions=[holds(second)]), Committed)
 
     def test_a_fork_inherits_no_lease(self, log):
-        began = log.commit(taken(), taken("")).commit_ts
-        log.commit(mark(Fork("a", began), agent="b"))
+        acquired_at = log.commit(acquire(), acquire("")).commit_ts
+        log.commit(system_operation(Fork("a", acquired_at), agent="b"))
         assert log.store.head.claims == 1
         assert isinstance(log.commit(write("k", agent="b")), Committed)
-        assert isinstance(log.commit(taken(agent="b")), Committed)
+        assert isinstance(log.commit(acquire(agent="b")), Committed)
 
 
 class TestClaims:
     def test_other_clients_may_write_only_the_inbox(self, log):
-        began = log.commit(taken("", holder="owner")).commit_ts
+        acquired_at = log.commit(acquire("", holder="owner")).commit_ts
         for operation in (
             write("k"),
-            mark(system_records.Label("l", 1)),
-            mark(system_records.Removal()),
+            system_operation(system_records.Label("l", 1)),
+            system_operation(system_records.Removal()),
         ):
             rejected = log.commit(operation)
             assert rejected.reason == Reason.STALE_OWNER
             assert "'owner'" in rejected.message
         assert isinstance(log.commit(write("inbox/1")), Committed)
-        assert isinstance(log.commit(write("k"), preconditions=[holds(began, "")]), Committed)
+        assert isinstance(log.commit(write("k"), preconditions=[holds(acquired_at, "")]), Committed)
 
     def test_value_of_a_claimed_agent_expires(self, log):
-        log.commit(lasting("k"), taken(""))
-        (due, _) = log.ends()
+        log.commit(write_with_ttl("k"), acquire(""))
+        (due, _) = log.expirations()
         assert log.end(due, after_us=TTL_US).versions == (2,)
 
     def test_claim_count_is_correct_however_claims_end(self, log):
-        log.commit(taken(""), taken("", agent="b"), taken("", agent="c"))
+        log.commit(acquire(""), acquire("", agent="b"), acquire("", agent="c"))
         log.commit(returned(""))
         key = latest_key("default", "b", system_records.LEASE)
-        log.end(*[end for end in log.ends() if end.key == key])
+        log.end(*[end for end in log.expirations() if end.key == key])
         assert log.store.head.claims == 1
-        log.commit(taken("", agent="d"), returned("", agent="d"))
+        log.commit(acquire("", agent="d"), returned("", agent="d"))
         assert log.store.head.claims == 1

@@ -19,7 +19,7 @@ from statehouse_server.core.system_records.access import (
 )
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import Writer, group, mark, transaction, write
+from tests.oracle.writing import Writer, group, system_operation, transaction, write
 
 PERMANENT, EXPIRING = Token("t1", "a" * 64), Token("t2", "b" * 64, 9)
 ADMIN = User("root", ("admin",), (PERMANENT,))
@@ -46,18 +46,18 @@ class Cluster:
         for item in begin:
             assert isinstance(self.set(item), Committed)
 
-    def set(self, *some):
-        return self.store.apply(group(self.writer.submit(*map(mark, some))))[0][0]
+    def set(self, *records):
+        return self.store.apply(group(self.writer.submit(*map(system_operation, records))))[0][0]
 
-    def rejection(self, *some):
-        result = self.set(*some)
+    def rejection(self, *records):
+        result = self.set(*records)
         assert result.reason == Reason.INVALID_ARGUMENT
         return result.message
 
 
 @pytest.mark.parametrize("change", SYSTEM_RECORDS, ids=repr)
 def test_users_and_roles_round_trip(change):
-    operation = mark(change)
+    operation = system_operation(change)
     assert (
         system_records.decode_system_record(
             operation.agent_id, operation.key, operation.kind, operation.value
@@ -96,12 +96,12 @@ def test_invalid_record_is_rejected(change, fault):
 
 
 def test_access_records_are_allowed_only_in_their_namespace():
-    operation = mark(ADMIN)
-    elsewhere = Operation(
+    operation = system_operation(ADMIN)
+    misplaced = Operation(
         "default", operation.agent_id, operation.key, operation.kind, operation.value
     )
     assert "is in the wrong namespace" in system_records.fault_of(
-        transaction(elsewhere, sequence=1)
+        transaction(misplaced, sequence=1)
     )
     inside = Operation(NAMESPACE, "a", system_records.LABEL + "l", Kind.JSON.value, b"1")
     assert "is in the wrong namespace" in system_records.fault_of(transaction(inside, sequence=1))
@@ -124,8 +124,11 @@ def test_last_admin_cannot_be_removed():
     )
     cluster.set(User("ada", ("admin",), (Token("t3", "c" * 64),)))
     # Both in one group: the second one is rejected.
-    ends = [cluster.writer.submit(mark(User(name, deleted=True))) for name in ("root", "ada")]
-    first, second = cluster.store.apply(group(*ends))[0]
+    submissions = [
+        cluster.writer.submit(system_operation(User(name, deleted=True)))
+        for name in ("root", "ada")
+    ]
+    first, second = cluster.store.apply(group(*submissions))[0]
     assert isinstance(first, Committed)
     assert "last admin cannot be removed" in second.message
     assert "last admin cannot be removed" in cluster.rejection(User("ada", ("reader",)))
@@ -133,8 +136,8 @@ def test_last_admin_cannot_be_removed():
 
 def test_two_admins_cannot_be_removed_in_one_transaction():
     cluster = Cluster(ADMIN, User("ada", ("admin",)))
-    both = User("root", deleted=True), User("ada", deleted=True)
-    assert "cannot be combined with other operations" in cluster.rejection(*both)
+    deletions = User("root", deleted=True), User("ada", deleted=True)
+    assert "cannot be combined with other operations" in cluster.rejection(*deletions)
 
 
 def test_last_permanent_admin_token_cannot_be_removed_or_made_to_expire():
@@ -162,30 +165,30 @@ def test_role_must_exist_before_it_is_assigned():
 
 
 def test_assigned_role_cannot_be_removed():
-    billing, gone = Role("billing", (Grant(("read",)),)), Role("billing", deleted=True)
+    billing, deletion = Role("billing", (Grant(("read",)),)), Role("billing", deleted=True)
     cluster = Cluster(ADMIN, billing, User("ada", ("billing",)))
-    assert "is assigned to ada; unassign" in cluster.rejection(gone)
+    assert "is assigned to ada; unassign" in cluster.rejection(deletion)
     submit = cluster.writer.submit
     # All in one group: the check must see its changes, not only stored rows.
-    changes = User("zoe", ("billing",)), User("ada", deleted=True), gone, User("zoe"), gone
-    results = cluster.store.apply(group(*[submit(mark(item)) for item in changes]))[0]
+    changes = User("zoe", ("billing",)), User("ada", deleted=True), deletion, User("zoe"), deletion
+    results = cluster.store.apply(group(*[submit(system_operation(item)) for item in changes]))[0]
     assert [isinstance(item, Committed) for item in results] == [True, True, False, True, True]
     assert "is assigned to zoe; unassign" in results[2].message
     assert "no role 'billing'" in cluster.rejection(User("ada", ("billing",)))
 
 
 def test_assigned_role_can_be_removed_at_an_earlier_level():
-    billing, gone = Role("billing", (Grant(("read",)),)), Role("billing", deleted=True)
+    billing, deletion = Role("billing", (Grant(("read",)),)), Role("billing", deleted=True)
     cluster = Cluster()
-    changes = ADMIN, billing, User("ada", ("billing",)), gone
-    early = group(*[cluster.writer.submit(mark(item)) for item in changes])
+    changes = ADMIN, billing, User("ada", ("billing",)), deletion
+    early = group(*[cluster.writer.submit(system_operation(item)) for item in changes])
     (results,) = cluster.store.apply(structs.replace(early, level=4))
     assert all(isinstance(item, Committed) for item in results)
 
 
 def test_users_are_rejected_at_an_earlier_level():
     store, writer = MemoryStore(), Writer()
-    early = group(writer.submit(mark(ADMIN)))
+    early = group(writer.submit(system_operation(ADMIN)))
     early = type(early)(early.committed_at_us, early.submissions, 2, early.seed)
     assert "feature level" in store.apply(early)[0][0].message
     assert store.head.commit_ts == 0
@@ -197,9 +200,9 @@ def test_grant_matches_names_literally():
         assert grant.covers("read", "default", agent) == covered
     assert not grant.covers("read", "Default", "billing")
     assert not grant.covers("write", "default", "billing")
-    only = Grant(("read",), "default", "billing", exact=True)
-    assert only.covers("read", "default", "billing")
-    assert not only.covers("read", "default", "billing-7")
-    assert not only.covers("read", "default", "billing", exact=False)
+    exact = Grant(("read",), "default", "billing", exact=True)
+    assert exact.covers("read", "default", "billing")
+    assert not exact.covers("read", "default", "billing-7")
+    assert not exact.covers("read", "default", "billing", exact=False)
     assert access.BUILT_IN["reader"][0].covers("read", "", "")
     assert not grant.covers("read", "", "")

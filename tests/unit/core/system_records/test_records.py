@@ -17,7 +17,7 @@ from tests.oracle.writing import (
     delete,
     expect,
     group,
-    mark,
+    system_operation,
     transaction,
     version_is,
     write,
@@ -37,7 +37,7 @@ SYSTEM_RECORDS = [
 
 @pytest.mark.parametrize("change", SYSTEM_RECORDS, ids=repr)
 def test_system_record_round_trips(change):
-    operation = mark(change)
+    operation = system_operation(change)
     assert (
         system_records.decode_system_record(
             operation.agent_id, operation.key, operation.kind, operation.value
@@ -50,11 +50,11 @@ def test_system_record_round_trips(change):
 
 def test_deleted_record_is_a_tombstone():
     for item in (Label("l", 0), Cursor("c", 5, "a", "p", deleted=True)):
-        assert (mark(item).kind, mark(item).value) == (Kind.TOMBSTONE, b"")
+        assert (system_operation(item).kind, system_operation(item).value) == (Kind.TOMBSTONE, b"")
 
 
 def test_a_cursor_belongs_to_the_namespace():
-    assert mark(Cursor("c", 5), agent="whoever").agent_id == CURSORS
+    assert system_operation(Cursor("c", 5), agent="whoever").agent_id == CURSORS
 
 
 def test_client_names_are_not_system_records():
@@ -66,15 +66,15 @@ def test_client_names_are_not_system_records():
 
 def test_system_records_are_detected_among_other_operations():
     assert system_records.has_system_records(
-        transaction(write("k"), mark(Label("l", 1)), sequence=1)
+        transaction(write("k"), system_operation(Label("l", 1)), sequence=1)
     )
     assert system_records.has_system_records(
-        transaction(write("k"), mark(Cursor("c", 1)), sequence=1)
+        transaction(write("k"), system_operation(Cursor("c", 1)), sequence=1)
     )
 
 
 JSON = Kind.JSON.value
-ODD = [
+MALFORMED = [
     (Operation("n", "a", "\x00", JSON, b"1"), "is not a valid system record"),
     (Operation("n", "a", "\x00labels\x00l", JSON, b"1"), "is not a valid system record"),
     (Operation("n", "\x00", "k", JSON, b"1"), "key 'k' of agent"),
@@ -95,7 +95,7 @@ ODD = [
 ]
 
 
-@pytest.mark.parametrize(("record", "expected"), ODD, ids=repr)
+@pytest.mark.parametrize(("record", "expected"), MALFORMED, ids=repr)
 def test_malformed_system_record_is_reported(record, expected):
     with pytest.raises(ValueError, match=expected):
         system_records.decode_system_record(record.agent_id, record.key, record.kind, record.value)
@@ -103,13 +103,15 @@ def test_malformed_system_record_is_reported(record, expected):
 
 
 def test_fork_must_be_the_only_operation():
-    both = transaction(mark(Fork("a", 1), agent="f"), write("k", agent="f"), sequence=1)
-    assert "commit it alone" in system_records.fault_of(both)
+    combined = transaction(
+        system_operation(Fork("a", 1), agent="f"), write("k", agent="f"), sequence=1
+    )
+    assert "commit it alone" in system_records.fault_of(combined)
 
 
 def test_display_names_have_no_control_characters():
     for item, words in ((Label("l", 1), "label l"), (Fork("p", 1), "fork")):
-        assert system_records.display_name("a", mark(item).key) == words
+        assert system_records.display_name("a", system_operation(item).key) == words
     assert system_records.display_name(CURSORS, "c") == "cursor c"
     assert system_records.display_name("a", "k") == "k"
 
@@ -141,7 +143,12 @@ def rejected(store, submission):
 
 class TestPoints:
     @pytest.mark.parametrize(
-        "operation", [mark(Label("l", 2)), mark(Cursor("c", 2)), mark(Fork("a", 2), agent="f")]
+        "operation",
+        [
+            system_operation(Label("l", 2)),
+            system_operation(Cursor("c", 2)),
+            system_operation(Fork("a", 2), agent="f"),
+        ],
     )
     def test_point_must_be_in_the_past(self, store, writer, operation):
         apply(store, writer.submit(write("k")))
@@ -158,11 +165,16 @@ class TestPoints:
         assert result.commit_ts == 3
 
     def test_earlier_commit_of_the_same_group_is_in_the_past(self, store, writer):
-        results = apply(store, writer.submit(write("k")), writer.submit(mark(Label("l", 1))))
+        results = apply(
+            store, writer.submit(write("k")), writer.submit(system_operation(Label("l", 1)))
+        )
         assert [type(result) for result in results] == [Committed, Committed]
 
     def test_transaction_cannot_reference_itself(self, store, writer):
-        assert rejected(store, writer.submit(mark(Label("l", 1))))[0] is Reason.FUTURE_POINT
+        assert (
+            rejected(store, writer.submit(system_operation(Label("l", 1))))[0]
+            is Reason.FUTURE_POINT
+        )
 
     def test_causes_must_be_in_the_past_so_they_form_no_cycle(self, store, writer):
         apply(store, writer.submit(write("k")))
@@ -185,63 +197,70 @@ class TestPoints:
 
 class TestLabels:
     def test_only_an_existing_label_can_be_deleted(self, store, writer):
-        gone = mark(Label("l", 0))
+        deletion = system_operation(Label("l", 0))
         apply(store, writer.submit(write("k")))
-        reason, message = rejected(store, writer.submit(gone))
+        reason, message = rejected(store, writer.submit(deletion))
         assert reason is Reason.LABEL_NOT_FOUND
         assert "agent 'a' of namespace 'default' has no label 'l'" in message
-        apply(store, writer.submit(mark(Label("l", 1))))
-        assert apply(store, writer.submit(gone))[0].versions == (2,)
-        assert rejected(store, writer.submit(gone))[0] is Reason.LABEL_NOT_FOUND
+        apply(store, writer.submit(system_operation(Label("l", 1))))
+        assert apply(store, writer.submit(deletion))[0].versions == (2,)
+        assert rejected(store, writer.submit(deletion))[0] is Reason.LABEL_NOT_FOUND
 
     def test_unwritten_agent_cannot_be_labelled(self, store, writer):
         apply(store, writer.submit(write("k")))
-        label = mark(Label("l", 1), agent="mistyped")
+        label = system_operation(Label("l", 1), agent="mistyped")
         reason, message = rejected(store, writer.submit(label))
         assert reason is Reason.AGENT_NOT_FOUND
         assert "agent 'mistyped' of namespace 'default' was never written to" in message
         assert store.count(Table.AGENTS) == 1
-        both = writer.submit(label, write("k", agent="mistyped"))
-        assert isinstance(apply(store, both)[0], Committed)
+        combined = writer.submit(label, write("k", agent="mistyped"))
+        assert isinstance(apply(store, combined)[0], Committed)
 
     def test_label_may_point_to_its_own_commit(self, store, writer):
         apply(store, writer.submit(write("k", agent="other")))
-        here = mark(Label("l", system_records.OWN_COMMIT))
-        first = writer.submit(here, write("k"), append("k/"))
+        own_commit = system_operation(Label("l", system_records.OWN_COMMIT))
+        first = writer.submit(own_commit, write("k"), append("k/"))
         (created,) = apply(store, first)
         assert store.view().label("default", "a", "l") == created.commit_ts == 2
         assert apply(store, first) == [created]
-        plain = writer.submit(here, write("k"))
+        plain = writer.submit(own_commit, write("k"))
         assert [apply(store, plain)[0].commit_ts for _ in range(2)] == [3, 3]
         assert store.view().label("default", "a", "l") == 3
-        assert rejected(store, writer.submit(mark(Label("l", 4))))[0] is Reason.FUTURE_POINT
+        assert (
+            rejected(store, writer.submit(system_operation(Label("l", 4))))[0]
+            is Reason.FUTURE_POINT
+        )
 
     def test_own_commit_label_is_a_future_point_at_an_earlier_level(self, store, writer):
-        submission = writer.submit(mark(Label("l", system_records.OWN_COMMIT)), write("k"))
+        submission = writer.submit(
+            system_operation(Label("l", system_records.OWN_COMMIT)), write("k")
+        )
         ((result,),) = store.apply(structs.replace(group(submission), level=2))
         assert Reason(result.reason) is Reason.FUTURE_POINT
         # Earlier releases store a receipt here, and all members must agree.
         assert store.count(Table.SESSIONS) == store.count(Table.RECEIPTS) == 1
 
     def test_one_transaction_may_set_and_delete(self, store, writer):
-        gone, again = mark(Label("l", 0)), mark(Label("l", 1))
+        deletion, recreate = system_operation(Label("l", 0)), system_operation(Label("l", 1))
         apply(store, writer.submit(write("k")))
-        assert apply(store, writer.submit(again, gone))[0].versions == (1, 2)
-        assert rejected(store, writer.submit(gone, again))[0] is Reason.LABEL_NOT_FOUND
-        assert apply(store, writer.submit(again, gone, again))[0].versions == (3, 4, 5)
-        assert rejected(store, writer.submit(gone, gone))[0] is Reason.LABEL_NOT_FOUND
+        assert apply(store, writer.submit(recreate, deletion))[0].versions == (1, 2)
+        assert rejected(store, writer.submit(deletion, recreate))[0] is Reason.LABEL_NOT_FOUND
+        assert apply(store, writer.submit(recreate, deletion, recreate))[0].versions == (3, 4, 5)
+        assert rejected(store, writer.submit(deletion, deletion))[0] is Reason.LABEL_NOT_FOUND
 
     def test_a_fork_can_delete_what_it_inherited_and_the_parent_keeps_it(self, store, writer):
-        apply(store, writer.submit(write("k")), writer.submit(mark(Label("l", 1))))
-        apply(store, writer.submit(mark(Fork("a", 2), agent="f")))
+        apply(store, writer.submit(write("k")), writer.submit(system_operation(Label("l", 1))))
+        apply(store, writer.submit(system_operation(Fork("a", 2), agent="f")))
         assert store.view().label("default", "f", "l") == 1
-        assert apply(store, writer.submit(mark(Label("l", 0), agent="f")))[0].versions == (2,)
+        assert apply(store, writer.submit(system_operation(Label("l", 0), agent="f")))[
+            0
+        ].versions == (2,)
         assert store.view().label("default", "f", "l") is None
         assert store.view().label("default", "a", "l") == 1
 
     def test_system_record_may_have_a_version_precondition(self, store, writer):
         apply(store, writer.submit(write("k")))
-        label = mark(Label("l", 1))
+        label = system_operation(Label("l", 1))
         first = [version_is(label.key, 0)]
         assert isinstance(apply(store, writer.submit(label, preconditions=first))[0], Committed)
         reason, message = rejected(store, writer.submit(label, preconditions=first))
@@ -251,20 +270,22 @@ class TestLabels:
 class TestForks:
     def test_target_must_not_exist(self, store, writer):
         apply(store, writer.submit(write("k"), write("k", agent="b")))
-        reason, message = rejected(store, writer.submit(mark(Fork("a", 1), agent="b")))
+        reason, message = rejected(store, writer.submit(system_operation(Fork("a", 1), agent="b")))
         assert reason is Reason.AGENT_EXISTS
         assert "agent 'b' of namespace 'default' already exists" in message
-        assert rejected(store, writer.submit(mark(Fork("a", 1))))[0] is Reason.AGENT_EXISTS
+        assert (
+            rejected(store, writer.submit(system_operation(Fork("a", 1))))[0] is Reason.AGENT_EXISTS
+        )
 
     def test_delete_creates_the_agent_too(self, store, writer):
         apply(store, writer.submit(write("k")))
         apply(store, writer.submit(delete("k", agent="b")))
-        (reason, _) = rejected(store, writer.submit(mark(Fork("a", 1), agent="b")))
+        (reason, _) = rejected(store, writer.submit(system_operation(Fork("a", 1), agent="b")))
         assert reason is Reason.AGENT_EXISTS
 
     def test_second_of_two_forks_in_one_group_is_rejected(self, store, writer):
         apply(store, writer.submit(write("k")))
-        fork = mark(Fork("a", 1), agent="f")
+        fork = system_operation(Fork("a", 1), agent="f")
         results = apply(store, writer.submit(fork), writer.submit(fork))
         assert isinstance(results[0], Committed)
         assert results[1].reason == Reason.AGENT_EXISTS
@@ -272,36 +293,45 @@ class TestForks:
     def test_parent_must_exist_at_the_fork_point(self, store, writer):
         apply(store, writer.submit(), writer.submit(write("k")), writer.submit())
         for point in (0, 1):
-            reason, message = rejected(store, writer.submit(mark(Fork("a", point), agent="f")))
+            reason, message = rejected(
+                store, writer.submit(system_operation(Fork("a", point), agent="f"))
+            )
             assert reason is Reason.AGENT_NOT_FOUND
             assert "was created at commit_ts 2; fork it there or later" in message
-        reason, message = rejected(store, writer.submit(mark(Fork("nobody", 1), agent="f")))
+        reason, message = rejected(
+            store, writer.submit(system_operation(Fork("nobody", 1), agent="f"))
+        )
         assert (reason, "did not exist then" in message) == (Reason.AGENT_NOT_FOUND, True)
-        elsewhere = mark(Fork("a", 2), agent="f", namespace="other")
-        assert rejected(store, writer.submit(elsewhere))[0] is Reason.AGENT_NOT_FOUND
+        other_namespace = system_operation(Fork("a", 2), agent="f", namespace="other")
+        assert rejected(store, writer.submit(other_namespace))[0] is Reason.AGENT_NOT_FOUND
 
     def test_fork_can_be_forked_from_its_parents_first_commit(self, store, writer):
         apply(store, writer.submit(), writer.submit(write("k")), writer.submit(write("k")))
-        apply(store, writer.submit(mark(Fork("a", 3), agent="f")))
-        assert rejected(store, writer.submit(mark(Fork("f", 1), agent="g")))[0] is (
+        apply(store, writer.submit(system_operation(Fork("a", 3), agent="f")))
+        assert rejected(store, writer.submit(system_operation(Fork("f", 1), agent="g")))[0] is (
             Reason.AGENT_NOT_FOUND
         )
-        apply(store, writer.submit(mark(Fork("f", 2), agent="g")))
+        apply(store, writer.submit(system_operation(Fork("f", 2), agent="g")))
         assert store.view().get("default", "g", "k").version == 1
         assert store.view().lineage("default", "g")[0].parent_id == "f"
 
     def test_an_agent_is_not_its_own_parent(self, store, writer):
         apply(store, writer.submit(write("k", agent="b")))
-        assert rejected(store, writer.submit(mark(Fork("a", 1))))[0] is Reason.AGENT_NOT_FOUND
+        assert (
+            rejected(store, writer.submit(system_operation(Fork("a", 1))))[0]
+            is Reason.AGENT_NOT_FOUND
+        )
 
     def test_fork_depth_is_limited(self, store, writer):
         apply(store, writer.submit(write("k", b"0", agent="0")))
         for depth in range(1, limits.FORK_DEPTH_MAX + 1):
-            fork = mark(Fork(f"{depth - 1}", store.head.commit_ts), agent=f"{depth}")
+            fork = system_operation(Fork(f"{depth - 1}", store.head.commit_ts), agent=f"{depth}")
             (result,) = apply(store, writer.submit(fork))
             assert isinstance(result, Committed)
         deepest = f"{limits.FORK_DEPTH_MAX}"
-        reason, message = rejected(store, writer.submit(mark(Fork(deepest, 9), agent="deeper")))
+        reason, message = rejected(
+            store, writer.submit(system_operation(Fork(deepest, 9), agent="deeper"))
+        )
         assert (reason, "fork_depth_max = 64" in message) == (Reason.TOO_LARGE, True)
         assert store.view().get("default", deepest, "k").value == b"0"
         assert len(store.view().lineage("default", deepest)) == limits.FORK_DEPTH_MAX
@@ -311,14 +341,18 @@ class TestForks:
 
     def test_fork_with_other_operations_is_invalid(self, store, writer):
         apply(store, writer.submit(write("k")))
-        both = writer.submit(mark(Fork("a", 1), agent="f"), write("k", agent="f"))
-        reason, message = rejected(store, both)
+        combined = writer.submit(system_operation(Fork("a", 1), agent="f"), write("k", agent="f"))
+        reason, message = rejected(store, combined)
         assert (reason, "commit it alone" in message) == (Reason.INVALID_ARGUMENT, True)
 
     def test_versions_and_preconditions_continue_from_the_parent(self, store, writer):
         apply(store, writer.submit(write("k")), writer.submit(write("k"), write("gone")))
         apply(store, writer.submit(delete("gone")))
-        apply(store, writer.submit(mark(Fork("a", 3), agent="f")), writer.submit(write("k")))
+        apply(
+            store,
+            writer.submit(system_operation(Fork("a", 3), agent="f")),
+            writer.submit(write("k")),
+        )
         request = [version_is("k", 2, agent="f"), version_is("gone", 2, agent="f")]
         (result,) = apply(
             store,
@@ -329,7 +363,7 @@ class TestForks:
 
 def test_rejection_is_deduplicated_like_a_conflict(store, writer):
     apply(store, writer.submit(write("k")))
-    late = writer.submit(mark(Label("l", 2)))
+    late = writer.submit(system_operation(Label("l", 2)))
     first = rejected(store, late)
     apply(store, writer.submit(write("k")))
     # The point is in the past now, but this op id already has its result.
@@ -338,18 +372,18 @@ def test_rejection_is_deduplicated_like_a_conflict(store, writer):
 
 def test_conflicts_are_checked_first(store, writer):
     request = [version_is("k", 5)]
-    result = rejected(store, writer.submit(mark(Label("l", 9)), preconditions=request))
+    result = rejected(store, writer.submit(system_operation(Label("l", 9)), preconditions=request))
     assert result[0] is Reason.CONFLICT
 
 
 def test_rejected_system_record_aborts_its_whole_transaction(store, writer):
     apply(store, writer.submit(write("k")))
-    rejected(store, writer.submit(write("new"), mark(Label("l", 9)), write("more")))
+    rejected(store, writer.submit(write("new"), system_operation(Label("l", 9)), write("more")))
     assert list(store.view().keys("default", "a")) == ["k"]
 
 
 @pytest.mark.parametrize(
-    "odd",
+    "invalid",
     [
         Operation("n", "a", "\x00odd", 1, b"1"),
         Operation("n", "\x00odd", "k", 1, b"1"),
@@ -357,12 +391,14 @@ def test_rejected_system_record_aborts_its_whole_transaction(store, writer):
         Operation("n", "f", FORK, 0, b""),
     ],
 )
-def test_malformed_system_record_never_stops_the_node(store, writer, odd):
-    assert rejected(store, writer.submit(odd))[0] is Reason.INVALID_ARGUMENT
+def test_malformed_system_record_never_stops_the_node(store, writer, invalid):
+    assert rejected(store, writer.submit(invalid))[0] is Reason.INVALID_ARGUMENT
 
 
 def test_preconditions_see_what_a_fork_inherits(store, writer):
-    apply(store, writer.submit(write("k")), writer.submit(mark(Fork("a", 1), agent="f")))
+    apply(
+        store, writer.submit(write("k")), writer.submit(system_operation(Fork("a", 1), agent="f"))
+    )
     for expectation, number, holds in (
         (Expectation.ABSENT, 0, False),
         (Expectation.UNCHANGED_SINCE, 0, False),

@@ -16,7 +16,7 @@ from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError
 
 ADA = {"name": "Ada", "entityType": "person", "observations": ["likes maths"]}
 LONDON = {"name": "London / UK", "entityType": "city", "observations": []}
-LIVES = {"from": "Ada", "to": "London / UK", "relationType": "lives in"}
+LIVES_IN = {"from": "Ada", "to": "London / UK", "relationType": "lives in"}
 
 
 @pytest.fixture(scope="module")
@@ -41,11 +41,11 @@ def test_entities_and_relations_are_created_once(with_graph):
         other = ADA | {"observations": ["another Ada"]}
         assert await graph.create_entities([ADA, other]) == {"entities": [ADA]}
         assert await graph.create_entities([other, LONDON]) == {"entities": [LONDON]}
-        assert await graph.create_relations([LIVES, LIVES]) == {"relations": [LIVES]}
-        assert await graph.create_relations([LIVES]) == {"relations": []}
+        assert await graph.create_relations([LIVES_IN, LIVES_IN]) == {"relations": [LIVES_IN]}
+        assert await graph.create_relations([LIVES_IN]) == {"relations": []}
         with pytest.raises(NotFoundError, match="Bob"):
-            await graph.create_relations([LIVES | {"from": "Bob"}])
-        assert await graph.read_graph() == {"entities": [ADA, LONDON], "relations": [LIVES]}
+            await graph.create_relations([LIVES_IN | {"from": "Bob"}])
+        assert await graph.read_graph() == {"entities": [ADA, LONDON], "relations": [LIVES_IN]}
 
     with_graph(use)
 
@@ -53,9 +53,9 @@ def test_entities_and_relations_are_created_once(with_graph):
 def test_nodes_are_found_with_their_relations(with_graph):
     async def use(graph):
         await graph.create_entities([ADA, LONDON])
-        await graph.create_relations([LIVES])
-        found = {"entities": [ADA], "relations": [LIVES]}
-        assert await graph.search_nodes("MATHS") == await graph.open_nodes(["Ada"]) == found
+        await graph.create_relations([LIVES_IN])
+        result = {"entities": [ADA], "relations": [LIVES_IN]}
+        assert await graph.search_nodes("MATHS") == await graph.open_nodes(["Ada"]) == result
         assert await graph.search_nodes("physics") == {"entities": [], "relations": []}
 
     with_graph(use)
@@ -64,8 +64,10 @@ def test_nodes_are_found_with_their_relations(with_graph):
 def test_observations_are_added_concurrently_and_deleted(with_graph):
     async def use(graph):
         await graph.create_entities([ADA])
-        many = [{"entityName": "Ada", "contents": ["likes maths", f"fact {n}"]} for n in range(5)]
-        await asyncio.gather(*(graph.add_observations([addition]) for addition in many))
+        observations = [
+            {"entityName": "Ada", "contents": ["likes maths", f"fact {n}"]} for n in range(5)
+        ]
+        await asyncio.gather(*(graph.add_observations([addition]) for addition in observations))
         (ada,) = (await graph.read_graph())["entities"]
         assert sorted(ada["observations"]) == [*(f"fact {n}" for n in range(5)), "likes maths"]
 
@@ -80,10 +82,15 @@ def test_observations_are_added_concurrently_and_deleted(with_graph):
 def test_deleting_an_entity_deletes_its_relations(with_graph):
     async def use(graph):
         await graph.create_entities([ADA, LONDON])
-        await graph.create_relations([LIVES])
-        assert "1 of 2" in (await graph.delete_relations([LIVES, LIVES | {"to": "Ada"}]))["message"]
+        await graph.create_relations([LIVES_IN])
+        assert (
+            "1 of 2"
+            in (await graph.delete_relations([LIVES_IN, LIVES_IN | {"to": "Ada"}]))["message"]
+        )
         # More than one transaction can delete.
-        visits = [LIVES | {"type": "relation", "relationType": f"visit {n}"} for n in range(1100)]
+        visits = [
+            LIVES_IN | {"type": "relation", "relationType": f"visit {n}"} for n in range(1100)
+        ]
         await graph.load(map(json.dumps, visits))
         assert "1 of 2" in (await graph.delete_entities(["London / UK", "Bob"]))["message"]
         assert await graph.read_graph() == {"entities": [ADA], "relations": []}
@@ -96,31 +103,31 @@ def test_the_file_of_the_reference_server_is_imported(
 ):
     people = [ADA | {"name": f"person {number:04}"} for number in range(1200)]
     # Names that are not valid keys, and their relation.
-    odd = [ADA | {"name": name} for name in ("two\nlines", "x" * 2000)]
-    knows = {"from": odd[0]["name"], "to": odd[1]["name"], "relationType": "knows"}
-    lines = [{"type": "entity", **entity} for entity in (ADA, LONDON, *people, *odd)]
-    lines.append({"type": "relation", **knows})
+    unusual = [ADA | {"name": name} for name in ("two\nlines", "x" * 2000)]
+    relation = {"from": unusual[0]["name"], "to": unusual[1]["name"], "relationType": "knows"}
+    lines = [{"type": "entity", **entity} for entity in (ADA, LONDON, *people, *unusual)]
+    lines.append({"type": "relation", **relation})
     file = tmp_path / "memory.jsonl"
-    file.write_text("\n".join(map(json.dumps, [*lines, {"type": "relation", **LIVES}])) + "\n")
+    file.write_text("\n".join(map(json.dumps, [*lines, {"type": "relation", **LIVES_IN}])) + "\n")
     monkeypatch.setenv("STATEHOUSE_URL", server.url)
     arguments = ["--agent", agent_id, "--import", str(file)]
-    first, again = (CliRunner().invoke(cli.main, arguments).output for _ in range(2))
+    first, second = (CliRunner().invoke(cli.main, arguments).output for _ in range(2))
     assert first.startswith("1204 entities and 2 relations")
-    assert again.startswith("0 entities and 0 relations")
+    assert second.startswith("0 entities and 0 relations")
     graph = with_graph(lambda graph: graph.read_graph())
     by_name = {entity["name"]: entity for entity in graph["entities"]}
-    assert by_name == {entity["name"]: entity for entity in (ADA, LONDON, *people, *odd)}
-    assert sorted(graph["relations"], key=lambda relation: relation["from"]) == [LIVES, knows]
-    found = with_graph(lambda graph: graph.open_nodes([odd[0]["name"]]))
-    assert found == {"entities": odd[:1], "relations": [knows]}
+    assert by_name == {entity["name"]: entity for entity in (ADA, LONDON, *people, *unusual)}
+    assert sorted(graph["relations"], key=lambda relation: relation["from"]) == [LIVES_IN, relation]
+    result = with_graph(lambda graph: graph.open_nodes([unusual[0]["name"]]))
+    assert result == {"entities": unusual[:1], "relations": [relation]}
 
 
 def test_corrupt_file_imports_nothing(with_graph):
     async def use(graph):
-        good = json.dumps({"type": "entity", **ADA})
-        for bad in ("{", "[]", '{"type": "entity", "name": "x"}', good.replace('["', '[1, "')):
+        valid = json.dumps({"type": "entity", **ADA})
+        for bad in ("{", "[]", '{"type": "entity", "name": "x"}', valid.replace('["', '[1, "')):
             with pytest.raises(InvalidRequestError, match="line 2 is neither"):
-                await graph.load([good, bad])
+                await graph.load([valid, bad])
         assert await graph.read_graph() == {"entities": [], "relations": []}
 
     with_graph(use)
@@ -143,7 +150,7 @@ def everything_stored(client):
 
 async def create(graph):
     await graph.create_entities([ADA, LONDON])
-    await graph.create_relations([LIVES])
+    await graph.create_relations([LIVES_IN])
 
 
 @pytest.mark.parametrize("deleted_before", [False, True])
@@ -164,7 +171,7 @@ def test_erasing_an_observation_or_a_relation_keeps_the_rest(statehouse):
         await create(graph)
         await graph.add_observations([{"entityName": "Ada", "contents": ["has diabetes"]}])
         await graph.delete_observations([{"entityName": "Ada", "observations": ["has diabetes"]}])
-        await graph.delete_relations([LIVES])
+        await graph.delete_relations([LIVES_IN])
         assert await graph.read_graph() == {"entities": [ADA, LONDON], "relations": []}
 
     with_client(use, erase_on_delete=True)
@@ -175,12 +182,12 @@ def test_erasing_an_observation_or_a_relation_keeps_the_rest(statehouse):
 def test_keys_of_an_earlier_release_stay_usable(statehouse):
     statehouse.put("memory", "entity/Ada", ADA)
     statehouse.put("memory", "entity/London / UK", LONDON)
-    statehouse.put("memory", 'relation/["Ada", "lives in", "London / UK"]', LIVES)
+    statehouse.put("memory", 'relation/["Ada", "lives in", "London / UK"]', LIVES_IN)
     statehouse.put("memory", "entity/a fact", "not part of the graph")
 
     async def use(graph):
         await create(graph)
-        assert await graph.read_graph() == {"entities": [ADA, LONDON], "relations": [LIVES]}
+        assert await graph.read_graph() == {"entities": [ADA, LONDON], "relations": [LIVES_IN]}
         await graph.delete_entities(["Ada"])
         assert await graph.read_graph() == {"entities": [LONDON], "relations": []}
         async with AsyncStatehouse() as client:

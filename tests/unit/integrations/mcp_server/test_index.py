@@ -26,12 +26,12 @@ def test_a_write_does_not_read_other_items(statehouse, monkeypatch):
     def count(owner, name):
         original = getattr(owner, name)
 
-        async def counted(*arguments, **options):
+        async def counting_call(*arguments, **options):
             results = await original(*arguments, **options)
             rows_read.extend(len(rows) if isinstance(rows, list) else 1 for rows in results)
             return results
 
-        monkeypatch.setattr(owner, name, counted)
+        monkeypatch.setattr(owner, name, counting_call)
 
     def entity(name):
         return {"name": name, "entityType": "person", "observations": []}

@@ -83,8 +83,8 @@ def test_erased_fact_is_removed_from_history(with_memory):
         assert "555-0199" not in str(past)
         assert "user/phone" not in str(await memory.history())
 
-        again = await memory.remember("user/phone", "555-0100")
-        await memory.undo(again["change"])
+        repeated = await memory.remember("user/phone", "555-0100")
+        await memory.undo(repeated["change"])
         assert await memory.recall() == []
 
     with_memory(use)

@@ -9,7 +9,7 @@ from statehouse_server.node.monitoring import http
 from statehouse_server.node.monitoring.http import HttpServer, Page
 
 from statehouse import _x509
-from tests.helpers.certificates import Authority
+from tests.helpers.certificates import CertificateAuthority
 
 
 def broken():
@@ -47,7 +47,7 @@ async def exchange(port, request, context=None):
         writer.close()
 
 
-def answers(request):
+def response_to(request):
     async def scenario():
         async with serving() as (_, port):
             return await exchange(port, request)
@@ -56,7 +56,7 @@ def answers(request):
 
 
 def test_response_has_a_content_length_and_closes_the_connection():
-    head, _, body = answers(b"GET /livez?verbose HTTP/1.1\r\nHost: n1\r\n\r\n").partition(
+    head, _, body = response_to(b"GET /livez?verbose HTTP/1.1\r\nHost: n1\r\n\r\n").partition(
         b"\r\n\r\n"
     )
     assert head.startswith(b"HTTP/1.1 200 OK\r\n")
@@ -66,7 +66,7 @@ def test_response_has_a_content_length_and_closes_the_connection():
 
 
 def test_a_head_request_gets_no_body():
-    head, _, body = answers(b"HEAD /livez HTTP/1.1\r\n\r\n").partition(b"\r\n\r\n")
+    head, _, body = response_to(b"HEAD /livez HTTP/1.1\r\n\r\n").partition(b"\r\n\r\n")
     assert b"\r\nContent-Length: 6\r\n" in head
     assert body == b""
 
@@ -85,11 +85,11 @@ def test_a_head_request_gets_no_body():
     ],
 )
 def test_invalid_requests_are_rejected(request_line, status):
-    assert answers(request_line + b"\r\n\r\n").split()[1] == status
+    assert response_to(request_line + b"\r\n\r\n").split()[1] == status
 
 
 def test_handler_error_does_not_leak_its_cause(caplog):
-    response = answers(b"GET /broken HTTP/1.1\r\n\r\n")
+    response = response_to(b"GET /broken HTTP/1.1\r\n\r\n")
     assert response.startswith(b"HTTP/1.1 500 ")
     assert b"secret" not in response
     assert "HTTP handler failed" in caplog.text
@@ -140,9 +140,9 @@ def test_probe_succeeds_at_the_connection_limit():
 
 def test_remote_clients_use_tls_and_must_authenticate_for_metrics(tmp_path, monkeypatch):
     monkeypatch.setattr("statehouse_cluster.network.certificates._CHECK_INTERVAL_S", 0.0)
-    authority = Authority(tmp_path)
-    node = authority.node("n1")
-    ada = authority.make("user/ada")
+    ca = CertificateAuthority(tmp_path)
+    node = ca.node("n1")
+    ada = ca.make("user/ada")
 
     def admits(header, certificate):
         owner = _x509.leaf_owner_and_not_before(certificate)[0] if certificate else ""
@@ -155,7 +155,7 @@ def test_remote_clients_use_tls_and_must_authenticate_for_metrics(tmp_path, monk
         async with serving(node.web_context, admits) as (_, port):
 
             async def status(path, *headers, pair=None):
-                context = authority.context(pair)
+                context = ca.context(pair)
                 return (await exchange(port, request(path, *headers), context))[9:12]
 
             assert await exchange(port, request("/livez")) == b""
@@ -165,7 +165,7 @@ def test_remote_clients_use_tls_and_must_authenticate_for_metrics(tmp_path, monk
             assert await status("/broken", "X: 1", "authorization:Bearer t") == b"500"
             assert await status("/broken", pair=ada) == b"500"
             before = node.web_context()
-            authority.store("n1", authority.make("node/n1"))
+            ca.store("n1", ca.make("node/n1"))
             assert node.web_context() is not before
             assert await status("/livez") == b"200"
 
@@ -173,7 +173,7 @@ def test_remote_clients_use_tls_and_must_authenticate_for_metrics(tmp_path, monk
 
 
 def test_clients_that_never_complete_a_handshake_are_evicted(tmp_path):
-    node = Authority(tmp_path).node("n1")
+    node = CertificateAuthority(tmp_path).node("n1")
 
     async def scenario():
         async with serving(node.web_context) as (_, port):

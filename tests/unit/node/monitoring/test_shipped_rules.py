@@ -38,9 +38,9 @@ def queries(file):
 @pytest.mark.parametrize("name", ["alerts.yml", "alerts_test.yml", "dashboard.json"])
 def test_rules_and_dashboard_name_only_series_and_labels_that_exist(name):
     text, output = queries(MONITORING_DIR / name), series()
-    named = set(NAME.findall(text))
-    assert named
-    assert named <= output.keys()
+    mentioned = set(NAME.findall(text))
+    assert mentioned
+    assert mentioned <= output.keys()
     for metric, labels in SELECTOR.findall(text):
         used = set(re.findall(r"(\w+)=", labels)) - {"job", "instance"}
         assert used <= output[metric], metric

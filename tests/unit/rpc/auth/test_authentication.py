@@ -24,7 +24,7 @@ from statehouse_server.rpc.auth.authentication import AccessController
 from statehouse_server.rpc.auth.authorization import Denials
 from statehouse_server.rpc.auth.permissions import digest_of
 
-from tests.oracle.writing import add, mark, transaction, write
+from tests.oracle.writing import add, system_operation, transaction, write
 
 LIST_RULES = "/statehouse.v2.HistoryService/ListRules"
 
@@ -33,8 +33,11 @@ def user(name, role, token):
     return User(name, (role,), (Token(name, digest_of(token).hex()),))
 
 
-def rules(changed_at, *marks):
-    return Access(changed_at, {access.operation_of(mark).key: mark for mark in marks})
+def rules(changed_at, *system_records):
+    return Access(
+        changed_at,
+        {access.operation_of(system_record).key: system_record for system_record in system_records},
+    )
 
 
 ROOT, ADA = user("root", "admin", "r"), user("ada", "writer", "a")
@@ -48,8 +51,8 @@ class Node:
     def __init__(self, rules=RULES, leads=True):
         self.rules, self.leading = rules, leads
         self.silent_s = 0.0
-        self.refused = []
-        self.counts = SimpleNamespace(count_quota_rejection=self.refused.append)
+        self.rejections = []
+        self.counts = SimpleNamespace(count_quota_rejection=self.rejections.append)
 
     def access(self):
         return self.rules
@@ -75,10 +78,10 @@ class Leader:
 
     def __init__(self, last=1):
         self.last = last
-        self.questions = 0
+        self.queries = 0
 
     async def __call__(self):
-        self.questions += 1
+        self.queries += 1
         await asyncio.sleep(0 if self.last is not None else 9)
         return self.last
 
@@ -96,15 +99,15 @@ class Call:
         return "ipv4:127.0.0.1:1"
 
 
-def guard_of(node, *, clients="tokens", now_us=0, leader=None, bound_s=0):
+def controller_for(node, *, clients="tokens", now_us=0, leader=None, bound_s=0):
     return AccessController(node, clients, lambda: now_us, leader or Leader(), bound_s)
 
 
 def caller(node, token, now_us=0):
-    return known_to(guard_of(node, now_us=now_us), token)
+    return authenticate(controller_for(node, now_us=now_us), token)
 
 
-def known_to(guard, token):
+def authenticate(guard, token):
     return asyncio.run(guard.caller(Call(token)))
 
 
@@ -135,8 +138,8 @@ def test_authorizing_a_merge_is_bounded_regardless_of_labels():
     node = Node(rules(1, Role("own", (Grant(("read", "write"), "default", "a"),)), ADA, EVE))
     view = SimpleNamespace(lineage=lambda *_: (), labels=lambda *_, **__: labels)
     node.applied = lambda: nullcontext(view)
-    taken = [mark(Label(f"merged/{name}", 1)) for name in ("hidden", "secret")]
-    created = transaction(*taken, sequence=1, metadata=Metadata(extra=(("merge.source", "a"),)))
+    inherited = [system_operation(Label(f"merged/{name}", 1)) for name in ("hidden", "secret")]
+    created = transaction(*inherited, sequence=1, metadata=Metadata(extra=(("merge.source", "a"),)))
     assert reason(caller(node, "e").authorize, created) is Reason.NOT_PERMITTED
     assert 0 < len(seen) < 2000
 
@@ -156,15 +159,15 @@ def test_revoked_user_sees_nothing_and_does_not_fail_other_readers():
 
 
 def test_node_token_is_valid_until_the_admin_tokens_change():
-    token = guard_of(Node()).node_token()
+    token = controller_for(Node()).node_token()
     assert caller(Node(), token).user == "node"
     assert not caller(Node(), token).sees("default", "a")
     other = rules(2, user("root", "admin", "another"))
     assert reason(caller, Node(other), token) is Reason.NOT_AUTHENTICATED
-    assert guard_of(Node(), clients="certificates").node_token() == ""
+    assert controller_for(Node(), clients="certificates").node_token() == ""
 
 
-class Certified(Call):
+class CertificateCall(Call):
     """A call with a certificate of ada."""
 
     def peer_identities(self):
@@ -174,14 +177,16 @@ class Certified(Call):
         return {}
 
 
-@pytest.mark.parametrize(("clients", "call"), [("tokens", Call), ("certificates", Certified)])
+@pytest.mark.parametrize(("clients", "call"), [("tokens", Call), ("certificates", CertificateCall)])
 def test_lagging_node_catches_up_before_rejecting_a_new_user(monkeypatch, clients, call):
     monkeypatch.setattr(module, "_CATCH_UP_S", 60)
     node = Node(rules(1, ROOT), leads=False)
 
     async def scenario():
         asyncio.get_running_loop().call_later(0.01, setattr, node, "rules", rules(2, ROOT, ADA))
-        caller = await guard_of(node, clients=clients, leader=Leader(last=2)).caller(call("a"))
+        caller = await controller_for(node, clients=clients, leader=Leader(last=2)).caller(
+            call("a")
+        )
         return caller.permissions().user
 
     assert asyncio.run(scenario()) == "ada"
@@ -190,13 +195,17 @@ def test_lagging_node_catches_up_before_rejecting_a_new_user(monkeypatch, client
 def test_unknown_user_is_rejected_only_by_an_up_to_date_node(monkeypatch):
     behind = Node(leads=False)
 
-    def answer(leader):
-        return reason(asyncio.run, guard_of(behind, leader=leader).caller(Call("wrong")))
+    def authenticate_with(leader):
+        return reason(asyncio.run, controller_for(behind, leader=leader).caller(Call("wrong")))
 
     monkeypatch.setattr(module, "_CATCH_UP_S", 60)
-    assert answer(Leader(last=1)) is Reason.NOT_AUTHENTICATED
+    assert authenticate_with(Leader(last=1)) is Reason.NOT_AUTHENTICATED
     monkeypatch.setattr(module, "_CATCH_UP_S", 0.01)
-    assert answer(Leader(last=2)) is answer(Leader(last=None)) is Reason.NOT_READY
+    assert (
+        authenticate_with(Leader(last=2))
+        is authenticate_with(Leader(last=None))
+        is Reason.NOT_READY
+    )
     # The same holds before the first user is created.
     assert reason(caller, Node(Access()), "a") is Reason.NOT_READY
 
@@ -206,17 +215,17 @@ def test_concurrent_unknown_clients_cause_two_queries_to_the_leader(monkeypatch)
     leader = Leader()
 
     async def scenario():
-        controller = guard_of(Node(leads=False), leader=leader)
+        controller = controller_for(Node(leads=False), leader=leader)
         calls = [controller.caller(Call(f"wrong {number}")) for number in range(100)]
         rejections = await asyncio.gather(*calls, return_exceptions=True)
         assert {error.reason for error in rejections} == {Reason.NOT_AUTHENTICATED}
 
     asyncio.run(scenario())
-    assert leader.questions <= 2
+    assert leader.queries <= 2
 
 
 def authorize_call(guard, token, request, path=LIST_RULES):
-    guard.authorize(known_to(guard, token), path, request)
+    guard.authorize(authenticate(guard, token), path, request)
 
 
 def test_only_the_leader_denies_calls_that_it_would_serve():
@@ -224,14 +233,14 @@ def test_only_the_leader_denies_calls_that_it_would_serve():
 
     def denied(**fields):
         request = ListRulesRequest(namespace="default", **fields)
-        return reason(authorize_call, guard_of(node), "n", request)
+        return reason(authorize_call, controller_for(node), "n", request)
 
     node.rules = rules(1, ROOT, ADA, User("new", (), (Token("n", digest_of("n").hex()),)))
     # The permission may have just been granted.
     assert denied() is Reason.NOT_LEADER
     remove = "/statehouse.v2.ClusterService/RemoveMember"
-    asked = guard_of(node), "n", RemoveMemberRequest(), remove
-    assert reason(authorize_call, *asked) is Reason.NOT_LEADER
+    arguments = controller_for(node), "n", RemoveMemberRequest(), remove
+    assert reason(authorize_call, *arguments) is Reason.NOT_LEADER
     assert denied(consistency=common_pb2.CONSISTENCY_STALE) is Reason.NOT_PERMITTED
     node.leading = True
     assert denied() is Reason.NOT_PERMITTED
@@ -242,7 +251,7 @@ def test_stale_reads_stop_without_a_leader_if_rules_exist():
     stale = ListRulesRequest(namespace="default", consistency=common_pb2.CONSISTENCY_STALE)
 
     def read(bound_s=300):
-        authorize_call(guard_of(node, bound_s=bound_s), "r", stale)
+        authorize_call(controller_for(node, bound_s=bound_s), "r", stale)
 
     node.silent_s = 299.0
     read()
@@ -254,7 +263,7 @@ def test_stale_reads_stop_without_a_leader_if_rules_exist():
         assert failed.value.reason is Reason.NOT_READY
         read(bound_s=0)
     node.rules = Access()
-    guard_of(node, bound_s=300).require_recent_rules()
+    controller_for(node, bound_s=300).require_recent_rules()
 
 
 def test_denials_do_not_fill_the_log(caplog, monkeypatch):
@@ -282,11 +291,11 @@ def test_lowest_role_quota_applies_and_errors_have_a_retry_delay(
     )
     eve = replace(user("eve", "slow", "e"), roles=("slow", "slower", "writer"))
     node = Node(rules(1, *roles, ROOT, eve))
-    controller = guard_of(node)
+    controller = controller_for(node)
 
     def commit(size_bytes=1, user="e"):
         # It is counted before it is validated.
-        known_to(controller, user).spend_commit(CommitRequest(txn_id="x" * size_bytes))
+        authenticate(controller, user).spend_commit(CommitRequest(txn_id="x" * size_bytes))
 
     commit()
     commit()
@@ -304,23 +313,23 @@ def test_lowest_role_quota_applies_and_errors_have_a_retry_delay(
         commit()
     now_s[0] += error.value.retry_after_ms / 1000
     commit()
-    known_to(controller, "e").spend_read()
+    authenticate(controller, "e").spend_read()
     with pytest.raises(RequestError, match="reads_per_s = 1"):
-        known_to(controller, "e").spend_read()
+        authenticate(controller, "e").spend_read()
     # New rules do not reset usage, and other users are unaffected.
     node.rules = rules(2, *roles, ROOT, ADA, eve)
     with pytest.raises(RequestError, match="reads_per_s = 1"):
-        known_to(controller, "e").spend_read()
+        authenticate(controller, "e").spend_read()
     for _ in range(100):
         commit(10**6, "r")
-    assert node.refused == ["commits_per_s", "bytes_per_s", "reads_per_s", "reads_per_s"]
+    assert node.rejections == ["commits_per_s", "bytes_per_s", "reads_per_s", "reads_per_s"]
 
 
 def test_lowering_the_watcher_quota_closes_only_the_excess():
     eve = user("eve", "reader", "e")
     node = Node(rules(1, ROOT, eve))
-    controller = guard_of(node)
-    streams = [known_to(controller, "e") for _ in range(3)]
+    controller = controller_for(node)
+    streams = [authenticate(controller, "e") for _ in range(3)]
     with ExitStack() as first, ExitStack() as others:
         first.enter_context(streams[0].following())
         for stream in streams[1:]:
@@ -332,6 +341,9 @@ def test_lowering_the_watcher_quota_closes_only_the_excess():
         first.close()
         for stream in streams[1:]:
             stream.recheck()
-        with pytest.raises(RequestError, match="followers"), known_to(controller, "e").following():
+        with (
+            pytest.raises(RequestError, match="followers"),
+            authenticate(controller, "e").following(),
+        ):
             pytest.fail("one too many")
         assert [stream.recheck() for stream in streams[1:]] == [None, None]

@@ -20,25 +20,25 @@ def test_each_hash_is_used_once(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
 
-            async def look(token=""):
+            async def run_once(token=""):
                 if token:
                     (tmp_path / FILE).write_text(digest_of(token).hex())
                 await BootstrapAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16)).look()
 
-            await look()
+            await run_once()
             assert served.node.access().records == {}
-            await look("first")
+            await run_once("first")
             (admin,) = admins(served)
             assert [token.digest for token in admin.tokens] == [digest_of("first").hex()]
-            await look("second")
+            await run_once("second")
             assert len(admins(served)[0].tokens) == 2
             # The first one is revoked, and its file is still there.
             left = [{"token_id": "t", "digest": digest_of("second").hex()}]
-            mark = {"user": {"name": "admin", "roles": ["admin"], "tokens": left}}
-            await served.commit({"mark": mark})
+            system_record = {"user": {"name": "admin", "roles": ["admin"], "tokens": left}}
+            await served.commit({"mark": system_record})
             before = served.node.access()
-            await look("first")
-            await look()
+            await run_once("first")
+            await run_once()
             assert served.node.access() is before
 
     run(scenario)

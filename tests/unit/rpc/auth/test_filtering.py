@@ -42,7 +42,7 @@ class Clerk(Caller):
 
 
 @asynccontextmanager
-async def reading(directory):
+async def node_and_reads(directory):
     """A node, and its reads without the handlers."""
     async with serving(directory) as node:
         pacer = Pacer(lambda: False, Outbox(print))
@@ -51,7 +51,7 @@ async def reading(directory):
 
 def test_shared_run_does_not_reveal_other_agents(tmp_path):
     async def scenario():
-        async with reading(tmp_path) as (node, reads):
+        async with node_and_reads(tmp_path) as (node, reads):
             for agent in ("secret", "a"):
                 fields = {"run_id": "r", "reason": f"for {agent}"}
                 await node.commit((agent, "k", "1"), metadata=fields, txn_id=f"by-{agent}")
@@ -67,7 +67,7 @@ def test_shared_run_does_not_reveal_other_agents(tmp_path):
 
 def test_run_list_has_only_runs_that_wrote_to_readable_agents(tmp_path):
     async def scenario():
-        async with reading(tmp_path) as (node, reads):
+        async with node_and_reads(tmp_path) as (node, reads):
             for agent, run_id in (("a", "r1"), ("secret", "r2"), ("a", "r3"), ("secret", "r4")):
                 await node.commit((agent, "k", "1"), metadata={"run_id": run_id})
             recent = RecentActivity(reads)
@@ -90,7 +90,7 @@ def test_run_list_has_only_runs_that_wrote_to_readable_agents(tmp_path):
 
 def test_cursor_error_does_not_name_its_agent(tmp_path):
     async def scenario():
-        async with reading(tmp_path) as (node, reads):
+        async with node_and_reads(tmp_path) as (node, reads):
             await node.commit(("secret", "k", "1"))
             for name, agent in (("theirs", "secret"), ("mine", "a")):
                 await node.commit(cursor(name, 1, agent_id=agent))
@@ -106,16 +106,16 @@ def test_cursor_error_does_not_name_its_agent(tmp_path):
 
 def test_merge_label_does_not_reveal_an_agent(tmp_path):
     async def scenario():
-        async with reading(tmp_path) as (node, reads):
+        async with node_and_reads(tmp_path) as (node, reads):
             await node.commit(("secret", "k", "1"))
             extra = {"merge.source": "secret", "merge.source_ts": "1"}
             await node.commit(("a", "k", "1"), metadata={"extra": extra})
             request = history_pb2.ExplainRequest(namespace="ns", agent_id="a", key="k")
 
             async def explained(caller):
-                explaining = HistoryService(reads).explain(request, caller)
+                stream = HistoryService(reads).explain(request, caller)
                 (response,) = [
-                    history_pb2.ExplainResponse.FromString(item) async for item in explaining
+                    history_pb2.ExplainResponse.FromString(item) async for item in stream
                 ]
                 return [(item.event.commit_ts, len(item.reads)) for item in response.commits]
 
@@ -127,7 +127,7 @@ def test_merge_label_does_not_reveal_an_agent(tmp_path):
 
 def test_watcher_that_loses_permissions_sees_no_reads_of_other_agents(tmp_path):
     async def scenario():
-        async with reading(tmp_path) as (node, reads):
+        async with node_and_reads(tmp_path) as (node, reads):
             watchers = WatchHub(node.node, reads.pacer)
             serve = asyncio.create_task(watchers.run())
             clerk = Clerk()
@@ -164,9 +164,9 @@ def test_agent_is_not_verified_for_a_caller_without_read_permission(tmp_path, mo
     async def scenario():
         async with serving(tmp_path) as node:
             node.server._exchange._controller = SimpleNamespace(caller=caller, authorize=print)
-            looked_at = []
+            checked = []
             monkeypatch.setattr(
-                StateView, "prove", lambda _, *names: looked_at.append(names[1]) or iter(())
+                StateView, "prove", lambda _, *names: checked.append(names[1]) or iter(())
             )
             calls = [
                 {"id": number, "get": {"namespace": "ns", "agent_id": agent, "key": "k"}}
@@ -176,14 +176,14 @@ def test_agent_is_not_verified_for_a_caller_without_read_permission(tmp_path, mo
                 call["get"]["verified"] = {}
             stream = node.channel.stream_stream(EXCHANGE.path)()
             error = []
-            for some in calls, calls[:1]:  # With others, and alone.
-                await stream.write(EXCHANGE.request(calls=some).SerializeToString())
-                answered = 0
-                while answered < len(some):
+            for batch in calls, calls[:1]:  # With others, and alone.
+                await stream.write(EXCHANGE.request(calls=batch).SerializeToString())
+                reply_count = 0
+                while reply_count < len(batch):
                     replies = EXCHANGE.response.FromString(await stream.read()).replies
-                    answered += len(replies)
+                    reply_count += len(replies)
                     error += [item.error.message for item in replies if item.HasField("error")]
             assert error == ["clerk may not read ns/secret"] * 2
-            assert looked_at == ["a"]
+            assert checked == ["a"]
 
     run(scenario)

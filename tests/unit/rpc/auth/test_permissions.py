@@ -18,8 +18,17 @@ def user(name, *roles, token):
     return User(name, roles, (Token(name, digest_of(token).hex()),))
 
 
-def rules(*marks, before=None):
-    return AccessRules(Access(1, {access.operation_of(mark).key: mark for mark in marks}), before)
+def rules(*system_records, before=None):
+    return AccessRules(
+        Access(
+            1,
+            {
+                access.operation_of(system_record).key: system_record
+                for system_record in system_records
+            },
+        ),
+        before,
+    )
 
 
 def test_only_changed_users_are_recomputed():
@@ -39,8 +48,8 @@ def test_only_changed_users_are_recomputed():
     assert first.of_token(digest_of("b"))[0] is bob_may
 
     # A role change affects all its users, and a node token is revoked with its admin token.
-    look, late = Role("drop", (Grant(("read",), "default"),)), user("root", "admin", token="s")
-    third = rules(look, late, ada, Revocation("1f"), before=second)
+    reader, late = Role("drop", (Grant(("read",), "default"),)), user("root", "admin", token="s")
+    third = rules(reader, late, ada, Revocation("1f"), before=second)
     assert third.of_user("ada").may_read("default", "x")
     assert third.of_user("bob") is None
     assert third.revoked == ({"1f"}, {})

@@ -12,7 +12,15 @@ from statehouse_server.rpc.auth.permissions import Need
 from statehouse_server.rpc.auth.requirements import NEEDS, needs_of
 from statehouse_server.rpc.server import SERVICES
 
-from tests.oracle.writing import append, delete, expect, mark, read_range, transaction, write
+from tests.oracle.writing import (
+    append,
+    delete,
+    expect,
+    read_range,
+    system_operation,
+    transaction,
+    write,
+)
 
 
 def test_every_method_has_requirements():
@@ -33,15 +41,15 @@ def test_requirements_accept_an_empty_request():
         (write("k"), ["write default/a"]),
         (delete("k"), ["write default/a"]),
         (append("k"), ["write default/a"]),
-        (mark(Label("l", 1)), ["write default/a"]),
-        (mark(Lease("l", "me", 10**7)), ["write default/a"]),
-        (mark(Fork("secret", 1)), ["write default/a", "read default/secret"]),
-        (mark(Removal()), ["erase default/a"]),
-        (mark(Erasure(key="k")), ["erase default/a"]),
-        (mark(Rule("a", versions=1)), ["admin default/*"]),
-        (mark(Cursor("c", 1)), ["read default/*"]),
-        (mark(Cursor("c", 1, "secret")), ["read default/secret"]),
-        (mark(User("ada")), ["admin everything"]),
+        (system_operation(Label("l", 1)), ["write default/a"]),
+        (system_operation(Lease("l", "me", 10**7)), ["write default/a"]),
+        (system_operation(Fork("secret", 1)), ["write default/a", "read default/secret"]),
+        (system_operation(Removal()), ["erase default/a"]),
+        (system_operation(Erasure(key="k")), ["erase default/a"]),
+        (system_operation(Rule("a", versions=1)), ["admin default/*"]),
+        (system_operation(Cursor("c", 1)), ["read default/*"]),
+        (system_operation(Cursor("c", 1, "secret")), ["read default/secret"]),
+        (system_operation(User("ada")), ["admin everything"]),
     ],
     ids=repr,
 )

@@ -19,7 +19,7 @@ KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
 EXCHANGE = "/statehouse.v2.StateService/Exchange"
 
 
-class Arriving:
+class SlowCall:
     """A call whose only message arrives when `end` is called."""
 
     def __init__(self):
@@ -37,8 +37,8 @@ class Arriving:
 
 def test_large_requests_are_read_a_few_at_a_time():
     async def scenario():
-        box, calls = Inbox(dict, pytest.fail), [Arriving() for _ in range(20)]
-        reading = [
+        box, calls = Inbox(dict, pytest.fail), [SlowCall() for _ in range(20)]
+        tasks = [
             asyncio.create_task(box.large_request(f"client {number}", call))
             for number, call in enumerate(calls)
         ]
@@ -47,7 +47,7 @@ def test_large_requests_are_read_a_few_at_a_time():
         assert sum(call.is_read for call in calls) == 4
         for call in calls:
             call.end()
-        assert await asyncio.gather(*reading) == [b"whole"] * 20
+        assert await asyncio.gather(*tasks) == [b"whole"] * 20
 
     run(scenario)
 
@@ -56,13 +56,13 @@ def test_client_that_disconnects_mid_request_logs_no_error():
     """Each such client used to write a traceback to the log."""
 
     async def scenario():
-        call = Arriving()
-        reading = asyncio.create_task(Inbox(dict, pytest.fail).large_request("client", call))
+        call = SlowCall()
+        task = asyncio.create_task(Inbox(dict, pytest.fail).large_request("client", call))
         while not call.is_read:
             await asyncio.sleep(0)
-        reading.cancel()
+        task.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await reading
+            await task
 
     run(scenario)
 
@@ -72,8 +72,8 @@ def test_requests_that_arrive_slowly_do_not_keep_others_waiting(monkeypatch):
 
     async def scenario():
         box = Inbox(dict, pytest.fail)
-        slow = [asyncio.create_task(box.large_request(name, Arriving())) for name in "abcd"]
-        quick = Arriving()
+        slow = [asyncio.create_task(box.large_request(name, SlowCall())) for name in "abcd"]
+        quick = SlowCall()
         quick.end()
         assert await box.large_request("e", quick) == b"whole"
         assert not any(task.done() for task in slow)
@@ -88,9 +88,9 @@ def test_client_with_many_idle_calls_blocks_no_other_client(monkeypatch):
 
     async def scenario():
         box = Inbox(dict, pytest.fail)
-        idle = [asyncio.create_task(box.large_request("idle", Arriving())) for _ in range(100)]
+        idle = [asyncio.create_task(box.large_request("idle", SlowCall())) for _ in range(100)]
         await asyncio.sleep(0)
-        quick = Arriving()
+        quick = SlowCall()
         quick.end()
         async with asyncio.timeout(30):
             assert await box.large_request("other", quick) == b"whole"
@@ -146,8 +146,10 @@ def test_partial_exchange_message_is_not_buffered_indefinitely(monkeypatch, tmp_
 def test_large_commit_is_freed_whether_accepted_or_rejected(tmp_path):
     def large():
         objects = gc.get_objects()
-        held = (gc.get_referents(each) for each in objects if each is not objects)
-        return sum(type(item) is bytes and len(item) > 900_000 for each in held for item in each)
+        held = (gc.get_referents(item) for item in objects if item is not objects)
+        return sum(
+            type(item) is bytes and len(item) > 900_000 for referents in held for item in referents
+        )
 
     async def scenario():
         async with serving(tmp_path) as node:

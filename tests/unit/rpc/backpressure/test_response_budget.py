@@ -39,7 +39,7 @@ async def send(box, client, message):
 
 
 @pytest.fixture(autouse=True)
-def _hurry(monkeypatch):
+def _small_limits(monkeypatch):
     monkeypatch.setattr(limits, "UNSENT_BYTES_MAX", 100)
     monkeypatch.setattr(response_budget, "_STALLED_S", 0.05)
 
@@ -81,10 +81,10 @@ def test_waiters_share_one_search_for_the_client_to_disconnect():
             client = Client(name, reads=False)
             calls.append(asyncio.create_task(send(box, client, b"x" * 150)))
         await asyncio.sleep(0.06)
-        waiting = [asyncio.create_task(box.room()) for _ in range(100)]
+        tasks = [asyncio.create_task(box.room()) for _ in range(100)]
         await asyncio.sleep(0)
         assert len(disconnected) == 1
-        for task in calls + waiting:
+        for task in calls + tasks:
             task.cancel()
 
     asyncio.run(scenario())

@@ -30,7 +30,7 @@ class Clock:
         return self.now_s
 
     @property
-    def rests_s(self):
+    def pauses_s(self):
         """The sleeps other than short waits for commits."""
         return [seconds for seconds in self.slept_s if seconds > scheduler._COMMIT_WAIT_S]
 
@@ -58,7 +58,7 @@ async def read(pacer, clock, turns, worked_s):
 def test_read_that_fails_at_the_start_of_its_turn_releases_it(clock):
     async def scenario():
         pacer = pacer_of(clock, busy=False)
-        room = pacer.room
+        original = pacer.room
 
         async def broken():
             raise OSError("too many open files")
@@ -66,7 +66,7 @@ def test_read_that_fails_at_the_start_of_its_turn_releases_it(clock):
         pacer.room = broken
         with pytest.raises(OSError, match="too many"):
             await pacer.start().resume()
-        pacer.room = room
+        pacer.room = original
         assert await pacer.start().resume()
 
     asyncio.run(scenario())
@@ -75,14 +75,14 @@ def test_read_that_fails_at_the_start_of_its_turn_releases_it(clock):
 def test_read_is_throttled_only_after_its_initial_allowance(clock):
     worked_s = EQUAL_S / 4.9
     asyncio.run(read(pacer_of(clock, busy=True), clock, 5, worked_s))
-    assert clock.rests_s == []
+    assert clock.pauses_s == []
     asyncio.run(read(pacer_of(clock, busy=True), clock, 7, worked_s))
-    assert clock.rests_s == pytest.approx([REST_FACTOR * worked_s] * 2)
+    assert clock.pauses_s == pytest.approx([REST_FACTOR * worked_s] * 2)
 
 
 def test_between_turns_a_read_waits_for_commits_for_half_the_time_it_worked(clock):
     asyncio.run(read(pacer_of(clock, busy=True), clock, 50, 0.003))
-    assert clock.rests_s == []
+    assert clock.pauses_s == []
     assert sum(clock.slept_s) == pytest.approx(0.15 / 2, abs=0.003)
 
 
@@ -99,9 +99,9 @@ def test_throttling_pauses_add_up_to_a_maximum(clock):
             assert await item.resume()
             clock.now_s += 0.01
             item.pause()
-        ends = [item._rest_until_s - clock.now_s for item in reads]
-        assert ends == sorted(ends)
-        assert REST_S_MAX - 0.01 <= ends[-1] <= REST_S_MAX
+        pauses_s = [item._rest_until_s - clock.now_s for item in reads]
+        assert pauses_s == sorted(pauses_s)
+        assert REST_S_MAX - 0.01 <= pauses_s[-1] <= REST_S_MAX
         return await read(pacer, clock, 1, 0)
 
     asyncio.run(scenario())
@@ -124,7 +124,7 @@ def test_waiting_read_times_out_so_that_it_can_send_a_keepalive(clock):
 
 def test_one_read_runs_per_event_loop_iteration():
     async def scenario():
-        rounds, worked_in = 0, []
+        rounds, work_rounds = 0, []
 
         async def count_rounds():
             nonlocal rounds
@@ -136,14 +136,14 @@ def test_one_read_runs_per_event_loop_iteration():
             turns = pacer.start()
             for _ in range(20):
                 assert await turns.resume()
-                worked_in.append(rounds)
+                work_rounds.append(rounds)
                 turns.pause()
 
         counter = asyncio.create_task(count_rounds())
         pacer = Pacer(lambda: False, Outbox(print))
         await asyncio.gather(*[work(pacer) for _ in range(10)])
         counter.cancel()
-        assert len(set(worked_in)) == len(worked_in) == 200
+        assert len(set(work_rounds)) == len(work_rounds) == 200
 
     asyncio.run(scenario())
 
@@ -177,11 +177,11 @@ def test_repeatedly_waiting_reads_keep_their_queue_positions(monkeypatch):
 
         first, *others = [pacer.start() for _ in range(20)]
         assert await first.resume()
-        waiting = [asyncio.create_task(work(name, item)) for name, item in enumerate(others)]
+        tasks = [asyncio.create_task(work(name, item)) for name, item in enumerate(others)]
         await asyncio.sleep(0.05)
         first.pause()
         async with asyncio.timeout(60):
-            await asyncio.gather(*waiting)
+            await asyncio.gather(*tasks)
         assert sorted(order) == list(range(19))
 
     asyncio.run(scenario())
@@ -192,13 +192,13 @@ def test_a_cancelled_read_passes_its_turn_on():
         pacer = Pacer(lambda: False, Outbox(print))
         first, second, third = [pacer.start() for _ in range(3)]
         assert await first.resume()
-        waiting = [asyncio.create_task(item.resume()) for item in (second, third)]
+        tasks = [asyncio.create_task(item.resume()) for item in (second, third)]
         await asyncio.sleep(0.01)
         first.pause()
         # The turn is on its way to the second when that is cancelled.
-        waiting[0].cancel()
+        tasks[0].cancel()
         async with asyncio.timeout(60):
-            assert await waiting[1]
+            assert await tasks[1]
         third.pause()
         assert await first.resume()
 

@@ -77,14 +77,14 @@ def test_read_yields_by_time_regardless_of_row_count():
 def test_oversized_row_is_encoded_in_a_thread():
     threads = []
 
-    def noted(keys):
+    def encode(keys):
         threads.append(threading.current_thread() is threading.main_thread())
         return build(keys)
 
     async def scenario():
         pacer = Pacer(lambda: False, Outbox(print))
         rows = ["small", "x" * limits.CHUNK_BYTES_MAX, *["small"] * 10]
-        return [item async for item in messages(pacer, rows, len, noted)]
+        return [item async for item in messages(pacer, rows, len, encode)]
 
     assert len(asyncio.run(scenario())) == 2
     assert threads == [False, True]
@@ -101,6 +101,6 @@ def test_at_most_ignores_none_and_zero_means_all():
     assert list(at_most(rows, 2)) == [None, 1, None, 2]
     assert list(at_most(rows, 0)) == rows
     assert list(at_most(rows, 9)) == rows
-    ending = iter(rows)
-    list(at_most(ending, 1))
-    assert next(ending) is None
+    iterator = iter(rows)
+    list(at_most(iterator, 1))
+    assert next(iterator) is None

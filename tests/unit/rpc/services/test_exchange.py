@@ -50,15 +50,15 @@ class Stream:
 
     async def replies(self, count):
         """Read this many replies, keyed by call ID."""
-        found = {}
-        while len(found) < count:
+        replies = {}
+        while len(replies) < count:
             message = await self.call.read()
-            assert message is not grpc.aio.EOF, f"the stream ended after {found}"
-            found |= {reply.id: reply for reply in EXCHANGE.response.FromString(message).replies}
-        assert len(found) == count
-        return found
+            assert message is not grpc.aio.EOF, f"the stream ended after {replies}"
+            replies |= {reply.id: reply for reply in EXCHANGE.response.FromString(message).replies}
+        assert len(replies) == count
+        return replies
 
-    async def ask(self, *calls):
+    async def round_trip(self, *calls):
         await self.send(*calls)
         return await self.replies(len(calls))
 
@@ -74,7 +74,7 @@ class Stream:
 
 
 @asynccontextmanager
-async def exchanging(directory):
+async def open_exchange(directory):
     """A node that leads, and a stream to it."""
     async with serving(directory) as node:
         yield node, Stream(node)
@@ -86,10 +86,10 @@ def reason(reply):
 
 def test_each_call_gets_a_reply_with_its_id(tmp_path):
     async def scenario():
-        async with exchanging(tmp_path) as (_, stream):
-            response = await stream.ask(commit(1, "1", key="k"), commit(2, "2", key="j"))
+        async with open_exchange(tmp_path) as (_, stream):
+            response = await stream.round_trip(commit(1, "1", key="k"), commit(2, "2", key="j"))
             assert {response[1].commit.commit_ts, response[2].commit.commit_ts} == {1, 2}
-            response = await stream.ask(
+            response = await stream.round_trip(
                 get(7),
                 get(8, key="j"),
                 get(9, version=1),
@@ -110,16 +110,16 @@ def test_each_call_gets_a_reply_with_its_id(tmp_path):
 
 def test_reads_of_a_message_share_a_barrier_and_commits_one_wakeup(tmp_path):
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
+        async with open_exchange(tmp_path) as (node, stream):
             groups = []
-            really = node.consensus.propose_all
-            node.consensus.propose_all = lambda batch: (groups.append(len(batch)), really(batch))
-            await stream.ask(*[commit(n) for n in range(1, 21)])
+            original = node.consensus.propose_all
+            node.consensus.propose_all = lambda batch: (groups.append(len(batch)), original(batch))
+            await stream.round_trip(*[commit(n) for n in range(1, 21)])
             assert groups == [20]
             before = node.consensus.barriers
-            await stream.ask(*[get(n) for n in range(1, 21)])
+            await stream.round_trip(*[get(n) for n in range(1, 21)])
             assert node.consensus.barriers == before + 1
-            await stream.ask(get(1, consistency="CONSISTENCY_STALE"))
+            await stream.round_trip(get(1, consistency="CONSISTENCY_STALE"))
             assert node.consensus.barriers == before + 1
 
     run(scenario)
@@ -127,8 +127,8 @@ def test_reads_of_a_message_share_a_barrier_and_commits_one_wakeup(tmp_path):
 
 def test_a_call_that_fails_fails_alone(tmp_path):
     async def scenario():
-        async with exchanging(tmp_path) as (_, stream):
-            response = await stream.ask(
+        async with open_exchange(tmp_path) as (_, stream):
+            response = await stream.round_trip(
                 commit(1),
                 commit(2, preconditions=[{**KEY, "version": 9}]),
                 commit(3, text='"' + "x" * limits.VALUE_BYTES_MAX + '"'),
@@ -164,11 +164,11 @@ def test_a_call_that_fails_fails_alone(tmp_path):
 
 def test_repeated_op_id_returns_the_first_result(tmp_path):
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
+        async with open_exchange(tmp_path) as (node, stream):
             node.consensus.drop_responses = 1
-            response = await stream.ask(commit(1, sequence=5))
+            response = await stream.round_trip(commit(1, sequence=5))
             assert reason(response[1]) == "REASON_OUTCOME_UNKNOWN"
-            response = await stream.ask(commit(2, sequence=5), commit(3, "2", sequence=5))
+            response = await stream.round_trip(commit(2, sequence=5), commit(3, "2", sequence=5))
             assert response[2].commit.commit_ts == 1
             assert reason(response[3]) == "REASON_OP_ID_REUSED"
 
@@ -177,10 +177,12 @@ def test_repeated_op_id_returns_the_first_result(tmp_path):
 
 def test_follower_redirects_each_call(tmp_path):
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
-            await stream.ask(commit(1))
+        async with open_exchange(tmp_path) as (node, stream):
+            await stream.round_trip(commit(1))
             node.consensus.follow(node.consensus.other)
-            response = await stream.ask(commit(2), get(3), get(4, consistency="CONSISTENCY_STALE"))
+            response = await stream.round_trip(
+                commit(2), get(3), get(4, consistency="CONSISTENCY_STALE")
+            )
             for number in (2, 3):
                 assert reason(response[number]) == "REASON_NOT_LEADER"
                 assert response[number].error.leader.address == "127.0.0.1:22"
@@ -191,13 +193,13 @@ def test_follower_redirects_each_call(tmp_path):
 
 def test_bug_is_reported_as_internal_without_details(tmp_path):
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
+        async with open_exchange(tmp_path) as (node, stream):
 
             async def broken(**_):
                 raise LookupError("secret inside")
 
             node.node.view = broken
-            response = await stream.ask(get(1))
+            response = await stream.round_trip(get(1))
             assert reason(response[1]) == "REASON_INTERNAL"
             assert "secret" not in response[1].error.message
 
@@ -208,7 +210,7 @@ def test_full_queue_rejects_only_the_excess(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "QUEUE_TRANSACTIONS_MAX", 2)
 
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
+        async with open_exchange(tmp_path) as (node, stream):
             node.consensus.hold = True
             await stream.send(*[commit(n) for n in range(1, 5)])
             response = await stream.replies(2)
@@ -224,7 +226,7 @@ def test_reading_pauses_at_the_limit_of_calls_in_flight(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "EXCHANGE_CALLS_MAX", 4)
 
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
+        async with open_exchange(tmp_path) as (node, stream):
             arrived = []
             node.server._inbox.took = lambda client, payload, **_: arrived.append(payload)
             node.consensus.hold = True
@@ -247,13 +249,13 @@ def test_reading_pauses_while_replies_are_unread(tmp_path, monkeypatch):
     monkeypatch.setattr(exchange_module, "_UNSENT_BYTES_MAX", 100)
 
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
+        async with open_exchange(tmp_path) as (node, stream):
             reads, outbox = asyncio.Event(), node.server._outbox
-            really = outbox.write
+            original = outbox.write
 
             async def write(*arguments):
                 await reads.wait()
-                await really(*arguments)
+                await original(*arguments)
 
             monkeypatch.setattr(outbox, "write", write)
             sent = 0
@@ -275,10 +277,10 @@ def test_reading_pauses_while_replies_are_unread(tmp_path, monkeypatch):
 
 def test_malformed_call_fails_alone(tmp_path):
     async def scenario():
-        async with exchanging(tmp_path) as (_, stream):
-            good = state_pb2.Call(**get(2)).SerializeToString()
+        async with open_exchange(tmp_path) as (_, stream):
+            valid = state_pb2.Call(**get(2)).SerializeToString()
             # Call 3 holds a malformed commit.
-            calls = [b"\xff\xff", b"\x08\x03\x12\x01\xff", good]
+            calls = [b"\xff\xff", b"\x08\x03\x12\x01\xff", valid]
             request = state_pb2.EncodedExchangeRequest(calls=calls)
             await stream.call.write(request.SerializeToString())
             response = await stream.replies(3)
@@ -292,7 +294,7 @@ def test_too_many_calls_in_a_message_end_the_stream(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "EXCHANGE_CALLS_MAX", 4)
 
     async def scenario():
-        async with exchanging(tmp_path) as (_, stream):
+        async with open_exchange(tmp_path) as (_, stream):
             await stream.send(*[get(n) for n in range(1, 6)])
             code, details = await stream.end()
             assert code is grpc.StatusCode.INVALID_ARGUMENT
@@ -303,7 +305,7 @@ def test_too_many_calls_in_a_message_end_the_stream(tmp_path, monkeypatch):
 
 def test_garbage_ends_the_stream_after_earlier_replies(tmp_path):
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
+        async with open_exchange(tmp_path) as (node, stream):
             node.consensus.hold = True
             await stream.send(commit(1))
             await stream.call.write(b"\xff\xff\xff")
@@ -320,7 +322,7 @@ def test_garbage_ends_the_stream_after_earlier_replies(tmp_path):
 
 def test_half_closed_stream_still_gets_its_replies(tmp_path):
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
+        async with open_exchange(tmp_path) as (node, stream):
             node.consensus.hold = True
             await stream.send(commit(1))
             await stream.call.done_writing()
@@ -335,9 +337,9 @@ def test_half_closed_stream_still_gets_its_replies(tmp_path):
 
 def test_stopping_node_completes_accepted_calls_and_ends_streams(tmp_path):
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
+        async with open_exchange(tmp_path) as (node, stream):
             idle = Stream(node)
-            await idle.ask(get(1))
+            await idle.round_trip(get(1))
             node.consensus.hold = True
             await stream.send(commit(1))
             while not node.consensus.held:
@@ -354,10 +356,10 @@ def test_stopping_node_completes_accepted_calls_and_ends_streams(tmp_path):
 
 def test_draining_node_rejects_new_calls(tmp_path):
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
-            await stream.ask(commit(1))
+        async with open_exchange(tmp_path) as (node, stream):
+            await stream.round_trip(commit(1))
             await node.node.drain()
-            response = await stream.ask(commit(2), get(3))
+            response = await stream.round_trip(commit(2), get(3))
             assert {reason(reply) for reply in response.values()} == {"REASON_SHUTTING_DOWN"}
 
     run(scenario)
@@ -365,7 +367,7 @@ def test_draining_node_rejects_new_calls(tmp_path):
 
 def test_disconnected_client_leaks_nothing(tmp_path):
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
+        async with open_exchange(tmp_path) as (node, stream):
             node.consensus.hold = True
             await stream.send(commit(1), get(2))
             while len(node.consensus.held) < 2:
@@ -375,7 +377,7 @@ def test_disconnected_client_leaks_nothing(tmp_path):
                 await stream.call.wait_for_connection()
             node.consensus.release()
             other = Stream(node)
-            response = await other.ask(commit(1), commit(2, key="j"))
+            response = await other.round_trip(commit(1), commit(2, key="j"))
             assert (response[1].commit.commit_ts, response[2].commit.commit_ts) == (1, 2)
 
     run(scenario)
@@ -385,7 +387,7 @@ def test_commits_that_fail_after_their_client_has_left_take_no_memory_from_other
     """Otherwise reads block indefinitely once enough clients have disconnected."""
 
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
+        async with open_exchange(tmp_path) as (node, stream):
             node.consensus.hold = True
             await stream.send(*[commit(n, preconditions=[{**KEY, "version": 9}]) for n in (1, 2)])
             while len(node.consensus.held) < 2:
@@ -402,10 +404,12 @@ def test_commits_that_fail_after_their_client_has_left_take_no_memory_from_other
 
 def test_a_stale_read_does_not_wait_for_what_another_one_has_seen(tmp_path):
     async def scenario():
-        async with exchanging(tmp_path) as (_, stream):
-            await stream.ask(commit(1))
+        async with open_exchange(tmp_path) as (_, stream):
+            await stream.round_trip(commit(1))
             stale = {"consistency": "CONSISTENCY_STALE"}
-            response = await stream.ask(get(1, **stale, at_least=1), get(2, **stale, at_least=99))
+            response = await stream.round_trip(
+                get(1, **stale, at_least=1), get(2, **stale, at_least=99)
+            )
             assert response[1].get.record.version == 1
             assert reason(response[2]) == "REASON_NOT_READY"
 
@@ -414,8 +418,8 @@ def test_a_stale_read_does_not_wait_for_what_another_one_has_seen(tmp_path):
 
 def test_verified_reads_share_a_view_and_a_slow_one_blocks_no_other(tmp_path, monkeypatch):
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
-            await stream.ask(commit(1))
+        async with open_exchange(tmp_path) as (node, stream):
+            await stream.round_trip(commit(1))
             may_end = asyncio.Event()
 
             def prove(_view, _namespace, agent_id, *_):
@@ -440,7 +444,7 @@ def test_stream_ending_mid_message_completes_accepted_calls(tmp_path, monkeypatc
     monkeypatch.setattr(exchange_module, "_TAKE_S_MAX", 0.0)
 
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
+        async with open_exchange(tmp_path) as (node, stream):
             submit = node.node.submit
             node.node.submit = lambda batch: (submit(batch), node.server._exchange.end())
             await stream.send(*[commit(n) for n in range(1, 21)])
@@ -452,12 +456,14 @@ def test_stream_ending_mid_message_completes_accepted_calls(tmp_path, monkeypatc
 
 def test_replies_larger_than_one_message_come_in_several(tmp_path):
     async def scenario():
-        async with exchanging(tmp_path) as (_, stream):
+        async with open_exchange(tmp_path) as (_, stream):
             text = '"' + "x" * 1_000_000 + '"'
             for number in (1, 2, 3):
-                await stream.ask(commit(number, text, key=f"k{number}"))
-            asked = {"namespace": "ns", "agent_id": "a", "keys": ["k1", "k2", "k3"]}
-            response = await stream.ask(*[{"id": n, "get_many": asked} for n in range(1, 6)])
+                await stream.round_trip(commit(number, text, key=f"k{number}"))
+            fields = {"namespace": "ns", "agent_id": "a", "keys": ["k1", "k2", "k3"]}
+            response = await stream.round_trip(
+                *[{"id": n, "get_many": fields} for n in range(1, 6)]
+            )
             for reply in response.values():
                 assert [len(record.value.json) for record in reply.get_many.records] == [
                     len(text)
@@ -470,7 +476,7 @@ def test_commit_replies_with_many_versions_are_split(tmp_path, monkeypatch):
     monkeypatch.setattr("statehouse_server.rpc.backpressure.replies._COMMITTED_BYTES_MAX", 40)
 
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
+        async with open_exchange(tmp_path) as (node, stream):
             node.consensus.hold = True
             keys = [operation("a", key, "1") for key in "xyz"]
             calls = [commit(n) for n in range(1, 8)]
@@ -492,7 +498,7 @@ def test_commit_replies_with_long_keys_are_split(tmp_path):
     """Together they are larger than any message may be."""
 
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
+        async with open_exchange(tmp_path) as (node, stream):
             node.consensus.hold = True
             entry = {**operation("a", "k" * 1000, "1"), "action": "ACTION_APPEND"}
             for number in range(1, 46):
@@ -512,15 +518,15 @@ def test_large_message_yields_to_the_event_loop(tmp_path, monkeypatch):
     monkeypatch.setattr(exchange_module, "_TAKE_S_MAX", 0.0)
 
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
+        async with open_exchange(tmp_path) as (node, stream):
             submitted, submit = [], node.node.submit
 
-            def noted(commits):
+            def spy(commits):
                 submitted.append(len(commits))
                 submit(commits)
 
-            node.node.submit = noted
-            replies = await stream.ask(*[commit(number) for number in range(1, 21)])
+            node.node.submit = spy
+            replies = await stream.round_trip(*[commit(number) for number in range(1, 21)])
             assert [replies[number].commit.commit_ts for number in replies] == list(range(1, 21))
             assert submitted == [1] * 20
 
@@ -553,7 +559,7 @@ def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
             await asyncio.sleep(60)
 
         async def abort(self, code, text, trailing):
-            self.refused = code
+            self.abort_code = code
             raise grpc.aio.AbortError
 
     async def scenario():
@@ -568,7 +574,7 @@ def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
                 await asyncio.sleep(0)
             with pytest.raises(grpc.aio.AbortError):
                 await serve
-            assert context.refused is grpc.StatusCode.DEADLINE_EXCEEDED
+            assert context.abort_code is grpc.StatusCode.DEADLINE_EXCEEDED
             assert outbox.unsent_bytes == 0
 
     run(scenario)
@@ -576,12 +582,12 @@ def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
 
 def test_an_idle_stream_keeps_nothing_of_its_last_message(tmp_path):
     async def scenario():
-        async with exchanging(tmp_path) as (node, stream):
+        async with open_exchange(tmp_path) as (node, stream):
             large = get(1, key="k" * 3_000_000)
-            await stream.ask(large)
+            await stream.round_trip(large)
             before_bytes, idle = allocated_bytes(), [Stream(node) for _ in range(8)]
             for other in idle:
-                assert reason((await other.ask(large))[1]) == "REASON_TOO_LARGE"
+                assert reason((await other.round_trip(large))[1]) == "REASON_TOO_LARGE"
             assert allocated_bytes() - before_bytes < 6_000_000
 
     run(scenario)

@@ -36,7 +36,7 @@ CALLS = {
 """A request for every method that is valid on any history."""
 
 
-async def ask(node, name, /, **fields):
+async def query(node, name, /, **fields):
     """The response of a unary call, the only message of a streamed one."""
     response = await node.call("history", name, **fields)
     if isinstance(response, list):
@@ -44,7 +44,7 @@ async def ask(node, name, /, **fields):
     return response
 
 
-def places(versions):
+def version_pairs(versions):
     return [(response.record.version, response.record.commit_ts) for response in versions]
 
 
@@ -53,7 +53,7 @@ def test_every_method_works_on_an_empty_store_and_reports_served_at(tmp_path):
         async with serving(tmp_path) as node:
             assert set(CALLS) == set(methods(HISTORY_SERVICE))
             for name, fields in CALLS.items():
-                response = await ask(node, name, **fields)
+                response = await query(node, name, **fields)
                 assert name == "Verify" or response.served_at == 0
 
     run(scenario)
@@ -67,7 +67,7 @@ def test_resolve_returns_the_commit_and_its_chain_hash(tmp_path):
             second = await node.commit(label("a", "x", 1))
             (page,) = await node.call("state", "Replay")
             hashes = [event.hash for event in page.events]
-            now = await ask(node, "Resolve")
+            now = await query(node, "Resolve")
             assert (now.commit_ts, now.chain_hash, now.served_at) == (2, hashes[1], 2)
             assert now.committed_at_us == second.committed_at_us
             for at in (
@@ -75,13 +75,13 @@ def test_resolve_returns_the_commit_and_its_chain_hash(tmp_path):
                 {"time_us": first.committed_at_us},
                 {"label": "x"},
             ):
-                then = await ask(node, "Resolve", **AGENT, at=at)
-                assert (then.commit_ts, then.chain_hash) == (1, hashes[0])
-                assert then.committed_at_us == first.committed_at_us
-                assert then.served_at == 2
-            beginning = await ask(node, "Resolve", at={"commit_ts": 0})
-            assert (beginning.commit_ts, beginning.chain_hash) == (0, bytes(32))
-            assert beginning.committed_at_us == 0
+                earlier = await query(node, "Resolve", **AGENT, at=at)
+                assert (earlier.commit_ts, earlier.chain_hash) == (1, hashes[0])
+                assert earlier.committed_at_us == first.committed_at_us
+                assert earlier.served_at == 2
+            start = await query(node, "Resolve", at={"commit_ts": 0})
+            assert (start.commit_ts, start.chain_hash) == (0, bytes(32))
+            assert start.committed_at_us == 0
 
     run(scenario)
 
@@ -93,8 +93,8 @@ def test_versions_include_their_metadata(tmp_path):
             await node.commit(("a", "other", "1"))
             await node.commit(("a", "k", None))
             await node.commit(("a", "k", b"raw"), metadata={"run_id": "r"})
-            response = (await ask(node, "Versions", **KEY)).versions
-            assert places(response) == [(1, 1), (2, 3), (3, 4)]
+            response = (await query(node, "Versions", **KEY)).versions
+            assert version_pairs(response) == [(1, 1), (2, 3), (3, 4)]
             assert [version.record.exists for version in response] == [True, False, True]
             assert (response[0].txn_id, response[0].metadata.actor) == ("first", "me")
             assert (response[2].record.value.raw, response[2].metadata.run_id) == (b"raw", "r")
@@ -107,7 +107,7 @@ def test_versions_include_their_metadata(tmp_path):
                 ([2, 3], {"start": {"commit_ts": 2}, "end": {"commit_ts": 99}}),
                 ([], {"start": {"commit_ts": 99}}),
             ):
-                response = (await ask(node, "Versions", **KEY, **fields)).versions
+                response = (await query(node, "Versions", **KEY, **fields)).versions
                 assert [version.record.version for version in response] == expected
 
     run(scenario)
@@ -119,14 +119,16 @@ def test_a_page_of_versions_begins_in_the_middle_of_a_commit(tmp_path):
             await node.commit(("a", "k", "1"))
             await node.commit(("a", "k", "2"), ("a", "k", "3"), ("a", "k", "4"))
             await node.commit(("a", "k", "5"))
-            for newest_first, whole in ((False, [1, 2, 3, 4, 5]), (True, [5, 4, 3, 2, 1])):
-                for position, after in enumerate(whole, 1):
+            for newest_first, expected in ((False, [1, 2, 3, 4, 5]), (True, [5, 4, 3, 2, 1])):
+                for position, after in enumerate(expected, 1):
                     fields = {**KEY, "after_version": after, "newest_first": newest_first}
-                    rest = (await ask(node, "Versions", **fields)).versions
-                    assert [row.record.version for row in rest] == whole[position:]
-                    first = (await ask(node, "Versions", **fields, limit=1)).versions
-                    assert [row.record.version for row in first] == whole[position : position + 1]
-            beyond = await ask(node, "Versions", **KEY, after_version=9)
+                    rest = (await query(node, "Versions", **fields)).versions
+                    assert [row.record.version for row in rest] == expected[position:]
+                    first = (await query(node, "Versions", **fields, limit=1)).versions
+                    assert [row.record.version for row in first] == expected[
+                        position : position + 1
+                    ]
+            beyond = await query(node, "Versions", **KEY, after_version=9)
             assert not beyond.versions
 
     run(scenario)
@@ -142,7 +144,7 @@ def test_version_pages_stay_in_one_generation(tmp_path):
             for end, commits in ({}, [4, 3]), ({"end": {"commit_ts": 2}}, [2, 1]):
                 results, after = [], 0
                 while page := (
-                    await ask(
+                    await query(
                         node,
                         "Versions",
                         **KEY,
@@ -191,7 +193,7 @@ def test_blame_names_the_commit_of_each_key_and_of_each_field(tmp_path):
             await node.commit(("a", "j", "[1]"))
             await node.commit(("a", "gone", "1"))
             await node.commit(("a", "gone", None))
-            response = (await ask(node, "Blame", **AGENT, fields=True)).keys
+            response = (await query(node, "Blame", **AGENT, fields=True)).keys
             assert [(key.last.record.key, key.last.record.commit_ts) for key in response] == [
                 ("j", 3),
                 ("k", 2),
@@ -200,16 +202,16 @@ def test_blame_names_the_commit_of_each_key_and_of_each_field(tmp_path):
             assert [
                 (field.field, field.commit_ts, field.metadata.actor) for field in response[1].fields
             ] == [("x", 1, "one"), ("y", 2, "two")]
-            plain = (await ask(node, "Blame", **AGENT, prefix="k")).keys
+            plain = (await query(node, "Blame", **AGENT, prefix="k")).keys
             assert [(key.last.record.key, len(key.fields)) for key in plain] == [("k", 0)]
-            then = await ask(node, "Blame", **AGENT, at={"commit_ts": 1})
-            assert [key.last.record.version for key in then.keys] == [1]
-            assert then.served_at == 1
+            earlier = await query(node, "Blame", **AGENT, at={"commit_ts": 1})
+            assert [key.last.record.version for key in earlier.keys] == [1]
+            assert earlier.served_at == 1
 
     run(scenario)
 
 
-async def reasoned(node):
+async def write_causal_history(node):
     """Commits 1 to 4; 3 read what 1 made and was caused by 2, 4 read what 3 made."""
     await node.commit(("a", "source", '"fact"'), ("a", "beside", "0"))
     await node.commit(("b", "request", '"do it"'))
@@ -231,8 +233,8 @@ async def reasoned(node):
 def test_an_explanation_leads_from_a_value_back_to_its_roots(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            await reasoned(node)
-            response = await ask(node, "Explain", **KEY)
+            await write_causal_history(node)
+            response = await query(node, "Explain", **KEY)
             assert not response.truncated
             result = [(commit.event.commit_ts, commit.distance) for commit in response.commits]
             assert result == [(4, 0), (3, 1), (2, 2), (1, 2)]
@@ -255,7 +257,7 @@ def test_an_explanation_does_not_send_omitted_bytes_as_empty_bytes(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", b""), ("a", "photo", b"x" * 2000))
-            (commit,) = (await ask(node, "Explain", **KEY)).commits
+            (commit,) = (await query(node, "Explain", **KEY)).commits
             kinds = [operation.value.WhichOneof("kind") for operation in commit.event.operations]
             assert kinds == ["raw", "json"]
 
@@ -268,7 +270,7 @@ def test_an_explanation_shows_the_beginning_of_what_was_read(tmp_path):
             await node.commit(("a", "policy", f'"{"x" * 1000}"'), ("a", "unread", "1"))
             read = [{**AGENT, "key": "policy", "version": 1}]
             await node.commit(("a", "k", f'"{"y" * 1000}"'), preconditions=read)
-            response = await ask(node, "Explain", **KEY)
+            response = await query(node, "Explain", **KEY)
             decision, policy = [commit.event.operations for commit in response.commits]
             assert len(decision[0].value.json) == 1002
             assert policy[0].value.preview.size_bytes == 1002
@@ -281,14 +283,14 @@ def test_an_explanation_shows_the_beginning_of_what_was_read(tmp_path):
 def test_explain_reports_truncation(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            await reasoned(node)
+            await write_causal_history(node)
             for limit, expected, truncated in ((1, [4], True), (3, [4, 3, 2], True), (4, 4, False)):
                 pages = await node.call("history", "Explain", **KEY, limit=limit)
                 response = [commit.event.commit_ts for page in pages for commit in page.commits]
                 assert response == ([4, 3, 2, 1] if expected == 4 else expected)
                 assert pages[-1].truncated is truncated
-            never = await ask(node, "Explain", **{**KEY, "key": "never"})
-            assert not never.commits
+            missing = await query(node, "Explain", **{**KEY, "key": "never"})
+            assert not missing.commits
             error = await node.expect_error(
                 "history", "Explain", **KEY, limit=limits.EXPLAIN_COMMITS_MAX + 1
             )
@@ -303,10 +305,10 @@ def test_explain_follows_system_records(tmp_path):
             await node.commit(("a", "source", "1"))
             await node.commit(label("a", "x", 1), cursor("mine", 1))
             await node.commit(("a", "k", "1"), metadata={"caused_by": [2]})
-            response = await ask(node, "Explain", **KEY)
-            marks = [operation.mark for operation in response.commits[1].event.operations]
-            assert (marks[0].label.name, marks[0].label.commit_ts) == ("x", 1)
-            assert (marks[1].cursor.name, marks[1].cursor.through) == ("mine", 1)
+            response = await query(node, "Explain", **KEY)
+            changes = [operation.mark for operation in response.commits[1].event.operations]
+            assert (changes[0].label.name, changes[0].label.commit_ts) == ("x", 1)
+            assert (changes[1].cursor.name, changes[1].cursor.through) == ("mine", 1)
 
     run(scenario)
 
@@ -317,7 +319,7 @@ def test_diff_reports_added_removed_and_changed_keys(tmp_path):
             await node.commit(("a", "same", "1"), ("a", "gone", "1"), ("a", "new", "1"))
             await node.commit(("a", "gone", None), ("a", "new", "2"), ("a", "added", b"x"))
             await node.commit(("b", "same", "1"), ("b", "new", "9"))
-            response = await ask(node, "Diff", **AGENT, a={"commit_ts": 1})
+            response = await query(node, "Diff", **AGENT, a={"commit_ts": 1})
             assert (response.a, response.b, response.served_at) == (1, 3, 3)
             assert [(key.key, key.a.exists, key.b.exists) for key in response.keys] == [
                 ("added", False, True),
@@ -326,10 +328,10 @@ def test_diff_reports_added_removed_and_changed_keys(tmp_path):
             ]
             assert (response.keys[2].a.value.json, response.keys[2].b.value.json) == (b"1", b"2")
             assert (response.keys[2].a.version, response.keys[2].b.commit_ts) == (1, 2)
-            others = await ask(node, "Diff", **AGENT, other_agent_id="b", prefix="n")
+            others = await query(node, "Diff", **AGENT, other_agent_id="b", prefix="n")
             assert [(key.key, key.b.value.json) for key in others.keys] == [("new", b"9")]
-            none = await ask(node, "Diff", **AGENT, a={"commit_ts": 2}, b={"commit_ts": 2})
-            assert not none.keys
+            empty = await query(node, "Diff", **AGENT, a={"commit_ts": 2}, b={"commit_ts": 2})
+            assert not empty.keys
 
     run(scenario)
 
@@ -340,7 +342,7 @@ def test_points_of_a_diff_are_labels_of_the_agent_on_their_own_side(tmp_path):
             await node.commit(("a", "k", "1"))
             await node.commit(("b", "k", "2"))
             await node.commit(label("a", "mine", 1), label("b", "theirs", 2))
-            response = await ask(
+            response = await query(
                 node,
                 "Diff",
                 **AGENT,
@@ -363,7 +365,7 @@ def test_labels_are_listed_with_the_commit_that_set_them(tmp_path):
             await node.commit(label("a", "z", 2))
             await node.commit(label("a", "gone", 1))
             await node.commit(label("a", "gone", 0))
-            response = (await ask(node, "ListLabels", **AGENT)).labels
+            response = (await query(node, "ListLabels", **AGENT)).labels
             assert [(row.name, row.commit_ts, row.version, row.set_at) for row in response] == [
                 ("b", 1, 1, 2),
                 ("z", 2, 2, 3),
@@ -380,10 +382,10 @@ def test_every_read_takes_a_label_for_a_point(tmp_path):
             await node.commit(("a", "k", "2"))
             await node.commit(label("a", "then", 1))
             at = {"label": "then"}
-            got = await node.call("state", "Get", **KEY, at=at)
-            assert (got.record.value.json, got.served_at) == (b"1", 1)
-            many = await node.call("state", "GetMany", **AGENT, keys=["k"], at=at)
-            assert (many.records[0].version, many.served_at) == (1, 1)
+            response = await node.call("state", "Get", **KEY, at=at)
+            assert (response.record.value.json, response.served_at) == (b"1", 1)
+            batch = await node.call("state", "GetMany", **AGENT, keys=["k"], at=at)
+            assert (batch.records[0].version, batch.served_at) == (1, 1)
             for service, name in (("state", "Scan"), ("state", "ListKeys"), ("history", "Blame")):
                 (page,) = await node.call(service, name, **AGENT, at=at)
                 assert page.served_at == 1
@@ -401,20 +403,20 @@ def test_lineage_reports_ancestry_and_forks(tmp_path):
             await node.commit(fork("b", "a", 1))
             await node.commit(fork("c", "b", 2))
             await node.commit(("b", "k", "2"))
-            lineage = await ask(node, "Lineage", namespace="ns", agent_id="c")
+            lineage = await query(node, "Lineage", namespace="ns", agent_id="c")
             assert [
                 (point.agent_id, point.parent_id, point.commit_ts, point.forked_at)
                 for point in lineage.ancestry
             ] == [("c", "b", 2, 3), ("b", "a", 1, 2)]
-            parent = await ask(node, "Lineage", **AGENT)
+            parent = await query(node, "Lineage", **AGENT)
             assert not parent.ancestry
             assert [point.agent_id for point in parent.forks] == ["b"]
-            versions = (await ask(node, "Versions", **{**KEY, "agent_id": "b"})).versions
+            versions = (await query(node, "Versions", **{**KEY, "agent_id": "b"})).versions
             assert [(response.agent_id, response.record.version) for response in versions] == [
                 ("a", 1),
                 ("b", 2),
             ]
-            diff = await ask(node, "Diff", **AGENT, other_agent_id="b")
+            diff = await query(node, "Diff", **AGENT, other_agent_id="b")
             assert [key.key for key in diff.keys] == ["k"]
 
     run(scenario)
@@ -423,19 +425,23 @@ def test_lineage_reports_ancestry_and_forks(tmp_path):
 def test_cursor_reports_position_existence_and_version(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            named = {"namespace": "ns", "name": "mine"}
+            fields = {"namespace": "ns", "name": "mine"}
             await node.commit(("a", "k", "1"))
-            never = (await ask(node, "GetCursor", **named)).cursor
-            assert (never.name, never.exists, never.version) == ("mine", False, 0)
+            missing = (await query(node, "GetCursor", **fields)).cursor
+            assert (missing.name, missing.exists, missing.version) == ("mine", False, 0)
             await node.commit(cursor("mine", 1, agent_id="a", prefix="k"), cursor("other"))
-            there = (await ask(node, "GetCursor", **named)).cursor
-            assert (there.through, there.agent_id, there.prefix) == (1, "a", "k")
-            assert (there.set_at, there.version, there.exists) == (2, 1, True)
+            saved = (await query(node, "GetCursor", **fields)).cursor
+            assert (saved.through, saved.agent_id, saved.prefix) == (1, "a", "k")
+            assert (saved.set_at, saved.version, saved.exists) == (2, 1, True)
             await node.commit(cursor("mine", deleted=True))
-            gone = await ask(node, "GetCursor", **named)
-            assert (gone.cursor.exists, gone.cursor.version, gone.cursor.set_at) == (False, 2, 0)
-            assert gone.served_at == 3
-            listed = await ask(node, "ListCursors", namespace="ns")
+            deleted = await query(node, "GetCursor", **fields)
+            assert (deleted.cursor.exists, deleted.cursor.version, deleted.cursor.set_at) == (
+                False,
+                2,
+                0,
+            )
+            assert deleted.served_at == 3
+            listed = await query(node, "ListCursors", namespace="ns")
             assert [(response.name, response.exists) for response in listed.cursors] == [
                 ("other", True)
             ]
@@ -473,8 +479,8 @@ def test_verify_everything_a_suffix_or_one_agent(tmp_path):
                     True,
                     0,
                 )
-            whole = (await node.call("history", "Verify"))[-1]
-            assert (whole.through, whole.chain_hash) == (10, page.events[0].hash)
+            complete = (await node.call("history", "Verify"))[-1]
+            assert (complete.through, complete.chain_hash) == (10, page.events[0].hash)
 
     run(scenario)
 
@@ -537,7 +543,7 @@ def test_follower_redirects_unless_the_read_is_stale(tmp_path):
                 error = await node.expect_error("history", name, **fields)
                 assert error.reason == "REASON_NOT_LEADER", name
                 assert error.details.leader.address == "127.0.0.1:22"
-                stale = await ask(node, name, **fields, consistency="CONSISTENCY_STALE")
+                stale = await query(node, name, **fields, consistency="CONSISTENCY_STALE")
                 assert stale.served_at == 1, name
 
     run(scenario)
@@ -552,7 +558,7 @@ def test_oversized_row_is_rejected_with_its_limit(tmp_path):
             error = await node.expect_error("history", "Blame", **AGENT, fields=True)
             assert error.details.limit.name == "blame_bytes_max"
             assert error.code is Code.INVALID_ARGUMENT
-            assert len((await ask(node, "Blame", **AGENT)).keys) == 1
+            assert len((await query(node, "Blame", **AGENT)).keys) == 1
 
     run(scenario)
 

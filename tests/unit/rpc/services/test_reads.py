@@ -30,23 +30,23 @@ def test_few_concurrent_large_reads_hold_memory(monkeypatch):
     monkeypatch.setattr(reads, "TURN_S", 0.0)
     monkeypatch.setattr(limits, "UNSENT_BYTES_MAX", 5_000)
     request = state_pb2.GetManyRequest(namespace="ns", agent_id="a", keys=["k"] * 9)
-    view, responses, most_bytes = Values(), [], 0
+    view, responses, peak_bytes = Values(), [], 0
 
-    async def read(reading):
-        nonlocal most_bytes
+    async def read(reader):
+        nonlocal peak_bytes
         response = state_pb2.GetManyResponse()
         responses.append(response)
-        await reading.fill_get_many(response, view, request)
-        most_bytes = max(most_bytes, sum(item.ByteSize() for item in responses))
+        await reader.fill_get_many(response, view, request)
+        peak_bytes = max(peak_bytes, sum(item.ByteSize() for item in responses))
         responses.remove(response)
 
     async def scenario():
-        reading = Reads(None, Pacer(lambda: False, Outbox(print)), lambda: 0)
-        await asyncio.gather(*[read(reading) for _ in range(20)])
+        reader = Reads(None, Pacer(lambda: False, Outbox(print)), lambda: 0)
+        await asyncio.gather(*[read(reader) for _ in range(20)])
 
     asyncio.run(scenario())
     assert view.read == 20 * 9
-    assert most_bytes < 20_000, "all together take 180,000"
+    assert peak_bytes < 20_000, "all together take 180,000"
 
 
 def test_many_previews_of_large_values_do_not_block_the_loop(monkeypatch):
@@ -66,8 +66,8 @@ def test_many_previews_of_large_values_do_not_block_the_loop(monkeypatch):
         request = state_pb2.GetManyRequest(namespace="ns", agent_id="a", keys=["k"] * 1000)
         response = state_pb2.GetManyResponse()
         pacer = Pacer(lambda: False, Outbox(print))
-        reading = Reads(None, pacer, lambda: 0).fill_get_many(response, View(), request)
-        await asyncio.gather(reading, other())
+        coroutine = Reads(None, pacer, lambda: 0).fill_get_many(response, View(), request)
+        await asyncio.gather(coroutine, other())
         assert len(response.records) == 1000
 
     asyncio.run(scenario())
@@ -90,14 +90,14 @@ def test_concurrent_verified_reads_share_one_verification():
 
     async def scenario():
         request = state_pb2.GetRequest(namespace="ns", agent_id="a", key="k", verified={})
-        reading = Reads(None, Pacer(lambda: False, Outbox(print)), lambda: 0)
-        first = asyncio.create_task(reading.prove(View(), request))
+        reader = Reads(None, Pacer(lambda: False, Outbox(print)), lambda: 0)
+        first = asyncio.create_task(reader.prove(View(), request))
         await asyncio.sleep(0)
-        others = [asyncio.create_task(reading.prove(View(), request)) for _ in range(20)]
+        others = [asyncio.create_task(reader.prove(View(), request)) for _ in range(20)]
         await asyncio.sleep(0)
         first.cancel()  # Its client disconnected; another caller takes over.
         await asyncio.gather(*others)
-        assert not reading._verifying
+        assert not reader._verifying
 
     asyncio.run(scenario())
     assert View.is_proven

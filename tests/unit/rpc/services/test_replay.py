@@ -127,12 +127,12 @@ def test_watcher_gets_every_event_once_under_concurrent_writes(tmp_path):
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "0"))
             follow = node.stream("state", "Replay", **AGENT, follow=True)
-            got = []
+            received = []
 
             async def read():
-                while len(got) < 101:
+                while len(received) < 101:
                     page = await follow.read()
-                    got.extend(event.commit_ts for event in page.events)
+                    received.extend(event.commit_ts for event in page.events)
 
             reader = asyncio.create_task(read())
             for number in range(100):
@@ -140,7 +140,7 @@ def test_watcher_gets_every_event_once_under_concurrent_writes(tmp_path):
                 if number % 10 == 0:
                     await asyncio.sleep(0.001)
             await reader
-            assert got == list(range(1, 102))
+            assert received == list(range(1, 102))
             follow.cancel()
 
     run(scenario)
@@ -150,19 +150,19 @@ def test_hundreds_of_watchers_do_not_starve_other_calls(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "0"))
-            follows = [node.stream("state", "Replay", **AGENT, follow=True) for _ in range(300)]
-            for follow in follows:
+            streams = [node.stream("state", "Replay", **AGENT, follow=True) for _ in range(300)]
+            for follow in streams:
                 await follow.read()
             # Each waits for the next commit; commits and reads must get through in between.
             async with asyncio.timeout(60):
                 for number in range(1, 6):
                     await node.commit(("a", "k", str(number)))
                     await node.call("state", "Get", namespace="ns", agent_id="a", key="k")
-                for follow in follows:
-                    got = [1]
-                    while got[-1] < 6:
-                        got += [event.commit_ts for event in (await follow.read()).events]
-                    assert got == [1, 2, 3, 4, 5, 6]
+                for follow in streams:
+                    received = [1]
+                    while received[-1] < 6:
+                        received += [event.commit_ts for event in (await follow.read()).events]
+                    assert received == [1, 2, 3, 4, 5, 6]
                     follow.cancel()
 
     run(scenario)
@@ -185,10 +185,10 @@ def test_watcher_may_start_after_the_end_or_with_the_last_events(tmp_path):
             await later.read()
             await node.commit(("a", "k", "7"))
             await node.commit(("a", "k", "8"))
-            got = []
-            while not got:
-                got = [event.commit_ts for event in (await later.read()).events]
-            assert got == [8]
+            received = []
+            while not received:
+                received = [event.commit_ts for event in (await later.read()).events]
+            assert received == [8]
             rest = []
             while len(rest) < 2:
                 rest += [event.commit_ts for event in (await tail.read()).events]
@@ -203,13 +203,13 @@ def test_watcher_resumes_after_a_commit_but_not_in_the_future(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await filled(node)
-            following = {**AGENT, "follow": True}
-            error = await node.expect_error("state", "Replay", **following, start={"commit_ts": 8})
+            options = {**AGENT, "follow": True}
+            error = await node.expect_error("state", "Replay", **options, start={"commit_ts": 8})
             assert error.code is grpc.StatusCode.OUT_OF_RANGE
             assert error.reason == "REASON_FUTURE_POINT"
             assert "7" in error.text
             assert "6" in error.text
-            resumed = node.stream("state", "Replay", **following, start={"commit_ts": 7})
+            resumed = node.stream("state", "Replay", **options, start={"commit_ts": 7})
             assert (await resumed.read()).served_at == 6
             await node.commit(("a", "k", "7"))
             assert [event.commit_ts for event in (await resumed.read()).events] == [7]
@@ -391,10 +391,10 @@ def test_watcher_of_a_prefix_gets_commits_under_it(tmp_path):
             follow = node.stream("state", "Replay", namespace="ns", prefix="x/", follow=True)
             await follow.read()
             await with_runs(node)
-            got = []
-            while len(got) < 4:
-                got += [event.commit_ts for event in (await follow.read()).events]
-            assert got == [1, 2, 3, 4]
+            received = []
+            while len(received) < 4:
+                received += [event.commit_ts for event in (await follow.read()).events]
+            assert received == [1, 2, 3, 4]
             follow.cancel()
 
     run(scenario)
@@ -423,12 +423,12 @@ def test_proof_only_covers_all_events_without_their_content(tmp_path):
         async with serving(tmp_path) as node:
             await filled(node)
             await node.commit(label("a", "then", 2))
-            whole = await node.call("state", "Replay", with_proof=True)
-            bare = await node.call("state", "Replay", proof_only=True)
-            links = [link for page in bare for link in page.events]
+            complete = await node.call("state", "Replay", with_proof=True)
+            proof_only = await node.call("state", "Replay", proof_only=True)
+            links = [link for page in proof_only for link in page.events]
             assert [
                 (item.commit_ts, item.hash, item.previous_hash, item.body)
-                for page in whole
+                for page in complete
                 for item in page.events
             ] == [(item.commit_ts, item.hash, item.previous_hash, item.body) for item in links]
             assert not any(item.txn_id or item.operations or item.committed_at_us for item in links)
@@ -521,7 +521,7 @@ def test_slow_reader_holds_no_resources(tmp_path, monkeypatch):
     held = set()
     make, close = StateStore.view, StateView.close
 
-    def made(store):
+    def tracking_view(store):
         view = make(store)
         held.add(id(view))
         return view
@@ -530,7 +530,7 @@ def test_slow_reader_holds_no_resources(tmp_path, monkeypatch):
         held.discard(id(view))
         close(view)
 
-    monkeypatch.setattr(StateStore, "view", made)
+    monkeypatch.setattr(StateStore, "view", tracking_view)
     monkeypatch.setattr(StateView, "close", closed)
 
     async def scenario():
@@ -544,10 +544,10 @@ def test_slow_reader_holds_no_resources(tmp_path, monkeypatch):
             for _ in range(100):
                 await node.commit(("b", "k", "1"))
             assert not held
-            got = []
-            while len(got) < 300:
-                got += [event.commit_ts for event in (await follow.read()).events]
-            assert got == list(range(1, 301))
+            received = []
+            while len(received) < 300:
+                received += [event.commit_ts for event in (await follow.read()).events]
+            assert received == list(range(1, 301))
             follow.cancel()
 
     run(scenario)

@@ -32,11 +32,11 @@ def test_what_was_committed_is_read_with_its_version_and_time(tmp_path):
                 ("a", "k", '{"x":1}'), ("a", "k", "[2]"), ("a", "j", b"\0")
             )
             assert (response.commit_ts, list(response.versions)) == (1, [1, 2, 1])
-            got = await node.call("state", "Get", **KEY)
-            record = got.record
+            fetched = await node.call("state", "Get", **KEY)
+            record = fetched.record
             assert (record.value.json, record.version, record.exists) == (b"[2]", 2, True)
             assert record.committed_at_us == response.committed_at_us > 0
-            assert got.served_at == 1
+            assert fetched.served_at == 1
             raw = await node.call("state", "Get", **{**KEY, "key": "j"})
             assert raw.record.value.raw == b"\0"
 
@@ -48,11 +48,11 @@ def test_missing_key_and_tombstone_are_not_errors(tmp_path):
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
             await node.commit(("a", "k", None))
-            gone = (await node.call("state", "Get", **KEY)).record
-            assert (gone.exists, gone.version, gone.commit_ts) == (False, 2, 2)
-            assert not gone.HasField("value")
-            never = (await node.call("state", "Get", **{**KEY, "key": "x"})).record
-            assert (never.exists, never.version, never.key) == (False, 0, "x")
+            deleted = (await node.call("state", "Get", **KEY)).record
+            assert (deleted.exists, deleted.version, deleted.commit_ts) == (False, 2, 2)
+            assert not deleted.HasField("value")
+            missing = (await node.call("state", "Get", **{**KEY, "key": "x"})).record
+            assert (missing.exists, missing.version, missing.key) == (False, 0, "x")
 
     run(scenario)
 
@@ -68,12 +68,12 @@ def test_the_past_is_read_by_commit_ts_by_time_and_by_version(tmp_path):
                 {"at": {"time_us": first.committed_at_us}},
                 {"version": 1},
             ):
-                got = await node.call("state", "Get", **KEY, **fields)
-                assert got.record.value.json == b"1"
+                response = await node.call("state", "Get", **KEY, **fields)
+                assert response.record.value.json == b"1"
             before = await node.call("state", "Get", **KEY, at={"commit_ts": 0})
             assert (before.record.version, before.served_at) == (0, 0)
-            none = await node.call("state", "Get", **KEY, version=3)
-            assert none.record.version == 0
+            missing = await node.call("state", "Get", **KEY, version=3)
+            assert missing.record.version == 0
 
     run(scenario)
 
@@ -97,9 +97,9 @@ def test_many_keys_are_read_from_one_point_in_the_order_asked(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "x", "1"), ("a", "y", "2"))
-            got = await node.call("state", "GetMany", **AGENT, keys=["y", "none", "x", "y"])
-            assert [record.key for record in got.records] == ["y", "none", "x", "y"]
-            assert [record.exists for record in got.records] == [True, False, True, True]
+            response = await node.call("state", "GetMany", **AGENT, keys=["y", "none", "x", "y"])
+            assert [record.key for record in response.records] == ["y", "none", "x", "y"]
+            assert [record.exists for record in response.records] == [True, False, True, True]
             empty = await node.call("state", "GetMany", **AGENT)
             assert (len(empty.records), empty.served_at) == (0, 1)
 
@@ -112,10 +112,10 @@ def test_get_many_reports_ttls(tmp_path):
             brief = operation("a", "x", "1") | {"ttl_us": 5_000_000}
             await node.commit(("a", "z", "0"), brief, ("a", "y", "2"))
             await node.commit(fork("b", "a", 1))
-            asked = {"keys": ["x", "y", "z", "none"], "with_ttl": True}
-            got = await node.call("state", "GetMany", **AGENT, **asked)
-            assert [record.ttl_us for record in got.records] == [5_000_000, 0, 0, 0]
-            inherited = await node.call("state", "GetMany", namespace="ns", agent_id="b", **asked)
+            fields = {"keys": ["x", "y", "z", "none"], "with_ttl": True}
+            response = await node.call("state", "GetMany", **AGENT, **fields)
+            assert [record.ttl_us for record in response.records] == [5_000_000, 0, 0, 0]
+            inherited = await node.call("state", "GetMany", namespace="ns", agent_id="b", **fields)
             assert [record.ttl_us for record in inherited.records] == [0, 0, 0, 0]
             assert inherited.records[0].exists
 
@@ -203,8 +203,8 @@ def test_repeated_op_id_returns_the_first_result_and_rejects_other_content(tmp_p
     async def scenario():
         async with serving(tmp_path) as node:
             first = await node.commit(("a", "k", "1"), sequence=1)
-            again = await node.commit(("a", "k", "1"), sequence=1)
-            assert again == first
+            retry = await node.commit(("a", "k", "1"), sequence=1)
+            assert retry == first
             with pytest.raises(CallError) as error:
                 await node.commit(("a", "k", "2"), sequence=1)
             assert error.value.reason == "REASON_OP_ID_REUSED"
@@ -217,9 +217,13 @@ def test_a_precondition_that_fails_names_the_key_and_what_was_found(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            wanted = [{**KEY, "version": 7}, {**KEY, "absent": True}, {**KEY, "unchanged_since": 1}]
+            preconditions = [
+                {**KEY, "version": 7},
+                {**KEY, "absent": True},
+                {**KEY, "unchanged_since": 1},
+            ]
             with pytest.raises(CallError) as error:
-                await node.commit(("a", "k", "2"), preconditions=wanted)
+                await node.commit(("a", "k", "2"), preconditions=preconditions)
             assert error.value.code is Code.ABORTED
             conflicts = error.value.details.conflicts
             assert [conflict.WhichOneof("expected") for conflict in conflicts] == [
@@ -264,10 +268,10 @@ def test_a_precondition_that_fails_names_the_key_and_what_was_found(tmp_path):
 def test_invalid_commit_is_rejected_and_stores_nothing(tmp_path, fields):
     async def scenario():
         async with serving(tmp_path) as node:
-            given = {"op_id": {"client_id": CLIENT, "sequence": 2}, **fields}
+            request = {"op_id": {"client_id": CLIENT, "sequence": 2}, **fields}
             if fields == {}:
-                del given["op_id"]
-            error = await node.expect_error("state", "Commit", **given)
+                del request["op_id"]
+            error = await node.expect_error("state", "Commit", **request)
             assert error.code is Code.INVALID_ARGUMENT
             assert error.text
             (page,) = await node.call("state", "Replay")
@@ -411,7 +415,7 @@ def test_full_queue_rejects_commits_and_drains_after_cancellation(tmp_path, monk
     async def scenario():
         async with serving(tmp_path) as node:
             node.consensus.hold = True
-            waiting = [asyncio.create_task(node.commit(("a", "k", "1"))) for _ in range(2)]
+            tasks = [asyncio.create_task(node.commit(("a", "k", "1"))) for _ in range(2)]
             while len(node.consensus.held) < 2:
                 await asyncio.sleep(0.001)
             with pytest.raises(CallError) as error:
@@ -420,10 +424,10 @@ def test_full_queue_rejects_commits_and_drains_after_cancellation(tmp_path, monk
                 Code.RESOURCE_EXHAUSTED,
                 "REASON_OVERLOADED",
             )
-            waiting[0].cancel()
-            await asyncio.wait(waiting[:1])
+            tasks[0].cancel()
+            await asyncio.wait(tasks[:1])
             node.consensus.release()
-            assert (await waiting[1]).commit_ts in (1, 2)
+            assert (await tasks[1]).commit_ts in (1, 2)
             assert (await node.commit(("a", "k", "3"))).commit_ts == 3
 
     run(scenario)
@@ -502,9 +506,9 @@ def test_json_is_stored_byte_for_byte(tmp_path):
         async with serving(tmp_path) as node:
             text = '{ "b" : 9007199254740993, "a":[1.0,1e3,"\\u00e9é"] ,"b":2}'
             await node.commit(("a", "k", text))
-            got = await node.call("state", "Get", **KEY)
-            assert got.record.value.json == text.encode()
-            assert json.loads(got.record.value.json)["a"][0] == 1.0
+            response = await node.call("state", "Get", **KEY)
+            assert response.record.value.json == text.encode()
+            assert json.loads(response.record.value.json)["a"][0] == 1.0
 
     run(scenario)
 
@@ -514,19 +518,19 @@ def test_stale_read_waits_for_at_least_with_a_timeout(tmp_path, name):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            about = KEY if name == "Get" else AGENT
-            stale = {**about, "consistency": "CONSISTENCY_STALE"}
+            fields = KEY if name == "Get" else AGENT
+            stale = {**fields, "consistency": "CONSISTENCY_STALE"}
             await node.call("state", name, **stale, at_least=1)
-            waiting = asyncio.create_task(node.call("state", name, **stale, at_least=2))
+            task = asyncio.create_task(node.call("state", name, **stale, at_least=2))
             await asyncio.sleep(0.05)
-            assert not waiting.done()
+            assert not task.done()
             await node.commit(("a", "k", "2"))
-            response = await waiting
+            response = await task
             assert (response if name == "Get" else response[0]).served_at == 2
             error = await node.expect_error("state", name, **stale, at_least=2**64 - 1)
             assert error.reason == "REASON_NOT_READY"
             assert "applied commit_ts 2" in error.text
             # A leader has everything.
-            await node.call("state", name, **about, at_least=2**64 - 1)
+            await node.call("state", name, **fields, at_least=2**64 - 1)
 
     run(scenario)

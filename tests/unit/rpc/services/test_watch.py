@@ -17,7 +17,7 @@ from statehouse_server.rpc.services.events import EventScope
 
 from tests.helpers.served_node import run, serving
 
-FOLLOWERS = 40
+WATCHERS = 40
 
 
 async def read_through(stream, commit_ts):
@@ -31,23 +31,22 @@ async def read_through(stream, commit_ts):
 def test_event_is_encoded_once_for_all_watchers(tmp_path, monkeypatch):
     encoded, encode = [], watch.event_field
 
-    def counted(event):
+    def counting(event):
         encoded.append(event.commit_ts)
         return encode(event)
 
-    monkeypatch.setattr(watch, "event_field", counted)
+    monkeypatch.setattr(watch, "event_field", counting)
 
     async def scenario():
         async with serving(tmp_path) as node:
             streams = [
-                node.stream("state", "Replay", namespace="ns", follow=True)
-                for _ in range(FOLLOWERS)
+                node.stream("state", "Replay", namespace="ns", follow=True) for _ in range(WATCHERS)
             ]
             await asyncio.gather(*[stream.read() for stream in streams])
             for number in range(1, 6):
                 await node.commit(("a", "k", str(number)))
             seen = await asyncio.gather(*[read_through(stream, 5) for stream in streams])
-            assert seen == [[1, 2, 3, 4, 5]] * FOLLOWERS
+            assert seen == [[1, 2, 3, 4, 5]] * WATCHERS
             assert sorted(encoded) == [1, 2, 3, 4, 5]
             for stream in streams:
                 stream.cancel()
@@ -58,17 +57,17 @@ def test_event_is_encoded_once_for_all_watchers(tmp_path, monkeypatch):
 def test_a_commit_reads_only_the_feeds_of_the_agents_it_writes_to(tmp_path, monkeypatch):
     read, read_feed = [], watch.WatchHub._read_feed
 
-    async def noted(self, feed, view):
+    async def spy(self, feed, view):
         read.append(feed.scope.agent_id)
         await read_feed(self, feed, view)
 
-    monkeypatch.setattr(watch.WatchHub, "_read_feed", noted)
+    monkeypatch.setattr(watch.WatchHub, "_read_feed", spy)
 
     async def scenario():
         async with serving(tmp_path) as node:
             streams = [
                 node.stream("state", "Replay", namespace="ns", agent_id=f"a{number}", follow=True)
-                for number in range(FOLLOWERS)
+                for number in range(WATCHERS)
             ]
             await asyncio.gather(*[stream.read() for stream in streams])
             await node.commit(("a0", "k", "0"))
@@ -91,10 +90,10 @@ def test_slow_watcher_still_gets_every_event(tmp_path, monkeypatch):
             quick = node.stream("state", "Replay", namespace="ns", follow=True)
             slow = node.stream("state", "Replay", namespace="ns", follow=True)
             await asyncio.gather(quick.read(), slow.read())
-            reading = asyncio.create_task(read_through(quick, 60))
+            task = asyncio.create_task(read_through(quick, 60))
             for _ in range(60):
                 await node.commit(("a", "k", b"x" * 50_000))
-            assert await reading == list(range(1, 61))
+            assert await task == list(range(1, 61))
             assert await read_through(slow, 60) == list(range(1, 61))
             quick.cancel()
             slow.cancel()
@@ -106,18 +105,18 @@ def test_feeds_of_many_kinds_take_a_bounded_amount_of_memory_together(tmp_path, 
     monkeypatch.setattr(watch, "_FEEDS_BYTES_MAX", 1_000_000)
     feeds, held, add = set(), [], watch._Feed.add
 
-    def counted(feed, commit_ts, field):
+    def counting(feed, commit_ts, field):
         add(feed, commit_ts, field)
         feeds.add(feed)
         held.append(sum(item.size_bytes for item in feeds))
 
-    monkeypatch.setattr(watch._Feed, "add", counted)
+    monkeypatch.setattr(watch._Feed, "add", counting)
 
     async def scenario():
         async with serving(tmp_path) as node:
-            about = {"namespace": "ns", "follow": True}
+            fields = {"namespace": "ns", "follow": True}
             streams = [
-                node.stream("state", "Replay", **about, preview_bytes=1_000_000 + number)
+                node.stream("state", "Replay", **fields, preview_bytes=1_000_000 + number)
                 for number in range(20)
             ]
             await asyncio.gather(*[stream.read() for stream in streams])
@@ -171,35 +170,35 @@ def test_watcher_gets_commits_made_while_it_read_the_past(tmp_path):
 def test_unreadable_events_end_only_the_affected_streams(tmp_path, monkeypatch):
     read_feed, follow, followed = watch.WatchHub._read_feed, watch.WatchHub.follow, []
 
-    def noted(self, scope, *arguments, **more):
+    def spy(self, scope, *arguments, **options):
         followed.append(scope.agent_id)
-        return follow(self, scope, *arguments, **more)
+        return follow(self, scope, *arguments, **options)
 
     async def failing(self, feed, view):
         if feed.scope.agent_id == "broken" and view.commit_ts == 3:
             raise RequestError(Reason.NOT_READY, "values of this agent are being erased")
         await read_feed(self, feed, view)
 
-    monkeypatch.setattr(watch.WatchHub, "follow", noted)
+    monkeypatch.setattr(watch.WatchHub, "follow", spy)
     monkeypatch.setattr(watch.WatchHub, "_read_feed", failing)
 
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("broken", "k", "0"), ("sound", "k", "0"))
-            broken, sound = (
+            broken, healthy = (
                 node.stream("state", "Replay", namespace="ns", agent_id=agent_id, follow=True)
                 for agent_id in ("broken", "sound")
             )
-            assert [len((await stream.read()).events) for stream in (broken, sound)] == [1, 1]
+            assert [len((await stream.read()).events) for stream in (broken, healthy)] == [1, 1]
             while set(followed) != {"broken", "sound"}:
                 await asyncio.sleep(0.01)
             await node.commit(("sound", "k", "1"))
-            assert await read_through(sound, 2) == [2]
+            assert await read_through(healthy, 2) == [2]
             await node.commit(("broken", "k", "2"), ("sound", "k", "2"))
             with pytest.raises(grpc.aio.AioRpcError, match="being erased"):
                 await read_through(broken, 3)
-            assert await read_through(sound, 3) == [3]
-            sound.cancel()
+            assert await read_through(healthy, 3) == [3]
+            healthy.cancel()
 
     run(scenario)
 
@@ -207,7 +206,7 @@ def test_unreadable_events_end_only_the_affected_streams(tmp_path, monkeypatch):
 def test_watchers_are_throttled_by_cpu_time_and_bytes_under_write_load(tmp_path, monkeypatch):
     slept_s, sleep, calls = [], asyncio.sleep, iter(range(1_000_000))
 
-    async def noted(seconds):
+    async def spy(seconds):
         slept_s.append(round(seconds, 6))
         await sleep(0 if seconds > 0.25 else seconds)
 
@@ -217,10 +216,12 @@ def test_watchers_are_throttled_by_cpu_time_and_bytes_under_write_load(tmp_path,
             pacer = Pacer(lambda: True, Outbox(print), processor_s=lambda: next(calls) / 1000)
             served = watch.WatchHub(node.node, pacer)
             running = asyncio.create_task(served.run())
-            monkeypatch.setattr(asyncio, "sleep", noted)
-            async with aclosing(served.follow(EventScope("ns"), 0, applied=0, stale=False)) as news:
+            monkeypatch.setattr(asyncio, "sleep", spy)
+            async with aclosing(
+                served.follow(EventScope("ns"), 0, applied=0, stale=False)
+            ) as batches:
                 await node.commit(("a", "k", bytes(size_bytes)))
-                while not state_pb2.ReplayResponse.FromString(await anext(news)).events:
+                while not state_pb2.ReplayResponse.FromString(await anext(batches)).events:
                     pass
                 while not has_rested():  # `run` bounds it
                     await sleep(0.01)
@@ -240,10 +241,12 @@ def test_watchers_pause_while_too_much_is_unread(tmp_path):
             outbox = Outbox(print)
             served = watch.WatchHub(node.node, Pacer(lambda: False, outbox))
             running = asyncio.create_task(served.run())
-            async with aclosing(served.follow(EventScope("ns"), 0, applied=0, stale=False)) as news:
+            async with aclosing(
+                served.follow(EventScope("ns"), 0, applied=0, stale=False)
+            ) as batches:
                 outbox.unsent_bytes = limits.UNSENT_BYTES_MAX + 1
                 await node.commit(("a", "k", "1"))
-                message = asyncio.create_task(anext(news))
+                message = asyncio.create_task(anext(batches))
                 await asyncio.sleep(0.1)
                 assert not message.done()
                 outbox.unsent_bytes = 0

@@ -17,7 +17,7 @@ KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
 AGENT = {"namespace": "ns", "agent_id": "a"}
 
 
-async def begun(node, **fields):
+async def begin(node, **fields):
     return (await node.call("v1", "BeginTransaction", **fields)).txn_id
 
 
@@ -27,7 +27,7 @@ async def write(node, txn_id, key, value, **names):
 
 
 async def committed(node, **values):
-    txn_id = await begun(node)
+    txn_id = await begin(node)
     for key, value in values.items():
         await write(node, txn_id, key, value)
     return (await node.call("v1", "Commit", txn_id=txn_id)).commit_ts
@@ -36,21 +36,21 @@ async def committed(node, **values):
 def test_transaction_is_invisible_until_it_commits_atomically(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            txn_id = await begun(node)
+            txn_id = await begin(node)
             await write(node, txn_id, "k", {"n": 1, "deep": [{"x": [None, True]}]})
             await write(node, txn_id, "j", {})
             await node.call("v1", "Delete", txn_id=txn_id, namespace="ns", agent_id="a", key="z")
             assert not (await node.call("v1", "GetState", **KEY)).exists
             commit_ts = (await node.call("v1", "Commit", txn_id=txn_id)).commit_ts
             assert commit_ts == 1
-            got = await node.call("v1", "GetState", **KEY)
-            assert (got.version, got.commit_ts, got.exists) == (1, 1, True)
-            assert got.value["deep"][0]["x"][1] is True
+            response = await node.call("v1", "GetState", **KEY)
+            assert (response.version, response.commit_ts, response.exists) == (1, 1, True)
+            assert response.value["deep"][0]["x"][1] is True
             keys = await node.call("v1", "ListKeys", **AGENT)
             assert list(keys.keys) == ["j", "k"]
-            gone = await node.call("v1", "GetState", **{**KEY, "key": "z"})
-            assert (gone.exists, gone.version, gone.commit_ts) == (False, 1, 1)
-            assert not gone.HasField("value")
+            deleted = await node.call("v1", "GetState", **{**KEY, "key": "z"})
+            assert (deleted.exists, deleted.version, deleted.commit_ts) == (False, 1, 1)
+            assert not deleted.HasField("value")
 
     run(scenario)
 
@@ -59,8 +59,8 @@ def test_integral_numbers_are_integers_in_v2(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await committed(node, k={"n": 3, "half": 0.5})
-            got = await node.call("state", "Get", **KEY)
-            assert got.record.value.json == b'{"half":0.5,"n":3}'
+            response = await node.call("state", "Get", **KEY)
+            assert response.record.value.json == b'{"half":0.5,"n":3}'
 
     run(scenario)
 
@@ -71,11 +71,11 @@ def test_versions_are_readable_and_unknown_ones_are_not_errors(tmp_path):
             await committed(node, k={"n": 1})
             await committed(node, k={"n": 2})
             for version, number in ((1, 1), (2, 2)):
-                got = await node.call("v1", "GetStateAtVersion", **KEY, version=version)
-                assert got.value["n"] == number
+                response = await node.call("v1", "GetStateAtVersion", **KEY, version=version)
+                assert response.value["n"] == number
             for version in (0, 3, 2**64 - 1):
-                got = await node.call("v1", "GetStateAtVersion", **KEY, version=version)
-                assert (got.exists, got.version, got.commit_ts) == (False, 0, 0)
+                response = await node.call("v1", "GetStateAtVersion", **KEY, version=version)
+                assert (response.exists, response.version, response.commit_ts) == (False, 0, 0)
 
     run(scenario)
 
@@ -83,7 +83,7 @@ def test_versions_are_readable_and_unknown_ones_are_not_errors(tmp_path):
 def test_scans_and_replays_return_only_what_was_requested(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            txn_id = await begun(node)
+            txn_id = await begin(node)
             await write(node, txn_id, "p/1", {"n": 1})
             await write(node, txn_id, "p/2", {"n": 2}, agent_id="b")
             await node.call("v1", "Delete", txn_id=txn_id, namespace="ns", agent_id="a", key="p/0")
@@ -98,7 +98,7 @@ def test_scans_and_replays_return_only_what_was_requested(tmp_path):
                 ("p/1", True, 1),
                 ("p/0", False, 1),
             ]
-            for bounds, wanted in (
+            for bounds, expected in (
                 ({"start_ts": 2}, [2]),
                 ({"end_ts": 1}, [1]),
                 ({"start_ts": 0, "end_ts": 10**12}, [1, 2]),
@@ -106,7 +106,7 @@ def test_scans_and_replays_return_only_what_was_requested(tmp_path):
                 ({"end_ts": 0}, []),
             ):
                 events = await node.call("v1", "Replay", **AGENT, **bounds)
-                assert [event.commit_ts for event in events] == wanted
+                assert [event.commit_ts for event in events] == expected
             assert await node.call("v1", "Replay", namespace="ns", agent_id="nobody") == []
 
     run(scenario)
@@ -133,11 +133,11 @@ def test_v1_omits_system_records_and_reads_forks_as_agents(tmp_path):
 def test_an_empty_namespace_is_the_default_one(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            txn_id = await begun(node)
+            txn_id = await begin(node)
             await write(node, txn_id, "k", {"n": 1}, namespace="")
             await node.call("v1", "Commit", txn_id=txn_id)
-            got = await node.call("v1", "GetState", namespace="default", agent_id="a", key="k")
-            assert got.exists
+            response = await node.call("v1", "GetState", namespace="default", agent_id="a", key="k")
+            assert response.exists
             assert (await node.call("v1", "GetState", agent_id="a", key="k")).exists
 
     run(scenario)
@@ -155,14 +155,14 @@ def test_an_empty_transaction_commits(tmp_path):
 def test_second_commit_returns_the_first_result_and_later_writes_are_rejected(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            txn_id = await begun(node)
+            txn_id = await begin(node)
             await write(node, txn_id, "k", {"n": 1})
             for _ in range(2):
                 assert (await node.call("v1", "Commit", txn_id=txn_id)).commit_ts == 1
-            with pytest.raises(CallError) as refused:
+            with pytest.raises(CallError) as caught:
                 await write(node, txn_id, "k", {"n": 2})
-            assert refused.value.code is Code.FAILED_PRECONDITION
-            assert refused.value.text.startswith("Write failed: Transaction not found")
+            assert caught.value.code is Code.FAILED_PRECONDITION
+            assert caught.value.text.startswith("Write failed: Transaction not found")
             await node.call("v1", "Abort", txn_id=txn_id)
             assert (await node.call("v1", "GetState", **KEY)).version == 1
 
@@ -172,16 +172,16 @@ def test_second_commit_returns_the_first_result_and_later_writes_are_rejected(tm
 def test_unknown_aborted_and_expired_transactions_are_distinguished(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            refused = await node.expect_error("v1", "Commit", txn_id="nobody")
-            assert (refused.code, "not found" in refused.text) == (Code.NOT_FOUND, True)
-            aborted = await begun(node)
+            error = await node.expect_error("v1", "Commit", txn_id="nobody")
+            assert (error.code, "not found" in error.text) == (Code.NOT_FOUND, True)
+            aborted = await begin(node)
             for _ in range(2):
                 await node.call("v1", "Abort", txn_id=aborted)
-            refused = await node.expect_error("v1", "Commit", txn_id=aborted)
-            assert refused.code is Code.NOT_FOUND
-            expired = await begun(node, timeout_ms=0)
-            refused = await node.expect_error("v1", "Commit", txn_id=expired)
-            assert (refused.code, "expired" in refused.text) == (Code.DEADLINE_EXCEEDED, True)
+            error = await node.expect_error("v1", "Commit", txn_id=aborted)
+            assert error.code is Code.NOT_FOUND
+            expired = await begin(node, timeout_ms=0)
+            error = await node.expect_error("v1", "Commit", txn_id=expired)
+            assert (error.code, "expired" in error.text) == (Code.DEADLINE_EXCEEDED, True)
 
     run(scenario)
 
@@ -189,7 +189,7 @@ def test_unknown_aborted_and_expired_transactions_are_distinguished(tmp_path):
 def test_concurrent_commits_of_one_transaction_make_one(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            txn_id = await begun(node)
+            txn_id = await begin(node)
             await write(node, txn_id, "k", {"n": 1})
             responses = await asyncio.gather(
                 *[node.call("v1", "Commit", txn_id=txn_id) for _ in range(8)]
@@ -216,13 +216,13 @@ def test_retry_timeout_is_an_unknown_outcome_that_a_second_commit_resolves(tmp_p
 
     async def scenario():
         async with serving(tmp_path) as node:
-            txn_id = await begun(node)
+            txn_id = await begin(node)
             await write(node, txn_id, "k", {"n": 1})
             node.consensus.drop_responses = 10**6
-            refused = await node.expect_error("v1", "Commit", txn_id=txn_id)
-            assert (refused.code, refused.reason) == (Code.UNAVAILABLE, "REASON_OUTCOME_UNKNOWN")
-            refused = await node.expect_error("v1", "Abort", txn_id=txn_id)
-            assert refused.reason == "REASON_TRANSACTION_FINISHED"
+            error = await node.expect_error("v1", "Commit", txn_id=txn_id)
+            assert (error.code, error.reason) == (Code.UNAVAILABLE, "REASON_OUTCOME_UNKNOWN")
+            error = await node.expect_error("v1", "Abort", txn_id=txn_id)
+            assert error.reason == "REASON_TRANSACTION_FINISHED"
             node.consensus.drop_responses = 0
             assert (await node.call("v1", "Commit", txn_id=txn_id)).commit_ts == 1
             assert (await node.call("v1", "GetState", **KEY)).version == 1
@@ -233,7 +233,7 @@ def test_retry_timeout_is_an_unknown_outcome_that_a_second_commit_resolves(tmp_p
 def test_a_commit_waits_for_a_leader_to_come_back(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            txn_id = await begun(node)
+            txn_id = await begin(node)
             await write(node, txn_id, "k", {"n": 1})
             node.consensus.follow(None)
             commit = asyncio.create_task(node.call("v1", "Commit", txn_id=txn_id))
@@ -252,7 +252,7 @@ def test_no_leader_is_a_definite_error_and_the_transaction_stays_open(tmp_path, 
 
     async def scenario():
         async with serving(tmp_path) as node:
-            txn_id = await begun(node)
+            txn_id = await begin(node)
             await write(node, txn_id, "k", {"n": 1})
             node.consensus.follow(None)
             for name, fields in (
@@ -262,8 +262,8 @@ def test_no_leader_is_a_definite_error_and_the_transaction_stays_open(tmp_path, 
                 ("ScanPrefix", AGENT),
                 ("Replay", AGENT),
             ):
-                refused = await node.expect_error("v1", name, **fields)
-                assert (refused.code, refused.reason) == (Code.UNAVAILABLE, "REASON_NO_LEADER")
+                error = await node.expect_error("v1", name, **fields)
+                assert (error.code, error.reason) == (Code.UNAVAILABLE, "REASON_NO_LEADER")
             node.consensus.lead()
             assert (await node.call("v1", "Commit", txn_id=txn_id)).commit_ts == 1
 
@@ -297,10 +297,10 @@ def test_a_value_that_v1_cannot_carry_is_an_error_that_names_the_key(tmp_path, v
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", value))
             for name, fields in (("GetState", KEY), ("ScanPrefix", AGENT), ("Replay", AGENT)):
-                refused = await node.expect_error("v1", name, **fields)
-                assert refused.code is Code.INVALID_ARGUMENT
-                assert '"k"' in refused.text
-                assert "statehouse.v2" in refused.text
+                error = await node.expect_error("v1", name, **fields)
+                assert error.code is Code.INVALID_ARGUMENT
+                assert '"k"' in error.text
+                assert "statehouse.v2" in error.text
             assert list((await node.call("v1", "ListKeys", **AGENT)).keys) == ["k"]
 
     run(scenario)
@@ -312,8 +312,8 @@ def test_oversized_response_is_rejected_with_the_limit(tmp_path):
             text = '{"s":"' + "x" * 900_000 + '"}'
             for number in range(5):
                 await node.commit(("a", f"k{number}", text))
-            refused = await node.expect_error("v1", "ScanPrefix", **AGENT)
-            assert refused.details.limit.name == "message_bytes_max"
+            error = await node.expect_error("v1", "ScanPrefix", **AGENT)
+            assert error.details.limit.name == "message_bytes_max"
             item = await node.call("v1", "ScanPrefix", **AGENT, prefix="k1")
             assert len(item.entries) == 1
 
@@ -340,18 +340,18 @@ def struct_of_number(number):
 def test_invalid_write_is_rejected_at_once_and_keeps_the_transaction(tmp_path, key, value):
     async def scenario():
         async with serving(tmp_path) as node:
-            txn_id = await begun(node)
+            txn_id = await begin(node)
             await write(node, txn_id, "good", {"n": 1})
-            with pytest.raises(CallError) as refused:
+            with pytest.raises(CallError) as caught:
                 await write(node, txn_id, key, value)
-            assert refused.value.code is Code.INVALID_ARGUMENT
+            assert caught.value.code is Code.INVALID_ARGUMENT
             assert (await node.call("v1", "Commit", txn_id=txn_id)).commit_ts == 1
             assert list((await node.call("v1", "ListKeys", **AGENT)).keys) == ["good"]
 
     run(scenario)
 
 
-def sized(payload):
+def length_prefixed(payload):
     length, head = len(payload), b""
     while length > 127:
         head, length = head + bytes([length & 127 | 128]), length >> 7
@@ -362,16 +362,16 @@ def struct_bytes(levels):
     """A Struct of one field "a" that holds such a Struct, and so on: protobuf's own refuses it."""
     if levels == 0:
         return b""
-    value = b"\x2a" + sized(struct_bytes(levels - 1))
-    return b"\x0a" + sized(b"\x0a\x01a\x12" + sized(value))
+    value = b"\x2a" + length_prefixed(struct_bytes(levels - 1))
+    return b"\x0a" + length_prefixed(b"\x0a\x01a\x12" + length_prefixed(value))
 
 
 def test_a_struct_nested_too_deep_to_parse_is_garbage_not_a_crash(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            with pytest.raises(CallError) as refused:
-                await node.send("v1", "Write", b"\x2a" + sized(struct_bytes(200)))
-            assert refused.value.code is Code.INVALID_ARGUMENT
+            with pytest.raises(CallError) as caught:
+                await node.send("v1", "Write", b"\x2a" + length_prefixed(struct_bytes(200)))
+            assert caught.value.code is Code.INVALID_ARGUMENT
 
     run(scenario)
 
@@ -383,17 +383,17 @@ def test_health_and_version(tmp_path):
             response = await node.call("v1", "Version")
             assert (response.version, response.git_sha) == ("1.2.3", "abc")
             node.consensus.follow(None)
-            refused = await node.expect_error("v1", "Health")
-            assert refused.code is Code.UNAVAILABLE
+            error = await node.expect_error("v1", "Health")
+            assert error.code is Code.UNAVAILABLE
 
     run(scenario)
 
 
-async def taken(node, txn_id):
+async def is_accepted(node, txn_id):
     try:
         await write(node, txn_id, "k", {"x": "y" * 50})
-    except CallError as refused:
-        if refused.code is not Code.RESOURCE_EXHAUSTED:
+    except CallError as error:
+        if error.code is not Code.RESOURCE_EXHAUSTED:
             raise
         return False
     return True
@@ -405,11 +405,11 @@ def test_the_sweep_runs(tmp_path, monkeypatch):
 
     async def scenario():
         async with serving(tmp_path) as node:
-            left = await begun(node, timeout_ms=1000)
+            left = await begin(node, timeout_ms=1000)
             await write(node, left, "k", {"x": "y" * 50})
-            fits = await begun(node)
+            fits = await begin(node)
             async with asyncio.timeout(60):
-                while not await taken(node, fits):
+                while not await is_accepted(node, fits):
                     await asyncio.sleep(0.01)
 
     run(scenario)
@@ -419,7 +419,7 @@ def test_large_events_awaiting_conversion_do_not_block_other_reads(tmp_path, mon
     may_convert, convert, arrived = threading.Event(), gateway._event, []
     converted = gateway.V1Gateway._converted
 
-    async def counted(*arguments):
+    async def counting(*arguments):
         arrived.append(1)
         return await converted(*arguments)
 
@@ -429,7 +429,7 @@ def test_large_events_awaiting_conversion_do_not_block_other_reads(tmp_path, mon
 
     monkeypatch.setattr(leader_route, "_GIVE_UP_S", 100)
     monkeypatch.setattr(gateway, "_event", convert_later)
-    monkeypatch.setattr(gateway.V1Gateway, "_converted", counted)
+    monkeypatch.setattr(gateway.V1Gateway, "_converted", counting)
 
     async def scenario():
         async with serving(tmp_path) as node:

@@ -147,12 +147,12 @@ def test_definite_error_of_the_leader_is_passed_through(tmp_path):
 
 @pytest.mark.parametrize("start", [{}, {"start": {"commit_ts": 1}}])
 def test_resumed_replay_requests_the_same_range(monkeypatch, start):
-    asked = []
+    requests = []
 
     async def stream(_name, _local, request, _caller):
-        asked.append((request.start.commit_ts, request.what_is_left))
+        requests.append((request.start.commit_ts, request.what_is_left))
         yield state_pb2.ReplayResponse(served_at=3)
-        if len(asked) == 1:
+        if len(requests) == 1:
             raise RequestError(Reason.NO_LEADER, "it died")
 
     async def scenario():
@@ -161,6 +161,6 @@ def test_resumed_replay_requests_the_same_range(monkeypatch, start):
         request = state_pb2.ReplayRequest(end={"commit_ts": 9}, **start)
         assert [event async for event in route.events(request, None)] == []
         # Without a start, trimmed history is skipped; with one, it is an error.
-        assert asked == [(bool(start), not start), (4, not start)]
+        assert requests == [(bool(start), not start), (4, not start)]
 
     run(scenario)

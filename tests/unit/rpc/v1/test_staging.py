@@ -6,7 +6,7 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Kind, Operation
 from statehouse_server.rpc.v1.staging import Identity, Staging
 
-SOME = Operation("ns", "a", "k", Kind.JSON.value, b"{}")
+OPERATION = Operation("ns", "a", "k", Kind.JSON.value, b"{}")
 
 
 @pytest.fixture
@@ -30,11 +30,11 @@ def test_one_connection_cannot_take_all_transactions_nor_all_memory(staging, mon
     monkeypatch.setattr(limits, "CONNECTION_STAGED_BYTES_MAX", 100)
     first, second = [staging.begin(1000, 0.0, "greedy") for _ in range(2)]
     assert error_from(staging.begin, 1000, 0.0, "greedy").reason is Reason.OVERLOADED
-    staging.stage(first, SOME, 0.0)
-    assert error_from(staging.stage, second, SOME, 0.0).reason is Reason.OVERLOADED
-    staging.stage(staging.begin(1000, 0.0, "other"), SOME, 0.0)
+    staging.stage(first, OPERATION, 0.0)
+    assert error_from(staging.stage, second, OPERATION, 0.0).reason is Reason.OVERLOADED
+    staging.stage(staging.begin(1000, 0.0, "other"), OPERATION, 0.0)
     staging.abort(first)
-    staging.stage(second, SOME, 0.0)
+    staging.stage(second, OPERATION, 0.0)
     staging.begin(1000, 0.0, "greedy")
 
 
@@ -63,12 +63,12 @@ def test_a_transaction_expires_at_its_time_and_stays_known_as_expired(staging):
 
 def test_a_timeout_of_zero_expires_at_once(staging):
     txn_id = staging.begin(0, 5.0)
-    assert error_from(staging.stage, txn_id, SOME, 5.0).reason is Reason.TRANSACTION_EXPIRED
+    assert error_from(staging.stage, txn_id, OPERATION, 5.0).reason is Reason.TRANSACTION_EXPIRED
 
 
 def test_sweep_drops_expired_transactions(staging, swept):
     txn_id = staging.begin(1000, 0.0)
-    staging.stage(txn_id, SOME, 0.0)
+    staging.stage(txn_id, OPERATION, 0.0)
     assert staging.bytes_staged > 0
     staging.sweep(0.999)
     assert len(staging) == 1
@@ -81,7 +81,7 @@ def test_a_transaction_being_committed_takes_nothing_more_and_cannot_expire_or_b
     txn_id = staging.begin(1000, 0.0)
     staging.find(txn_id, 0.0).op_id = Identity(b"c" * 16, 0).take()
     assert staging.find(txn_id, 50.0).txn_id == txn_id
-    assert error_from(staging.stage, txn_id, SOME, 0.5).reason is Reason.TRANSACTION_FINISHED
+    assert error_from(staging.stage, txn_id, OPERATION, 0.5).reason is Reason.TRANSACTION_FINISHED
     assert error_from(staging.abort, txn_id).reason is Reason.TRANSACTION_FINISHED
     staging.sweep(50.0)
     assert len(staging) == 1
@@ -93,7 +93,7 @@ def test_a_committed_transaction_is_remembered_with_its_commit_ts(staging):
     txn_id = staging.begin(1000, 0.0)
     staging.committed(staging.find(txn_id, 0.0), 42)
     assert staging.commit_ts_of(txn_id) == 42
-    error = error_from(staging.stage, txn_id, SOME, 0.0)
+    error = error_from(staging.stage, txn_id, OPERATION, 0.0)
     assert error.reason is Reason.TRANSACTION_FINISHED
     assert "42" in error.message
     assert "not found" in error.message
@@ -101,7 +101,7 @@ def test_a_committed_transaction_is_remembered_with_its_commit_ts(staging):
 
 def test_aborting_forgets_and_may_be_repeated(staging):
     txn_id = staging.begin(1000, 0.0)
-    staging.stage(txn_id, SOME, 0.0)
+    staging.stage(txn_id, OPERATION, 0.0)
     staging.abort(txn_id)
     staging.abort(txn_id)
     staging.abort("nobody")
@@ -127,9 +127,9 @@ def test_transaction_timeout_limit(staging):
 def test_operation_count_limit(staging, monkeypatch):
     monkeypatch.setattr(limits, "TRANSACTION_OPERATIONS_MAX", 2)
     txn_id = staging.begin(1000, 0.0)
-    staging.stage(txn_id, SOME, 0.0)
-    staging.stage(txn_id, SOME, 0.0)
-    error = error_from(staging.stage, txn_id, SOME, 0.0)
+    staging.stage(txn_id, OPERATION, 0.0)
+    staging.stage(txn_id, OPERATION, 0.0)
+    error = error_from(staging.stage, txn_id, OPERATION, 0.0)
     assert (error.limit.name, error.limit.actual) == ("transaction_operations_max", 3)
     assert len(staging.find(txn_id, 0.0).operations) == 2
 
@@ -137,16 +137,16 @@ def test_operation_count_limit(staging, monkeypatch):
 def test_transaction_size_limit(staging, monkeypatch):
     monkeypatch.setattr(limits, "TRANSACTION_BYTES_MAX", 100)
     txn_id = staging.begin(1000, 0.0)
-    staging.stage(txn_id, SOME, 0.0)
-    assert error_from(staging.stage, txn_id, SOME, 0.0).limit.name == "transaction_bytes_max"
+    staging.stage(txn_id, OPERATION, 0.0)
+    assert error_from(staging.stage, txn_id, OPERATION, 0.0).limit.name == "transaction_bytes_max"
 
 
 def test_total_staged_bytes_limit(staging, monkeypatch):
     monkeypatch.setattr(limits, "STAGED_BYTES_MAX", 100)
-    staging.stage(staging.begin(1000, 0.0), SOME, 0.0)
+    staging.stage(staging.begin(1000, 0.0), OPERATION, 0.0)
     second = staging.begin(9000, 0.0)
-    assert error_from(staging.stage, second, SOME, 0.5).reason is Reason.OVERLOADED
-    staging.stage(second, SOME, 1.0)  # the first one's time is over
+    assert error_from(staging.stage, second, OPERATION, 0.5).reason is Reason.OVERLOADED
+    staging.stage(second, OPERATION, 1.0)  # the first one's time is over
 
 
 def test_sequences_are_acknowledged_up_to_the_oldest_one_open():

@@ -21,8 +21,8 @@ def error_from(*, json=None, raw=None, **fields):
         operation.value.json = json
     if raw is not None:
         operation.value.raw = raw
-    good = state_pb2.Operation(namespace="n", agent_id="a", key="k")
-    request = state_pb2.CommitRequest(operations=[good, operation])
+    valid = state_pb2.Operation(namespace="n", agent_id="a", key="k")
+    request = state_pb2.CommitRequest(operations=[valid, operation])
     request.op_id.client_id, request.op_id.sequence = b"c" * 16, 1
     with pytest.raises(RequestError) as failure:
         validation.check_transaction(*transaction_from_wire(request))
@@ -62,13 +62,13 @@ def test_invalid_operation_is_rejected(fields, words):
 @pytest.mark.parametrize("parts", ["operations", "preconditions", "ranges"])
 def test_too_many_parts_are_counted_before_they_are_converted(parts, monkeypatch):
     monkeypatch.setattr(commits, f"_{parts.removesuffix('s')}", None)
-    most = getattr(limits, f"TRANSACTION_{parts.upper()}_MAX")
+    maximum = getattr(limits, f"TRANSACTION_{parts.upper()}_MAX")
     request = state_pb2.CommitRequest()
-    for _ in range(most + 1):
+    for _ in range(maximum + 1):
         getattr(request, parts).add()
     with pytest.raises(RequestError) as failure:
         transaction_from_wire(request)
-    assert failure.value.limit == LimitExceeded(f"transaction_{parts}_max", most, most + 1)
+    assert failure.value.limit == LimitExceeded(f"transaction_{parts}_max", maximum, maximum + 1)
 
 
 def test_prefix_leaves_space_for_the_rest_of_the_key():

@@ -38,9 +38,11 @@ def test_error_details_round_trip():
             conflict(Expectation.UNCHANGED_SINCE, 5),
         ),
     )
-    got = status_codes.failure_from_wire(grpc.StatusCode.ABORTED, "", status_codes.details_of(sent))
-    assert got is not None
-    assert (got.reason, got.message, got.leader, got.limit, got.conflicts) == (
+    actual = status_codes.failure_from_wire(
+        grpc.StatusCode.ABORTED, "", status_codes.details_of(sent)
+    )
+    assert actual is not None
+    assert (actual.reason, actual.message, actual.leader, actual.limit, actual.conflicts) == (
         sent.reason,
         sent.message,
         sent.leader,
@@ -73,8 +75,12 @@ def test_conflict_on_a_system_record_is_described():
 
 def test_conflicts_fit_into_headers_and_include_the_first():
     long = "ä" * 512
-    many = tuple(Conflict(Precondition(long, long, long, 0, 1), 3, 9, True) for _ in range(1000))
-    details = status_codes.details_of(RequestError(Reason.CONFLICT, "ü" * 5000, conflicts=many))
+    conflicts = tuple(
+        Conflict(Precondition(long, long, long, 0, 1), 3, 9, True) for _ in range(1000)
+    )
+    details = status_codes.details_of(
+        RequestError(Reason.CONFLICT, "ü" * 5000, conflicts=conflicts)
+    )
     assert len(details) < 5000
     assert len(common_pb2.ErrorDetails.FromString(details).conflicts) == 1
 

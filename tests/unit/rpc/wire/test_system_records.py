@@ -55,9 +55,9 @@ def test_marks_come_back_in_events_as_marks_without_a_key(tmp_path):
                 ("", "", 1),
                 ("", "", 2),
             ]
-            first, _, gone, forked, at, ended = [mark for *_, mark in result]
+            first, _, deleted, forked, at, ended = [system_record for *_, system_record in result]
             assert (first.label.name, first.label.commit_ts) == ("before", 1)
-            assert (gone.label.name, gone.label.commit_ts) == ("before", 0)
+            assert (deleted.label.name, deleted.label.commit_ts) == ("before", 0)
             assert (forked.fork.parent_id, forked.fork.commit_ts) == ("a", 1)
             assert (at.cursor.through, at.cursor.agent_id, at.cursor.prefix) == (2, "a", "k")
             assert ended.cursor.deleted
@@ -91,8 +91,8 @@ def test_expected_version_of_a_mark_is_checked(tmp_path):
             assert (conflict.version, conflict.actual_version) == (0, 1)
             assert "\0" not in error.text
             assert "\\x00" not in error.text
-            wanted = {"if_version": 7, "if_version_given": True}
-            error = await commit_error(node, label("a", "x", 1, **wanted))
+            condition = {"if_version": 7, "if_version_given": True}
+            error = await commit_error(node, label("a", "x", 1, **condition))
             (conflict,) = error.details.conflicts
             assert (conflict.agent_id, conflict.key) == ("a", "label x")
             await node.commit(cursor("mine", 2, if_version=1))
@@ -123,8 +123,8 @@ def test_system_record_that_cannot_be_set_is_rejected_with_a_reason(
             await node.commit(("late", "k", "1"))
             error = await commit_error(node, system_op, sequence=9)
             assert (error.reason, error.code) == (reason, code)
-            again = await commit_error(node, system_op, sequence=9)
-            assert again.details == error.details
+            repeated = await commit_error(node, system_op, sequence=9)
+            assert repeated.details == error.details
             assert len((await node.call("state", "Replay"))[0].events) == 2
 
     run(scenario)
@@ -181,14 +181,14 @@ def test_invalid_system_record_is_rejected(tmp_path, system_op, words):
 def test_clients_cannot_name_internal_keys(tmp_path, agent_id, key):
     async def scenario():
         async with serving(tmp_path) as node:
-            named = {"namespace": "ns", "agent_id": agent_id, "key": key}
+            fields = {"namespace": "ns", "agent_id": agent_id, "key": key}
             error = await commit_error(node, operation(agent_id, key, "1"))
             assert error.reason == "REASON_INVALID_ARGUMENT"
-            wanted = {**named, "version": 0}
+            condition = {**fields, "version": 0}
             for extra_op in (("a", "k", "1"), cursor("mine", 0), label("a", "x", 1)):
-                error = await commit_error(node, extra_op, preconditions=[wanted])
+                error = await commit_error(node, extra_op, preconditions=[condition])
                 assert error.reason == "REASON_INVALID_ARGUMENT"
-            error = await node.expect_error("state", "Get", **named)
+            error = await node.expect_error("state", "Get", **fields)
             assert error.reason == "REASON_INVALID_ARGUMENT"
 
     run(scenario)
@@ -219,7 +219,7 @@ def test_a_fork_is_the_only_operation_of_its_transaction(tmp_path):
             error = await commit_error(node, fork("b", "a", 1), ("b", "k", "2"))
             assert error.reason == "REASON_INVALID_ARGUMENT"
             await node.commit(fork("b", "a", 1))
-            got = await node.call("state", "Get", **{**KEY, "agent_id": "b"})
-            assert (got.record.value.json, got.record.version) == (b"1", 1)
+            response = await node.call("state", "Get", **{**KEY, "agent_id": "b"})
+            assert (response.record.value.json, response.record.version) == (b"1", 1)
 
     run(scenario)

@@ -29,9 +29,9 @@ def used(path):
 def test_open_rewrites_the_file_it_read(path, used):
     # It may be only in the page cache if its last fsync failed.
     before = (path / "current.json").stat().st_ino
-    again = StoreDirectory(path)
+    reopened = StoreDirectory(path)
     assert (path / "current.json").stat().st_ino != before
-    assert (again.ready, again.database) == (used.ready, used.database)
+    assert (reopened.ready, reopened.database) == (used.ready, used.database)
 
 
 def test_a_new_directory_is_not_ready(path):
@@ -51,8 +51,8 @@ def test_unfinished_first_database_is_created_again(path):
 def test_recorded_state_survives_reopening(used, path):
     used.mark_durable(7)
     used.mark_durable(3)
-    again = StoreDirectory(path)
-    assert (again.ready, again.durable_index, again.database) == (True, 7, path / "db-1")
+    reopened = StoreDirectory(path)
+    assert (reopened.ready, reopened.durable_index, reopened.database) == (True, 7, path / "db-1")
 
 
 def test_switch_uses_the_database_that_was_moved_in(used, path, tmp_path):

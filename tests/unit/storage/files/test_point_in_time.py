@@ -28,7 +28,7 @@ from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreOpenError
 
 from tests.oracle.stores import OnRocksDB
-from tests.oracle.writing import START_US, Writer, create, delete, group, mark, write
+from tests.oracle.writing import START_US, Writer, create, delete, group, system_operation, write
 
 SECOND_US = 1_000_000
 DAY_US = 86_400 * SECOND_US
@@ -48,17 +48,21 @@ def random_operation(random, commit_ts):
         lambda: write(key, b"1", agent=agent, ttl_us=random.randrange(1, 9) * SECOND_US),
         lambda: replace(write("log/", agent=agent), action=Action.APPEND.value),
         lambda: delete(key, agent=agent),
-        lambda: mark(system_records.Label("l", random.randrange(1, commit_ts + 2)), agent=agent),
-        lambda: mark(
+        lambda: system_operation(
+            system_records.Label("l", random.randrange(1, commit_ts + 2)), agent=agent
+        ),
+        lambda: system_operation(
             system_records.Fork(random.choice("abc"), random.randrange(commit_ts + 1)), agent=agent
         ),
-        lambda: mark(system_records.Lease(random.choice(["", "x"]), "me", SECOND_US), agent=agent),
-        lambda: mark(system_records.Removal(), agent=agent),
+        lambda: system_operation(
+            system_records.Lease(random.choice(["", "x"]), "me", SECOND_US), agent=agent
+        ),
+        lambda: system_operation(system_records.Removal(), agent=agent),
     ]
     return random.choices(kinds, (8, 3, 2, 3, 1, 2, 2, 1))[0]()
 
 
-def ended(view, random):
+def due_expirations(view, random):
     """The expirations that a leader may propose: some leases, and all values that are due."""
     expirations = [
         Expiration(key, lease.renewed_at)
@@ -98,20 +102,20 @@ def rows(database):
 def test_rewind_reproduces_the_earlier_rows(tmp_path):
     for seed in SEEDS:
         directory = tmp_path / f"seed-{seed}"
-        kept = make_history(directory, Random(seed))
+        states = make_history(directory, Random(seed))
         (source,) = (directory / "state").glob("db-*")
-        for commit_ts in Random(seed).sample(sorted(kept.keys() - {0}), 3):
+        for commit_ts in Random(seed).sample(sorted(states.keys() - {0}), 3):
             copy = directory / str(commit_ts)
             shutil.copytree(source, copy)
             rewind(copy, commit_ts)
-            check(copy, *kept[commit_ts])
+            check(copy, *states[commit_ts])
 
 
 def make_history(directory, random):
     """Applies a random log; returns the head and rows at each commit."""
     writer, time_us = Writer(), START_US
     store = StateStore(directory / "state", now_us=lambda: time_us)
-    kept = {}
+    states = {}
     for index in range(1, 90):
         time_us += random.choice((0, 0, 1, SECOND_US))
         head = store.head.commit_ts
@@ -123,18 +127,18 @@ def make_history(directory, random):
         ]
         if random.random() < 0.2:
             with store.view() as view:
-                commands = [ended(view, random)]
+                commands = [due_expirations(view, random)]
         store.apply([Entry(index, 1, store.group(commands))], Position(index, 1), None)
-        kept[store.head.commit_ts] = store.head, rows(store._database)
+        states[store.head.commit_ts] = store.head, rows(store._database)
     store.close()
-    return kept
+    return states
 
 
-def check(copy, head, then):
+def check(copy, head, expected_state):
     database = Database(copy)
     now, state = rows(database), codec.decode_state(database.get(Table.META, META_STATE))
     database.release()
-    for table, expected in then.items():
+    for table, expected in expected_state.items():
         assert now[table] == expected, (copy, table)
     for name in ("commit_ts", "committed_at_us", "chain_hash", "claims"):
         assert getattr(state.head, name) == getattr(head, name), (copy, name)
@@ -143,42 +147,42 @@ def check(copy, head, then):
 def test_ttls_and_skipped_writes_are_restored(tmp_path):
     """The last write of a transaction to a key decides when it expires; some write nothing."""
     writer, run = Writer(), Metadata(run_id="r")
-    lasting = write("k", ttl_us=SECOND_US), write("k")
+    ttl_overwritten = write("k", ttl_us=SECOND_US), write("k")
     transactions = (
-        writer.submit(*lasting),
+        writer.submit(*ttl_overwritten),
         writer.submit(write("k")),
         writer.submit(create("k"), metadata=run),
     )
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
-    kept = {}
+    states = {}
     for index, item in enumerate(transactions, 1):
         store.apply([Entry(index, 1, store.group([item]))], Position(index, 1), None)
-        kept[index] = store.head, rows(store._database)
+        states[index] = store.head, rows(store._database)
     assert store.head.commit_ts == len(transactions)
     store.close()
     (source,) = (tmp_path / "state").glob("db-*")
     for commit_ts in (2, 1):
         rewind(source, commit_ts)
-        check(source, *kept[commit_ts])
+        check(source, *states[commit_ts])
 
 
 def test_moved_label_pins_its_earlier_point_again(tmp_path):
-    writer, label = Writer(), mark(system_records.Label("l", 1))
+    writer, label = Writer(), system_operation(system_records.Label("l", 1))
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
-    kept = {}
+    states = {}
     for index, item in enumerate((write("k"), label, label), 1):
         store.apply([Entry(index, 1, store.group([writer.submit(item)]))], Position(index, 1), None)
-        kept[index] = store.head, rows(store._database)
+        states[index] = store.head, rows(store._database)
     store.close()
     (source,) = (tmp_path / "state").glob("db-*")
     rewind(source, 2)
-    check(source, *kept[2])
+    check(source, *states[2])
 
 
 def test_erasures_are_never_rolled_back(tmp_path):
     writer = Writer()
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
-    erasure = mark(system_records.Erasure("k"))
+    erasure = system_operation(system_records.Erasure("k"))
     for index, item in enumerate((write("k"), write("l"), erasure, write("l"), write("l")), 1):
         store.apply([Entry(index, 1, store.group([writer.submit(item)]))], Position(index, 1), None)
     assert store.head.erased[0] == 3
@@ -194,7 +198,7 @@ def test_retention_rules_are_rolled_back(tmp_path):
     writer, rule = Writer(), system_records.Rule("", "k", versions=1)
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     rules = rule, system_records.Rule("b", versions=1), replace(rule, versions=0, deleted=True)
-    for index, item in enumerate((write("k"), *map(mark, rules)), 1):
+    for index, item in enumerate((write("k"), *map(system_operation, rules)), 1):
         store.apply([Entry(index, 1, store.group([writer.submit(item)]))], Position(index, 1), None)
     store.close()
     (source,) = (tmp_path / "state").glob("db-*")
@@ -209,7 +213,7 @@ def test_retention_rules_are_rolled_back(tmp_path):
 def test_commits_that_wrote_nothing_may_be_trimmed(tmp_path):
     store, writer = OnRocksDB(tmp_path), Writer()
     created = (
-        mark(system_records.Rule(versions=1)),
+        system_operation(system_records.Rule(versions=1)),
         write("k"),
         create("k"),
         create("k"),
@@ -238,7 +242,7 @@ def test_admins_are_rolled_back(tmp_path):
     writer, token = Writer(), Token("t", "a" * 64)
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     users = User("root", ("admin",), (token,)), User("ada", ("admin",)), User("ada", deleted=True)
-    for index, item in enumerate((write("k"), *map(mark, users)), 1):
+    for index, item in enumerate((write("k"), *map(system_operation, users)), 1):
         group = store.group([writer.submit(item)], FEATURE_LEVEL)
         store.apply([Entry(index, 1, group)], Position(index, 1), None)
     assert store.head.access == (4, 1, 1)
@@ -279,20 +283,20 @@ def visible(store):
 def make_trimmed_history(directory, random):
     """Applies a random log with retention; returns what was visible at each commit."""
     store, time_us = OnRocksDB(directory), START_US
-    store.commit(Writer().submit(mark(system_records.Rule(versions=1))))
+    store.commit(Writer().submit(system_operation(system_records.Rule(versions=1))))
     expected = {}
     for client in range(2, 70):
         head = store.store.head.commit_ts
         agent = random.choice("abc")
         removal, erasure = (
-            mark(system_records.Removal(), agent=agent),
-            mark(system_records.Erasure(), agent=agent),
+            system_operation(system_records.Removal(), agent=agent),
+            system_operation(system_records.Erasure(), agent=agent),
         )
         choices = [
             [random_operation(random, head)],
             [create("k", agent=agent)],
             [removal],
-            [mark(system_records.Erasure("k"), agent=agent)],
+            [system_operation(system_records.Erasure("k"), agent=agent)],
             [erasure, removal],
         ]
         # No point before an erasure can be restored, so they come early.
@@ -301,7 +305,7 @@ def make_trimmed_history(directory, random):
         command = Writer(client).submit(*operations, born_at=head)
         if random.random() < 0.1:
             with store.view() as view:
-                command = ended(view, random)
+                command = due_expirations(view, random)
         time_us += SECOND_US
         store.commit(command, at_us=time_us)
         while store.store.head.erasures:
@@ -353,7 +357,7 @@ def commit_all(directory, *operations, key_prefix=""):
     """Commits each operation a day after the previous one, then trims all that no rule keeps."""
     store = OnRocksDB(directory)
     for day, operation in enumerate(
-        (mark(system_records.Rule("", key_prefix, versions=1)), *operations)
+        (system_operation(system_records.Rule("", key_prefix, versions=1)), *operations)
     ):
         command = Writer(day + 1).submit(operation, born_at=day)
         result = store.commit(command, at_us=START_US + day * DAY_US)[0]
@@ -363,7 +367,7 @@ def commit_all(directory, *operations, key_prefix=""):
 
 
 def test_removed_agent_that_was_trimmed_and_written_again(tmp_path):
-    removal = mark(system_records.Removal())
+    removal = system_operation(system_records.Removal())
     commit_all(tmp_path, write("k"), removal, write("k", agent="b"), write("k", b"2"))
     with rewound(tmp_path, 4) as restored:
         state, _, faults, *_ = visible(restored.store)
@@ -372,8 +376,8 @@ def test_removed_agent_that_was_trimmed_and_written_again(tmp_path):
 
 def test_point_is_rejected_at_which_a_fork_needed_trimmed_values(tmp_path):
     fork, removal = (
-        mark(system_records.Fork("a", 2), agent="b"),
-        mark(system_records.Removal(), agent="b"),
+        system_operation(system_records.Fork("a", 2), agent="b"),
+        system_operation(system_records.Removal(), agent="b"),
     )
     commit_all(tmp_path, write("k"), fork, write("k", b"2"), write("l"), removal)
     with (
@@ -387,8 +391,11 @@ def test_point_is_rejected_at_which_a_fork_needed_trimmed_values(tmp_path):
 
 @pytest.mark.parametrize(("other_point", "pins"), [(2, 2), (5, 1)])
 def test_label_deleted_later_pins_its_point_again_unless_it_is_trimmed(tmp_path, other_point, pins):
-    label, deletion = mark(system_records.Label("l", 2)), mark(system_records.Label("l", 0))
-    other = mark(system_records.Label("m", other_point))
+    label, deletion = (
+        system_operation(system_records.Label("l", 2)),
+        system_operation(system_records.Label("l", 0)),
+    )
+    other = system_operation(system_records.Label("m", other_point))
     operations = write("k"), label, write("k", b"2"), write("l"), other, deletion
     commit_all(tmp_path, *operations, key_prefix="k")
     with rewound(tmp_path, 6) as restored:

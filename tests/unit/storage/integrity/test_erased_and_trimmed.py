@@ -24,7 +24,7 @@ from statehouse_server.core.system_records import Erasure, Fork, Removal, Rule
 from statehouse_server.storage.integrity.verification import Verification
 
 from tests.oracle.stores import Dictionaries, OnRocksDB
-from tests.oracle.writing import START_US, Writer, group, mark, write
+from tests.oracle.writing import START_US, Writer, group, system_operation, write
 
 RULES = agent_key("default", RULES_AGENT)
 DAY_US = 24 * 60 * 60 * 1_000_000
@@ -44,12 +44,12 @@ class History:
         assert isinstance(result, Committed), result
 
     def erase(self, **scope):
-        self.commit(mark(Erasure(**scope)))
+        self.commit(system_operation(Erasure(**scope)))
         while self.store.store.head.erasures:
             self.store.apply(group(at_us=self.now_us, erases=True))
 
     def trim(self):
-        self.commit(mark(Rule("", "", versions=1)))
+        self.commit(system_operation(Rule("", "", versions=1)))
         self.commit(write("now", agent="other"))
         for _ in range(2):
             self.store.apply(group(at_us=self.now_us, trims=True))
@@ -57,7 +57,7 @@ class History:
                 self.store.apply(group(at_us=self.now_us, trims=True))
 
     def remove(self):
-        self.commit(mark(Removal()))
+        self.commit(system_operation(Removal()))
 
     def reuse_name(self):
         self.commit(write("k", b'"anew"'), write("other", b'"anew"'))
@@ -84,7 +84,7 @@ def history(tmp_path):
         created.commit(write("k", b"1"), write("once", b"1"))
         created.commit(write("k", b"2"))
         created.commit(write("k", b"3"), write("l", b"3"))
-        created.commit(mark(Fork("a", 3), agent="f"))
+        created.commit(system_operation(Fork("a", 3), agent="f"))
         created.commit(write("k", b"5", agent="f"), write("l", b"5"))
         yield created
 
@@ -134,7 +134,7 @@ def test_history_verifies_when_a_removed_name_is_reused_for_a_fork(history, pare
     history.commit(write("k", b"6"), write("k", b"6", agent="f"), write("k", b"6", agent="p"))
     history.commit(write("k", b"7"), write("k", b"7", agent="f"))
     history.remove()
-    history.commit(mark(Fork(parent, 6)))
+    history.commit(system_operation(Fork(parent, 6)))
     assert history.faults() == []
     history.commit(write("k", b"10"), write("k", b"10", agent="f"))
     assert history.faults() == []
@@ -165,22 +165,22 @@ def test_value_without_a_rule_cannot_pass_as_trimmed(history, with_digest):
     """Even though others were trimmed: `a` has the same keys as `ab`."""
     history.commit(write("k", b"1", agent="ab"))
     history.commit(write("k", b"2", agent="ab"))
-    history.commit(mark(Rule("ab", "", versions=1)))
+    history.commit(system_operation(Rule("ab", "", versions=1)))
     history.commit(write("now", agent="other"))
     for _ in range(2):
         history.store.apply(group(at_us=history.now_us, trims=True))
     assert history.faults() == []
-    rows, place = history.store.rows, u64(2)
+    rows, row_key = history.store.rows, u64(2)
     key = record_key(latest_key("default", "a", "k"), 2, 2)
     record = trimmed_record(rows.get(Table.RECORDS, key), with_digest=with_digest)
     forged = [(Table.RECORDS, key, record)]
     if not with_digest:
-        event = codec.decode_event(rows.get(Table.EVENTS, place))
+        event = codec.decode_event(rows.get(Table.EVENTS, row_key))
         row_hash, previous = (rows.get(Table.EVENTS, u64(ts))[:HASH_BYTES] for ts in (2, 1))
         compacted = encode_compacted_range(
             CompactedRange(row_hash, 2, 2, event.committed_at_us, previous)
         )
-        forged.append((Table.EVENTS, place, compacted))
+        forged.append((Table.EVENTS, row_key, compacted))
     rows.write(forged, [])
     with history.store.view() as view:
         assert any(row.fault for row in view.verify() if row)
@@ -191,7 +191,7 @@ def test_forged_rule_does_not_excuse_missing_values(history):
     for _ in range(3):
         history.commit(write("k", agent="other"))
     forger, writer = Dictionaries(None), Writer()
-    for operation in (*[write("k")] * 6, mark(Rule("a", "", versions=1))):
+    for operation in (*[write("k")] * 6, system_operation(Rule("a", "", versions=1))):
         forger.commit(writer.submit(operation))
     key = record_key(latest_key("default", "a", "k"), 2, 2)
     record = trimmed_record(history.store.rows.get(Table.RECORDS, key), with_digest=True)
@@ -203,17 +203,17 @@ def test_forged_rule_does_not_excuse_missing_values(history):
 
 
 def test_missing_event_is_reported_if_no_rule_ever_existed(history):
-    rows, place = history.store.rows, u64(2)
-    event = codec.decode_event(rows.get(Table.EVENTS, place))
+    rows, row_key = history.store.rows, u64(2)
+    event = codec.decode_event(rows.get(Table.EVENTS, row_key))
     row_hash, previous = (rows.get(Table.EVENTS, u64(ts))[:HASH_BYTES] for ts in (2, 1))
     compacted = encode_compacted_range(
         CompactedRange(row_hash, 2, 2, event.committed_at_us, previous)
     )
     record = record_key(latest_key("default", "a", "k"), 2, 2)
-    reach = encode_watermark(TrimWatermark(2, 3))
+    watermark = encode_watermark(TrimWatermark(2, 3))
     rows.write(
-        [(Table.EVENTS, place, compacted), (Table.TRIMMED, EVERYTHING, reach)],
-        [(Table.RECORDS, record), (Table.AGENT_EVENTS, agent_key("default", "a") + place)],
+        [(Table.EVENTS, row_key, compacted), (Table.TRIMMED, EVERYTHING, watermark)],
+        [(Table.RECORDS, record), (Table.AGENT_EVENTS, agent_key("default", "a") + row_key)],
     )
     with history.store.view() as view:
         (fault,) = [row.fault for row in view.verify() if row and row.fault]

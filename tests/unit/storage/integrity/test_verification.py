@@ -15,7 +15,7 @@ from statehouse_server.storage import table_rows
 from statehouse_server.storage.integrity import verification
 
 from tests.oracle.stores import Dictionaries, OnRocksDB
-from tests.oracle.writing import START_US, Writer, delete, mark, write
+from tests.oracle.writing import START_US, Writer, delete, system_operation, write
 
 
 @pytest.fixture(params=[Dictionaries, OnRocksDB])
@@ -26,7 +26,7 @@ def store(request, tmp_path):
         created.commit(writer.submit(write("k", b"1")))
         created.commit(writer.submit(write("k", b"2", agent="b")))
         created.commit(writer.submit(write("k", b"3"), write("k", b"3", agent="b")))
-        created.commit(writer.submit(mark(Fork("a", 1), agent="f")))
+        created.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
         created.commit(writer.submit(delete("k", agent="f")))
         yield created
 
@@ -60,9 +60,9 @@ def test_view_verifies_only_up_to_its_commit(store):
 
 def test_invalid_arguments_are_rejected(store):
     with store.view() as view:
-        for odd in ({"namespace": "default"}, {"agent_id": "a"}):
+        for invalid in ({"namespace": "default"}, {"agent_id": "a"}):
             with pytest.raises(ValueError, match="a namespace and an agent, or neither"):
-                view.verify(**odd)
+                view.verify(**invalid)
         for after in (-1, 6):
             with pytest.raises(ValueError, match="not between 0 and 5"):
                 view.verify(after)
@@ -253,7 +253,7 @@ def test_large_values_cause_yields_like_many_rows(store, monkeypatch):
 
 
 @pytest.fixture
-def everything_there_is():
+def populated_store():
     """An in-memory store with every kind of row."""
     created, writer = Dictionaries(None), Writer()
     created.commit(writer.submit(write("k", b'{"x":1}'), write("j", b"1", agent="b")))
@@ -263,18 +263,21 @@ def everything_there_is():
         )
     )
     created.commit(
-        writer.submit(mark(Label("here", 2))), writer.submit(mark(Fork("a", 1), agent="f"))
+        writer.submit(system_operation(Label("here", 2))),
+        writer.submit(system_operation(Fork("a", 1), agent="f")),
     )
     created.commit(
         writer.submit(delete("k"), write("k", b"2", agent="f"), write("k", b"2", agent="f"))
     )
-    created.commit(writer.submit(mark(Cursor("c", 3, "a"), agent=system_records.CURSORS)))
+    created.commit(
+        writer.submit(system_operation(Cursor("c", 3, "a"), agent=system_records.CURSORS))
+    )
     created.commit(writer.submit(write("k", b"3", namespace="other")), at_us=START_US + 5)
     return created
 
 
-def test_every_changed_byte_and_every_lost_row_is_found(everything_there_is):
-    store = everything_there_is
+def test_every_changed_byte_and_every_lost_row_is_found(populated_store):
+    store = populated_store
     with store.view() as view:
         assert not last(view.verify()).fault
     for table in (Table.EVENTS, Table.RECORDS):
@@ -292,13 +295,13 @@ def test_every_changed_byte_and_every_lost_row_is_found(everything_there_is):
         assert not last(view.verify()).fault
 
 
-def test_every_misplaced_row_is_found(everything_there_is):
-    store = everything_there_is
+def test_every_misplaced_row_is_found(populated_store):
+    store = populated_store
     records = dict(store.rows.tables[Table.RECORDS])
     for key, row in records.items():
-        for other, its_row in records.items():
-            if row != its_row:
-                store.rows.write([(Table.RECORDS, other, row), (Table.RECORDS, key, its_row)], [])
+        for other, other_row in records.items():
+            if row != other_row:
+                store.rows.write([(Table.RECORDS, other, row), (Table.RECORDS, key, other_row)], [])
                 with store.view() as view:
                     assert last(view.verify()).fault, (key, other)
-                store.rows.write([(Table.RECORDS, key, row), (Table.RECORDS, other, its_row)], [])
+                store.rows.write([(Table.RECORDS, key, row), (Table.RECORDS, other, other_row)], [])

@@ -12,7 +12,7 @@ from statehouse_server.core.model import Kind
 from statehouse_server.core.system_records import Fork, Removal
 
 from tests.oracle.stores import OnRocksDB
-from tests.oracle.writing import START_US, Writer, delete, mark, write
+from tests.oracle.writing import START_US, Writer, delete, system_operation, write
 
 LATEST = latest_key("default", "a", "k")
 
@@ -100,12 +100,12 @@ def test_key_missing_from_the_live_index_is_rejected(store):
 @pytest.mark.parametrize("is_thorough", [False, True])
 def test_removed_commit_is_detected(store, is_thorough):
     """Even if it is also removed from the agent's index, because versions are consecutive."""
-    gone = [(Table.RECORDS, record_key(latest_key("default", "a", "once"), 2, 1))]
-    gone += [(Table.RECORDS, record_key(LATEST, 2, 2))]
-    gone += [(table, latest_key("default", "a", "once")) for table in (Table.LATEST, Table.LIVE)]
+    deletes = [(Table.RECORDS, record_key(latest_key("default", "a", "once"), 2, 1))]
+    deletes += [(Table.RECORDS, record_key(LATEST, 2, 2))]
+    deletes += [(table, latest_key("default", "a", "once")) for table in (Table.LATEST, Table.LIVE)]
     if is_thorough:
-        gone.append((Table.AGENT_EVENTS, agent_key("default", "a") + u64(2)))
-    store.rows.write([], gone)
+        deletes.append((Table.AGENT_EVENTS, agent_key("default", "a") + u64(2)))
+    store.rows.write([], deletes)
     expected = "version 2 of key 'k' is missing" if is_thorough else "is not in the database"
     assert expected in fault(store)[1]
 
@@ -140,11 +140,11 @@ def test_history_must_contain_the_commit_that_a_client_has_seen(store):
 def test_truncated_agent_history_is_detected_by_a_client_that_saw_it(store):
     with store.view() as view:
         known = 4, view.chain_hash_at(4)
-    gone = [
+    deletes = [
         (Table.RECORDS, record_key(LATEST, 4, 4)),
         (Table.AGENT_EVENTS, agent_key("default", "a") + u64(4)),
     ]
-    store.rows.write([(Table.LATEST, LATEST, latest(3, 3))], gone)
+    store.rows.write([(Table.LATEST, LATEST, latest(3, 3))], deletes)
     assert read(store)["k"] == b"3"
     assert "not listed among the agent's commits" in fault(store, known=known)[1]
 
@@ -187,9 +187,9 @@ def test_agent_is_verified_once_and_a_recent_key_cheaply(store):
 
 def test_name_reused_for_a_fork_is_verified_with_its_new_history(store):
     read(store)
-    store.commit(store.writer.submit(mark(Removal())))
+    store.commit(store.writer.submit(system_operation(Removal())))
     assert read(store) == {}
-    store.commit(store.writer.submit(mark(Fork("b", 5))))
+    store.commit(store.writer.submit(system_operation(Fork("b", 5))))
     assert read(store) == {"k": b"5"}
     change(store, 5, "b")
     assert fault(store)[0] == 5
@@ -197,7 +197,7 @@ def test_name_reused_for_a_fork_is_verified_with_its_new_history(store):
 
 def test_name_reused_during_a_read_is_not_reported_as_tampering(store):
     with store.view() as view:
-        store.commit(store.writer.submit(mark(Removal())))
+        store.commit(store.writer.submit(system_operation(Removal())))
         store.commit(store.writer.submit(write("once")))
         assert not any(view.prove("default", "a"))
         assert [item.value for item in view.scan("default", "a") if item] == [b"4", b"2"]
@@ -224,8 +224,8 @@ def test_history_read_verifies_each_version(store, newest_first):
 def test_write_during_a_history_read_is_not_reported_as_tampering(store, monkeypatch):
     writer, last = Writer(2), store.rows.last
 
-    def last_before_a_commit(_rows, *place):
-        actual = last(*place)
+    def last_before_a_commit(_rows, *arguments):
+        actual = last(*arguments)
         monkeypatch.undo()
         store.commit(writer.submit(write("k", b"9")), at_us=START_US)
         return actual

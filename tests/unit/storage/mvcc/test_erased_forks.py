@@ -13,7 +13,7 @@ from statehouse_server.storage.mvcc import erasure_preview
 
 from tests.helpers.chain import check_chain
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import START_US, Writer, add, group, mark, write
+from tests.oracle.writing import START_US, Writer, add, group, system_operation, write
 
 
 class History:
@@ -39,7 +39,7 @@ class History:
                 self._apply(group(at_us=at_us, trims=True))
 
     def fork(self, parent, agent):
-        self.commit(mark(Fork(parent, self.store.head.commit_ts), agent=agent))
+        self.commit(system_operation(Fork(parent, self.store.head.commit_ts), agent=agent))
 
 
 def erased_between_two_forks(**group_fields):
@@ -48,7 +48,7 @@ def erased_between_two_forks(**group_fields):
     history.commit(write("k", b"42"))
     history.fork("a", "f")
     history.fork("f", "g")
-    history.commit(mark(Erasure(key="k"), agent="f"))
+    history.commit(system_operation(Erasure(key="k"), agent="f"))
     return history
 
 
@@ -80,8 +80,8 @@ def test_increment_does_not_build_on_a_masked_value(level, total):
 
 def test_a_later_generation_inherits_everything_again():
     history = erased_between_two_forks()
-    history.commit(mark(Erasure(), agent="f"), mark(Removal(), agent="f"))
-    history.commit(mark(Erasure(), agent="f"))
+    history.commit(system_operation(Erasure(), agent="f"), system_operation(Removal(), agent="f"))
+    history.commit(system_operation(Erasure(), agent="f"))
     history.fork("a", "f")
     with history.store.view() as view:
         assert view.get("default", "f", "k").value == b"42"
@@ -99,7 +99,7 @@ def test_a_later_generation_inherits_everything_again():
 )
 def test_a_removal_may_only_follow_a_complete_erasure_of_its_agent(level, erasure, removed):
     history = erased_between_two_forks(level=level)
-    result = history.commit(mark(erasure), mark(Removal(), agent=removed))
+    result = history.commit(system_operation(erasure), system_operation(Removal(), agent=removed))
     assert result.reason == Reason.INVALID_ARGUMENT
 
 
@@ -108,9 +108,9 @@ def test_fork_does_not_see_erasures_of_keys_it_never_inherited():
     history.commit(write("k"))
     history.fork("a", "f")
     history.commit(write("private/name"))
-    history.commit(mark(Erasure(key="private/name")))
-    history.commit(mark(Erasure(prefix="private/")))
-    history.commit(mark(Erasure()), mark(Removal()))
+    history.commit(system_operation(Erasure(key="private/name")))
+    history.commit(system_operation(Erasure(prefix="private/")))
+    history.commit(system_operation(Erasure()), system_operation(Removal()))
     with history.store.view() as view:
         (event,) = view.events("default", "f", 3)
     assert (event.commit_ts, event.erases_through, len(event.rows)) == (6, 1, 1)
@@ -121,7 +121,7 @@ def test_fork_replay_omits_a_large_erasure_of_keys_that_it_did_not_inherit():
     history.commit(write("k"))
     history.fork("a", "f")
     history.commit(*(write(f"private/{number}") for number in range(300)))
-    history.commit(mark(Erasure(prefix="private/")))
+    history.commit(system_operation(Erasure(prefix="private/")))
     with history.store.view() as view:
         assert [event.commit_ts for event in view.events("default", "f") if event] == [1, 2]
 
@@ -135,13 +135,15 @@ def test_preview_reports_when_it_has_not_examined_all_forks(monkeypatch):
 
 def test_a_removed_merge_target_is_named_after_retention_has_dropped_its_pin():
     history = History()
-    history.commit(mark(Rule("source", "", 1)))
+    history.commit(system_operation(Rule("source", "", 1)))
     history.commit(write("other"))
     for agent in ("source", "target"):
         history.fork("a", agent)
     merged = history.commit(write("k", agent="source")).commit_ts
-    history.commit(write("k", agent="target"), mark(Label("merged/source", merged), agent="target"))
-    history.commit(mark(Removal(), agent="target"))
+    history.commit(
+        write("k", agent="target"), system_operation(Label("merged/source", merged), agent="target")
+    )
+    history.commit(system_operation(Removal(), agent="target"))
     history.commit(write("k", agent="source"))
     history.trim()
     assert agent_key("default", "source") not in map(

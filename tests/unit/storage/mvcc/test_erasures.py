@@ -12,7 +12,7 @@ from statehouse_server.core.system_records import Erasure, Fork, Removal
 
 from tests.helpers.chain import check_chain
 from tests.oracle.stores import Dictionaries, OnRocksDB
-from tests.oracle.writing import Writer, expect, group, mark, write
+from tests.oracle.writing import Writer, expect, group, system_operation, write
 
 
 @pytest.fixture(params=[Dictionaries, OnRocksDB])
@@ -27,7 +27,7 @@ def writer():
     return Writer()
 
 
-def go_on(store):
+def finish_erasures(store):
     """Applies log entries until all erasures complete; returns the number of steps."""
     steps = 0
     while store.store.head.erasures:
@@ -37,9 +37,9 @@ def go_on(store):
 
 
 def erase(store, writer, agent="a", **scope):
-    (result,) = store.commit(writer.submit(mark(Erasure(**scope), agent=agent)))
+    (result,) = store.commit(writer.submit(system_operation(Erasure(**scope), agent=agent)))
     assert isinstance(result, Committed)
-    return go_on(store)
+    return finish_erasures(store)
 
 
 def holds(store, secret):
@@ -100,7 +100,7 @@ def test_versions_after_the_cutoff_are_kept(store, writer):
 
 def test_erasure_propagates_to_forks_but_not_to_parents(store, writer):
     store.commit(writer.submit(write("k", b'"secret"'), write("l", b'"parent"')))
-    store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
+    store.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
     erase(store, writer, key="k")
     with store.view() as view:
         assert keys(view, "f") == ["l"]
@@ -114,8 +114,8 @@ def test_erasure_propagates_to_forks_but_not_to_parents(store, writer):
 
 def test_agent_is_unavailable_during_erasure_and_the_op_id_can_be_retried(store, writer):
     store.commit(writer.submit(write("k")))
-    store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
-    store.commit(writer.submit(mark(Erasure(), agent="a")))
+    store.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
+    store.commit(writer.submit(system_operation(Erasure(), agent="a")))
     attempts = [writer.submit(write("k", agent=agent)) for agent in "af"]
     for attempt in attempts:
         (result,) = store.commit(attempt)
@@ -133,7 +133,7 @@ def test_agent_is_unavailable_during_erasure_and_the_op_id_can_be_retried(store,
         with pytest.raises(RequestError, match="being erased"):
             list(view.events())
         assert keys(view, "b") == ["k"]
-    go_on(store)
+    finish_erasures(store)
     for attempt in attempts:
         assert isinstance(store.commit(attempt)[0], Committed)
 
@@ -167,8 +167,8 @@ def test_erased_value_without_an_erasure_fails_verification(store, writer):
 
 def test_erased_values_of_a_removed_agent_are_not_listed(store, writer):
     store.commit(writer.submit(write("k", b'"secret"'), write("l", b'"open"')))
-    store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
-    store.commit(writer.submit(mark(Removal())))
+    store.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
+    store.commit(writer.submit(system_operation(Removal())))
     erase(store, writer, key="k")
     assert not holds(store, b"secret")
     with store.view() as view:
@@ -177,7 +177,7 @@ def test_erased_values_of_a_removed_agent_are_not_listed(store, writer):
         assert keys(view, at=1) == keys(view, "f") == ["l"]
         assert [row.agent_id for row in view.agents("default")] == ["f"], "it stays removed"
         assert [event.commit_ts for event in view.events("default", "a") if event] == [1, 3, 4]
-    (result,) = store.commit(writer.submit(mark(Fork("f", 2), agent="a")))
+    (result,) = store.commit(writer.submit(system_operation(Fork("f", 2), agent="a")))
     assert isinstance(result, Committed)
     with store.view() as view:
         check_chain(view)
@@ -187,7 +187,7 @@ def test_erased_values_of_a_removed_agent_are_not_listed(store, writer):
 def test_open_view_sees_the_erasure_of_a_removed_agent(store, writer):
     store.commit(writer.submit(write("k", b'"secret"')))
     with store.view() as view:
-        store.commit(writer.submit(mark(Removal())))
+        store.commit(writer.submit(system_operation(Removal())))
         erase(store, writer)
         assert view.get("default", "a", "k").erased
         assert keys(view) == list(view.scan("default", "a")) == []
@@ -195,10 +195,10 @@ def test_open_view_sees_the_erasure_of_a_removed_agent(store, writer):
 
 def test_erasure_between_generations_belongs_to_neither(store, writer):
     store.commit(writer.submit(write("k"), write("k", agent="p")))
-    store.commit(writer.submit(mark(Removal())))
+    store.commit(writer.submit(system_operation(Removal())))
     erase(store, writer)
     store.commit(writer.submit(write("k", agent="p")))
-    store.commit(writer.submit(mark(Fork("p", 4), agent="a")))
+    store.commit(writer.submit(system_operation(Fork("p", 4), agent="a")))
 
     def events(*bounds, **options):
         actual = view.events("default", "a", *bounds, **options)
@@ -214,7 +214,7 @@ def test_reused_name_does_not_repeat_versions(store, writer):
     erase(store, writer)
     with store.view() as view:
         erased = view.get("default", "a", "k").version
-    store.commit(writer.submit(mark(Removal())))
+    store.commit(writer.submit(system_operation(Removal())))
     store.commit(writer.submit(write("k")))
     with store.view() as view:
         assert view.get("default", "a", "k").version > erased

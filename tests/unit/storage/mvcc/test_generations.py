@@ -22,7 +22,7 @@ from statehouse_server.core.system_records import (
 
 from tests.helpers.chain import check_chain
 from tests.oracle.stores import Dictionaries, OnRocksDB
-from tests.oracle.writing import Writer, create, delete, expect, mark, write
+from tests.oracle.writing import Writer, create, delete, expect, system_operation, write
 
 
 @pytest.fixture(params=[Dictionaries, OnRocksDB])
@@ -40,7 +40,7 @@ def writer():
 
 
 def remove(agent="a"):
-    return mark(Removal(), agent=agent)
+    return system_operation(Removal(), agent=agent)
 
 
 def keys(view, agent="a", at=None):
@@ -54,8 +54,8 @@ def test_removed_agent_has_no_keys_but_keeps_its_history(store, writer):
         assert keys(view) == []
         assert keys(view, at=1) == ["k", "l"]
         assert view.get("default", "a", "k", 1).version == 1
-        gone = view.get("default", "a", "k")
-        assert (gone.kind, gone.commit_ts) == (0, 2)
+        deleted = view.get("default", "a", "k")
+        assert (deleted.kind, deleted.commit_ts) == (0, 2)
         assert [row.agent_id for row in view.agents("default")] == []
         events = [event.commit_ts for event in view.events("default", "a") if event]
         assert events == [1, 2], "its last generation can be replayed"
@@ -97,10 +97,10 @@ def test_reused_name_starts_empty_and_old_preconditions_fail(store, writer):
 
 def test_forks_still_read_a_removed_parent(store, writer):
     store.commit(writer.submit(write("k", b"1")))
-    store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
+    store.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
     store.commit(writer.submit(remove()))
     store.commit(writer.submit(write("k", b"2")))
-    store.commit(writer.submit(mark(Fork("a", 1), agent="g")))
+    store.commit(writer.submit(system_operation(Fork("a", 1), agent="g")))
     with store.view() as view:
         for fork in "fg":
             assert view.get("default", fork, "k").value == b"1"
@@ -112,7 +112,7 @@ def test_removed_name_can_be_reused_for_a_fork(store, writer):
     store.commit(writer.submit(write("own"), write("k", b"old")))
     store.commit(writer.submit(write("k", b"parent", agent="p")))
     store.commit(writer.submit(remove()))
-    (result,) = store.commit(writer.submit(mark(Fork("p", 2), agent="a")))
+    (result,) = store.commit(writer.submit(system_operation(Fork("p", 2), agent="a")))
     assert isinstance(result, Committed)
     with store.view() as view:
         assert keys(view) == ["k"]
@@ -150,7 +150,7 @@ def test_a_fork_shows_nothing_of_an_earlier_generation_of_its_parent(store, writ
     store.commit(writer.submit(write("k", b'"secret"')))
     store.commit(writer.submit(remove()))
     store.commit(writer.submit(write("greeting")))
-    store.commit(writer.submit(mark(Fork("a", 3), agent="f")))
+    store.commit(writer.submit(system_operation(Fork("a", 3), agent="f")))
     fork = "default", "f"
     with store.view() as view:
         for at in 1, 2:
@@ -162,7 +162,7 @@ def test_a_fork_shows_nothing_of_an_earlier_generation_of_its_parent(store, writ
             assert list(view.explain(*fork, "k", at)) == []
             assert list(view.events(*fork, end_ts=at)) == []
             assert [row.key for row in view.diff(*fork, at, "f", 4)] == ["greeting"]
-    (result,) = store.commit(writer.submit(mark(Fork("f", 1), agent="g")))
+    (result,) = store.commit(writer.submit(system_operation(Fork("f", 1), agent="g")))
     assert result.reason == Reason.AGENT_NOT_FOUND
 
 
@@ -170,14 +170,14 @@ def test_a_fork_of_a_fork_cannot_reach_an_earlier_generation_of_an_ancestor(stor
     store.commit(writer.submit(write("k", b'"root"', agent="root")))
     store.commit(writer.submit(write("k", b'"secret"')))
     store.commit(writer.submit(remove()))
-    store.commit(writer.submit(mark(Fork("root", 1), agent="a")))
-    store.commit(writer.submit(mark(Fork("a", 4), agent="f")))
+    store.commit(writer.submit(system_operation(Fork("root", 1), agent="a")))
+    store.commit(writer.submit(system_operation(Fork("a", 4), agent="f")))
     with store.view() as view:
         assert view.get("default", "f", "k", 2).value == b'"root"'
         assert view.lineage("default", "f", 2) == view.lineage("default", "f")
-    (result,) = store.commit(writer.submit(mark(Fork("f", 2), agent="g")))
+    (result,) = store.commit(writer.submit(system_operation(Fork("f", 2), agent="g")))
     assert result.reason == Reason.AGENT_NOT_FOUND
-    (result,) = store.commit(writer.submit(mark(Fork("f", 3), agent="g")))
+    (result,) = store.commit(writer.submit(system_operation(Fork("f", 3), agent="g")))
     assert isinstance(result, Committed)
 
 
@@ -191,7 +191,7 @@ def test_removing_a_missing_agent_is_rejected(store, writer):
 
 def test_removal_ends_the_claim(store, writer):
     store.commit(writer.submit(write("k")))
-    (claim,) = store.commit(writer.submit(mark(Lease("", "me", 5_000_000), agent="a")))
+    (claim,) = store.commit(writer.submit(system_operation(Lease("", "me", 5_000_000), agent="a")))
     for others in (write("k"), remove()):
         assert store.commit(writer.submit(others))[0].reason == Reason.STALE_OWNER
     held = expect(LEASE, Expectation.HELD, claim.commit_ts)
@@ -236,7 +236,7 @@ def random_history(random, store, writer):
             is_rejected = now.pop(agent, None) is None
             del alive[agent]
         else:
-            operation = mark(Fork(parent, point), agent=agent)
+            operation = system_operation(Fork(parent, point), agent=agent)
             origin = generations[point].get(parent)
             is_rejected = agent in now or parent not in states[point] or origin.reused_at > point
             now[agent] = dict(states[point].get(parent, {}))
@@ -254,8 +254,8 @@ def random_history(random, store, writer):
                     if at >= generation.removed_at:
                         states[at][agent] = dict(generation.past[at])
                         generations[at][agent] = generation
-        for name, living in alive.items():
-            living.past[len(states)] = dict(now[name])
+        for name, incarnation in alive.items():
+            incarnation.past[len(states)] = dict(now[name])
         states.append(now)
         generations.append(alive)
         if step == "remove":
@@ -286,7 +286,7 @@ def a_fork_under_a_removed_name(store, writer):
     store.commit(writer.submit(write("k", b'{"x":1}', agent="p")))
     store.commit(writer.submit(write("k", b'{"x":1,"y":2}', agent="p")))
     store.commit(writer.submit(remove()))
-    store.commit(writer.submit(mark(Fork("p", 4), agent="a")))
+    store.commit(writer.submit(system_operation(Fork("p", 4), agent="a")))
 
 
 def test_fork_under_a_removed_name_has_only_its_parents_history(store, writer):
@@ -321,9 +321,9 @@ def test_read_of_a_removed_key_is_explained_after_the_name_is_reused(store, writ
     store.commit(writer.submit(write("k"), write("k", agent="p")))
     store.commit(writer.submit(remove()))
     with store.view() as view:
-        gone = expect("k", Expectation.VERSION, view.get("default", "a", "k").version)
-    store.commit(writer.submit(write("k", agent="reader"), preconditions=[gone]))
-    store.commit(writer.submit(mark(Fork("p", 1), agent="a")))
+        precondition = expect("k", Expectation.VERSION, view.get("default", "a", "k").version)
+    store.commit(writer.submit(write("k", agent="reader"), preconditions=[precondition]))
+    store.commit(writer.submit(system_operation(Fork("p", 1), agent="a")))
     with store.view() as view:
         (first, *_) = view.explain("default", "reader", "k")
         assert [(read.agent_id, read.commit_ts) for read in first.reads] == [("a", 2)]

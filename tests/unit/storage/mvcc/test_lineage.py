@@ -8,7 +8,7 @@ from statehouse_server.core.query_results import AgentRow, CursorRow, ForkRow, L
 from statehouse_server.core.system_records import Cursor, Fork, Label
 from statehouse_server.storage.table_rows import StoreFailedError
 
-from tests.oracle.writing import START_US, delete, mark, write
+from tests.oracle.writing import START_US, delete, system_operation, write
 
 
 def keys_of(view, agent, prefix="", at=None):
@@ -25,10 +25,10 @@ def forked(store, writer):
     """1, 2: write a; 3: fork f from a at 1; 4, 5: both diverge; 6: fork g from f at 5."""
     store.commit(writer.submit(write("k", b"1"), write("old", b"1")))
     store.commit(writer.submit(write("k", b"2"), write("new", b"2")))
-    store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
+    store.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
     store.commit(writer.submit(write("k", b"4"), delete("old")))
     store.commit(writer.submit(write("k", b"5", agent="f"), write("own", b"5", agent="f")))
-    store.commit(writer.submit(mark(Fork("f", 5), agent="g")))
+    store.commit(writer.submit(system_operation(Fork("f", 5), agent="g")))
     return store
 
 
@@ -75,13 +75,13 @@ class TestForks:
 
     def test_events_are_the_ancestors_followed_by_its_own(self, forked):
         with forked.view() as view:
-            shown = [
+            actual = [
                 (event.commit_ts, [observed.agent_id for observed in event.operations])
                 for event in view.events("default", "g")
             ]
-            assert shown == [(1, ["a", "a"]), (3, ["f"]), (5, ["f", "f"]), (6, ["g"])]
-            back = [event.commit_ts for event in view.events("default", "f", newest_first=True)]
-            assert back == [5, 3, 1]
+            assert actual == [(1, ["a", "a"]), (3, ["f"]), (5, ["f", "f"]), (6, ["g"])]
+            backward = [event.commit_ts for event in view.events("default", "f", newest_first=True)]
+            assert backward == [5, 3, 1]
             own = [event.commit_ts for event in view.events("default", "a")]
             assert own == [1, 2, 4]
 
@@ -101,7 +101,7 @@ class TestForks:
     def test_earlier_view_does_not_see_the_fork(self, store, writer):
         store.commit(writer.submit(write("k")))
         with store.view() as view:
-            store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
+            store.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
             store.commit(writer.submit(write("own", agent="f")))
             assert view.get("default", "f", "k") is None
             assert keys_of(view, "f") == list(view.events("default", "f")) == []
@@ -116,8 +116,14 @@ class TestForks:
 class TestLabels:
     def test_labels_are_sorted_and_have_the_commits_that_set_them(self, store, writer):
         store.commit(writer.submit(write("k")), writer.submit(write("k")))
-        store.commit(writer.submit(mark(Label("z", 1)), mark(Label("b", 2))), at_us=START_US + 5)
-        store.commit(writer.submit(mark(Label("z", 3)), mark(Label("b", 0))), at_us=START_US + 9)
+        store.commit(
+            writer.submit(system_operation(Label("z", 1)), system_operation(Label("b", 2))),
+            at_us=START_US + 5,
+        )
+        store.commit(
+            writer.submit(system_operation(Label("z", 3)), system_operation(Label("b", 0))),
+            at_us=START_US + 9,
+        )
         with store.view() as view:
             assert list(view.labels("default", "a")) == [LabelRow("z", 3, 2, 4, START_US + 9)]
             assert view.label("default", "a", "z") == 3
@@ -127,15 +133,15 @@ class TestLabels:
             assert [record.key for record in view.scan("default", "a")] == ["k"]
 
     def test_fork_inherits_labels_set_before_the_fork_point(self, store, writer):
-        store.commit(writer.submit(write("k")), writer.submit(mark(Label("early", 1))))
-        store.commit(writer.submit(mark(Label("late", 1))))
-        store.commit(writer.submit(mark(Fork("a", 2), agent="f")))
+        store.commit(writer.submit(write("k")), writer.submit(system_operation(Label("early", 1))))
+        store.commit(writer.submit(system_operation(Label("late", 1))))
+        store.commit(writer.submit(system_operation(Fork("a", 2), agent="f")))
         with store.view() as view:
             assert [row.name for row in view.labels("default", "f")] == ["early"]
             assert view.label("default", "f", "late") is None
 
     def test_labels_appear_in_the_events_of_their_agent(self, store, writer):
-        store.commit(writer.submit(write("k")), writer.submit(mark(Label("l", 1))))
+        store.commit(writer.submit(write("k")), writer.submit(system_operation(Label("l", 1))))
         with store.view() as view:
             assert [event.commit_ts for event in view.events("default", "a")] == [1, 2]
             assert [event.commit_ts for event in view.events("default", "a", prefix="k")] == [1]
@@ -145,7 +151,7 @@ class TestCursors:
     def test_cursors_are_listed_until_they_are_deleted(self, store, writer):
         store.commit(writer.submit(write("k")))
         first, second = Cursor("z", 1, "a", "p/"), Cursor("b", 0)
-        store.commit(writer.submit(mark(first), mark(second)))
+        store.commit(writer.submit(system_operation(first), system_operation(second)))
         with store.view() as view:
             assert list(view.cursors("default")) == [
                 CursorRow("b", 0, "", "", 1, 2, True),
@@ -153,19 +159,19 @@ class TestCursors:
             ]
             assert view.cursor("default", "z").through == 1
             assert view.cursor("default", "none") is view.cursor("other", "z") is None
-        store.commit(writer.submit(mark(Cursor("z", 0, deleted=True))))
+        store.commit(writer.submit(system_operation(Cursor("z", 0, deleted=True))))
         with store.view() as view:
             assert [row.name for row in view.cursors("default")] == ["b"]
             assert view.cursor("default", "z") == CursorRow("z", 0, "", "", 2, 0, False)
 
     def test_cursors_do_not_appear_in_namespace_events(self, store, writer):
-        store.commit(writer.submit(write("k")), writer.submit(mark(Cursor("c", 1))))
-        store.commit(writer.submit(write("k"), mark(Cursor("c", 2))))
+        store.commit(writer.submit(write("k")), writer.submit(system_operation(Cursor("c", 1))))
+        store.commit(writer.submit(write("k"), system_operation(Cursor("c", 2))))
         with store.view() as view:
-            shown = [(e.commit_ts, len(e.operations)) for e in view.events("default")]
-            assert shown == [(1, 1), (3, 1)]
-            shown = [(e.commit_ts, len(e.operations)) for e in view.events()]
-            assert shown == [(1, 1), (2, 1), (3, 2)]
+            actual = [(e.commit_ts, len(e.operations)) for e in view.events("default")]
+            assert actual == [(1, 1), (3, 1)]
+            actual = [(e.commit_ts, len(e.operations)) for e in view.events()]
+            assert actual == [(1, 1), (2, 1), (3, 2)]
             assert list(view.agents("default")) == [AgentRow("a", 1)]
 
 

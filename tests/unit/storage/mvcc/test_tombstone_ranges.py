@@ -10,7 +10,7 @@ KEYS = [bytes([number]) for number in range(1, 12)]
 STEPS = st.lists(st.tuples(st.sampled_from(["put", "delete", "look"]), st.sampled_from(KEYS)))
 
 
-def look(gaps, live, key):
+def seek(gaps, live, key):
     """Finds the next live key as a scan does, and caches the gap before it."""
     writes = gaps.writes
     begin, end = gaps.around(key) or (key, key + b"\0")
@@ -19,7 +19,7 @@ def look(gaps, live, key):
     assert actual == min((item for item in live if item > key), default=None)
 
 
-def look_back(gaps, live, key):
+def seek_backward(gaps, live, key):
     writes = gaps.writes
     begin, end = gaps.around(key) or (key, key + b"\0")
     actual = max((item for item in live if item <= begin), default=None)
@@ -37,8 +37,8 @@ def test_next_live_key_is_found_regardless_of_cached_gaps(steps):
         elif step == "delete":
             live.discard(key)
         elif key not in live:
-            look(gaps, live, key)
-            look_back(gaps, live, key)
+            seek(gaps, live, key)
+            seek_backward(gaps, live, key)
 
 
 def test_gap_is_discarded_after_a_concurrent_write_into_it():

@@ -13,7 +13,7 @@ from statehouse_server.core.system_records import Fork, Removal
 from statehouse_server.storage.mvcc import records
 
 from tests.oracle.stores import OnRocksDB
-from tests.oracle.writing import Writer, delete, mark, write
+from tests.oracle.writing import Writer, delete, system_operation, write
 
 MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 KEYS = [f"{first}{second}" for first in "ab" for second in "012345678"]
@@ -46,13 +46,15 @@ class Steps:
         agent = self.random.choice("pffgg")
         if agent not in self.exists and agent != "p" and "p" in self.exists:
             parent = self.random.choice(sorted(self.exists))
-            operations = [mark(Fork(parent, self.store.store.head.commit_ts), agent=agent)]
+            operations = [
+                system_operation(Fork(parent, self.store.store.head.commit_ts), agent=agent)
+            ]
             self.held[agent] = dict(self.held[parent])
             since, *_ = self.generations[agent].pop()
             point = len(self.past) - 1
             self.generations[agent].append((since, point + 1, parent, point))
         elif agent in self.exists and agent != "p" and self.random.random() < 0.04:
-            operations = [mark(Removal(), agent=agent)]
+            operations = [system_operation(Removal(), agent=agent)]
             self.held[agent] = {}
             self.exists.discard(agent)
             self.generations[agent].append((len(self.past), 0, "", 0))
@@ -104,9 +106,9 @@ def test_every_scan_returns_exactly_the_live_keys(store, monkeypatch, deleted_ma
         steps.step()
         held = {agent: dict(keys) for agent, keys in steps.held.items()}
         steps.views.append((store.view(), held))
-        for view, then in steps.views:
-            steps.check(view, then)
-            steps.check(view, then)
+        for view, expected_state in steps.views:
+            steps.check(view, expected_state)
+            steps.check(view, expected_state)
         steps.check_past(steps.views[-1][0])
         if len(steps.views) > 3:
             steps.views.pop(0)[0].close()
@@ -114,18 +116,18 @@ def test_every_scan_returns_exactly_the_live_keys(store, monkeypatch, deleted_ma
         view.close()
 
 
-@pytest.mark.parametrize("how", ["fork", "removal"])
-def test_drained_prefix_is_scanned_once(store, monkeypatch, how):
+@pytest.mark.parametrize("case", ["fork", "removal"])
+def test_drained_prefix_is_scanned_once(store, monkeypatch, case):
     writer = Writer()
     keys = [f"job/{number:04}" for number in range(1000)]
     store.commit(writer.submit(*[write(key) for key in keys], write("z")))
-    if how == "fork":
-        store.commit(writer.submit(mark(Fork("a", 1), agent="f")))
+    if case == "fork":
+        store.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
         store.commit(writer.submit(*[delete(key, agent="f") for key in keys]))
     else:
-        store.commit(writer.submit(mark(Removal())))
+        store.commit(writer.submit(system_operation(Removal())))
         store.commit(writer.submit(write("z")))
-    agent = "f" if how == "fork" else "a"
+    agent = "f" if case == "fork" else "a"
     walked = []
     find = records.Records._find_from
     monkeypatch.setattr(
@@ -152,7 +154,7 @@ def test_keys_the_parent_deleted_before_the_fork_appear_at_earlier_points(store)
     store.commit(writer.submit(*[write(key) for key in keys]))
     for part in (keys[:10] + keys[-10:], keys[10:-10]):
         store.commit(writer.submit(*[delete(key) for key in part]))
-    store.commit(writer.submit(mark(Fork("a", 3), agent="f")))
+    store.commit(writer.submit(system_operation(Fork("a", 3), agent="f")))
     for _ in range(2):
         with store.view() as view:
             assert list_keys(view, "f", "job/") == list_keys(view, "f", "job/", at=3) == []
