@@ -81,7 +81,7 @@ class Consensus:
         self._wake: Callable[[], None] = lambda: None
         self._stop = threading.Event()
         self._parts: Parts | None = None
-        self._status = _initial_status(settings)
+        self._status = Status(settings.name)
         self._published_at = 0.0
         self._leader_seen_at = -math.inf
         self._status_key: tuple[object, ...] | None = None
@@ -322,23 +322,6 @@ class Consensus:
         if self._parts is None:
             raise NotLeaderError
         return self._parts
-
-
-def _initial_status(settings: ClusterSettings) -> Status:
-    return Status(
-        name=settings.name,
-        uuid="",
-        cluster_id="",
-        role=Role.JOINER,
-        term=0,
-        leader=None,
-        ready=False,
-        members=(),
-        log_first_index=0,
-        log_last_index=0,
-        commit_index=0,
-        applied_index=0,
-    )
 
 
 def _status(parts: Parts) -> Status:

@@ -166,24 +166,28 @@ class MemberStatus:
     level: int = 0
     """The highest feature level that its release supports; 0 while it is disconnected."""
 
+    @property
+    def name(self) -> str:
+        return self.member.name
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(frozen=True)
 class Status:
-    """A node's view of itself and its cluster."""
+    """A node's view of itself and its cluster. The defaults describe a node that is starting."""
 
     name: str
-    uuid: str
-    cluster_id: str
-    role: Role
-    term: int
-    leader: Member | None
-    ready: bool
+    uuid: str = ""
+    cluster_id: str = ""
+    role: Role = Role.JOINER
+    term: int = 0
+    leader: Member | None = None
+    ready: bool = False
     """Whether it is the leader and has committed an entry in its term, so it can serve requests."""
-    members: tuple[MemberStatus, ...]
-    log_first_index: int
-    log_last_index: int
-    commit_index: int
-    applied_index: int
+    members: tuple[MemberStatus, ...] = ()
+    log_first_index: int = 0
+    log_last_index: int = 0
+    commit_index: int = 0
+    applied_index: int = 0
     level: int = LEVEL_MIN
     """The cluster's feature level according to this node's log."""
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from statehouse_cluster.addresses import parse
 from statehouse_cluster.disk.files import Files
 from statehouse_cluster.disk.identity import DataDirectory, Identity
 from statehouse_cluster.disk.journal import Journal
@@ -23,7 +24,6 @@ from statehouse_cluster.disk.record import LOST_JOURNAL_ADVICE
 from statehouse_cluster.interfaces import Certificates, StateMachine
 from statehouse_cluster.membership.admission import Admission
 from statehouse_cluster.membership.bootstrap import BootstrapStoppedError, bootstrap_cluster
-from statehouse_cluster.network.addresses import parse
 from statehouse_cluster.network.handshake import Hello, Purpose, outdated
 from statehouse_cluster.network.incoming import open_listener
 from statehouse_cluster.network.links import PeerLinks

@@ -14,14 +14,14 @@ import click
 from statehouse._backup_format import BackupError
 from statehouse._ca import CAError, CertificateAuthority
 from statehouse._x509 import CA_DAYS
-from statehouse_cluster import recovery
+from statehouse_cluster import addresses, recovery
 from statehouse_cluster.disk.identity import IdentityError
 from statehouse_cluster.disk.record import JournalCorruptError
 from statehouse_cluster.membership.bootstrap_rules import BootstrapError
 from statehouse_cluster.network.cert_identity import IdentityPatterns
 from statehouse_cluster.network.certificates import CertificateError, NodeCertificates
 
-from statehouse_server import addresses, config, process
+from statehouse_server import config, process
 from statehouse_server.core.codec import Head
 from statehouse_server.logs import Log
 from statehouse_server.recovery import force_new_cluster

@@ -16,8 +16,8 @@ from typing import Any
 
 import click
 from click.types import convert_type
+from statehouse_cluster import addresses
 
-from statehouse_server import addresses
 from statehouse_server.logs import FORMATS, LEVELS
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")

@@ -25,6 +25,7 @@ from ssl import SSLCertVerificationError
 from typing import NoReturn
 
 import click
+from statehouse_cluster import addresses
 from statehouse_cluster.consensus import Consensus
 from statehouse_cluster.disk.identity import DirectoryInUseError, IdentityError
 from statehouse_cluster.disk.record import JournalCorruptError
@@ -39,7 +40,7 @@ from statehouse_cluster.recovery import DivergedError
 from statehouse_cluster.settings import Bounds, ClusterSettings
 from statehouse_cluster.startup import StartupError
 
-from statehouse_server import addresses, cli, config, logs, process
+from statehouse_server import cli, config, logs, process
 from statehouse_server.config import NodeConfig
 from statehouse_server.core import limits
 from statehouse_server.core.feature_levels import FEATURE_LEVEL, PEER_LEVEL_MIN

@@ -4,7 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 
-from statehouse_server.core.errors import LeaderHint
+from statehouse_cluster.interfaces import Status
+
 from statehouse_server.core.model import Origin
 
 
@@ -76,47 +77,13 @@ def has_status(phase: Phase) -> bool:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MemberStatus:
-    """One member of the cluster, as the reporting node sees it; addresses are host:port."""
+class NodeStatus(Status):
+    """A node's Raft status, with that of its lifecycle and its store."""
 
-    name: str
-    node_uuid: str
-    peer_address: str
-    client_address: str
-    voter: bool
-    connected: bool
-    match_index: int = 0
-    """The last log index known to match the leader's; 0 unless the reporting node leads."""
-    problem: str = ""
-    """Why it cannot store the state it needs. Known only to the leader."""
-    level: int = 0
-    """The highest feature level it supports, or 0 while it is disconnected."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeStatus:
-    """A snapshot of a node's status."""
-
-    name: str
-    node_uuid: str
-    cluster_id: str
-    role: str
-    """leader, follower, candidate, joiner or removed."""
     phase: Phase
-    term: int
-    leader: LeaderHint | None
-    ready: bool
-    """Whether it is the leader and can serve writes and linearizable reads."""
-    members: tuple[MemberStatus, ...]
-    log_first_index: int
-    log_last_index: int
-    commit_index: int
-    applied_index: int
     commit_ts: int
     committed_at_us: int
     chain_head: bytes
-    level: int = 0
-    """The cluster's feature level."""
     erased_through: int = 0
     """Values erased up to this commit_ts have been removed from all of its files."""
     expiry_fault: str = ""
@@ -151,14 +118,3 @@ class StateCopy:
 
 CopyPart = StateCopy | bytes | None
 """A checkpoint stream: None until it is ready, then its manifest, then its files' bytes."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AddStep:
-    """A joining node's progress; `phase` is "preparing", "snapshot", "catching up" or "voting"."""
-
-    phase: str
-    bytes_sent: int
-    bytes_total: int
-    entries_behind: int
-    member: MemberStatus

@@ -7,9 +7,8 @@ import re
 from contextlib import contextmanager
 
 import statehouse.models
-from statehouse_server.core import system_records
+from statehouse_server.core import access, system_records
 from statehouse_server.core.model import Kind, Operation
-from statehouse_server.core.system_records import access
 
 import statehouse
 from statehouse import TrimmedError

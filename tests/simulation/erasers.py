@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 from statehouse_cluster.interfaces import Outcome
 from statehouse_server.core import codec, system_records
+from statehouse_server.core.access import User
 from statehouse_server.core.apply.retention.watermarks import TRIM
 from statehouse_server.core.codec import Head
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Committed, Kind, Operation, Submission, Transaction
 from statehouse_server.core.system_records import Erasure, Removal, Rule
-from statehouse_server.core.system_records.access import User
 
 from tests.simulation.checker import Violation
 from tests.simulation.history_rows import NAMESPACE

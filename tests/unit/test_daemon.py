@@ -9,8 +9,9 @@ import socket
 
 import pytest
 from click.testing import CliRunner
+from statehouse_cluster import addresses
 from statehouse_cluster.startup import StartupError
-from statehouse_server import addresses, daemon
+from statehouse_server import daemon
 from statehouse_server.rpc.server import BindError, RpcServer
 from statehouse_server.storage.table_rows import StoreOpenError
 

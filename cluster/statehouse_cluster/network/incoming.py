@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
-from statehouse_cluster.network.addresses import Address, look_up
+from statehouse_cluster.addresses import Address
 from statehouse_cluster.network.connection import Connection, set_options
 from statehouse_cluster.network.handshake import (
     HELLO_BYTES_MAX,
@@ -26,6 +26,7 @@ from statehouse_cluster.network.handshake import (
 )
 from statehouse_cluster.network.outgoing import HELLO_TIMEOUT_S, LinkContext
 from statehouse_cluster.network.poller import READ
+from statehouse_cluster.network.resolver import look_up
 from statehouse_cluster.network.tls import Handshake, Stream, Tls, TlsError
 from statehouse_cluster.network.wire import FRAME_BYTES_MAX, WireError, decode
 

@@ -13,12 +13,12 @@ from random import Random
 from typing import Final, Protocol
 
 from statehouse_cluster.interfaces import Certificates
-from statehouse_cluster.network.addresses import Resolver
 from statehouse_cluster.network.handshake import Hello, HelloReply
 from statehouse_cluster.network.incoming import IncomingCallbacks, IncomingLinks, Peek
 from statehouse_cluster.network.outgoing import LinkContext, OutgoingCallbacks, OutgoingLink
 from statehouse_cluster.network.poller import BackgroundJobs, Poller
 from statehouse_cluster.network.probe import BackgroundProber
+from statehouse_cluster.network.resolver import Resolver
 
 REPORTS_MAX: Final = 60
 """Maximum log lines about peers per minute. The rest are only counted, to protect the disk."""

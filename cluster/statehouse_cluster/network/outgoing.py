@@ -19,8 +19,8 @@ from typing import Final, Protocol
 
 import msgspec
 
+from statehouse_cluster.addresses import AddressError, parse
 from statehouse_cluster.interfaces import Certificates
-from statehouse_cluster.network.addresses import AddressError, Endpoint, Resolver, parse
 from statehouse_cluster.network.connection import Connection, is_connected_to_itself, set_options
 from statehouse_cluster.network.handshake import (
     HELLO_BYTES_MAX,
@@ -32,6 +32,7 @@ from statehouse_cluster.network.handshake import (
     verify,
 )
 from statehouse_cluster.network.poller import WRITE, BackgroundJobs, Poller
+from statehouse_cluster.network.resolver import Endpoint, Resolver
 from statehouse_cluster.network.tls import Handshake, Tls, TlsError
 from statehouse_cluster.network.wire import WireError, encode
 

@@ -14,9 +14,9 @@ from typing import Final
 
 import msgspec
 
+from statehouse_cluster.addresses import AddressError, parse
 from statehouse_cluster.disk.incarnation import BootHistory
 from statehouse_cluster.interfaces import Certificates
-from statehouse_cluster.network.addresses import AddressError, look_up, parse
 from statehouse_cluster.network.connection import set_options
 from statehouse_cluster.network.handshake import (
     HELLO_BYTES_MAX,
@@ -26,6 +26,7 @@ from statehouse_cluster.network.handshake import (
     encode_hello,
 )
 from statehouse_cluster.network.poller import BackgroundJobs
+from statehouse_cluster.network.resolver import look_up
 from statehouse_cluster.network.tls import Stream, TlsStream, perform_handshake
 from statehouse_cluster.network.wire import FrameReader, WireError, frame
 

@@ -7,9 +7,9 @@ docs/decisions/0024.
 from collections.abc import Mapping
 from typing import Final
 
+from statehouse_server.core.access import NAMESPACE, has_quota_or_owner
 from statehouse_server.core.model import Action, Transaction
 from statehouse_server.core.system_records import erases_and_removes, names_own_commit
-from statehouse_server.core.system_records.access import NAMESPACE, has_quota_or_owner
 
 FEATURE_LEVEL: Final = 6
 """The highest feature level that this release supports."""

@@ -10,7 +10,7 @@ from functools import lru_cache
 
 import msgspec
 
-from statehouse_server.core import codec, limits, system_records
+from statehouse_server.core import access, codec, limits, system_records
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.core.model import (
     Action,
@@ -237,7 +237,7 @@ def _check_op_id(transaction: Transaction) -> None:
 
 def _check_system_record(operation: Operation, field: str) -> None:
     """Checks the names in a system record; `system_records.fault_of` checks the rest."""
-    if operation.namespace == system_records.access.NAMESPACE:
+    if operation.namespace == access.NAMESPACE:
         return
     check_name(operation.namespace, field, "namespace")
     if operation.action == Action.RENEW:

@@ -132,7 +132,7 @@ def disk_pressure(status: Status) -> DiskPressure | None:
     with_space = [member for member in voters if member.has_room]
     if len(with_space) == len(voters):
         return None
-    names = tuple([member.member.name for member in voters if not member.has_room])
+    names = tuple([member.name for member in voters if not member.has_room])
     has_quorum = len(with_space) > len(voters) // 2
     if has_quorum and status.name not in names:
         return None

@@ -172,7 +172,7 @@ class ExpiryWorker:
 
     def _clock_fault(self) -> str:
         status = self._consensus.status()
-        voters = [member.member.name for member in status.members if member.voter]
+        voters = [member.name for member in status.members if member.voter]
         ahead_s = self._consensus.clocks_ahead_s()
         return clock_fault(status.name, voters, ahead_s) if status.ready else ""
 

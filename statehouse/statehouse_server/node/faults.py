@@ -49,7 +49,7 @@ class FaultLog:
         if not status.ready:
             return
         voters = [peer for peer in status.members if peer.voter]
-        if full := [peer.member.name for peer in voters if not peer.has_room]:
+        if full := [peer.name for peer in voters if not peer.has_room]:
             yield f"Low disk space on {', '.join(full)}", {}
         clocks = self._clocks_ahead_s().items()
         if skewed := {name: f"{s:+.0f} s" for name, s in clocks if abs(s) > CLOCK_DIFFERENCE_S_MAX}:

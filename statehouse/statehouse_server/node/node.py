@@ -13,7 +13,13 @@ from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from typing import Any
 
 from statehouse_cluster.consensus import Consensus
-from statehouse_cluster.interfaces import AddProgress, NotLeaderError, Outcome, Status
+from statehouse_cluster.interfaces import (
+    AddProgress,
+    MemberStatus,
+    NotLeaderError,
+    Outcome,
+    Status,
+)
 from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server import status as lifecycle
@@ -41,7 +47,7 @@ from statehouse_server.node.waiting import (
     call_in_thread,
     start_work,
 )
-from statehouse_server.status import AddStep, CopyPart, Event, MemberStatus, NodeStatus, Phase
+from statehouse_server.status import CopyPart, Event, NodeStatus, Phase
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.views import StateView
 
@@ -282,7 +288,7 @@ class Node:
 
     # -- Members
 
-    async def add_member(self, peer_address: str) -> AsyncGenerator[AddStep, None]:
+    async def add_member(self, peer_address: str) -> AsyncGenerator[AddProgress, None]:
         self.require_leading()
         steps: asyncio.Queue[AddProgress | None] = asyncio.Queue()
 
@@ -300,7 +306,7 @@ class Node:
         change = asyncio.ensure_future(self._change(add))
         try:
             while (step := await steps.get()) is not None:
-                yield translation.add_step(step)
+                yield step
             await change
         finally:
             # The change continues if the caller disconnects, so log its error.
@@ -316,7 +322,7 @@ class Node:
         _log.info("Removing member", member=name)
         await self._change(lambda: self._consensus.remove_member(name))
         members = self._consensus.status().members
-        return tuple([translation.member_status(m) for m in members if m.member.name != name])
+        return tuple(member for member in members if member.name != name)
 
     async def transfer(self, name: str) -> LeaderHint:
         if name == self._settings.name:

@@ -1,10 +1,8 @@
-"""Translates the cluster package's types and errors for the RPC layer, which cannot import them."""
+"""Translates consensus errors and status into the errors and events of a node."""
 
 from collections.abc import Mapping
 
-from statehouse_cluster import interfaces
 from statehouse_cluster.interfaces import (
-    AddProgress,
     Certificates,
     Member,
     MembershipBusyError,
@@ -17,7 +15,7 @@ from statehouse_cluster.interfaces import (
 
 from statehouse_server.core.errors import LeaderHint, Reason, RequestError
 from statehouse_server.core.model import Committed, Rejected
-from statehouse_server.status import AddStep, Event, MemberStatus, NodeStatus, Phase
+from statehouse_server.status import Event, NodeStatus, Phase
 from statehouse_server.storage.state_store import StateStore
 
 _REASONS: Mapping[type[Exception], tuple[Reason, str]] = {
@@ -72,35 +70,9 @@ def hint_of(leader: Member | None, term: int) -> LeaderHint | None:
     return None if leader is None else LeaderHint(leader.name, leader.client_address, term)
 
 
-def member_status(status: interfaces.MemberStatus) -> MemberStatus:
-    member = status.member
-    return MemberStatus(
-        name=member.name,
-        node_uuid=member.uuid,
-        peer_address=member.peer_address,
-        client_address=member.client_address,
-        voter=status.voter,
-        connected=status.connected,
-        match_index=status.match_index,
-        problem=status.problem,
-        level=status.level,
-    )
-
-
-def add_step(progress: AddProgress) -> AddStep:
-    votes = progress.phase == "voting"
-    return AddStep(
-        phase=progress.phase,
-        bytes_sent=progress.bytes_sent,
-        bytes_total=progress.bytes_total,
-        entries_behind=progress.entries_behind,
-        member=member_status(interfaces.MemberStatus(progress.member, votes, True, 0)),
-    )
-
-
 def upgrade_needed(status: Status, level: int) -> RequestError:
     """The error for a call that needs a higher feature level. It names the outdated members."""
-    behind = ", ".join(member.member.name for member in status.members if member.level < level)
+    behind = ", ".join(member.name for member in status.members if member.level < level)
     remedy = f"run a newer release on {behind}" if behind else "it is being raised; try again"
     return RequestError(
         Reason.UPGRADE_NEEDED,
@@ -117,7 +89,7 @@ def phase_error(phase: Phase, name: str) -> RequestError:
 
 def known_self(status: Status) -> Member | None:
     """This node's entry in the cluster's membership, if any."""
-    return next((peer.member for peer in status.members if peer.member.name == status.name), None)
+    return next((peer.member for peer in status.members if peer.name == status.name), None)
 
 
 def node_status(
@@ -131,23 +103,11 @@ def node_status(
     head = store.head
     certificate = None if certificates is None else certificates.info()
     return NodeStatus(
-        name=status.name,
-        node_uuid=status.uuid,
-        cluster_id=status.cluster_id,
-        role=status.role.value,
+        **vars(status),
         phase=phase,
-        term=status.term,
-        leader=hint_of(status.leader, status.term),
-        ready=status.ready,
-        members=tuple([member_status(member) for member in status.members]),
-        log_first_index=status.log_first_index,
-        log_last_index=status.log_last_index,
-        commit_index=status.commit_index,
-        applied_index=status.applied_index,
         commit_ts=head.commit_ts,
         committed_at_us=head.committed_at_us,
         chain_head=head.chain_hash,
-        level=status.level,
         erased_through=store.erased_through,
         expiry_fault=expiry_fault,
         origin=store.origin,

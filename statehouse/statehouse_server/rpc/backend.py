@@ -3,10 +3,12 @@
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from typing import Protocol
 
+from statehouse_cluster.interfaces import AddProgress, MemberStatus
+
+from statehouse_server.core.access import Access
 from statehouse_server.core.errors import LeaderHint
 from statehouse_server.core.model import Committed, Submission
-from statehouse_server.core.system_records.access import Access
-from statehouse_server.status import AddStep, CopyPart, MemberStatus, NodeStatus, Phase
+from statehouse_server.status import CopyPart, NodeStatus, Phase
 from statehouse_server.storage.views import StateView as StateView
 
 CommitCallback = Callable[[Committed | Exception], None]
@@ -107,7 +109,7 @@ class Backend(Protocol):
         Yields None until it is ready, then its manifest, then the bytes of its files.
         """
 
-    def add_member(self, peer_address: str) -> AsyncGenerator[AddStep, None]:
+    def add_member(self, peer_address: str) -> AsyncGenerator[AddProgress, None]:
         """Add the node at this address, and yield its progress until it is a voter."""
 
     async def remove_member(self, name: str) -> tuple[MemberStatus, ...]:

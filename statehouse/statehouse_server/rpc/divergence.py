@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
+from statehouse_cluster.interfaces import MemberStatus
 from statehouse_proto.services import CLUSTER_SERVICE, HISTORY_SERVICE, methods
 from statehouse_proto.v2 import cluster_pb2, common_pb2, history_pb2
 
@@ -12,7 +13,7 @@ from statehouse_server.core.errors import RequestError
 from statehouse_server.logs import Log
 from statehouse_server.rpc.backend import Backend, StateView
 from statehouse_server.rpc.channels import Channels
-from statehouse_server.status import MemberStatus, Phase
+from statehouse_server.status import Phase
 
 _log = Log("divergence")
 
@@ -143,7 +144,7 @@ class DivergenceCheck:
         self, member: MemberStatus, cluster_id: str, view: StateView
     ) -> PeerChain | None:
         """Fetch a member's chain hash. None if it is down, or another node has its address."""
-        address = member.client_address
+        address = member.member.client_address
         if not address:
             return None
         try:

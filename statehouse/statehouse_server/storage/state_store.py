@@ -18,13 +18,13 @@ import msgspec
 from statehouse_cluster.interfaces import Entry, Position, SnapshotRejectedError
 
 from statehouse_server.core import codec, feature_levels, limits
+from statehouse_server.core.access import Access
 from statehouse_server.core.apply.engine import Engine, batches
 from statehouse_server.core.apply.retention import watermarks
 from statehouse_server.core.codec import Group, Head, State
 from statehouse_server.core.errors import InvariantViolation
 from statehouse_server.core.keys import META_CONFIGURATION, META_STATE, Table
 from statehouse_server.core.model import Answer, Origin
-from statehouse_server.core.system_records.access import Access
 from statehouse_server.core.view import LeaseChange
 from statehouse_server.storage import compaction
 from statehouse_server.storage.compaction import KeyRange

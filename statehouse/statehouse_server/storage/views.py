@@ -15,7 +15,7 @@ from functools import cached_property
 
 from msgspec import Raw, Struct, msgpack
 
-from statehouse_server.core import generations, system_records
+from statehouse_server.core import access, generations, system_records
 from statehouse_server.core.apply.retention.watermarks import (
     Sweep,
     compacted_range_at,
@@ -49,7 +49,7 @@ from statehouse_server.core.query_results import (
     VerifyRow,
     VersionRow,
 )
-from statehouse_server.core.system_records import Erasure, access
+from statehouse_server.core.system_records import Erasure
 from statehouse_server.storage.activity import Activity
 from statehouse_server.storage.events import Events
 from statehouse_server.storage.history import History

@@ -6,9 +6,8 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 from statehouse_cluster import interfaces
-from statehouse_server.core import feature_levels, limits
+from statehouse_server.core import access, feature_levels, limits
 from statehouse_server.core.model import Action, Kind, Operation, Transaction
-from statehouse_server.core.system_records import access
 
 APPLY = Path(limits.__file__).parent / "apply"
 

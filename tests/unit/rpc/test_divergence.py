@@ -7,6 +7,7 @@ from itertools import product
 from types import SimpleNamespace
 
 import pytest
+from statehouse_cluster.interfaces import Member, MemberStatus
 from statehouse_proto.v2 import cluster_pb2, history_pb2
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.divergence import (
@@ -26,7 +27,7 @@ def chain(commit_ts, branch=b"good"):
 
 def member(number, *, voter=True, address=None):
     address = f"n{number}:1" if address is None else address
-    return SimpleNamespace(name=f"n{number}", client_address=address, voter=voter)
+    return MemberStatus(Member(f"n{number}", "", "", address), voter, True, 0)
 
 
 class FakeView:

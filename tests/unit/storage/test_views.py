@@ -6,10 +6,10 @@ from contextlib import closing
 from functools import partial
 
 import pytest
+from statehouse_server.core.access import Access, Revocation, User
 from statehouse_server.core.keys import Table, latest_key, record_key, u64
 from statehouse_server.core.model import Kind
 from statehouse_server.core.query_results import AgentRow
-from statehouse_server.core.system_records.access import Access, Revocation, User
 from statehouse_server.storage.table_rows import StoreFailedError
 
 from tests.helpers.chain import check_chain

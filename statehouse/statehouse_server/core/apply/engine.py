@@ -12,7 +12,8 @@ from typing import TypeVar
 
 from msgspec import structs
 
-from statehouse_server.core import codec, feature_levels, limits, system_records
+from statehouse_server.core import access, codec, feature_levels, limits, system_records
+from statehouse_server.core.access import AccessRecord
 from statehouse_server.core.apply import erasure, preconditions
 from statehouse_server.core.apply.actions import Writes
 from statehouse_server.core.apply.commits import Commits
@@ -40,8 +41,6 @@ from statehouse_server.core.model import (
     Submission,
     Transaction,
 )
-from statehouse_server.core.system_records import access
-from statehouse_server.core.system_records.access import AccessRecord
 from statehouse_server.core.validation import shape_fault
 from statehouse_server.core.view import Delete, Effects, Put, View
 

@@ -1,6 +1,7 @@
 """Checks the system records of a transaction against the current state."""
 
 from statehouse_server.core import limits, system_records
+from statehouse_server.core.access import AccessRecord, Role, User
 from statehouse_server.core.apply.agents import Agents
 from statehouse_server.core.apply.commits import Commits
 from statehouse_server.core.apply.preconditions import future, holder_of, invalid, lease_lost
@@ -28,7 +29,6 @@ from statehouse_server.core.system_records import (
     decode_system_record,
     is_system_record,
 )
-from statehouse_server.core.system_records.access import AccessRecord, Role, User
 
 _NAMED_MAX = 5
 """Maximum number of users named in an error message."""

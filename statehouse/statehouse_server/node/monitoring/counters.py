@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
+from statehouse_server.core.access import Quota
 from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.core.system_records.access import Quota
 from statehouse_server.logs import Log
 
 COMMITTED: Final = "committed"

@@ -7,6 +7,7 @@ their cardinality is unbounded, and their names may be confidential.
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from itertools import accumulate
 from typing import Any, Final
 
@@ -14,10 +15,11 @@ from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric as MetricFamily
 from prometheus_client.registry import Collector
+from statehouse_cluster.interfaces import MemberStatus, Role
 
 from statehouse_server.node.monitoring.counters import Counts, Histogram
 from statehouse_server.node.monitoring.usage import DiskUsage, ProcessUsage
-from statehouse_server.status import MemberStatus, NodeStatus, Phase
+from statehouse_server.status import NodeStatus, Phase
 
 Value = float | Histogram | Mapping[tuple[str, ...], float | Histogram] | None
 """A number or a histogram, or one per set of label values. None if currently unknown."""
@@ -43,11 +45,16 @@ class ScrapeData:
 class Metric:
     """A metric definition. `text` is its help text, and `read` extracts its value."""
 
-    name: str
     kind: str
+    name: str
     text: str
     read: Callable[[ScrapeData], Value]
     labels: tuple[str, ...] = ()
+
+
+_gauge = partial(Metric, "gauge")
+_counter = partial(Metric, "counter")
+_histogram = partial(Metric, "histogram")
 
 
 def _connected(data: ScrapeData) -> Value:
@@ -56,7 +63,7 @@ def _connected(data: ScrapeData) -> Value:
 
 def _replication_lag(data: ScrapeData) -> Value:
     status = data.status
-    if status.role != "leader":
+    if status.role is not Role.LEADER:
         return None
     last = status.commit_index
     return {(peer.name,): max(0, last - peer.match_index) for peer in _peers(status)}
@@ -101,208 +108,175 @@ def _peers(status: NodeStatus) -> list[MemberStatus]:
 
 
 METRICS: Final = (
-    Metric(
+    _gauge(
         "statehouse_has_leader",
-        "gauge",
         "1 if this node knows the leader, otherwise 0.",
         lambda data: int(data.status.leader is not None),
     ),
-    Metric(
+    _gauge(
         "statehouse_is_leader",
-        "gauge",
         "1 if this node is the leader and ready to serve, otherwise 0.",
         lambda data: int(data.status.ready),
     ),
-    Metric(
+    _counter(
         "statehouse_leader_changes_total",
-        "counter",
         "Leader changes seen by this node, including the first election.",
         lambda data: data.counts.leader_changes,
     ),
-    Metric(
+    _gauge(
         "statehouse_term",
-        "gauge",
         "Current Raft term.",
         lambda data: data.status.term,
     ),
-    Metric(
+    _counter(
         "statehouse_commits_total",
-        "counter",
         "Transactions completed on this node, by outcome: committed, or the error reason.",
         lambda data: {(outcome,): count for outcome, count in data.counts.commits.items()},
         ("outcome",),
     ),
-    Metric(
+    _histogram(
         "statehouse_commit_duration_seconds",
-        "histogram",
         "Latency from proposing a transaction to its outcome, including rejected proposals.",
         lambda data: data.counts.commit_durations,
     ),
-    Metric(
+    _histogram(
         "statehouse_read_barrier_duration_seconds",
-        "histogram",
         "Latency of confirming leadership (ReadIndex), per batch of linearizable reads.",
         lambda data: data.counts.barrier_durations,
     ),
-    Metric(
+    _counter(
         "statehouse_requests_total",
-        "counter",
         "Completed calls from clients and other nodes, by gRPC status code.",
         _requests,
         ("method", "code"),
     ),
-    Metric(
+    _histogram(
         "statehouse_request_duration_seconds",
-        "histogram",
         "Call latency. For a stream, how long it was open.",
         _request_durations,
         ("method",),
     ),
-    Metric(
+    _counter(
         "statehouse_quota_refusals_total",
-        "counter",
         "Calls rejected because the user exceeded a quota. The log names the user.",
         lambda data: {(name,): count for name, count in data.counts.quota_refusals.items()},
         ("quota",),
     ),
-    Metric(
+    _gauge(
         "statehouse_commits_in_flight",
-        "gauge",
         "Transactions proposed but not yet completed.",
         lambda data: data.commits_in_flight,
     ),
-    Metric(
+    _gauge(
         "statehouse_commit_ts",
-        "gauge",
         "Last commit applied by this node.",
         lambda data: data.status.commit_ts,
     ),
-    Metric(
+    _gauge(
         "statehouse_log_index_committed",
-        "gauge",
         "Raft commit index known to this node.",
         lambda data: data.status.commit_index,
     ),
-    Metric(
+    _gauge(
         "statehouse_log_index_applied",
-        "gauge",
         "Last Raft log index applied by this node.",
         lambda data: data.status.applied_index,
     ),
-    Metric(
+    _histogram(
         "statehouse_journal_sync_duration_seconds",
-        "histogram",
         "Latency of fsync on the Raft log.",
         lambda data: data.journal_syncs,
     ),
-    Metric(
+    _histogram(
         "statehouse_apply_duration_seconds",
-        "histogram",
         "Latency of applying a batch of log entries to the state.",
         lambda data: data.counts.apply_durations,
     ),
-    Metric(
+    _gauge(
         "statehouse_voters",
-        "gauge",
         "Voting members. Reported only by the leader.",
         _voters,
     ),
-    Metric(
+    _gauge(
         "statehouse_voters_connected",
-        "gauge",
         "Voting members connected to the leader, including itself. Reported only by the leader.",
         _voters_connected,
     ),
-    Metric(
+    _gauge(
         "statehouse_peer_connected",
-        "gauge",
         "1 if this node is connected to the peer, otherwise 0.",
         _connected,
         ("peer",),
     ),
-    Metric(
+    _gauge(
         "statehouse_peer_behind_entries",
-        "gauge",
         "Replication lag of the peer, in committed log entries. Reported only by the leader.",
         _replication_lag,
         ("peer",),
     ),
-    Metric(
+    _gauge(
         "statehouse_history_confirmed_age_seconds",
-        "gauge",
         "Time since a quorum confirmed the history hash. See `consistency_check_interval_s`.",
         _history_confirmed,
     ),
-    Metric(
+    _gauge(
         "statehouse_expiry_stopped",
-        "gauge",
         "1 if this node is the leader and TTL expiry has stopped, otherwise 0.",
         lambda data: int(bool(data.status.expiry_fault)),
     ),
-    Metric(
+    _gauge(
         "statehouse_feature_level",
-        "gauge",
         "Feature level of the cluster. It increases once all members are upgraded.",
         lambda data: data.status.level,
     ),
-    Metric(
+    _gauge(
         "statehouse_certificate_end_timestamp_seconds",
-        "gauge",
         "Expiry of this node's certificate, in Unix time. Absent without TLS.",
         lambda data: data.status.certificate_ends_at_us / 1_000_000 or None,
     ),
-    Metric(
+    _gauge(
         "statehouse_disk_free_bytes",
-        "gauge",
         "Free bytes on the disk of the data directory, measured every 10 s.",
         lambda data: data.disk and data.disk.free_bytes,
     ),
-    Metric(
+    _gauge(
         "statehouse_disk_reserve_bytes",
-        "gauge",
         "Free disk space below which the node rejects writes. See `disk_reserve_mib`.",
         lambda data: data.disk_reserve_bytes,
     ),
-    Metric(
+    _gauge(
         "statehouse_state_bytes",
-        "gauge",
         "Size of the state database, history included, measured every 10 s.",
         lambda data: data.disk and data.disk.state_bytes,
     ),
-    Metric(
+    _gauge(
         "statehouse_journal_bytes",
-        "gauge",
         "Size of the Raft log, measured every 10 s.",
         lambda data: data.disk and data.disk.journal_bytes,
     ),
-    Metric(
+    _gauge(
         "statehouse_build_info",
-        "gauge",
         "Always 1. The labels identify the release.",
         lambda data: {(data.version, data.git_sha): 1},
         ("version", "git_sha"),
     ),
-    Metric(
+    _counter(
         "process_cpu_seconds_total",
-        "counter",
         "CPU time used by the process.",
         lambda data: data.process.cpu_s,
     ),
-    Metric(
+    _gauge(
         "process_resident_memory_bytes",
-        "gauge",
         "Resident memory of the process.",
         lambda data: data.process.memory_bytes,
     ),
-    Metric(
+    _gauge(
         "process_start_time_seconds",
-        "gauge",
         "Start time of the node, in Unix time.",
         lambda data: data.process.start_time_s,
     ),
-    Metric(
+    _gauge(
         "process_open_fds",
-        "gauge",
         "Open file descriptors, measured every 10 s.",
         lambda data: data.disk and data.disk.open_files,
     ),

@@ -12,9 +12,9 @@ from typing import Any, Final
 from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
 
+from statehouse_server.core import access
+from statehouse_server.core.access import Access
 from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.core.system_records import access
-from statehouse_server.core.system_records.access import Access
 from statehouse_server.rpc.auth.authorization import Caller, Denials, KnownCaller
 from statehouse_server.rpc.auth.identity import (
     FOR_USER,

@@ -10,12 +10,11 @@ from typing import Final, Protocol
 
 from statehouse_proto.v2.state_pb2 import CommitRequest
 
-from statehouse_server.core import system_records
+from statehouse_server.core import access, system_records
 from statehouse_server.core.apply.retention.pins import MERGED, merged_agent
 from statehouse_server.core.errors import Denied, LimitExceeded, Reason, RequestError
 from statehouse_server.core.model import Operation, Transaction
 from statehouse_server.core.query_results import CursorRow
-from statehouse_server.core.system_records import access
 from statehouse_server.logs import Log
 from statehouse_server.rpc.auth.identity import FOR_USER, HEADER, SCHEME, Context, Owners
 from statehouse_server.rpc.auth.permissions import NODE, AccessRules, Need, Permissions, digest_of

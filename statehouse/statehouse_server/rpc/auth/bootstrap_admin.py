@@ -9,7 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from statehouse_server.core import codec
+from statehouse_server.core import access, codec
+from statehouse_server.core.access import ADMIN, Token, User
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.feature_levels import ACCESS_LEVEL
 from statehouse_server.core.model import (
@@ -19,8 +20,6 @@ from statehouse_server.core.model import (
     Submission,
     Transaction,
 )
-from statehouse_server.core.system_records import access
-from statehouse_server.core.system_records.access import ADMIN, Token, User
 from statehouse_server.logs import Log
 from statehouse_server.rpc.backend import Backend, StateView
 

@@ -7,8 +7,7 @@ from functools import cached_property
 from hashlib import sha256
 from typing import Final, NamedTuple
 
-from statehouse_server.core.limits import NAME_BYTES_MAX
-from statehouse_server.core.system_records.access import (
+from statehouse_server.core.access import (
     ADMIN,
     BUILT_IN,
     NAMESPACE,
@@ -24,6 +23,7 @@ from statehouse_server.core.system_records.access import (
     Token,
     User,
 )
+from statehouse_server.core.limits import NAME_BYTES_MAX
 from statehouse_server.rpc.auth.quotas import Budget, lowest
 
 NODE: Final = "node"

@@ -5,7 +5,7 @@ import time
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from statehouse_server.core.system_records.access import NO_QUOTA, Quota
+from statehouse_server.core.access import NO_QUOTA, Quota
 
 _SLACK_S: Final = 0.001
 """Added to the retry delay, so that the bucket is not empty when the client retries."""

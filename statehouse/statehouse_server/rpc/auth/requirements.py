@@ -14,9 +14,9 @@ from statehouse_proto.services import (
     V1_SERVICE,
 )
 
-from statehouse_server.core import system_records
+from statehouse_server.core import access, system_records
+from statehouse_server.core.access import ADMIN, ERASE, OPERATE, READ, WRITE
 from statehouse_server.core.model import Action, Operation, Transaction
-from statehouse_server.core.system_records.access import ADMIN, ERASE, OPERATE, READ, WRITE
 from statehouse_server.rpc.auth.permissions import Need
 
 Needs = Callable[[Any], Iterable[Need]]
@@ -191,7 +191,7 @@ def needs_of(transaction: Transaction) -> Iterator[Need]:
 
 def _system_record_needs(operation: Operation) -> Iterator[Need]:
     namespace, agent_id, key = operation.namespace, operation.agent_id, operation.key
-    if namespace == system_records.access.NAMESPACE:
+    if namespace == access.NAMESPACE:
         yield Need(ADMIN)
     elif agent_id == system_records.RULES:
         yield Need(ADMIN, namespace, "", False)

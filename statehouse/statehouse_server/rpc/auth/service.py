@@ -4,8 +4,7 @@ from typing import Any
 
 from statehouse_proto.v2 import access_pb2, common_pb2
 
-from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.core.system_records.access import (
+from statehouse_server.core.access import (
     ADMIN,
     BUILT_IN,
     VERBS,
@@ -13,6 +12,7 @@ from statehouse_server.core.system_records.access import (
     Role,
     User,
 )
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.auth.authorization import Caller
 from statehouse_server.rpc.auth.permissions import Need
 from statehouse_server.rpc.backend import Backend, StateView

@@ -3,9 +3,9 @@
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
+from statehouse_cluster import addresses
 from statehouse_proto.v2 import cluster_pb2
 
-from statehouse_server import addresses
 from statehouse_server.core.codec import HASH_BYTES
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.backend import Backend

@@ -6,9 +6,8 @@ from dataclasses import replace
 
 from statehouse_proto.v2 import access_pb2, state_pb2
 
-from statehouse_server.core import limits, validation
+from statehouse_server.core import access, limits, validation
 from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.core.system_records import access
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure.scheduler import QUIET_S

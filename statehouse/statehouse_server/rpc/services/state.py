@@ -98,7 +98,7 @@ class StateService:
             matches = view.scan(*names, request.prefix, at, page.after, page.reverse)
             rows = cut_rows(page_of(matches, page), cut_record, request)
             read = view, request, [request]
-            async for message in self._reads.stream_proven(*read, rows, _record_bytes, build):
+            async for message in self._reads.stream_proven(*read, rows, state.record_bytes, build):
                 yield message
 
     async def read_many(self, request: state_pb2.ReadManyRequest) -> AsyncGenerator[bytes, None]:
@@ -227,10 +227,6 @@ def submission(
     return Submission(
         op_id.born_at, op_id.acknowledged_through, encoded, caller.user, read_at=request.read_at
     )
-
-
-def _record_bytes(record: Record) -> int:
-    return len(record.key) + len(record.value)
 
 
 def _lease_bytes(row: HeldLease) -> int:

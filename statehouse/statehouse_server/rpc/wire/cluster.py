@@ -1,16 +1,19 @@
 """Converts node and cluster status to messages."""
 
+from dataclasses import asdict
+
+from statehouse_cluster.interfaces import AddProgress, MemberStatus, Role
 from statehouse_proto.v2 import cluster_pb2
 
 from statehouse_server.core.codec import STORE_FORMAT
-from statehouse_server.status import AddStep, CopyPart, MemberStatus, NodeStatus
+from statehouse_server.status import CopyPart, NodeStatus
 
 _ROLES = {
-    "leader": cluster_pb2.ROLE_LEADER,
-    "follower": cluster_pb2.ROLE_FOLLOWER,
-    "candidate": cluster_pb2.ROLE_CANDIDATE,
-    "joiner": cluster_pb2.ROLE_JOINER,
-    "removed": cluster_pb2.ROLE_REMOVED,
+    Role.LEADER: cluster_pb2.ROLE_LEADER,
+    Role.FOLLOWER: cluster_pb2.ROLE_FOLLOWER,
+    Role.CANDIDATE: cluster_pb2.ROLE_CANDIDATE,
+    Role.JOINER: cluster_pb2.ROLE_JOINER,
+    Role.REMOVED: cluster_pb2.ROLE_REMOVED,
 }
 
 _PHASES = {
@@ -24,13 +27,13 @@ _PHASES = {
 def status_to_wire(status: NodeStatus, version: str, git_sha: str) -> cluster_pb2.StatusResponse:
     return cluster_pb2.StatusResponse(
         name=status.name,
-        node_uuid=status.node_uuid,
+        node_uuid=status.uuid,
         cluster_id=status.cluster_id,
         role=_ROLES[status.role],
         lifecycle=status.phase.value,
         term=status.term,
         leader_name="" if status.leader is None else status.leader.name,
-        leader_address="" if status.leader is None else status.leader.address,
+        leader_address="" if status.leader is None else status.leader.client_address,
         members=[member_to_wire(member) for member in status.members],
         log_first_index=status.log_first_index,
         log_last_index=status.log_last_index,
@@ -52,27 +55,28 @@ def status_to_wire(status: NodeStatus, version: str, git_sha: str) -> cluster_pb
     )
 
 
-def member_to_wire(member: MemberStatus) -> cluster_pb2.Member:
+def member_to_wire(status: MemberStatus) -> cluster_pb2.Member:
     return cluster_pb2.Member(
-        name=member.name,
-        node_uuid=member.node_uuid,
-        peer_address=member.peer_address,
-        client_address=member.client_address,
-        voter=member.voter,
-        connected=member.connected,
-        match_index=member.match_index,
-        problem=member.problem,
-        level=member.level,
+        name=status.name,
+        node_uuid=status.member.uuid,
+        peer_address=status.member.peer_address,
+        client_address=status.member.client_address,
+        voter=status.voter,
+        connected=status.connected,
+        match_index=status.match_index,
+        problem=status.problem,
+        level=status.level,
     )
 
 
-def add_step_to_wire(step: AddStep) -> cluster_pb2.AddMemberResponse:
+def add_step_to_wire(step: AddProgress) -> cluster_pb2.AddMemberResponse:
+    member = MemberStatus(step.member, voter=step.phase == "voting", connected=True, match_index=0)
     return cluster_pb2.AddMemberResponse(
         phase=_PHASES[step.phase],
         bytes_sent=step.bytes_sent,
         bytes_total=step.bytes_total,
         entries_behind=step.entries_behind,
-        member=member_to_wire(step.member),
+        member=member_to_wire(member),
     )
 
 
@@ -85,17 +89,12 @@ def copy_to_wire(part: CopyPart, status: NodeStatus) -> cluster_pb2.CopyStateRes
     copy = cluster_pb2.StateCopy(
         cluster_id=status.cluster_id,
         node_name=status.name,
-        node_uuid=status.node_uuid,
+        node_uuid=status.uuid,
         commit_ts=part.commit_ts,
         committed_at_us=part.committed_at_us,
         chain_head=part.chain_head,
         store_format=STORE_FORMAT,
         level=part.level,
-        files=[
-            cluster_pb2.StateFile(
-                name=file.name, size_bytes=file.size_bytes, fingerprint=file.fingerprint
-            )
-            for file in part.files
-        ],
+        files=[cluster_pb2.StateFile(**asdict(file)) for file in part.files],
     )
     return cluster_pb2.CopyStateResponse(copy=copy)

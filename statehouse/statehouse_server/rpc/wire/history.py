@@ -3,9 +3,9 @@
 The `*_bytes` functions give a row's approximate size, by which streams are cut into messages.
 """
 
+from msgspec.structs import asdict
 from statehouse_proto.v2 import history_pb2
 
-from statehouse_server.core.model import Record
 from statehouse_server.core.query_results import (
     CursorRow,
     DiffRow,
@@ -31,7 +31,7 @@ def version_to_wire(row: VersionRow) -> history_pb2.VersionedRecord:
 
 def version_bytes(row: VersionRow) -> int:
     names = len(row.txn_id) + len(row.agent_id)
-    return _record_bytes(row.record) + names + state.metadata_bytes(row.metadata)
+    return state.record_bytes(row.record) + names + state.metadata_bytes(row.metadata)
 
 
 def key_blame_to_wire(row: KeyBlame) -> history_pb2.KeyBlame:
@@ -41,15 +41,8 @@ def key_blame_to_wire(row: KeyBlame) -> history_pb2.KeyBlame:
 
 
 def _field_blame(field: FieldBlame) -> history_pb2.FieldBlame:
-    return history_pb2.FieldBlame(
-        field=field.field,
-        version=field.version,
-        commit_ts=field.commit_ts,
-        committed_at_us=field.committed_at_us,
-        txn_id=field.txn_id,
-        metadata=state.metadata_to_wire(field.metadata),
-        agent_id=field.agent_id,
-    )
+    metadata = state.metadata_to_wire(field.metadata)
+    return history_pb2.FieldBlame(**asdict(field) | {"metadata": metadata})
 
 
 def key_blame_bytes(row: KeyBlame) -> int:
@@ -87,56 +80,24 @@ def diff_to_wire(row: DiffRow) -> history_pb2.KeyDiff:
 
 
 def diff_bytes(row: DiffRow) -> int:
-    return len(row.key) + sum([_record_bytes(side) for side in (row.a, row.b) if side is not None])
+    sides = [state.record_bytes(side) for side in (row.a, row.b) if side is not None]
+    return len(row.key) + sum(sides)
 
 
 def label_to_wire(row: LabelRow) -> history_pb2.Label:
-    return history_pb2.Label(
-        name=row.name,
-        commit_ts=row.commit_ts,
-        version=row.version,
-        set_at=row.set_at,
-        set_at_us=row.set_at_us,
-    )
+    return history_pb2.Label(**asdict(row))
 
 
 def fork_to_wire(row: ForkRow) -> history_pb2.ForkPoint:
-    return history_pb2.ForkPoint(
-        agent_id=row.agent_id,
-        parent_id=row.parent_id,
-        commit_ts=row.commit_ts,
-        forked_at=row.forked_at,
-    )
+    return history_pb2.ForkPoint(**asdict(row))
 
 
 def cursor_to_wire(name: str, row: CursorRow | None) -> history_pb2.Cursor:
     """A cursor that was never set (None) has version 0; a deleted one keeps only its version."""
     if row is None:
         return history_pb2.Cursor(name=name)
-    if not row.exists:
-        return history_pb2.Cursor(name=name, version=row.version)
-    return history_pb2.Cursor(
-        name=name,
-        through=row.through,
-        agent_id=row.agent_id,
-        prefix=row.prefix,
-        set_at=row.set_at,
-        version=row.version,
-        exists=True,
-    )
+    return history_pb2.Cursor(**asdict(row))
 
 
 def verified_to_wire(row: VerifyRow) -> history_pb2.VerifyResponse:
-    return history_pb2.VerifyResponse(
-        events=row.events,
-        through=row.through,
-        chain_hash=row.chain_hash,
-        bad_commit_ts=row.bad_commit_ts,
-        fault=row.fault,
-        finished=row.finished,
-        trimmed=row.trimmed,
-    )
-
-
-def _record_bytes(record: Record) -> int:
-    return len(record.key) + len(record.value)
+    return history_pb2.VerifyResponse(**asdict(row))

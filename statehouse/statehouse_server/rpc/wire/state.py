@@ -132,6 +132,10 @@ def fill_event_operation(message: state_pb2.EventOperation, operation: EventOper
         message.value.raw = operation.value
 
 
+def record_bytes(record: Record) -> int:
+    return len(record.key) + len(record.value)
+
+
 def event_size_bytes(event: Event) -> int:
     """Approximate size of an event's message."""
     size_bytes = metadata_bytes(event.metadata) + len(event.txn_id) + len(event.canonical)

@@ -4,6 +4,16 @@ from msgspec import structs
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import system_records
+from statehouse_server.core.access import (
+    NAMESPACE,
+    NO_QUOTA,
+    Grant,
+    Quota,
+    Revocation,
+    Role,
+    Token,
+    User,
+)
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import (
     Action,
@@ -22,16 +32,6 @@ from statehouse_server.core.system_records import (
     Removal,
     Rule,
     SystemRecord,
-)
-from statehouse_server.core.system_records.access import (
-    NAMESPACE,
-    NO_QUOTA,
-    Grant,
-    Quota,
-    Revocation,
-    Role,
-    Token,
-    User,
 )
 
 

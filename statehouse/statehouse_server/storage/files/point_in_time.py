@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from statehouse_server.core import codec, generations, system_records
+from statehouse_server.core import access, codec, generations, system_records
 from statehouse_server.core.apply.agents import Agents
 from statehouse_server.core.apply.records import Records
 from statehouse_server.core.apply.retention import pins
@@ -51,7 +51,7 @@ from statehouse_server.core.keys import (
     u64,
 )
 from statehouse_server.core.model import EventBody, Kind
-from statehouse_server.core.system_records import Rule, access
+from statehouse_server.core.system_records import Rule
 from statehouse_server.core.view import Delete, Put
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.mvcc.trims import last_by

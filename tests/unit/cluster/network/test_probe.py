@@ -5,10 +5,11 @@ import threading
 
 import msgspec
 import pytest
-from statehouse_cluster.network.addresses import Resolver, parse
+from statehouse_cluster.addresses import parse
 from statehouse_cluster.network.handshake import encode_hello, encode_reply
 from statehouse_cluster.network.poller import BackgroundJobs, Poller
 from statehouse_cluster.network.probe import BackgroundProber, ProbeError, open_stream, probe
+from statehouse_cluster.network.resolver import Resolver
 from statehouse_cluster.network.wire import frame
 
 from tests.helpers.peers import Peer

@@ -14,10 +14,11 @@ from statehouse_proto.v2 import common_pb2
 from statehouse_proto.v2.cluster_pb2 import RemoveMemberRequest
 from statehouse_proto.v2.history_pb2 import ListRulesRequest
 from statehouse_proto.v2.state_pb2 import CommitRequest
+from statehouse_server.core import access
+from statehouse_server.core.access import Access, Grant, Quota, Role, Token, User
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.core.model import Metadata
-from statehouse_server.core.system_records import Label, access
-from statehouse_server.core.system_records.access import Access, Grant, Quota, Role, Token, User
+from statehouse_server.core.system_records import Label
 from statehouse_server.rpc.auth import authentication as module
 from statehouse_server.rpc.auth import quotas
 from statehouse_server.rpc.auth.authentication import AccessController

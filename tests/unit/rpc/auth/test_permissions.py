@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from statehouse_server.core.system_records import access
-from statehouse_server.core.system_records.access import (
+from statehouse_server.core import access
+from statehouse_server.core.access import (
     Access,
     Grant,
     Revocation,

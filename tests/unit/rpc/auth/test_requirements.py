@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from statehouse_proto.services import methods
 from statehouse_proto.v2 import state_pb2
+from statehouse_server.core.access import User
 from statehouse_server.core.model import Expectation
 from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, Lease, Removal, Rule
-from statehouse_server.core.system_records.access import User
 from statehouse_server.rpc.auth.permissions import Need
 from statehouse_server.rpc.auth.requirements import NEEDS, needs_of
 from statehouse_server.rpc.server import SERVICES

@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core import codec, limits, system_records
+from statehouse_server.core.access import Token, User
 from statehouse_server.core.apply.retention.watermarks import (
     EVERYTHING,
     TrimWatermark,
@@ -21,7 +22,6 @@ from statehouse_server.core.feature_levels import FEATURE_LEVEL
 from statehouse_server.core.generations import decode_agent
 from statehouse_server.core.keys import META_STATE, Table, agent_key, agent_of, names, u64
 from statehouse_server.core.model import Action, Expiration, Metadata, Submission
-from statehouse_server.core.system_records.access import Token, User
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.files.point_in_time import rewind
 from statehouse_server.storage.state_store import StateStore

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 import pytest
-from statehouse_server.addresses import Address, parse
+from statehouse_cluster.addresses import Address, AddressError, parse
 
 
 @pytest.mark.parametrize(
@@ -40,10 +40,12 @@ def test_address_round_trip(text, host, port):
         "\n:1",
         "h" * 254 + ":1",
         "host:0",
+        "h:1 ",
+        "h:²",
     ],
 )
 def test_invalid_address_is_rejected(text):
-    with pytest.raises(ValueError, match=r"port|host|brackets"):
+    with pytest.raises(AddressError, match=r"port|host|brackets"):
         parse(text)
 
 
@@ -59,6 +61,12 @@ def test_loopback_addresses(host):
 @pytest.mark.parametrize("host", ["0.0.0.0", "10.0.0.1", "::", "example.org", "localhost.evil"])
 def test_non_loopback_addresses(host):
     assert not Address(host, 1).is_loopback()
+
+
+def test_only_ip_addresses_are_numeric():
+    assert Address("127.0.0.1", 1).is_numeric()
+    assert Address("::1", 1).is_numeric()
+    assert not Address("n1.cluster.local", 1).is_numeric()
 
 
 def test_wildcard_addresses():

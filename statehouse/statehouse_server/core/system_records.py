@@ -20,11 +20,10 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct, structs
 
-from statehouse_server.core import limits
+from statehouse_server.core import access, limits
+from statehouse_server.core.access import AccessRecord
 from statehouse_server.core.keys import escaped, terminated
 from statehouse_server.core.model import Action, Kind, Operation, Transaction
-from statehouse_server.core.system_records import access
-from statehouse_server.core.system_records.access import AccessRecord
 
 PREFIX: Final = "\x00"
 """The first character of system keys and system agents."""

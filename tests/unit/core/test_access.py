@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import pytest
 from msgspec import structs
-from statehouse_server.core import system_records
-from statehouse_server.core.errors import Reason
-from statehouse_server.core.model import Committed, Kind, Operation
-from statehouse_server.core.system_records import access
-from statehouse_server.core.system_records.access import (
+from statehouse_server.core import access, system_records
+from statehouse_server.core.access import (
     NAMESPACE,
     Grant,
     Quota,
@@ -17,6 +14,8 @@ from statehouse_server.core.system_records.access import (
     Token,
     User,
 )
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.model import Committed, Kind, Operation
 
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import Writer, group, system_operation, transaction, write

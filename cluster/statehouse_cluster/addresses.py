@@ -6,6 +6,10 @@ from typing import NamedTuple
 _HOST_CHARACTERS_MAX = 253
 
 
+class AddressError(ValueError):
+    """The text is not a valid address."""
+
+
 class Address(NamedTuple):
     """A host, without brackets, and a port."""
 
@@ -15,6 +19,10 @@ class Address(NamedTuple):
     def __str__(self) -> str:
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{host}:{self.port}"
+
+    def is_numeric(self) -> bool:
+        """Whether the host is an IP address, which needs no DNS lookup."""
+        return _ip_address(self.host) is not None
 
     def is_loopback(self) -> bool:
         """Whether this is a loopback address. The only host name that qualifies is localhost."""
@@ -30,29 +38,29 @@ class Address(NamedTuple):
 
 
 def parse(text: str, *, port_zero: bool = False) -> Address:
-    """Parse host:port, or raise ValueError. `port_zero` allows port 0."""
+    """Parse host:port, or raise AddressError. `port_zero` allows port 0."""
     host, colon, port = text.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
         if _ip_address(host) is None:
-            raise ValueError(f"{text!r} is not a host:port address")
+            raise AddressError(f"{text!r} is not a host:port address")
     elif ":" in host:
-        raise ValueError(f"{text!r}: write an IPv6 address in brackets, [::1]:50051")
+        raise AddressError(f"{text!r}: write an IPv6 address in brackets, [::1]:50051")
     plain = host.isascii() and host.isprintable() and not set(host) & set(" /@,=?#")
     if not (colon and host and plain and len(host) <= _HOST_CHARACTERS_MAX):
-        raise ValueError(f"{text!r} is not a host:port address")
+        raise AddressError(f"{text!r} is not a host:port address")
     if not (port.isascii() and port.isdecimal() and len(port) <= 5 and int(port) < 65536):
-        raise ValueError(f"{text!r}: the port must be a number below 65536")
+        raise AddressError(f"{text!r}: the port must be a number below 65536")
     if int(port) == 0 and not port_zero:
-        raise ValueError(f"{text!r}: port 0 is not allowed here")
+        raise AddressError(f"{text!r}: port 0 is not allowed here")
     return Address(host, int(port))
 
 
 def split_name(text: str) -> tuple[str, str]:
-    """Split name=host:port without validating either part. Raises ValueError without "="."""
+    """Split name=host:port without validating either part. Raises AddressError without "="."""
     name, equals, address = text.partition("=")
     if not equals:
-        raise ValueError(f"{text.strip()!r} is not name=host:port")
+        raise AddressError(f"{text.strip()!r} is not name=host:port")
     return name.strip(), address.strip()
 
 

@@ -1,29 +1,16 @@
-"""Parses and resolves peer addresses of the form "host:port" or "[ipv6]:port".
+"""Resolves peer addresses.
 
 The system resolver blocks, so `Resolver` calls it on another thread and delivers the result on the
 polling thread.
 """
 
-import ipaddress
 import socket
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
+from statehouse_cluster.addresses import Address
 from statehouse_cluster.network.poller import BackgroundJobs
-
-_PORT_MAX: Final = 65535
-
-
-class AddressError(ValueError):
-    """The text is not a valid address."""
-
-
-class Address(NamedTuple):
-    """A host and port. The host is a name or an IP address without brackets."""
-
-    host: str
-    port: int
 
 
 class Endpoint(NamedTuple):
@@ -35,30 +22,6 @@ class Endpoint(NamedTuple):
 
 Resolved = Callable[[list[Endpoint], str], None]
 """Receives the endpoints, or an empty list and an error message."""
-
-
-def parse(text: str) -> Address:
-    """Parse an address. Raises AddressError."""
-    host, colon, port_text = text.rpartition(":")
-    if host.startswith("[") and host.endswith("]"):
-        host = host[1:-1]
-    elif ":" in host:
-        raise AddressError(f"{text!r}: an IPv6 address must be in brackets, as in [::1]:50051")
-    if not colon or not host or not (port_text.isascii() and port_text.isdigit()):
-        raise AddressError(f"{text!r} is not a valid address; use host:port, as in 127.0.0.1:50051")
-    port = int(port_text)
-    if not 0 < port <= _PORT_MAX:
-        raise AddressError(f"{text!r}: the port must be between 1 and {_PORT_MAX}")
-    return Address(host, port)
-
-
-def is_numeric(address: Address) -> bool:
-    """Return whether the host is an IP address, which needs no DNS lookup."""
-    try:
-        ipaddress.ip_address(address.host)
-    except ValueError:
-        return False
-    return True
 
 
 def look_up(address: Address) -> list[Endpoint]:
@@ -78,7 +41,7 @@ class Resolver:
 
     def resolve(self, address: Address, done: Resolved) -> None:
         """Call `done` from a later poll, or immediately for an IP address."""
-        if is_numeric(address):
+        if address.is_numeric():
             done(*_resolve(address))
             return
         try:
