@@ -12,13 +12,14 @@ entry is padded with zeros and written again; the last entry with a given name w
 from __future__ import annotations
 
 import json
-import os
 import tarfile
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, field
 from hashlib import sha256
 from pathlib import Path
 from typing import IO, Any, Final
+
+from statehouse_platform.files import disk_free_bytes, is_seekable, sync
 
 FORMAT: Final = 1
 STORE_FORMAT: Final = 4
@@ -89,6 +90,7 @@ class Writer:
     def __init__(self, file: IO[bytes], *, resumable: bool = False) -> None:
         """With `resumable`, each entry is fsynced before its header is written, for `resume`."""
         self._file = file
+        self._is_seekable = is_seekable(file)
         self._resumable = resumable
         self._sums: dict[str, str] = {}
         self._extents: dict[str, tuple[int, int]] = {}
@@ -99,11 +101,8 @@ class Writer:
 
     def check_free_space(self, size_bytes: int) -> None:
         """Raise BackupError if the file's disk has less than `size_bytes` free."""
-        if not self._file.seekable():
-            return
-        disk = os.fstatvfs(self._file.fileno())
-        free_bytes = disk.f_bavail * disk.f_frsize
-        if free_bytes < size_bytes:
+        free_bytes = disk_free_bytes(self._file.fileno()) if self._is_seekable else None
+        if free_bytes is not None and free_bytes < size_bytes:
             raise BackupError(
                 f"the backup needs {size_bytes} more bytes, and its disk has {free_bytes} free; "
                 "free some, choose another disk, or write to a pipe"
@@ -116,7 +115,7 @@ class Writer:
         header = _header(self._entry, size_bytes)
         # A zeroed header marks the end of a tar archive, hiding the entry until it is complete.
         _write_all(self._file, bytes(len(header)) if self._resumable else header)
-        if self._file.seekable():
+        if self._is_seekable:
             self._extents[self._entry] = self._file.tell(), size_bytes
         self._sum, self._size_bytes, self.remaining_bytes = sha256(), size_bytes, size_bytes
 
@@ -133,7 +132,7 @@ class Writer:
         _write_all(self._file, _padding(self._size_bytes))
         if self._resumable:
             self._file.flush()
-            os.fsync(self._file.fileno())
+            sync(self._file.fileno())
             end, header = self._file.tell(), _header(self._entry, self._size_bytes)
             self._file.seek(self._extents[self._entry][0] - len(header))
             _write_all(self._file, header)
@@ -143,7 +142,7 @@ class Writer:
 
     def abandon(self) -> None:
         """Discard an incomplete entry, if any: truncate a file, or pad a pipe with zeros."""
-        if self.remaining_bytes and self._file.seekable():
+        if self.remaining_bytes and self._is_seekable:
             self._file.seek(self._extents.pop(self._entry)[0] - _BLOCK_BYTES)
             self._file.truncate()
         elif self.remaining_bytes:

@@ -22,8 +22,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
+from statehouse_platform.files import sync, sync_directory
+
 from statehouse import _x509
-from statehouse._durability import sync_directory
 from statehouse._x509 import KeyPair
 
 FIRST_ADMIN: Final = "first-admin"
@@ -122,7 +123,7 @@ class CertificateAuthority:
     def add_node(self, name: str, hosts: Sequence[str]) -> None:
         """Issue a node certificate and add the node to the endpoints of future credentials."""
         self.issue_node(name, hosts)
-        url = (self.directory / "url").read_text()
+        url = (self.directory / "url").read_text("utf-8")
         endpoint = f"{_url_host(hosts[0])}:{url.rpartition(':')[2]}"
         if endpoint not in url.split(","):
             _write(self.directory / "url", f"{url},{endpoint}".encode())
@@ -152,7 +153,7 @@ class CertificateAuthority:
         pair = self._issue(f"user/{name}", [])
         token = token or self._token_of(name)
         texts = {"ca": self._trusted, "certificate": pair.certificate, "key": pair.key}
-        url = (self.directory / "url").read_text()
+        url = (self.directory / "url").read_text("utf-8")
         expires_at = self._now + timedelta(days=self._days)
         lines = [f"# Credentials of {name}, valid until {expires_at:%Y-%m-%d}. Keep secret."]
         lines.append(f'url = "{url}"')
@@ -204,7 +205,7 @@ class CertificateAuthority:
 
     def _token_of(self, name: str) -> str:
         file = self.directory / f"{name}.toml"
-        return str(tomllib.loads(file.read_text()).get("token", "")) if file.exists() else ""
+        return str(tomllib.loads(file.read_text("utf-8")).get("token", "")) if file.exists() else ""
 
     def _issue(self, owner: str, hosts: Sequence[str]) -> KeyPair:
         pair = _x509.issue_certificate(self._pair, owner, hosts, self._now, self._days)
@@ -226,7 +227,7 @@ def _write(path: Path, data: bytes, *, secret: bool = False) -> None:
     with open(descriptor, "wb") as file:
         file.write(data)
         file.flush()
-        os.fsync(descriptor)
+        sync(descriptor)
     temporary.replace(path)
     # A new ca.key must not become durable before the matching ca.crt.
     sync_directory(path.parent)

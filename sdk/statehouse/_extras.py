@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
 
+from statehouse_platform import IS_POSIX, NODE_NEEDS_POSIX
+
 
 class MissingDependencyError(ModuleNotFoundError):
     """An extra or the server is not installed. The message contains the install command."""
@@ -38,8 +40,10 @@ def require_server() -> None:
     """Check that the server is installed, without importing it.
 
     Raises:
-        MissingDependencyError: Only the client is installed.
+        MissingDependencyError: Only the client is installed, or the system is Windows.
     """
+    if not IS_POSIX:
+        raise MissingDependencyError(NODE_NEEDS_POSIX, name="statehouse_server")
     if find_spec("statehouse_server") is None:
         raise MissingDependencyError(
             "starting a node requires the statehouse-server package; "

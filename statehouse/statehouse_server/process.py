@@ -1,6 +1,5 @@
 """Process-wide setup: umask, file descriptor limit, interpreter tuning, memory and the clock."""
 
-import ctypes
 import gc
 import os
 import resource
@@ -9,6 +8,7 @@ import time
 from threading import Lock
 
 import psutil
+from statehouse_platform.process import raise_descriptor_limit
 
 _PRIVATE = 0o077
 """The umask: only the node's user can access the files it creates."""
@@ -21,8 +21,6 @@ Python's default of 5 ms a busy event loop delays every commit."""
 _YOUNG_OBJECTS_MAX = 20_000
 """Allocations between garbage collections; Python's default is 700."""
 _BACK_US_MAX = 60_000_000
-_malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-"""Only glibc has it."""
 
 
 class Clock:
@@ -47,7 +45,8 @@ class Clock:
 def prepare() -> None:
     """Call once, before the node opens files or connections."""
     os.umask(_PRIVATE)
-    _raise_open_files_limit()
+    # Each client uses a descriptor, and the usual limit would leave none for the database.
+    raise_descriptor_limit(_OPEN_FILES)
     sys.setswitchinterval(_SWITCH_S)
     _make_garbage_collection_rare()
     # gRPC logs every failed connection, so unauthenticated clients could fill the disk.
@@ -55,17 +54,6 @@ def prepare() -> None:
     # gRPC has no setting for the minimum TLS version. Allowing only a TLS 1.2 cipher that no
     # certificate can use leaves TLS 1.3.
     os.environ.setdefault("GRPC_SSL_CIPHER_SUITES", "PSK-AES256-CBC-SHA")
-
-
-def _raise_open_files_limit() -> None:
-    """Raise the file descriptor limit to 65,536, or to the hard limit if that is lower.
-
-    Each client uses one, and the usual limit of 1,024 would leave none for the database.
-    """
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _OPEN_FILES)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def _make_garbage_collection_rare() -> None:
@@ -89,12 +77,3 @@ def connections_max() -> int:
 def memory_bytes() -> int:
     """The resident set size of this process."""
     return int(psutil.Process().memory_info().rss)
-
-
-def return_free_memory() -> None:
-    """Return memory that malloc has cached to the OS. Takes milliseconds.
-
-    When many threads allocate megabytes, that cache outgrows the memory in use.
-    """
-    if _malloc_trim is not None:
-        _malloc_trim(0)

@@ -7,13 +7,13 @@ A failed sync is never retried: afterwards it is unknown which bytes reached the
 """
 
 import contextlib
-import fcntl
 import os
 import shutil
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
+
+from statehouse_platform.files import sync, sync_data, sync_directory
 
 RunLong = Callable[[Callable[[], None]], None]
 """Runs slow disk I/O to completion and propagates its exception. An implementation may serve the
@@ -78,7 +78,7 @@ class Files(Protocol):
 class RealFiles:
     """`Files` on the real file system; handles are file descriptors.
 
-    `os.pwrite` and `os.fdatasync` release the GIL, so other threads run during disk I/O.
+    Writes and syncs release the GIL, so other threads run during disk I/O.
     """
 
     def open(self, path: Path) -> int:
@@ -117,24 +117,13 @@ class RealFiles:
         os.ftruncate(handle, size_bytes)
 
     def sync_data(self, handle: int) -> None:
-        if sys.platform == "linux":
-            os.fdatasync(handle)
-        else:
-            self.sync(handle)
+        sync_data(handle)
 
     def sync(self, handle: int) -> None:
-        if sys.platform == "darwin":
-            # On macOS, fsync does not flush the drive's write cache.
-            fcntl.fcntl(handle, fcntl.F_FULLFSYNC)
-        else:
-            os.fsync(handle)
+        sync(handle)
 
     def sync_directory(self, path: Path) -> None:
-        handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            self.sync(handle)
-        finally:
-            os.close(handle)
+        sync_directory(path)
 
     def rename(self, source: Path, target: Path) -> None:
         os.rename(source, target)

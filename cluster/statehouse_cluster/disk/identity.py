@@ -7,7 +7,6 @@ longer honor its earlier votes and acknowledgements.
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import os
 import re
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from statehouse_platform.files import lock as lock_file
 
 from statehouse_cluster.disk.files import Files, RealFiles, read_file, write_durably
 from statehouse_cluster.disk.incarnation import BootHistory, LastSeen
@@ -218,7 +218,7 @@ def _take_lock(path: Path) -> int:
     except PermissionError:
         raise DirectoryPermissionError(path, path / LOCK_FILE) from None
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_file(lock)
         os.ftruncate(lock, 0)
         os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
     except BlockingIOError as error:

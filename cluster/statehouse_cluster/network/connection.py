@@ -10,6 +10,8 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
+from statehouse_platform import tcp
+
 from statehouse_cluster.network.poller import READ, WRITE, Poller
 from statehouse_cluster.network.tls import Stream, Tls, TlsError, TlsStream
 from statehouse_cluster.network.wire import FrameReader, WireError, frame
@@ -200,11 +202,7 @@ def _ignore(_: object) -> None:
 def set_options(peer: socket.socket) -> None:
     """Disable Nagle's algorithm and enable TCP keepalive."""
     peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    peer.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    if hasattr(socket, "TCP_KEEPIDLE"):  # Not on macOS.
-        peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_IDLE_S)
-    peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_INTERVAL_S)
-    peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _KEEPALIVE_COUNT)
+    tcp.enable_keepalive(peer, _KEEPALIVE_IDLE_S, _KEEPALIVE_INTERVAL_S, _KEEPALIVE_COUNT)
 
 
 def is_connected_to_itself(peer: socket.socket) -> bool:

@@ -18,6 +18,7 @@ from random import Random
 from typing import Final, Protocol
 
 import msgspec
+from statehouse_platform import tcp
 
 from statehouse_cluster.addresses import AddressError, parse
 from statehouse_cluster.interfaces import Certificates
@@ -41,7 +42,7 @@ _log = logging.getLogger("statehouse.cluster.network")
 DIAL_TIMEOUT_S: Final = 1.0
 HELLO_TIMEOUT_S: Final = 2.0
 UNACKNOWLEDGED_TIMEOUT_S: Final = 5.0
-"""TCP_USER_TIMEOUT: how long sent data may remain unacknowledged. Without it, retransmission
+"""How long sent data may remain unacknowledged. Without it, retransmission
 backoff would stall a link for up to a minute after a network partition has healed."""
 
 BACKOFF_MIN_S: Final = 0.05
@@ -196,9 +197,7 @@ class OutgoingLink:
             dialing = socket.socket(endpoint.family, socket.SOCK_STREAM)
             dialing.setblocking(False)
             set_options(dialing)
-            if hasattr(socket, "TCP_USER_TIMEOUT"):  # Linux only.
-                timeout_ms = int(UNACKNOWLEDGED_TIMEOUT_S * 1000)
-                dialing.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
+            tcp.limit_retransmission(dialing, UNACKNOWLEDGED_TIMEOUT_S)
             result = dialing.connect_ex(endpoint.sockaddr)
         except OSError as error:
             if dialing is not None:

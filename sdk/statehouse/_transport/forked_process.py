@@ -3,8 +3,9 @@
 import os
 import time
 import weakref
-from pathlib import Path
 from typing import Any, Final
+
+from statehouse_platform.process import thread_names
 
 from statehouse.errors import ForkedProcessError
 
@@ -15,7 +16,8 @@ _lost = False
 
 _ENDING_S_MAX: Final = 1.0
 """How long gRPC may take to stop its threads after its last channel is closed."""
-_THREADS: Final = Path("/proc/self/task")
+_ENDING_S_USUAL: Final = 0.25
+"""How long to wait for that on systems that do not list threads."""
 _NAMES: Final = ("event_engine", "grpc_", "lifeguard")
 _left_at_s = float("-inf")
 """When an object last stopped using gRPC."""
@@ -61,13 +63,11 @@ def _before_fork() -> None:
 
 
 def _has_threads() -> bool:
-    """Return whether gRPC has threads in this process. Always false outside Linux."""
-    try:
-        return any(
-            (thread / "comm").read_text().startswith(_NAMES) for thread in _THREADS.iterdir()
-        )
-    except OSError:  # The directory does not exist, or a thread has just exited.
-        return _THREADS.exists()
+    """Return whether gRPC may have threads in this process."""
+    names = thread_names()
+    if names is None:
+        return time.monotonic() < _left_at_s + _ENDING_S_USUAL
+    return any(name.startswith(_NAMES) for name in names)
 
 
 def _after_fork() -> None:

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import TextIO
 
 import click
+from statehouse_platform.files import sync, sync_directory
 
-from statehouse._durability import sync_directory
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command, duration, reason_option
 from statehouse.formatting import format_ts
@@ -214,7 +214,7 @@ def _private_file(file: Path) -> Iterator[TextIO]:
         with open(descriptor, "w", encoding="utf-8") as opened:
             yield opened
             opened.flush()
-            os.fsync(descriptor)
+            sync(descriptor)
         sync_directory(file.parent)
     except BaseException:
         file.unlink()

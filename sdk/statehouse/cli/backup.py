@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final
 
 import click
+from statehouse_platform.files import allow_rename, lock, sync, sync_directory
 
 from statehouse._backup_format import (
     STALE,
@@ -30,7 +31,6 @@ from statehouse._backup_format import (
     Writer,
     resume,
 )
-from statehouse._durability import sync_directory
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command, existing_file
 from statehouse.errors import (
@@ -158,12 +158,13 @@ def _write_file(job: BackupJob, target: Path) -> Manifest:
     try:
         # Unbuffered, so that close() does not retry a write that failed on a full disk.
         with (
-            open(os.open(part, os.O_RDWR | os.O_CREAT, 0o600), "r+b", buffering=0) as file,
+            open(part, "r+b", buffering=0, opener=_open_or_create) as file,
             _locked(file, part, target),
         ):
             writer, tables = resume(file)
             manifest = job.run(writer, tables)
-            os.fsync(file.fileno())
+            sync(file.fileno())
+            allow_rename(file)
             part.replace(target)
     except OSError as error:
         raise click.ClickException(
@@ -174,13 +175,15 @@ def _write_file(job: BackupJob, target: Path) -> Manifest:
     return manifest
 
 
+def _open_or_create(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_CREAT, 0o600)
+
+
 @contextmanager
 def _locked(file: IO[bytes], part: Path, target: Path) -> Iterator[None]:
     """Lock the partial file against other processes; on failure, delete it if it is empty."""
-    import fcntl  # unavailable on Windows, where `--help` must still import this module
-
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock(file.fileno())
     except BlockingIOError:
         raise click.ClickException(f"another process is writing {part}; wait for it") from None
     if target.exists():
@@ -190,7 +193,8 @@ def _locked(file: IO[bytes], part: Path, target: Path) -> Iterator[None]:
     try:
         yield
     except BaseException:
-        if not os.fstat(file.fileno()).st_size:
+        if not file.closed and not os.fstat(file.fileno()).st_size:
+            allow_rename(file)
             part.unlink()
         raise
 

@@ -10,7 +10,6 @@ key's version at the start of the load, so concurrent writes are never overwritt
 import base64
 import binascii
 import json
-import os
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -19,8 +18,8 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 import click
+from statehouse_platform.files import allow_rename, sync, sync_directory
 
-from statehouse._durability import sync_directory
 from statehouse.cli import history_file, output
 from statehouse.cli.settings import (
     Point,
@@ -111,9 +110,11 @@ def _open_output(target: Path | None) -> Iterator[IO[str]]:
         try:
             yield temporary
             temporary.flush()
-            os.fsync(temporary.fileno())
+            sync(temporary.fileno())
+            allow_rename(temporary)
             Path(temporary.name).replace(target)
         except BaseException:
+            allow_rename(temporary)
             Path(temporary.name).unlink(missing_ok=True)
             raise
     sync_directory(target.parent)

@@ -4,6 +4,7 @@ Exit codes: 0 success; 1 failure or not found; 2 usage error; 130 interrupted; 1
 """
 
 import importlib
+import io
 import os
 import sys
 from collections.abc import Sequence
@@ -186,6 +187,9 @@ def main() -> None:
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, "w"))  # noqa: SIM115  # stays open until exit
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        # A pipe on Windows has a legacy encoding, which lacks most characters.
+        sys.stdout.reconfigure(errors="backslashreplace")
     code = run(sys.argv[1:])
     try:
         sys.stdout.flush()

@@ -4,6 +4,7 @@ Control characters in data from the cluster are escaped, in JSON too, so that st
 inject terminal escape sequences or bidirectional overrides.
 """
 
+import codecs
 import io
 import json
 import os
@@ -15,6 +16,7 @@ from operator import methodcaller
 from typing import Any, NoReturn
 
 import click
+from statehouse_platform.files import sync
 
 EXIT_FAILED = 1
 
@@ -52,7 +54,7 @@ def sync_stdout() -> None:
     except io.UnsupportedOperation:  # an in-memory buffer
         return
     if stat.S_ISREG(os.fstat(descriptor).st_mode):
-        os.fsync(descriptor)
+        sync(descriptor)
 
 
 def show_log() -> None:
@@ -94,7 +96,9 @@ def live_line() -> Iterator[Callable[[str], None]]:
 def json_text(value: Any, *, indent: int | None = None) -> str:
     """Encode terminal-safe JSON. Model objects are encoded through their `to_dict()`."""
     layout: Any = {"indent": indent, "separators": (",", ":") if indent is None else None}
-    text = json.dumps(value, ensure_ascii=False, default=methodcaller("to_dict"), **layout)
+    # JSON is UTF-8. In any other encoding, such as that of a pipe on Windows, only ASCII is safe.
+    is_ascii = codecs.lookup(sys.stdout.encoding or "utf-8").name != "utf-8"
+    text = json.dumps(value, ensure_ascii=is_ascii, default=methodcaller("to_dict"), **layout)
     # These characters occur only inside JSON strings, where escaping them preserves the value.
     return text.translate(_JSON_ESCAPES)
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import mimetypes
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from starlette.applications import Starlette
@@ -99,6 +100,9 @@ def application(console: Console, token: str, port: int, public_url: str = "") -
         yield
         watching.cancel()
 
+    # The Windows registry may map these to text/plain, which browsers refuse to run.
+    mimetypes.add_type("text/javascript", ".js")
+    mimetypes.add_type("text/css", ".css")
     routes = [Route(path, endpoint(show)) for path, show in PAGES.items()]
     routes += [Route(path, endpoint(show), methods=["GET", "POST"]) for path, show in FORMS.items()]
     pages = Starlette(

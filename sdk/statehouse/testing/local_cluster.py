@@ -5,7 +5,6 @@ It signals only processes that it started, and uses only the public command line
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import shutil
@@ -16,6 +15,8 @@ from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 from typing import Final, Self
+
+from statehouse_platform.files import lock
 
 from statehouse._extras import require_server
 from statehouse._sync.client import Statehouse
@@ -132,9 +133,9 @@ class LocalCluster:
         """
         require_server()
         self.directory.mkdir(parents=True, exist_ok=True)
-        with (self.directory / LOCK).open("a") as lock:
+        with (self.directory / LOCK).open("a") as file:
             # A concurrent start waits here, and then finds the cluster running.
-            fcntl.flock(lock, fcntl.LOCK_EX)
+            lock(file.fileno(), wait=True)
             self._start(timeout)
 
     def _start(self, timeout: float | timedelta) -> None:

@@ -84,7 +84,7 @@ def _started_ticks(pid: int) -> int | None:
             return None
         # Relative to boot, so that it does not change when the system clock is set.
         return round((process.create_time() - psutil.boot_time()) * 100)
-    except psutil.NoSuchProcess:
+    except (psutil.NoSuchProcess, psutil.AccessDenied):  # Another user may have the PID by now.
         return None
 
 
@@ -93,7 +93,7 @@ def _command_line(pid: int) -> str:
 
     try:
         return " ".join(psutil.Process(pid).cmdline())
-    except psutil.NoSuchProcess:  # including ZombieProcess
+    except (psutil.NoSuchProcess, psutil.AccessDenied):  # macOS denies it during exec and exit.
         return ""
 
 
@@ -112,16 +112,14 @@ def free_base_port(nodes: int) -> int:
 
 
 def _reserve(block: int) -> bool:
-    if sys.platform != "linux":
-        return True  # No abstract sockets here, so rely on probing alone.
-    # Only one process can bind an abstract socket name, and it leaves no file behind.
-    with socket.socket(socket.AF_UNIX) as name:
+    # Only one process can bind the UDP port of the same number, and it leaves no file behind.
+    with socket.socket(type=socket.SOCK_DGRAM) as reservation:
         try:
-            name.bind(f"\0statehouse ports from {block}")
+            reservation.bind((HOST, block))
         except OSError:
             return False
         # Leave the socket open until this process exits.
-        name.detach()
+        reservation.detach()
         return True
 
 

@@ -4,7 +4,6 @@ The member's directory is never modified. All work happens in a copy, whose iden
 last, so an incomplete copy cannot be started.
 """
 
-import fcntl
 import os
 import shutil
 import tempfile
@@ -31,6 +30,7 @@ from statehouse_cluster.membership.bootstrap_rules import cluster_id_of
 from statehouse_cluster.network.handshake import Hello
 from statehouse_cluster.network.probe import ProbeError, probe
 from statehouse_cluster.raft.configuration import majority
+from statehouse_platform.files import lock as lock_file
 
 from statehouse_server.core import codec, feature_levels, limits, system_records
 from statehouse_server.core.codec import Head
@@ -325,7 +325,7 @@ def _locked(source: Path) -> Iterator[Identity]:
         lock = os.open(source, os.O_RDONLY | os.O_CLOEXEC)  # a backup may lack the file
     directory = DataDirectory(source, lock, RealFiles())
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_file(lock)
         identity = directory.load()
         if identity is None or not identity.begun:
             raise RecoveryError(f"{source} holds no state: its node was never a member")

@@ -13,6 +13,7 @@ from pathlib import Path
 import grpc
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
+from statehouse_platform.process import return_free_memory
 from statehouse_proto.services import (
     ACCESS_SERVICE,
     CLUSTER_SERVICE,
@@ -290,7 +291,7 @@ def _check_free(host: str, port: int) -> None:
 async def _every(interval_s: float, sweep: Callable[[], None]) -> None:
     while True:
         await asyncio.sleep(interval_s)
-        # Reading /proc needs a free file descriptor. Try again next time.
+        # Listing the file descriptors needs a free one. Try again next time.
         with contextlib.suppress(OSError):
             sweep()
 
@@ -325,6 +326,6 @@ async def _trim_memory() -> None:
         with contextlib.suppress(OSError):
             has_grown = process.memory_bytes() > kept_bytes + _MEMORY_STEP_BYTES
             if has_grown or now_s() >= again_at_s:
-                await asyncio.to_thread(process.return_free_memory)
+                await asyncio.to_thread(return_free_memory)
                 kept_bytes = process.memory_bytes()
                 again_at_s = now_s() + _MEMORY_CALM_S if has_grown else math.inf

@@ -32,6 +32,7 @@ from rocksdict import (
     RdictIter,
     WriteBatch,
 )
+from statehouse_platform.files import sync_data, sync_directory
 
 from statehouse_server.core.keys import Table
 from statehouse_server.core.limits import DISK_RESERVE_BYTES_MIN
@@ -162,6 +163,8 @@ class Database:
             for log in self.path.glob("*.log"):
                 _sync_file(log)
             self._db.flush_wal(sync=True)
+            # On macOS, RocksDB's syncs leave its files in the drive's cache. This one flushes it.
+            sync_directory(self.path)
         except Exception as error:
             raise self._failed("sync", error) from error
 
@@ -392,7 +395,7 @@ def _sync_file(path: Path) -> None:
     with contextlib.suppress(FileNotFoundError):  # RocksDB removed it: its contents were flushed.
         handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            os.fdatasync(handle)
+            sync_data(handle)
         finally:
             os.close(handle)
 

@@ -162,7 +162,7 @@ def test_interrupted_backup_resumes_with_its_complete_tables(tmp_path):
 def test_resume_ignores_tables_torn_by_power_loss(tmp_path, monkeypatch):
     """After power loss, any part of the unsynced data may have been replaced by zeros."""
     path, synced, complete = tmp_path / "a", [b""], []
-    monkeypatch.setattr(backup_file.os, "fsync", lambda _: synced.append(path.read_bytes()))
+    monkeypatch.setattr(backup_file, "sync", lambda _: synced.append(path.read_bytes()))
     with path.open("w+b") as file:
         writer, _ = resume(file)
         for content in (b"rows" * 10_000, b"more" * 10_000):

@@ -11,6 +11,7 @@ from weakref import WeakSet
 import pytest
 from statehouse._transport import forked_process
 from statehouse._transport.blocking_exchange import Exchange
+from statehouse_platform import process
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork")
 
@@ -107,7 +108,7 @@ def test_fork_waits_for_grpc_threads_to_exit(tmp_path, monkeypatch, closes):
     (tmp_path / "7").mkdir()
     comm = tmp_path / "7" / "comm"
     comm.write_text("event_engine\n")
-    monkeypatch.setattr(forked_process, "_THREADS", tmp_path)
+    monkeypatch.setattr(process, "_THREADS", tmp_path)
     monkeypatch.setattr(forked_process, "_ENDING_S_MAX", 60)
     monkeypatch.setattr(forked_process, "_users", WeakSet())
     monkeypatch.setattr(forked_process, "_left_at_s", float("-inf"))

@@ -131,7 +131,7 @@ def test_failed_sync_is_reported(database, monkeypatch):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     database.write([(Table.META, b"key", b"value")], [])
-    monkeypatch.setattr(os, "fdatasync", fail)
+    monkeypatch.setattr("statehouse_server.storage.database.sync_data", fail)
     with pytest.raises(StoreFailedError, match="cannot sync the database"):
         database.sync()
 

@@ -1,4 +1,4 @@
-"""Finds client connections among this process's file descriptors. Linux only.
+"""Finds client connections among this process's file descriptors.
 
 gRPC can neither report how much a connection has received, nor close one.
 """
@@ -6,17 +6,17 @@ gRPC can neither report how much a connection has received, nor close one.
 import os
 import resource
 import socket
-import struct
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Final
 from urllib.parse import quote
 
+from statehouse_platform import tcp
+from statehouse_platform.process import open_descriptors
+
 _FILES_KEPT: Final = 64
 _INTERNET: Final = (socket.AF_INET, socket.AF_INET6)
-_TCP_INFO: Final = struct.Struct("=120xQQ")
-"""The fields tcpi_bytes_acked and tcpi_bytes_received of Linux's tcp_info."""
 
 
 def received_bytes(port: int) -> dict[str, int]:
@@ -25,17 +25,17 @@ def received_bytes(port: int) -> dict[str, int]:
     A thousandth of the bytes sent is deducted, to allow for the client's acknowledgements.
     """
     received = {}
-    for client, connection in _connections(port, _open_files()):
-        with suppress(OSError, struct.error):
-            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            acknowledged, taken = _TCP_INFO.unpack(info)
-            received[client] = taken - acknowledged // 1000
+    for client, connection in _connections(port, open_descriptors()):
+        with suppress(OSError):
+            if counts := tcp.transferred_bytes(connection):
+                sent, taken = counts
+                received[client] = taken - sent // 1000
     return received
 
 
 def disconnect(port: int, client: str) -> None:
     """End the connection of a client of `port`, and so all of its calls."""
-    for name, connection in _connections(port, _open_files()):
+    for name, connection in _connections(port, open_descriptors()):
         if name == client:
             _end(connection)
 
@@ -64,10 +64,6 @@ def name_of(host: str, port: int, _flow: int = 0, scope: int = 0) -> str:
         return f"ipv4:{host.removeprefix('::ffff:')}:{port}"
     zone = f"%{scope}" if scope else ""
     return f"ipv6:{quote(f'[{host}{zone}]', safe=':')}:{port}"
-
-
-def _open_files() -> Iterable[int]:
-    return map(int, os.listdir("/proc/self/fd"))
 
 
 def _connections(port: int, files: Iterable[int]) -> Iterator[tuple[str, socket.socket]]:

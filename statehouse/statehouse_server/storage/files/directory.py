@@ -11,7 +11,6 @@ install    the new database is moved in as db-(n+1) and opened, current.json nam
 """
 
 import contextlib
-import fcntl
 import os
 import shutil
 import stat
@@ -21,6 +20,7 @@ from pathlib import Path
 from threading import RLock
 
 import msgspec
+from statehouse_platform.files import lock, sync, sync_directory
 
 from statehouse_server.core.feature_levels import TOO_OLD
 from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreFailedError, StoreOpenError
@@ -139,7 +139,7 @@ class StoreDirectory:
             with temporary.open("wb") as out:
                 out.write(msgspec.json.encode(current))
                 out.flush()
-                os.fsync(out.fileno())
+                sync(out.fileno())
             os.replace(temporary, file)
             sync_directory(self.path)
         except OSError as error:
@@ -174,22 +174,13 @@ def _read(file: Path) -> _Current:
     return current
 
 
-def sync_directory(directory: Path) -> None:
-    """Syncs a directory's entries."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 def sync_tree(directory: Path) -> None:
     """Syncs all files and directories below a directory, and its entry in its parent."""
     for parent, _, files in os.walk(directory, topdown=False):
         for name in files:
             descriptor = os.open(Path(parent) / name, os.O_RDONLY)
             try:
-                os.fsync(descriptor)
+                sync(descriptor)
             finally:
                 os.close(descriptor)
         sync_directory(Path(parent))
@@ -211,7 +202,7 @@ class TemporaryDirectory:
                 self._descriptor = os.open(self.path / _LOCK, os.O_CREAT | os.O_RDWR, 0o600)
             except FileNotFoundError:
                 continue  # another process removed it as a leftover
-            fcntl.flock(self._descriptor, fcntl.LOCK_EX)
+            lock(self._descriptor, wait=True)
             if (self.path / _LOCK).exists():
                 return
             os.close(self._descriptor)
@@ -240,7 +231,7 @@ def _remove_if_abandoned(directory: Path) -> None:
         directory.rmdir()
         return
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock(descriptor)
         _remove(directory)
     finally:
         os.close(descriptor)

@@ -1,0 +1,61 @@
+"""The file descriptors, threads and memory of this process."""
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final
+
+_THREADS: Final = Path("/proc/self/task")
+_MACOS_OPEN_MAX: Final = 10_240
+
+
+def open_descriptors() -> list[int]:
+    """Return the open file descriptors. Listing them needs a free one. Not on Windows."""
+    return [int(name) for name in os.listdir("/dev/fd")]
+
+
+def raise_descriptor_limit(wanted: int) -> None:
+    """Raise the file descriptor limit to `wanted`, or as far as allowed. Not on Windows."""
+    resource: Any = import_module("resource")
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard != resource.RLIM_INFINITY:
+        wanted = min(hard, wanted)
+    # macOS reports no hard limit, yet may reject a value above kern.maxfilesperproc.
+    for limit in (wanted, min(wanted, _MACOS_OPEN_MAX)):
+        if soft == resource.RLIM_INFINITY or soft >= limit:
+            return
+        with suppress(ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+            return
+
+
+def thread_names() -> list[str] | None:
+    """Return the names of all threads, including native ones. None outside Linux."""
+    try:
+        threads = list(_THREADS.iterdir())
+    except OSError:
+        return None
+    names = []
+    for thread in threads:
+        with suppress(OSError):  # It has just exited.
+            names.append((thread / "comm").read_text().rstrip())
+    return names
+
+
+def return_free_memory() -> None:
+    """Return memory that glibc's malloc has cached to the OS. Takes milliseconds.
+
+    When many threads allocate megabytes, that cache outgrows the memory in use.
+    """
+    if malloc_trim := _malloc_trim():
+        malloc_trim(0)
+
+
+@cache
+def _malloc_trim() -> Callable[[int], int] | None:
+    import ctypes  # Clients never need it.
+
+    return getattr(ctypes.CDLL(None), "malloc_trim", None)
