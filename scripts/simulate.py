@@ -31,8 +31,9 @@ from tests.simulation.known_seeds import seed_of  # noqa: E402
 from tests.simulation.mutants import MUTANTS, mutation  # noqa: E402
 from tests.simulation.options import draw  # noqa: E402
 from tests.simulation.scenarios import SCENARIOS, run_scenario  # noqa: E402
+from tests.simulation.simulation import Simulation  # noqa: E402
 from tests.simulation.summary import summarize  # noqa: E402
-from tests.simulation.world import Report, World  # noqa: E402
+from tests.simulation.world import Report  # noqa: E402
 
 
 def main() -> int:
@@ -93,7 +94,7 @@ def run_seed(seed: int, seconds: float | None, mutant: str) -> Report:
     if seconds is not None:
         options = replace(options, faulty_s=seconds)
     with mutation(mutant):
-        report = World(options).run()
+        report = Simulation(options).run()
     if report.cause is not None:
         report.details = "".join(traceback.format_exception(report.cause))
         report.cause = None

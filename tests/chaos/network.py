@@ -44,7 +44,7 @@ class Network:
         self._nodes.add(number)
 
     def cut(self, source: int, target: int, *, bidirectional: bool = True) -> None:
-        """Drop all packets from source to target, and back if `bidirectional`; sockets stay open."""
+        """Drop all packets from source to target, optionally both ways; sockets stay open."""
         self.lose(source, target, _ALL_PACKETS)
         if bidirectional:
             self.lose(target, source, _ALL_PACKETS)

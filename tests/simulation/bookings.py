@@ -7,7 +7,6 @@ prevents a double booking.
 from __future__ import annotations
 
 from random import Random
-from typing import TYPE_CHECKING
 
 from statehouse_cluster.interfaces import Outcome
 from statehouse_server.core import codec
@@ -23,10 +22,7 @@ from statehouse_server.storage.views import StateView
 
 from tests.simulation.checker import Violation
 from tests.simulation.history_rows import NAMESPACE
-
-if TYPE_CHECKING:
-    from tests.simulation.world import World
-
+from tests.simulation.world import World
 
 _AGENT = "room"
 _BOOKERS = 3

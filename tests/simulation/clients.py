@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from statehouse_cluster.interfaces import (
     NotLeaderError,
@@ -32,10 +31,8 @@ from statehouse_server.core.model import (
 from tests.checkers.history import FAILED, OK, Commit, Get, Scan, Write
 from tests.simulation.checker import Violation
 from tests.simulation.history_rows import AGENT, KEYS, NAMESPACE, row_of, rows_of
-
-if TYPE_CHECKING:
-    from tests.simulation.node import SimulatedNode
-    from tests.simulation.world import World
+from tests.simulation.node import SimulatedNode
+from tests.simulation.world import World
 
 
 @dataclass(eq=False)

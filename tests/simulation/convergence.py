@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING
 
 from statehouse_cluster.interfaces import Member
 from statehouse_cluster.raft.configuration import Change
@@ -18,18 +17,16 @@ from tests.checkers import order
 from tests.checkers.history import OK, Commit, Get, validate
 from tests.helpers.chain import check_chain
 from tests.simulation import restores
+from tests.simulation.bookings import Bookings
 from tests.simulation.checker import Violation
+from tests.simulation.clients import Clients, Request
+from tests.simulation.erasers import Erasers
 from tests.simulation.history_rows import commits_of_others, events_of
 from tests.simulation.holders import LeaseChecker
-from tests.simulation.node import LATEST_LEVEL
+from tests.simulation.node import LATEST_LEVEL, SimulatedNode
 from tests.simulation.stores import MemoryStore
-
-if TYPE_CHECKING:
-    from tests.simulation.clients import Request
-    from tests.simulation.node import SimulatedNode
-    from tests.simulation.users import User
-    from tests.simulation.world import World
-
+from tests.simulation.users import User, Users
+from tests.simulation.world import World
 
 _SETTLE_S = 60.0
 """A healed cluster must have converged by then."""
@@ -53,8 +50,14 @@ _CLEANUP_S = 60.0
 class Convergence:
     """The second phase of a run."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(
+        self, world: World, clients: Clients, users: Users, bookings: Bookings, erasers: Erasers
+    ) -> None:
         self._world = world
+        self._clients = clients
+        self._users = users
+        self._bookings = bookings
+        self._erasers = erasers
         self._is_writing = False
 
     def settle(self) -> None:
@@ -72,10 +75,10 @@ class Convergence:
         if not world.run_until(world.now + _SETTLE_S, self._has_converged):
             raise Violation(f"the healed cluster did not converge: {self._describe_nodes()}")
         self._check_serving()
-        world.run_until(world.now + _USERS_S, lambda: not world.users.busy)
+        world.run_until(world.now + _USERS_S, lambda: not self._users.busy)
         self._check_users_succeed()
         if not world.run_until(world.now + _SETTLE_S, self._has_converged):
-            left = Counter(request.kind for request in world.clients.open)
+            left = Counter(request.kind for request in self._clients.open)
             raise Violation(f"requests got no response: {dict(left)}; {self._describe_nodes()}")
         self._check_final_state()
         self._check_cleanup()
@@ -88,7 +91,7 @@ class Convergence:
         def write() -> None:
             leader = self._ready_leader()
             if leader is not None and self._is_writing:
-                world.clients.write(leader)
+                self._clients.write(leader)
                 world.at(world.now + world.random.uniform(0.02, 0.1), write)
 
         self._is_writing = True
@@ -132,7 +135,7 @@ class Convergence:
                 lost = self._lost_members(leader.engine)
                 if not lost:
                     return
-                request = self._world.clients.change(leader, "rem a member")
+                request = self._clients.change(leader, "rem a member")
                 leader.requests.append(partial(_remove, lost[0], request))
                 self._world.run_until(self._world.now + 5.0, partial(self._is_finished, request))
             self._world.run_until(self._world.now + 0.1)
@@ -143,7 +146,7 @@ class Convergence:
         return [member for member in members if member.uuid in self._world.lost_uuids]
 
     def _is_finished(self, request: Request) -> bool:
-        return request not in self._world.clients.open
+        return request not in self._clients.open
 
     def _check_serving(self) -> None:
         """Check that a write and a read succeed. A pending disk fault may require retries."""
@@ -153,10 +156,10 @@ class Convergence:
             leader = self._ready_leader()
             if leader is None:
                 raise Violation(f"the leader was lost: {self._describe_nodes()}")
-            requests = world.clients.write(leader), world.clients.read(leader)
+            requests = self._clients.write(leader), self._clients.read(leader)
             world.run_until(
                 world.now + 5.0,
-                lambda requests=requests: not any(r in world.clients.open for r in requests),
+                lambda requests=requests: not any(r in self._clients.open for r in requests),
             )
             if all(r.operation is not None and r.operation.outcome == OK for r in requests):
                 return
@@ -165,7 +168,7 @@ class Convergence:
     def _check_users_succeed(self) -> None:
         """Check that each user can commit and read, with the SDK finding the leader."""
         world = self._world
-        users = [user for user in world.users.all if self._knows_a_member(user)]
+        users = [user for user in self._users.all if self._knows_a_member(user)]
         waiting = {user.name for user in users}
 
         def committed(user: User, tries: int, operation: Commit) -> None:
@@ -225,7 +228,7 @@ class Convergence:
             engine = None if node is None else node.engine
             if engine is None or engine.applied_index() != last or engine.log.last_index != last:
                 return False
-        return not self._world.clients.open and not self._world.users.busy
+        return not self._clients.open and not self._users.busy
 
     # -- Final checks
 
@@ -242,8 +245,8 @@ class Convergence:
             check_chain(view)
             events = events_of(view)
             self._world.tallies.check(view)
-            self._world.bookings.check(view)
-        self._world.erasers.check(leader)
+            self._bookings.check(view)
+        self._erasers.check(leader)
         restores.check(self._world, leader)
         self._world.count("event: committed")
         self._world.report.counts["event: committed"] = len(events)

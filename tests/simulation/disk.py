@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from statehouse_cluster.disk.identity import DataDirectory, Identity
@@ -15,12 +15,8 @@ from statehouse_cluster.recovery import InstallMarker
 from statehouse_cluster.settings import ClusterSettings
 
 from tests.simulation.files import SimulatedFiles
+from tests.simulation.interfaces import Environment, Node
 from tests.simulation.machine import SimulatedMachine
-
-if TYPE_CHECKING:
-    from tests.simulation.node import SimulatedNode
-    from tests.simulation.world import World
-
 
 DATA = Path("/disk/data")
 
@@ -28,12 +24,13 @@ DATA = Path("/disk/data")
 class SimulatedDisk:
     """One disk. If a machine gets a new one, its peers can tell by the UUID."""
 
-    def __init__(self, world: World, node: SimulatedNode) -> None:
+    def __init__(self, world: Environment, node: Node) -> None:
         self.files = SimulatedFiles(DATA.parent)
         self.files.on_sync = lambda: self._add_sync_delay(node)
         self.disk_id = world.next_disk_id()
         """Identifies the disk in violations and votes. Unlike the UUID, a copy has its own."""
-        self.machine = SimulatedMachine(node.label, world.checker, world.new_store(self, node))
+        store = world.new_store(self.disk_id, self.files, node)
+        self.machine = SimulatedMachine(node.label, world.checker, store)
         self.machine.after_install = lambda: node.maybe_crash("between")
         self.uuid = ""
         """The UUID of its identity, once it has one."""
@@ -76,7 +73,7 @@ class SimulatedDisk:
             msgspec.structs.replace(identity, bound_members=members, cluster_id=cluster_id)
         )
 
-    def copy_to(self, node: SimulatedNode) -> SimulatedDisk:
+    def copy_to(self, node: Node) -> SimulatedDisk:
         """Return a disk for `node` with the current contents of this one."""
         copy = SimulatedDisk(self._world, node)
         copy.files.take_over(self.files)
@@ -98,7 +95,7 @@ class SimulatedDisk:
         ]
 
     @staticmethod
-    def _add_sync_delay(node: SimulatedNode) -> None:
+    def _add_sync_delay(node: Node) -> None:
         node.lag_s += node.sync_s
 
 
@@ -109,7 +106,7 @@ class CountingJournal(Journal):
 
     @classmethod
     def open_counting(
-        cls, world: World, directory: Path, files: Any, **options: Any
+        cls, world: Environment, directory: Path, files: Any, **options: Any
     ) -> CountingJournal:
         sizes = {"segment_bytes": world.options.segment_bytes, "cache_bytes": 100_000}
         journal = cls.open(directory, files, **sizes, **options)

@@ -6,7 +6,6 @@ They also grant and revoke a role, so that all nodes must agree on permissions.
 from __future__ import annotations
 
 from random import Random
-from typing import TYPE_CHECKING
 
 from statehouse_cluster.interfaces import Outcome
 from statehouse_server.core import codec, system_records
@@ -19,11 +18,8 @@ from statehouse_server.core.system_records import Erasure, Removal, Rule
 
 from tests.simulation.checker import Violation
 from tests.simulation.history_rows import NAMESPACE
-
-if TYPE_CHECKING:
-    from tests.simulation.node import SimulatedNode
-    from tests.simulation.world import World
-
+from tests.simulation.node import SimulatedNode
+from tests.simulation.world import World
 
 _CLIENTS = 2
 _EMPTY_COMMAND = codec.encode_submission(Submission(0, 0, b""))

@@ -8,17 +8,14 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
+from tests.simulation.clients import Clients
 from tests.simulation.member_faults import MemberFaults
 from tests.simulation.network_faults import NetworkFaults
+from tests.simulation.node import SimulatedNode
 from tests.simulation.options import FAULTS
 from tests.simulation.targets import Targets
-
-if TYPE_CHECKING:
-    from tests.simulation.node import SimulatedNode
-    from tests.simulation.world import World
-
+from tests.simulation.world import World
 
 _HOUR_US = 3_600_000_000
 
@@ -26,7 +23,7 @@ _HOUR_US = 3_600_000_000
 class Faults:
     """The faults of one run."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, clients: Clients) -> None:
         self._world = world
         self._random = world.random
         self._targets = Targets(world)
@@ -45,7 +42,7 @@ class Faults:
             "pause": self._pause,
             "clock jump": self._clock_jump,
             **NetworkFaults(world, self._targets).kinds,
-            **MemberFaults(world, self._targets).kinds,
+            **MemberFaults(world, self._targets, clients).kinds,
         }
         if set(self._kinds) != set(FAULTS):
             raise ValueError("the fault kinds differ from options.FAULTS")

@@ -9,12 +9,9 @@ checked against the log and the simulation's true time.
 from __future__ import annotations
 
 from random import Random
-from typing import TYPE_CHECKING
 
 from statehouse_cluster.interfaces import Outcome
-from statehouse_cluster.raft.node import RaftNode
 from statehouse_server.core import codec, system_records
-from statehouse_server.core.apply.timers import LeaseRow
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import (
     Action,
@@ -28,19 +25,14 @@ from statehouse_server.core.model import (
     Transaction,
 )
 from statehouse_server.core.system_records import Lease
-from statehouse_server.node.expiry import LeaseClock, clock_fault, expired
 
 from tests.oracle.memory_store import MemoryStore
 from tests.simulation.checker import Violation
 from tests.simulation.history_rows import NAMESPACE
-
-if TYPE_CHECKING:
-    from tests.simulation.node import SimulatedNode
-    from tests.simulation.world import World
-
+from tests.simulation.node import SimulatedNode
+from tests.simulation.world import World
 
 TTL_US = 2_000_000
-_POLL_S = 0.3
 _HOLDERS = 4
 _AGENTS = ("held", "claimed")
 _LEASES = {"held": "lock", "claimed": ""}
@@ -135,43 +127,6 @@ class Holder:
 
 def _is_ready_leader(node: SimulatedNode) -> bool:
     return node.engine is not None and node.engine.is_ready()
-
-
-class SimulatedExpiry:
-    """The server's expiry worker (node/expiry.py), run in the ticks of a simulated node."""
-
-    def __init__(self, node: SimulatedNode) -> None:
-        self._node = node
-        self._leases: LeaseClock | None = None
-        self._known: dict[bytes, LeaseRow] = {}
-        self._poll_at = 0.0
-
-    def poll(self, engine: RaftNode, now: float) -> None:
-        """Periodically propose the expiration of leases and values that are due."""
-        if not engine.is_ready():
-            self._leases = None
-            return
-        if now < self._poll_at:
-            return
-        self._poll_at = now + _POLL_S
-        if self._leases is None:
-            self._leases, self._known = LeaseClock(), {}
-        with self._node.machine.view() as view:
-            for key, lease in view.timers.leases():
-                if self._known.get(key) != lease:
-                    self._known[key] = lease
-                    self._leases.renew(key, lease, now)
-            expirations = self._leases.ended(view, now)
-            values = expired(view, self._node.now_us())
-        voters = sorted(engine.configuration().names)
-        if values and not clock_fault(engine.name, voters, engine.clocks_ahead_s()):
-            expirations += values
-        if expirations:
-            command = codec.encode_submission(Submission(0, 0, b"", expirations=tuple(expirations)))
-            engine.propose_all([(command, self)])
-
-    def on_outcome(self, node: SimulatedNode, outcome: Outcome) -> None:
-        """Ignore the outcome."""
 
 
 class LeaseChecker:

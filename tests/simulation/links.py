@@ -7,7 +7,7 @@ connection replaces its previous one.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from statehouse_cluster.membership.admission import Admission
@@ -15,35 +15,14 @@ from statehouse_cluster.network import handshake
 from statehouse_cluster.network.handshake import Hello, HelloReply
 from statehouse_cluster.network.wire import WireError, decode, encode
 
-if TYPE_CHECKING:
-    from tests.simulation.network import Connection, Network
-    from tests.simulation.node import SimulatedNode
-
-
-class Link:
-    """An outgoing link, which redials its peer until it is dropped."""
-
-    def __init__(self, links: SimulatedLinks, name: str, address: str, uuid: str) -> None:
-        self.links = links
-        self.name = name
-        self.address = address
-        self.uuid = uuid
-        """The expected UUID of the peer; not checked if empty."""
-        self.is_closed = False
-        self.dial_at: float | None = None
-        self.connection: Connection | None = None
-        self.route: Connection | None = None
-        """The last connection that the peer accepted. Late messages use it even after it closes."""
-
-    @property
-    def node(self) -> SimulatedNode:
-        return self.links.node
+from tests.simulation.interfaces import Node
+from tests.simulation.network import Connection, Link, Network
 
 
 class SimulatedLinks:
     """All links of one process."""
 
-    def __init__(self, node: SimulatedNode, network: Network, admission: Admission) -> None:
+    def __init__(self, node: Node, network: Network, admission: Admission) -> None:
         self.node = node
         self.me: Hello = admission.me
         self.incoming: dict[str, Connection] = {}
@@ -73,7 +52,7 @@ class SimulatedLinks:
             if (link.address, link.uuid) == (address, uuid):
                 return
             self._close(link)
-        link = self._outgoing[name] = Link(self, name, address, uuid)
+        link = self._outgoing[name] = Link(self.node, self, name, address, uuid)
         self._network.dial_soon(link)
 
     def drop(self, name: str) -> None:

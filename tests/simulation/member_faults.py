@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from statehouse_cluster.interfaces import (
     Member,
@@ -16,13 +15,11 @@ from statehouse_cluster.membership import learner
 from statehouse_cluster.raft.configuration import Change, Configuration, majority
 from statehouse_cluster.raft.node import RaftNode
 
-if TYPE_CHECKING:
-    from tests.simulation.clients import Request
-    from tests.simulation.disk import SimulatedDisk
-    from tests.simulation.node import SimulatedNode
-    from tests.simulation.targets import Targets
-    from tests.simulation.world import World
-
+from tests.simulation.clients import Clients, Request
+from tests.simulation.disk import SimulatedDisk
+from tests.simulation.node import SimulatedNode
+from tests.simulation.targets import Targets
+from tests.simulation.world import World
 
 _MEMBERS_MAX = 6
 _LEARNER_TIMEOUT_S = 6.0
@@ -35,8 +32,9 @@ class MemberFaults:
     A removed node keeps running until its host gets a new disk. Hosts and names are reused.
     """
 
-    def __init__(self, world: World, targets: Targets) -> None:
+    def __init__(self, world: World, targets: Targets, clients: Clients) -> None:
         self._world = world
+        self._clients = clients
         self._random = world.random
         self._targets = targets
         self._learner_name: str | None = None
@@ -72,7 +70,7 @@ class MemberFaults:
         self._world.added_uuids.add(node.uuid)
         if seeded:
             self._learner_name = node.name
-            request = self._world.clients.change(leader, "learner")
+            request = self._clients.change(leader, "learner")
             leader.requests.append(
                 lambda engine: self._start_learner(leader, engine, node, request)
             )
@@ -116,7 +114,7 @@ class MemberFaults:
         self, leader: SimulatedNode, engine: RaftNode, node: SimulatedNode, request: Request
     ) -> None:
         """Add a learner and promote it once it has nearly caught up, as learner.py does."""
-        del self._world.clients.open[request]
+        del self._clients.open[request]
         try:
             learner.begin(engine, leader.parts, node.member)
         except (NotLeaderError, MembershipBusyError, MembershipRejectedError):
@@ -313,7 +311,7 @@ class MemberFaults:
     def _can_lose_one(self, engine: RaftNode) -> bool:
         """Whether the cluster can lose any one disk without losing data."""
         configuration = engine.configuration()
-        is_changing = any(request.kind.endswith("a member") for request in self._world.clients.open)
+        is_changing = any(request.kind.endswith("a member") for request in self._clients.open)
         return (
             engine.is_ready()
             and not is_changing
@@ -361,7 +359,7 @@ class MemberFaults:
         member: Member,
         callback: Callable[[Outcome], None] | None = None,
     ) -> None:
-        request = self._world.clients.change(leader, f"{change.value} a member", callback)
+        request = self._clients.change(leader, f"{change.value} a member", callback)
         leader.requests.append(lambda engine: engine.change(change, member, request))
 
     def _transfer(self) -> None:
@@ -372,7 +370,7 @@ class MemberFaults:
         recent = list(self._world.checker.terms.values())[-4:]
         recent_leaders = [name for name in names if name in recent]
         target = self._random.choice([None, *names, *recent_leaders, *recent_leaders])
-        request = self._world.clients.change(leader, "transfer")
+        request = self._clients.change(leader, "transfer")
         leader.requests.append(lambda engine: engine.transfer(target, request))
 
 

@@ -3,27 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from statehouse_cluster.raft.node import RaftNode
 
 from tests.simulation.checker import Violation
-
-if TYPE_CHECKING:
-    from tests.simulation.links import Link
-    from tests.simulation.node import SimulatedNode
-    from tests.simulation.world import World
+from tests.simulation.interfaces import Environment, Node
+from tests.simulation.network import Link
 
 
 class NodeMonitor:
     """Raises Violation for anything that a correct node never does."""
 
-    def __init__(self, world: World, node: SimulatedNode) -> None:
+    def __init__(self, world: Environment, node: Node) -> None:
         self._world = world
         self._node = node
         self._checked: tuple[int, object] = (-1, None)
 
-    def accepted_by(self, peer: SimulatedNode) -> None:
+    def accepted_by(self, peer: Node) -> None:
         """Check that no peer accepts a copied disk, or a node that was never added."""
         if self._node.uuid not in self._world.added_uuids:
             raise Violation(f"{peer.label} accepted {self._node.label}, which was never added")
@@ -41,7 +38,7 @@ class NodeMonitor:
             self._check_acknowledgement(link.route.receiver, message["next_node_idx"] - 1)
         self._world.kinds_sent[kind] += 1
 
-    def _check_acknowledgement(self, leader: SimulatedNode, index: int) -> None:
+    def _check_acknowledgement(self, leader: Node, index: int) -> None:
         """Check that the log is durable and matches the leader's up to the acknowledged entry."""
         journal, engine = self._node.parts.journal, self._node.engine
         if journal.dirty or index > journal.last_index:

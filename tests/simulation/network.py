@@ -17,17 +17,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Any
 
 from statehouse_cluster.network.handshake import Hello, HelloReply
 
+from tests.simulation.interfaces import Environment, Node
 from tests.simulation.options import Options
-
-if TYPE_CHECKING:
-    from tests.simulation.links import Link
-    from tests.simulation.node import SimulatedNode
-    from tests.simulation.world import World
-
 
 Pair = tuple[str, str]
 """The hosts of sender and receiver."""
@@ -42,13 +37,31 @@ _HELLO_TIMEOUT_S = 2.0
 """How long a dialer waits for the reply to its hello."""
 
 
+class Link:
+    """An outgoing link, which redials its peer until it is dropped."""
+
+    def __init__(self, node: Node, links: Any, name: str, address: str, uuid: str) -> None:
+        self.node = node
+        self.links = links
+        """The `SimulatedLinks` of the process that dialed."""
+        self.name = name
+        self.address = address
+        self.uuid = uuid
+        """The expected UUID of the peer; not checked if empty."""
+        self.is_closed = False
+        self.dial_at: float | None = None
+        self.connection: Connection | None = None
+        self.route: Connection | None = None
+        """The last connection that the peer accepted. Late messages use it even after it closes."""
+
+
 @dataclass(eq=False)
 class Connection:
     """One dialed connection; `waiting` are messages held back in it."""
 
     link: Link
     hello: Hello
-    receiver: SimulatedNode
+    receiver: Node
     incarnation: int
     """The receiver's incarnation. A restarted process does not know this connection."""
     disk: str
@@ -70,7 +83,7 @@ class Connection:
 class Network:
     """All connections of all nodes."""
 
-    def __init__(self, world: World, options: Options) -> None:
+    def __init__(self, world: Environment, options: Options) -> None:
         self._world = world
         self._random = world.random
         self._options = options
@@ -101,7 +114,7 @@ class Network:
 
     def send_probe(
         self,
-        node: SimulatedNode,
+        node: Node,
         address: str,
         hello: Hello,
         done: Callable[[HelloReply | str], None],
@@ -177,13 +190,13 @@ class Network:
 
     # -- Faults
 
-    def on_process_stopped(self, node: SimulatedNode) -> None:
+    def on_process_stopped(self, node: Node) -> None:
         """Close the sockets of a stopped process, as its kernel would. Peers notice at once."""
         for connection in self._connections_of(node):
             is_sender = connection.link.node is node
             self.close(connection, notify_sender=not is_sender, notify_receiver=is_sender)
 
-    def machine_lost(self, node: SimulatedNode) -> None:
+    def machine_lost(self, node: Node) -> None:
         """Let each peer of a dead machine time out on its own."""
         for connection in self._connections_of(node):
             after_s = self._random.uniform(0.0, _DEAD_PEER_TIMEOUT_S)
@@ -193,7 +206,7 @@ class Network:
             )
             self._world.at(self._world.now + after_s, close)
 
-    def _connections_of(self, node: SimulatedNode) -> list[Connection]:
+    def _connections_of(self, node: Node) -> list[Connection]:
         return [c for c in self._connections if node in (c.link.node, c.receiver)]
 
     def _between(self, pair: Pair) -> list[Connection]:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from tests.simulation.network import Pair
-    from tests.simulation.targets import Targets
-    from tests.simulation.world import World
+from tests.simulation.network import Pair
+from tests.simulation.targets import Targets
+from tests.simulation.world import World
 
 
 class NetworkFaults:

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
 
 from statehouse_cluster import startup
 from statehouse_cluster.disk.identity import IdentityError
@@ -31,17 +30,14 @@ from statehouse_server.core.model import Submission
 from statehouse_server.storage.table_rows import StoreFailedError
 
 from tests.simulation.disk import CountingJournal, CrashingInstallMarker, SimulatedDisk
+from tests.simulation.expiry import SimulatedExpiry
 from tests.simulation.files import Crash
-from tests.simulation.holders import SimulatedExpiry
+from tests.simulation.interfaces import Environment
 from tests.simulation.links import SimulatedLinks
 from tests.simulation.machine import SimulatedMachine
 from tests.simulation.monitor import NodeMonitor
+from tests.simulation.network import Connection
 from tests.simulation.snapshots import SimulatedConnections
-
-if TYPE_CHECKING:
-    from tests.simulation.network import Connection
-    from tests.simulation.world import World
-
 
 _SLEEP_S_MAX = 1.0
 """An occasional extra tick is harmless, and catches a missed deadline."""
@@ -84,7 +80,7 @@ class SimulatedNode:
     """The components of the current or most recent process."""
     links: SimulatedLinks
 
-    def __init__(self, world: World, host: str, name: str) -> None:
+    def __init__(self, world: Environment, host: str, name: str) -> None:
         self.host = host
         self.name = name
         self.clock_ahead_us = 0
@@ -296,8 +292,7 @@ class SimulatedNode:
             self.links.close()
         self.engine = None
         self.lag_s = 0.0
-        self._world.clients.on_node_stopped(self)
-        self._world.users.on_node_stopped(self)
+        self._world.on_node_stopped(self)
 
     def replace_disk(self, name: str) -> None:
         """Stop the process. The next one starts with an empty disk and this name."""

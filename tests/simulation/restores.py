@@ -5,7 +5,6 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING
 
 from statehouse_server.storage.files.point_in_time import rewind
 from statehouse_server.storage.state_store import StateStore
@@ -15,9 +14,7 @@ from statehouse_server.storage.views import StateView
 from tests.simulation.checker import Violation
 from tests.simulation.node import SimulatedNode
 from tests.simulation.stores import RocksStore
-
-if TYPE_CHECKING:
-    from tests.simulation.world import World
+from tests.simulation.world import World
 
 
 def check(world: World, leader: SimulatedNode) -> None:

@@ -7,7 +7,7 @@ Messages are converted by the production code. This module reproduces only the o
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from statehouse._transport.failure import FailedAttempt
 from statehouse._transport.status_codes import refusal_from_details
@@ -23,8 +23,7 @@ from statehouse_server.rpc.services import point_reads
 from statehouse_server.rpc.wire import commits, state
 from statehouse_server.rpc.wire.status_codes import details_message
 
-if TYPE_CHECKING:
-    from tests.simulation.node import SimulatedNode
+from tests.simulation.node import SimulatedNode
 
 Reply = Callable[[Any], None]
 """Receives a response, a list of responses for a stream, or a FailedAttempt."""

@@ -9,17 +9,13 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Generator
 from functools import partial
-from typing import TYPE_CHECKING
 
 import msgspec
 from statehouse_cluster.network.handshake import Hello
 from statehouse_cluster.network.wire import FrameReader, WireError
 from statehouse_cluster.snapshots.download import Download
 
-if TYPE_CHECKING:
-    from tests.simulation.node import SimulatedNode
-    from tests.simulation.world import World
-
+from tests.simulation.interfaces import Environment, Node
 
 _TIMEOUT_S = 10.0
 """A connection that is silent for this long times out."""
@@ -30,7 +26,7 @@ _HEALED_CHUNK_S = 0.02
 class SimulatedConnections:
     """The snapshot connections of one process."""
 
-    def __init__(self, world: World, node: SimulatedNode) -> None:
+    def __init__(self, world: Environment, node: Node) -> None:
         self._world = world
         self._node = node
         self._incarnation = node.incarnation
@@ -62,8 +58,8 @@ class SnapshotConnection:
 
     def __init__(
         self,
-        world: World,
-        follower: SimulatedNode,
+        world: Environment,
+        follower: Node,
         leader: str,
         download: Download,
         on_done: Callable[[Exception | None], None],
@@ -74,7 +70,7 @@ class SnapshotConnection:
         self._leader_name = leader
         self._download = download
         self._on_done = on_done
-        self._leader: SimulatedNode = follower
+        self._leader: Node = follower
         self._leader_incarnation = 0
         self._frames: Generator[bytes] = (chunk for chunk in ())
         self._silent_s = 0.0
@@ -164,7 +160,7 @@ class SnapshotConnection:
         self._on_done(error)
         self._follower.wake(self._world.now)
 
-    def _is_cut(self, leader: SimulatedNode) -> bool:
+    def _is_cut(self, leader: Node) -> bool:
         return self._world.network.is_cut(leader.host, self._follower.host)
 
     def _chunk_s(self) -> float:

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from tests.simulation.node import SimulatedNode
-    from tests.simulation.world import World
+from tests.simulation.node import SimulatedNode
+from tests.simulation.world import World
 
 
 class Targets:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.simulation.options import QUICK, draw
-from tests.simulation.world import World
+from tests.simulation.simulation import Simulation
 
 ROOT = Path(__file__).resolve().parents[2]
 CONSENSUS = ROOT / "cluster" / "statehouse_cluster"
@@ -46,7 +46,7 @@ def files_that_ran():
     sys.setprofile(record_call)
     try:
         timing = replace(QUICK)
-        report = World(
+        report = Simulation(
             replace(options, nodes=3, timing=timing, bounds=bounds, rates=rates, rocksdb=False)
         ).run()
     finally:

@@ -109,11 +109,11 @@ WITHOUT_CLOCKS = """
 import time
 from dataclasses import replace
 from tests.simulation.options import draw
-from tests.simulation.world import World
+from tests.simulation.simulation import Simulation
 
 for clock in ("monotonic", "time", "time_ns", "perf_counter"):
     setattr(time, clock, lambda clock=clock: exit(f"time.{clock} was called"))
-assert World(replace(draw(7), faulty_s=10.0)).run().violation == ""
+assert Simulation(replace(draw(7), faulty_s=10.0)).run().violation == ""
 """
 
 

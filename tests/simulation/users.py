@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from functools import partial
 from random import Random
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unittest import mock
 
 from statehouse._calls.commit import PendingCommit
@@ -28,13 +28,10 @@ from statehouse import errors
 from tests.checkers.history import FAILED, OK, Commit, Get, Precondition, Row, Scan, Write
 from tests.simulation.checker import Violation
 from tests.simulation.history_rows import AGENT, KEYS, NAMESPACE
+from tests.simulation.node import SimulatedNode
 from tests.simulation.sdk_wire import Call, Next, Pause, SimulatedWire, Stream
 from tests.simulation.service import serve
-
-if TYPE_CHECKING:
-    from tests.simulation.node import SimulatedNode
-    from tests.simulation.world import World
-
+from tests.simulation.world import World
 
 _TRIES = 3
 """How many times a user calls commit() on a transaction whose outcome is unknown."""

@@ -1,8 +1,6 @@
-"""A deterministic cluster in one thread: time, network, disks and faults derive from one seed.
+"""The environment of a simulated run: virtual time, seeded randomness, nodes and network.
 
-A run has two phases. First, faults are injected while clients work. Then the cluster is healed and
-must recover (convergence.py). A failed check, an exception in a node, or a cluster that does not
-converge is a Violation. Virtual time jumps from one event to the next.
+Virtual time jumps from one event to the next. See simulation.py for the run itself.
 """
 
 from __future__ import annotations
@@ -18,7 +16,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
 from unittest import mock
 from uuid import UUID
 
@@ -30,23 +27,13 @@ from statehouse_server.core.errors import Reason
 from statehouse_server.core.model import Rejected, Submission
 
 from tests.checkers.history import Operation
-from tests.simulation.bookings import Bookings
 from tests.simulation.checker import Checker, Violation
-from tests.simulation.clients import Clients
-from tests.simulation.convergence import Convergence
-from tests.simulation.erasers import Erasers
-from tests.simulation.faults import Faults
-from tests.simulation.holders import Holders
+from tests.simulation.files import SimulatedFiles
 from tests.simulation.network import Network
 from tests.simulation.node import SimulatedNode
 from tests.simulation.options import Options
 from tests.simulation.stores import MemoryStore, RocksStore, Store
 from tests.simulation.tallies import Tallies
-from tests.simulation.users import Users, virtual_sdk
-
-if TYPE_CHECKING:
-    from tests.simulation.disk import SimulatedDisk
-
 
 _BEGIN = 1000.0
 _BEGIN_US = 1_700_000_000_000_000
@@ -71,7 +58,7 @@ class Report:
 
 
 class World:
-    """One run. Not reused."""
+    """The environment of one run. Not reused."""
 
     def __init__(self, options: Options) -> None:
         self.options = options
@@ -87,12 +74,6 @@ class World:
         self.nodes: dict[str, SimulatedNode] = {}
         """By host."""
         self.network = Network(self, options)
-        self.clients = Clients(self)
-        with virtual_sdk(self):
-            self.users = Users(self)
-        self.holders = Holders(self)
-        self.bookings = Bookings(self)
-        self.erasers = Erasers(self)
         self.event_count = 0
         self.kinds_sent: Counter[str] = Counter()
         self.added_uuids: set[str] = set()
@@ -103,7 +84,8 @@ class World:
         self._name_count = 0
         self._directory: Path | None = None
         """The directory of the RocksDB stores, if this seed uses them."""
-        self._faults = Faults(self)
+        self.stop_callbacks: list[Callable[[SimulatedNode], None]] = []
+        """Called whenever a node's process stops."""
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._hash = hashlib.blake2b(digest_size=16)
         self._results: dict[bytes, tuple[str, object]] = {}
@@ -143,35 +125,10 @@ class World:
         self.now = max(self.now, end)
         return done()
 
-    # -- A run
-
-    def run(self) -> Report:
-        """Run the simulation. A violation is returned in the report, not raised."""
-        with self._virtual_environment(), virtual_sdk(self), self._store_directory():
-            try:
-                self._bootstrap()
-                self._faults.begin()
-                self._run_clients()
-                self.users.begin()
-                self.holders.begin()
-                self.bookings.begin()
-                self.erasers.begin()
-                self.run_until(_BEGIN + self.options.faulty_s)
-                Convergence(self).settle()
-            except Violation as violation:
-                self.report.violation = str(violation)
-            except Exception as error:  # any exception would stop a real node
-                self.report.violation = f"{type(error).__name__}: {error}"
-                self.report.cause = error
-            finally:
-                for node in self.nodes.values():
-                    node.machine.kill()
-        self.report.virtual_s = self.now - _BEGIN
-        self.report.trace = self._hash.hexdigest()
-        return self.report
+    # -- Setup
 
     @contextmanager
-    def _virtual_environment(self) -> Iterator[None]:
+    def virtual_environment(self) -> Iterator[None]:
         """Make the production code use virtual time, seeded UUIDs, and no file locks."""
         uuids = SimpleNamespace(uuid4=lambda: UUID(int=self.random.getrandbits(128)))
         with (
@@ -187,7 +144,7 @@ class World:
             yield
 
     @contextmanager
-    def _store_directory(self) -> Iterator[None]:
+    def store_directory(self) -> Iterator[None]:
         if not self.options.rocksdb:
             yield
             return
@@ -203,7 +160,7 @@ class World:
         finally:
             shutil.rmtree(self._directory)
 
-    def _bootstrap(self) -> None:
+    def bootstrap(self) -> None:
         """Create the initial members without faults. bootstrap.py is tested separately."""
         for number in range(1, self.options.nodes + 1):
             self.add_host(f"n{number}")
@@ -238,12 +195,16 @@ class World:
         self._disk_count += 1
         return f"disk {self._disk_count}"
 
-    def new_store(self, disk: SimulatedDisk, node: SimulatedNode) -> Store:
+    def new_store(self, disk_id: str, files: SimulatedFiles, node: SimulatedNode) -> Store:
         """Return an empty store for a new disk."""
         if self._directory is None:
-            return MemoryStore(disk.files, node.now_us)
-        directory = self._directory / disk.disk_id.replace(" ", "-")
-        return RocksStore(directory, disk.files, node.now_us)
+            return MemoryStore(files, node.now_us)
+        directory = self._directory / disk_id.replace(" ", "-")
+        return RocksStore(directory, files, node.now_us)
+
+    def on_node_stopped(self, node: SimulatedNode) -> None:
+        for callback in self.stop_callbacks:
+            callback(node)
 
     def restart_later(self, node: SimulatedNode) -> None:
         """Restart a stopped node after a random delay."""
@@ -253,13 +214,6 @@ class World:
             self.at(
                 self.now + self.random.choice((0.05, 1.0, 6.0)) * self.random.random(), node.start
             )
-
-    def _run_clients(self) -> None:
-        if self.is_healed:
-            return
-        self.clients.send_burst()
-        delay_s = self.random.expovariate(self.options.client_rate)
-        self.at(self.now + delay_s, self._run_clients)
 
     # -- Recording
 
@@ -271,6 +225,11 @@ class World:
 
     def trace(self, *fields: object) -> None:
         self._hash.update(repr((self.now, *fields)).encode())
+
+    def final_report(self) -> Report:
+        self.report.virtual_s = self.now - _BEGIN
+        self.report.trace = self._hash.hexdigest()
+        return self.report
 
     def elected(self, node: SimulatedNode) -> None:
         self.cover("leader elected")

@@ -1,0 +1,53 @@
+"""Expires leases and values on a simulated leader."""
+
+from __future__ import annotations
+
+from statehouse_cluster.interfaces import Outcome
+from statehouse_cluster.raft.node import RaftNode
+from statehouse_server.core import codec
+from statehouse_server.core.apply.timers import LeaseRow
+from statehouse_server.core.model import (
+    Submission,
+)
+from statehouse_server.node.expiry import LeaseClock, clock_fault, expired
+
+from tests.simulation.interfaces import Node
+
+_POLL_S = 0.3
+
+
+class SimulatedExpiry:
+    """The server's expiry worker (node/expiry.py), run in the ticks of a simulated node."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._leases: LeaseClock | None = None
+        self._known: dict[bytes, LeaseRow] = {}
+        self._poll_at = 0.0
+
+    def poll(self, engine: RaftNode, now: float) -> None:
+        """Periodically propose the expiration of leases and values that are due."""
+        if not engine.is_ready():
+            self._leases = None
+            return
+        if now < self._poll_at:
+            return
+        self._poll_at = now + _POLL_S
+        if self._leases is None:
+            self._leases, self._known = LeaseClock(), {}
+        with self._node.machine.view() as view:
+            for key, lease in view.timers.leases():
+                if self._known.get(key) != lease:
+                    self._known[key] = lease
+                    self._leases.renew(key, lease, now)
+            expirations = self._leases.ended(view, now)
+            values = expired(view, self._node.now_us())
+        voters = sorted(engine.configuration().names)
+        if values and not clock_fault(engine.name, voters, engine.clocks_ahead_s()):
+            expirations += values
+        if expirations:
+            command = codec.encode_submission(Submission(0, 0, b"", expirations=tuple(expirations)))
+            engine.propose_all([(command, self)])
+
+    def on_outcome(self, node: Node, outcome: Outcome) -> None:
+        """Ignore the outcome."""

@@ -1,0 +1,71 @@
+"""A deterministic cluster in one thread: time, network, disks and faults derive from one seed.
+
+A run has two phases. First, faults are injected while clients work. Then the cluster is healed and
+must recover (convergence.py). A failed check, an exception in a node, or a cluster that does not
+converge is a Violation.
+"""
+
+from __future__ import annotations
+
+from tests.simulation.bookings import Bookings
+from tests.simulation.checker import Violation
+from tests.simulation.clients import Clients
+from tests.simulation.convergence import Convergence
+from tests.simulation.erasers import Erasers
+from tests.simulation.faults import Faults
+from tests.simulation.holders import Holders
+from tests.simulation.options import Options
+from tests.simulation.users import Users, virtual_sdk
+from tests.simulation.world import Report, World
+
+
+class Simulation:
+    """One run: a world, and the clients and faults that act on it. Not reused."""
+
+    def __init__(self, options: Options) -> None:
+        world = self._world = World(options)
+        self._clients = Clients(world)
+        with virtual_sdk(world):
+            self._users = Users(world)
+        self._holders = Holders(world)
+        self._bookings = Bookings(world)
+        self._erasers = Erasers(world)
+        self._faults = Faults(world, self._clients)
+        world.stop_callbacks += [self._clients.on_node_stopped, self._users.on_node_stopped]
+
+    def run(self) -> Report:
+        """Run the simulation. A violation is returned in the report, not raised."""
+        world = self._world
+        with world.virtual_environment(), virtual_sdk(world), world.store_directory():
+            try:
+                self._run_phases()
+            except Violation as violation:
+                world.report.violation = str(violation)
+            except Exception as error:  # any exception would stop a real node
+                world.report.violation = f"{type(error).__name__}: {error}"
+                world.report.cause = error
+            finally:
+                for node in world.nodes.values():
+                    node.machine.kill()
+        return world.final_report()
+
+    def _run_phases(self) -> None:
+        world = self._world
+        heals_at = world.now + world.options.faulty_s
+        world.bootstrap()
+        self._faults.begin()
+        self._run_clients()
+        self._users.begin()
+        self._holders.begin()
+        self._bookings.begin()
+        self._erasers.begin()
+        world.run_until(heals_at)
+        Convergence(world, self._clients, self._users, self._bookings, self._erasers).settle()
+
+    def _run_clients(self) -> None:
+        world = self._world
+        if world.is_healed:
+            return
+        self._clients.send_burst()
+        delay_s = world.random.expovariate(world.options.client_rate)
+        world.at(world.now + delay_s, self._run_clients)
