@@ -52,7 +52,7 @@ SERVERS: dict[str, type[Server]] = {
     "postgresql": postgresql.Server,
     "redis": redis.Server,
 }
-OTHERS_MAX = 0.15
+BACKGROUND_CPU_MAX = 0.15
 """The fraction of CPU that kernel threads, such as those for disk I/O, use on an idle machine."""
 
 REPLICATED: tuple[str, ...] = ("statehouse", "etcd")
@@ -99,16 +99,16 @@ def _missing() -> dict[str, str]:
 def measure(arguments: argparse.Namespace, directory: Path) -> Results:
     """Run the whole benchmark."""
     plan = _plan(arguments)
-    left_out = _missing()
+    skipped = _missing()
     selected = arguments.only or list(SERVERS)
     servers = {
         name: SERVERS[name](directory / name)
         for name in SERVERS
-        if name in selected and name not in left_out
+        if name in selected and name not in skipped
     }
     results = Results(machine.describe(directory), _settings(plan))
-    results.left_out = {name: reason for name, reason in left_out.items() if name in selected}
-    for name, reason in results.left_out.items():
+    results.skipped = {name: reason for name, reason in skipped.items() if name in selected}
+    for name, reason in results.skipped.items():
         _log(f"{name} is skipped: {reason}")
     rounds.run(servers, plan, results, _log)
     results.systems = {
@@ -162,8 +162,10 @@ def _settings(plan: rounds.Plan) -> dict[str, str]:
 def show(results: Results, arguments: argparse.Namespace) -> None:
     """Print the tables and write the requested files."""
     print(tables.report(results))
-    if (others := results.others()) is not None and others.median > OTHERS_MAX:
-        _log(f"noisy machine: other processes used {others.median:.0%} of the CPUs")
+    if (
+        background_cpu := results.background_cpu()
+    ) is not None and background_cpu.median > BACKGROUND_CPU_MAX:
+        _log(f"noisy machine: other processes used {background_cpu.median:.0%} of the CPUs")
     if arguments.json:
         arguments.json.write_text(results.to_json())
     if arguments.page:

@@ -56,9 +56,9 @@ def install(*, dev: bool) -> None:
     )
     digest = hashlib.sha256(b"".join(path.read_bytes() for path in inputs)).hexdigest()
     runtime = f"{digest} {sys.version.split()[0]} {ROOT}"
-    wanted = f"{runtime} dev" if dev else runtime
+    expected = f"{runtime} dev" if dev else runtime
     stamp = VENV / ".installed-for"
-    if PYTHON.exists() and stamp.exists() and stamp.read_text() in (wanted, f"{runtime} dev"):
+    if PYTHON.exists() and stamp.exists() and stamp.read_text() in (expected, f"{runtime} dev"):
         return
     lock = DEVELOPMENT_LOCK if dev else DEPLOYMENT_LOCK
     print(f"Installing {lock.relative_to(ROOT)} into .venv", flush=True)
@@ -69,7 +69,7 @@ def install(*, dev: bool) -> None:
     subprocess.run([*pip_install, "--requirement", lock], check=True)
     projects = ["--editable", str(ROOT / "sdk"), "--editable", str(ROOT)]
     subprocess.run([*pip_install, "--no-build-isolation", *projects], check=True)
-    stamp.write_text(wanted)
+    stamp.write_text(expected)
 
 
 def main() -> int:

@@ -43,10 +43,10 @@ from scripts.growth import (  # noqa: E402  # as above
     costs,
     interference,
     overheads,
-    starting,
+    startup,
     trimming,
 )
-from scripts.growth.writing import VALUE_BYTES  # noqa: E402  # as above
+from scripts.growth.workload import VALUE_BYTES  # noqa: E402  # as above
 
 _BACKED_UP_VALUE_BYTES = 4000
 """Large values reach a gigabyte quickly, and a backup copies files regardless of content."""
@@ -64,7 +64,7 @@ def _costs(directory: Path, arguments: argparse.Namespace) -> tuple[Measurements
         cpu_costs = costs.measure(cluster.node(1).data / "state", scratch)
         shutil.rmtree(scratch)
         try:
-            started = starting.start(cluster)
+            started = startup.start(cluster)
             latencies.append(client_latency.measure(cluster.node(1).client_address))
         finally:
             cluster.stop()

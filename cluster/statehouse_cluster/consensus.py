@@ -101,7 +101,7 @@ class Consensus:
 
     def clocks_ahead_s(self) -> dict[str, float]:
         """Return how far each follower's wall clock is ahead of this leader's, in seconds."""
-        return {} if self._parts is None else self._parts.engine.clocks_ahead_s()
+        return {} if self._parts is None else self._parts.raft.clocks_ahead_s()
 
     def leader_silent_s(self) -> float:
         """Return the seconds since this node last had a live leader, or infinity if never."""
@@ -129,9 +129,9 @@ class Consensus:
         """
         reply: Future[_T] = Future()
 
-        def run(engine: RaftNode) -> None:
+        def run(raft: RaftNode) -> None:
             try:
-                reply.set_result(action(engine))
+                reply.set_result(action(raft))
             except Exception as error:
                 reply.set_exception(error)
 
@@ -145,7 +145,7 @@ class Consensus:
         Call this only once the state machine no longer needs them. Blocks until the raft thread has
         accepted the request.
         """
-        self.call(lambda engine: engine.erase_log(index))
+        self.call(lambda raft: raft.erase_log(index))
 
     def add_member(self, peer_address: str, progress: Callable[[AddProgress], None]) -> Member:
         """Add the node waiting at `peer_address`. Blocks until it has caught up and is a voter.
@@ -168,7 +168,7 @@ class Consensus:
     def change(self, change: Change, member: Member) -> None:
         """Propose one membership change, and block until it is committed."""
         future: Future[None] = Future()
-        self.call(lambda engine: engine.change(change, member, future))
+        self.call(lambda raft: raft.change(change, member, future))
         future.result()
 
     def transfer(self, name: str | None) -> Member:
@@ -182,9 +182,9 @@ class Consensus:
         if name is not None and name != self._settings.name:
             self._await_connection(name)
         future: Future[str] = Future()
-        self.call(lambda engine: engine.transfer(name, future))
+        self.call(lambda raft: raft.transfer(name, future))
         target = future.result()
-        member = self.call(lambda engine: engine.configuration().get(target))
+        member = self.call(lambda raft: raft.configuration().get(target))
         if member is None:
             raise MembershipRejectedError(f"{target} is no longer a member")
         return member
@@ -193,7 +193,7 @@ class Consensus:
         """Wait briefly for a member that has just joined or started to connect."""
         deadline = time.monotonic() + _CONNECT_WAIT_S
         while time.monotonic() < deadline and self.call(
-            lambda engine: engine.configuration().get(name) and not engine.is_connected(name)
+            lambda raft: raft.configuration().get(name) and not raft.is_connected(name)
         ):
             time.sleep(_CONNECT_POLL_S)
 
@@ -222,9 +222,9 @@ class Consensus:
                 self._settings, self._machine, stop=self._stop, report=self._report
             )
             self._wake = self._parts.wakeup.set
-            engine = self._parts.engine
+            raft = self._parts.raft
             self._parts.gate.before_wait = partial(self._before_wait, self._parts)
-            engine.before_flush = lambda: self._deliver_outcomes(engine.take_outcomes())
+            raft.before_flush = lambda: self._deliver_outcomes(raft.take_outcomes())
             try:
                 while not self._stop.is_set():
                     self._tick(self._parts)
@@ -236,9 +236,9 @@ class Consensus:
             self._on_fatal(error)
 
     def _tick(self, parts: Parts) -> None:
-        engine = parts.engine
-        self._take_requests(engine)
-        engine.step(self._settings.timing.heartbeat_s)
+        raft = parts.raft
+        self._take_requests(raft)
+        raft.step(self._settings.timing.heartbeat_s)
         now = time.monotonic()
         if now >= self._timers_due_at:
             self._timers_due_at = now + _TIMER_INTERVAL_S
@@ -246,35 +246,35 @@ class Consensus:
             parts.snapshots.tick()
         if now >= self._progress_due_at:
             self._progress_due_at = now + _PROGRESS_INTERVAL_S
-            parts.admission.note_progress()
+            parts.admission.record_progress()
         parts.install_fetched()
-        parts.note_removal()
-        self._deliver_outcomes(engine.take_outcomes())
+        parts.record_removal()
+        self._deliver_outcomes(raft.take_outcomes())
         self._publish(parts, now)
 
     def _before_wait(self, parts: Parts) -> float:
-        engine = parts.engine
-        self._deliver_outcomes(engine.take_outcomes())
-        if engine.awaits_disk:
-            return 0.0 if self._take_readers(engine) else math.inf
-        if engine.has_work() or self._inbox or self._commands or self._readers:
+        raft = parts.raft
+        self._deliver_outcomes(raft.take_outcomes())
+        if raft.awaits_disk:
+            return 0.0 if self._take_readers(raft) else math.inf
+        if raft.has_work() or self._inbox or self._commands or self._readers:
             return 0.0
         if not parts.links.is_settled:
             return self._settings.timing.poll_s
-        return engine.idle_s()
+        return raft.idle_s()
 
-    def _take_requests(self, engine: RaftNode) -> None:
+    def _take_requests(self, raft: RaftNode) -> None:
         while self._inbox:
-            self._inbox.popleft()(engine)
+            self._inbox.popleft()(raft)
         if self._commands:
             commands = [self._commands.popleft() for _ in range(len(self._commands))]
-            engine.propose_all(commands)
-        self._take_readers(engine)
+            raft.propose_all(commands)
+        self._take_readers(raft)
 
-    def _take_readers(self, engine: RaftNode) -> bool:
+    def _take_readers(self, raft: RaftNode) -> bool:
         tickets = [self._readers.popleft() for _ in range(len(self._readers))]
         if tickets:
-            engine.read(tickets)
+            raft.read(tickets)
         return bool(tickets)
 
     def _deliver_outcomes(self, outcomes: list[Outcome]) -> None:
@@ -294,14 +294,14 @@ class Consensus:
 
     def _publish(self, parts: Parts, now: float) -> None:
         # Indexes change with almost every tick, so such updates are rate-limited.
-        status_key = parts.engine.status_key()
+        status_key = parts.raft.status_key()
         if (
             status_key == self._status_key
             and now < self._published_at + self._settings.timing.status_s
         ):
             return
         self._published_at, self._status_key = now, status_key
-        if parts.engine.has_live_leader():
+        if parts.raft.has_live_leader():
             self._leader_seen_at = now
         status = _status(parts)
         if status != self._status:
@@ -311,8 +311,8 @@ class Consensus:
     def _shut_down(self, parts: Parts) -> None:
         """Fail all outstanding requests, whatever stopped the thread."""
         parts.close()
-        parts.engine.mark_stopped()
-        self._deliver_outcomes(parts.engine.take_outcomes())
+        parts.raft.mark_stopped()
+        self._deliver_outcomes(parts.raft.take_outcomes())
         unsent = [Outcome(ticket, error=NotLeaderError()) for _, ticket in self._commands]
         unsent += [Outcome(ticket, error=NotLeaderError()) for ticket in self._readers]
         if unsent:
@@ -325,35 +325,35 @@ class Consensus:
 
 
 def _status(parts: Parts) -> Status:
-    engine = parts.engine
-    configuration, learners = engine.configuration(), engine.learners()
+    raft = parts.raft
+    configuration, learners = raft.configuration(), raft.learners()
     known = [(member, True) for member in configuration.members]
     known += [(m, False) for m in learners.values() if configuration.get(m.name) is None]
-    leader = engine.leader_name()
+    leader = raft.leader_name()
     return Status(
-        name=engine.name,
+        name=raft.name,
         uuid=parts.identity.uuid,
         cluster_id=parts.identity.cluster_id,
-        role=engine.role(),
-        term=engine.term(),
+        role=raft.role(),
+        term=raft.term(),
         leader=None if leader is None else _find(leader, known),
-        ready=engine.is_ready(),
+        ready=raft.is_ready(),
         members=tuple(
             MemberStatus(
                 member=member,
                 voter=voter,
-                connected=engine.is_connected(member.name),
-                match_index=engine.match_index(member.name),
-                has_room=engine.has_disk_space(member.name),
+                connected=raft.is_connected(member.name),
+                match_index=raft.match_index(member.name),
+                has_disk_space=raft.has_disk_space(member.name),
                 problem=parts.snapshots.problem(member.name),
-                level=engine.level_of(member),
+                level=raft.level_of(member),
             )
             for member, voter in known
         ),
-        log_first_index=engine.log.first_index,
-        log_last_index=engine.log.last_index,
-        commit_index=engine.commit_index(),
-        applied_index=engine.applied_index(),
+        log_first_index=raft.log.first_index,
+        log_last_index=raft.log.last_index,
+        commit_index=raft.commit_index(),
+        applied_index=raft.applied_index(),
         level=configuration.level,
     )
 

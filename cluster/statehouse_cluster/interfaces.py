@@ -159,7 +159,7 @@ class MemberStatus:
     connected: bool
     match_index: int
     """The highest index known to be replicated; 0 unless the reporting node is the leader."""
-    has_room: bool = True
+    has_disk_space: bool = True
     """Whether its free disk space exceeds the reserve. Only the leader knows this of followers."""
     problem: str = ""
     """Why it cannot store the snapshot that it needs. Known only to the leader."""

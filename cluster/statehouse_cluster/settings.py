@@ -23,7 +23,7 @@ class Timing:
     """The election timeout is chosen at random between this and `election_max_s`. A leader that
     was heard from within this time cannot be deposed."""
     election_max_s: float = 1.6
-    hasten_max_s: float = 0.3
+    early_election_max_s: float = 0.3
     """When the leader's connection closes, a follower campaigns after a delay of 0.05 s to this."""
     prevote_retry_s: float = 0.1
     """Interval between PreVote retries."""

@@ -60,7 +60,7 @@ class Parts:
 
     settings: ClusterSettings
     identity: Identity
-    engine: RaftNode
+    raft: RaftNode
     journal: Journal
     links: PeerLinks
     snapshots: SnapshotTransfer
@@ -68,7 +68,7 @@ class Parts:
     poller: Poller
     gate: WaitGate
     wakeup: Wakeup
-    note: InstallMarker
+    marker: InstallMarker
     listener: socket.socket | None
     report: Callable[[str], None]
 
@@ -80,21 +80,21 @@ class Parts:
         """Install a downloaded snapshot, if it is still newer than the applied state."""
         fetched = self.snapshots.take_fetched()
         cluster_id = self.links.me.cluster_id
-        if fetched is None or fetched.position.index <= self.engine.applied_index():
+        if fetched is None or fetched.position.index <= self.raft.applied_index():
             return
         if not cluster_id:
             return  # The cluster that was adding this node has disconnected.
         if self.identity.cluster_id != cluster_id:
             self.update_identity(cluster_id=cluster_id)
-        self.note.write(fetched.position)
-        is_installed = self.engine.install(fetched.directory, fetched.position)
-        self.note.remove()
+        self.marker.write(fetched.position)
+        is_installed = self.raft.install(fetched.directory, fetched.position)
+        self.marker.remove()
         if is_installed:
             self.report(f"installed the snapshot at entry {fetched.position.index}")
 
-    def note_removal(self) -> None:
+    def record_removal(self) -> None:
         """Persist that this node was removed, the first time it finds out."""
-        if self.engine.removed and not self.identity.removed:
+        if self.raft.removed and not self.identity.removed:
             self.update_identity(removed=True)
             self.report("this node was removed from its cluster and no longer serves requests")
 
@@ -163,8 +163,8 @@ def identify(settings: ClusterSettings) -> Identity:
             f"{settings.name} was removed from cluster {identity.cluster_id}; to add it again, "
             "empty its data directory and start it with --join"
         )
-    if identity.old_copy:
-        raise StartupError(identity.old_copy)
+    if identity.stale_reason:
+        raise StartupError(identity.stale_reason)
     return identity
 
 
@@ -185,9 +185,9 @@ def open_disk(
     directory = settings.directory
     _require_journal(identity, directory, files)
     journal = open_journal(directory.journal, files, report=report)
-    note = InstallMarker(directory.path, files)
+    marker = InstallMarker(directory.path, files)
     bootstrap(journal, machine, Configuration(identity.bound_members))
-    reconcile(journal, machine.position(), note, report)
+    reconcile(journal, machine.position(), marker, report)
     applied = machine.position().index
     required = configuration_on_disk(journal, applied, machine.configuration()).level
     if required > settings.level:
@@ -195,9 +195,9 @@ def open_disk(
     boots = identity.boots.started(
         boot_id or secrets.token_hex(8), journal.term, journal.last_index
     )
-    identity = msgspec.structs.replace(identity, begun=True, boots=boots)
+    identity = msgspec.structs.replace(identity, has_journal=True, boots=boots)
     directory.store(identity)
-    return identity, journal, note
+    return identity, journal, marker
 
 
 def build_hello(settings: ClusterSettings, identity: Identity) -> Hello:
@@ -265,7 +265,7 @@ def _assemble(
     report: Callable[[str], None],
 ) -> Parts:
     files = settings.directory.files
-    identity, journal, note = open_disk(settings, identity, machine, files, report)
+    identity, journal, marker = open_disk(settings, identity, machine, files, report)
     poller = Poller()
     gate = WaitGate(poller)
     wakeup = Wakeup(poller, lambda: None)
@@ -289,7 +289,7 @@ def _assemble(
         report=report,
         reserve_bytes=settings.bounds.disk_reserve_bytes,
     )
-    engine = RaftNode(
+    raft = RaftNode(
         offload=partial(offload, wakeup),
         name=identity.name,
         uuid=identity.uuid,
@@ -304,11 +304,11 @@ def _assemble(
         randomness=randomness,
         level=settings.level,
     )
-    admission.engine, admission.snapshots = engine, snapshots
+    admission.raft, admission.snapshots = raft, snapshots
     parts = Parts(
         settings=settings,
         identity=identity,
-        engine=engine,
+        raft=raft,
         journal=journal,
         links=links,
         snapshots=snapshots,
@@ -316,7 +316,7 @@ def _assemble(
         poller=poller,
         gate=gate,
         wakeup=wakeup,
-        note=note,
+        marker=marker,
         listener=listener,
         report=report,
     )
@@ -347,7 +347,7 @@ def _admission(
 
 def _require_journal(identity: Identity, directory: DataDirectory, files: Files) -> None:
     """Raise StartupError if the journal, and with it the node's vote, has been lost."""
-    if identity.begun and not files.list_directory(directory.journal):
+    if identity.has_journal and not files.list_directory(directory.journal):
         raise StartupError(
             f"{directory.journal} is empty, but {identity.name} has run before: its journal is "
             f"lost. {LOST_JOURNAL_ADVICE}"

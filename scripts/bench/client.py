@@ -20,7 +20,7 @@ from typing import Any
 
 from scripts.bench import processes
 from scripts.bench.clients.interface import BlockingClient, Client
-from scripts.bench.load import Call, Window, by_tasks, by_threads
+from scripts.bench.load import Call, Window, run_in_tasks, run_in_threads
 from scripts.bench.stats import Sample, sample_of
 from scripts.bench.workloads import COMMIT, GET_AT, MIXED, REPLAY, SMALL_BYTES, Workload
 
@@ -103,10 +103,12 @@ class Bench:
                     _blocking_commit(client, workload, seed) for seed in range(workload.callers)
                 ]
                 # Blocking the event loop is fine: nothing else runs on it.
-                by_threads(calls, window)
+                run_in_threads(calls, window)
         else:
-            await by_tasks([self._call(workload, seed) for seed in range(workload.callers)], window)
-        return sample_of(workload, window.latencies_s, window.lasted_s, usage.spent())
+            await run_in_tasks(
+                [self._call(workload, seed) for seed in range(workload.callers)], window
+            )
+        return sample_of(workload, window.latencies_s, window.duration_s, usage.spent())
 
     def _call(self, workload: Workload, seed: int) -> Call:
         choose = random.Random(seed).choice
@@ -127,15 +129,15 @@ class Bench:
         events = self._job.history_events
         usage = processes.Usage(self._job.server_pids)
         usage.read()
-        began_s = time.perf_counter()
+        started_s = time.perf_counter()
         read_bytes = await self._client.replay(events)
-        lasted_s = time.perf_counter() - began_s
+        duration_s = time.perf_counter() - started_s
         usage.read()
         if read_bytes != events * SMALL_BYTES:
             raise RuntimeError(
                 f"the replay of {events} events returned {read_bytes} bytes of values"
             )
-        return sample_of(workload, [], lasted_s, usage.spent(), count=events)
+        return sample_of(workload, [], duration_s, usage.spent(), count=events)
 
 
 def _blocking_commit(client: BlockingClient, workload: Workload, seed: int) -> Any:

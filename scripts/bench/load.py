@@ -35,7 +35,7 @@ class Window:
     latencies_s: list[float] = field(default_factory=list)
 
     @property
-    def lasted_s(self) -> float:
+    def duration_s(self) -> float:
         return self.closed_s - self.opened_s
 
     def run(self) -> Iterator[float]:
@@ -52,7 +52,7 @@ class Window:
         self.is_finished = True
 
 
-async def by_tasks(calls: list[Call], window: Window) -> None:
+async def run_in_tasks(calls: list[Call], window: Window) -> None:
     """Repeat each call in its own task; the first error cancels all of them."""
 
     async def timer() -> None:
@@ -73,7 +73,7 @@ async def _call_repeatedly(call: Call, window: Window) -> None:
             window.latencies_s.append(time.perf_counter() - started_s)
 
 
-def by_threads(calls: list[BlockingCall], window: Window) -> None:
+def run_in_threads(calls: list[BlockingCall], window: Window) -> None:
     """Repeat each call in its own thread; raise the first error after all have stopped."""
     errors: list[Exception] = []
 

@@ -44,12 +44,12 @@ def _file_system(directory: Path) -> str:
 
 def _sync_us(directory: Path) -> float:
     probe = directory / "sync"
-    took_us = []
+    durations_us = []
     with probe.open("wb", buffering=0) as file:
         for _ in range(SYNCS):
             file.write(bytes(SYNC_BYTES))
-            began_ns = time.perf_counter_ns()
+            started_ns = time.perf_counter_ns()
             os.fdatasync(file.fileno())
-            took_us.append((time.perf_counter_ns() - began_ns) / 1000)
+            durations_us.append((time.perf_counter_ns() - started_ns) / 1000)
     probe.unlink()
-    return median(took_us)
+    return median(durations_us)

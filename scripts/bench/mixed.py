@@ -106,9 +106,9 @@ def measure(address: str, *, measure_s: float, watchers: int = 1000) -> Iterator
     run_concurrently(address, _WRITER, Load("list", 150), measure_s=measure_s)
     yield BoundCheck("errors of 150 readers and a writer", 0, 0, "")
     for kind in _INTERFERING_KINDS:
-        (alone,) = run_concurrently(address, _GET, measure_s=measure_s)
+        (baseline,) = run_concurrently(address, _GET, measure_s=measure_s)
         concurrent, _ = run_concurrently(address, _GET, Load(kind), measure_s=measure_s)
-        description = f"get, p99.9, with one {kind} (alone: {alone.p999_ms:.1f} ms)"
+        description = f"get, p99.9, with one {kind} (alone: {baseline.p999_ms:.1f} ms)"
         yield BoundCheck(description, concurrent.p999_ms, 100, " ms")
 
 
@@ -126,7 +126,7 @@ def _lists_with_a_writer(address: str, measure_s: float) -> Iterator[BoundCheck]
 def _writers_with(
     address: str, other: Load, bound: float, measure_s: float
 ) -> Iterator[BoundCheck]:
-    (alone,) = run_concurrently(address, _WRITERS, measure_s=measure_s)
+    (baseline,) = run_concurrently(address, _WRITERS, measure_s=measure_s)
     concurrent, _ = run_concurrently(address, _WRITERS, other, measure_s=measure_s)
-    ratio = concurrent.per_second / alone.per_second
+    ratio = concurrent.per_second / baseline.per_second
     yield BoundCheck(f"throughput of 16 writers with {other}", ratio, bound, "x", at_least=True)

@@ -21,7 +21,7 @@ from typing import Any
 import grpc
 from statehouse_proto.v2 import state_pb2
 
-from scripts.bench.load import Call, Window, by_tasks
+from scripts.bench.load import Call, Window, run_in_tasks
 from statehouse import AsyncStatehouse
 
 FEW, MANY, OTHER = "few keys", "many keys", "other"
@@ -52,7 +52,7 @@ class LoadResult:
     worst_ms: float
 
 
-def report(latencies_s: list[float], lasted_s: float) -> LoadResult:
+def report(latencies_s: list[float], duration_s: float) -> LoadResult:
     """Summarize a window; all zeros if no call completed in it."""
     ordered = sorted(latencies_s) or [0.0]
 
@@ -60,7 +60,7 @@ def report(latencies_s: list[float], lasted_s: float) -> LoadResult:
         return ordered[min(int(share * len(ordered)), len(ordered) - 1)] * 1000
 
     quantiles = [quantile_ms(share) for share in (0.5, 0.999, 1)]
-    return LoadResult(len(latencies_s), len(latencies_s) / lasted_s, *quantiles)
+    return LoadResult(len(latencies_s), len(latencies_s) / duration_s, *quantiles)
 
 
 # -- The calls; `number` identifies the caller
@@ -134,7 +134,7 @@ async def _repeat(address: str, load: Load, window: Window) -> None:
         calls: list[Call] = [
             partial(_CALLS[load.kind], client, number) for number in range(load.callers)
         ]
-        await by_tasks(calls, window)
+        await run_in_tasks(calls, window)
 
 
 async def _watch(address: str, load: Load, window: Window) -> None:
@@ -185,7 +185,7 @@ async def run(job: dict[str, Any]) -> None:
     load, window = Load(**job["load"]), Window(job["warm_up_s"], job["measure_s"])
     workload = _watch if load.kind == "watch" else _repeat
     await workload(job["address"], load, window)
-    print(json.dumps(asdict(report(window.latencies_s, window.lasted_s))), flush=True)
+    print(json.dumps(asdict(report(window.latencies_s, window.duration_s))), flush=True)
 
 
 if __name__ == "__main__":

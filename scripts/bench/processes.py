@@ -66,7 +66,7 @@ class Usage:
     def spent(self) -> CpuUsage:
         """Return the CPU time by consumer."""
         first, last = self._readings[0], self._readings[-1]
-        lasted_s, client_s, server_s, busy_s = map(sub, last, first)
-        available_s = lasted_s * (os.cpu_count() or 1)
+        duration_s, client_s, server_s, busy_s = map(sub, last, first)
+        available_s = duration_s * (os.cpu_count() or 1)
         # The kernel counts in ticks, so the difference can be slightly negative.
         return CpuUsage(client_s, server_s, max(0.0, busy_s - client_s - server_s) / available_s)

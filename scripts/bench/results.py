@@ -32,16 +32,16 @@ class Results:
     machine: dict[str, str]
     settings: dict[str, str]
     systems: dict[str, System] = field(default_factory=dict)
-    left_out: dict[str, str] = field(default_factory=dict)
+    skipped: dict[str, str] = field(default_factory=dict)
     samples: dict[str, list[Sample]] = field(default_factory=dict)
     """Per system, in round order."""
     failovers_s: dict[str, dict[str, list[float]]] = field(default_factory=dict)
     """Seconds without commits for each failover, by failure mode and system."""
 
-    def others(self) -> Spread | None:
+    def background_cpu(self) -> Spread | None:
         """Return the fraction of CPU that unrelated processes used during measurements."""
         shares = [
-            sample.others
+            sample.background_cpu
             for samples_of_system in self.samples.values()
             for sample in samples_of_system
         ]
@@ -85,6 +85,7 @@ class Results:
             for name, samples_of_system in self.samples.items()
         }
         document = {"format": FORMAT, **asdict(self), "samples": samples}
+        document["left_out"] = document.pop("skipped")
         lines = _INNERMOST.sub(
             lambda item: " ".join(item[0].split()), json.dumps(document, indent=1)
         )
@@ -103,7 +104,7 @@ class Results:
             machine=document["machine"],
             settings=document["settings"],
             systems={name: System(**item) for name, item in document["systems"].items()},
-            left_out=document["left_out"],
+            skipped=document["left_out"],
             samples={
                 name: [Sample.from_dict(item) for item in samples_of_system]
                 for name, samples_of_system in document["samples"].items()

@@ -50,10 +50,10 @@ def run(
 ) -> None:
     """Run all rounds and add their samples to the results."""
     for number, system in turns(list(servers), plan.rounds):
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         samples = _turn(system, servers[system], plan, history_exists=number > 0)
         results.samples.setdefault(system, []).extend(samples)
-        elapsed_s = time.monotonic() - began_s
+        elapsed_s = time.monotonic() - started_s
         log(f"round {number + 1} of {plan.rounds}: {system}, {elapsed_s:.0f} s")
 
 

@@ -71,10 +71,10 @@ class Thread:
     def step(self, saver: Any) -> float:
         """Run one graph step and return its latency in milliseconds."""
         arguments = self.next(saver)
-        began_s = time.perf_counter()
+        started_s = time.perf_counter()
         self.config = saver.put(*arguments)
         saver.put_writes(self.config, self.writes, "task")
-        return (time.perf_counter() - began_s) * 1000
+        return (time.perf_counter() - started_s) * 1000
 
     async def steps(self, saver: Any, count: int) -> None:
         """Run `count` steps sequentially."""
@@ -106,9 +106,9 @@ def steps(database: str, nodes: int) -> Iterator[tuple[float, float]]:
 
 async def rates(savers: list[Any]) -> float:
     """Return the steps per second of one concurrent thread per saver."""
-    began_s = time.perf_counter()
+    started_s = time.perf_counter()
     await asyncio.gather(*[Thread().steps(saver, TASK_STEPS) for saver in savers])
-    return len(savers) * TASK_STEPS / (time.perf_counter() - began_s)
+    return len(savers) * TASK_STEPS / (time.perf_counter() - started_s)
 
 
 async def tasks(database: str, nodes: int) -> list[tuple[float, float, float]]:

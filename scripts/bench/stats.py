@@ -13,6 +13,8 @@ from scripts.bench.workloads import Workload
 RATE = "per_s"
 P50 = "p50_ms"
 P99 = "p99_ms"
+_SAVED_NAMES = {"duration_s": "lasted_s", "background_cpu": "others"}
+"""The fields that have another name in saved results."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,31 +23,30 @@ class Sample:
 
     workload: Workload
     count: int
-    lasted_s: float
+    duration_s: float
     p50_ms: float | None
     p99_ms: float | None
     client_us: float
     """Client CPU time per operation."""
     server_us: float
     """CPU time of all server processes per operation."""
-    others: float
+    background_cpu: float
     """Fraction of the machine's CPU used by unrelated processes."""
 
     @property
     def per_s(self) -> float:
-        return self.count / self.lasted_s
+        return self.count / self.duration_s
 
     def to_dict(self) -> dict[str, Any]:
         """Return a flat dict of the workload's fields and the measurements."""
-        row = asdict(self)
+        row = {_SAVED_NAMES.get(name, name): value for name, value in asdict(self).items()}
         return {**row.pop("workload"), **row}
 
     @classmethod
     def from_dict(cls, row: dict[str, Any]) -> Sample:
         """The inverse of `to_dict`."""
-        names = {field.name for field in fields(Workload)}
-        workload = Workload(**{name: value for name, value in row.items() if name in names})
-        return cls(workload, **{name: value for name, value in row.items() if name not in names})
+        workload = Workload(**{field.name: row[field.name] for field in fields(Workload)})
+        return cls(workload, *(row[_SAVED_NAMES.get(f.name, f.name)] for f in fields(cls)[1:]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +55,7 @@ class CpuUsage:
 
     client_s: float
     server_s: float
-    others: float
+    background_cpu: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +70,7 @@ class Spread:
 def sample_of(
     workload: Workload,
     latencies_s: Sequence[float],
-    lasted_s: float,
+    duration_s: float,
     spent: CpuUsage,
     *,
     count: int | None = None,
@@ -80,17 +81,17 @@ def sample_of(
     """
     responses = len(latencies_s) if count is None else count
     if responses == 0:
-        raise ValueError(f"{workload}: no response in {lasted_s:.1f} s")
+        raise ValueError(f"{workload}: no response in {duration_s:.1f} s")
     ordered = sorted(latencies_s)
     return Sample(
         workload,
         responses,
-        round(lasted_s, 4),
+        round(duration_s, 4),
         _milliseconds(ordered, 0.50),
         _milliseconds(ordered, 0.99),
         round(spent.client_s / responses * 1e6, 1),
         round(spent.server_s / responses * 1e6, 1),
-        round(spent.others, 3),
+        round(spent.background_cpu, 3),
     )
 
 

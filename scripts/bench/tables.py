@@ -92,8 +92,8 @@ def failovers(results: Results) -> str:
     rows = [["the leader", "system", "median", "all, in seconds"]]
     for loss, by_system in results.failovers_s.items():
         for system, all_s in by_system.items():
-            each = ", ".join(f"{seconds:.2f}" for seconds in all_s)
-            rows.append([loss, NAMES[system], f"{median(all_s):.2f} s", each])
+            formatted = ", ".join(f"{seconds:.2f}" for seconds in all_s)
+            rows.append([loss, NAMES[system], f"{median(all_s):.2f} s", formatted])
     return _table(rows)
 
 
@@ -103,10 +103,10 @@ def context(results: Results) -> str:
         [NAMES[name], f"{system.version}: {system.setup}"]
         for name, system in results.systems.items()
     ]
-    rows += [[NAMES[name], f"skipped: {reason}"] for name, reason in results.left_out.items()]
+    rows += [[NAMES[name], f"skipped: {reason}"] for name, reason in results.skipped.items()]
     rows += [[name, value] for name, value in (results.machine | results.settings).items()]
-    if (others := results.others()) is not None:
-        used = f"used {others.median:.0%} of the CPUs, at most {others.high:.0%}"
+    if (background := results.background_cpu()) is not None:
+        used = f"used {background.median:.0%} of the CPUs, at most {background.high:.0%}"
         rows.append(["other processes", used])
     return _table(rows)
 

@@ -71,10 +71,12 @@ def _report(directory: Path) -> dict[str, Any]:
 
 def _violations(report: dict[str, Any], arguments: argparse.Namespace) -> list[str]:
     violations = [str(violation) for violation in report["violations"]]
-    for what in ("faults", "operations"):
-        done, wanted = report.get(what, 0), getattr(arguments, f"{what}_min")
-        if done < wanted:
-            violations.append(f"insufficient coverage: {done} {what}, at least {wanted} required")
+    for counter in ("faults", "operations"):
+        count, minimum = report.get(counter, 0), getattr(arguments, f"{counter}_min")
+        if count < minimum:
+            violations.append(
+                f"insufficient coverage: {count} {counter}, at least {minimum} required"
+            )
     return violations
 
 

@@ -62,8 +62,8 @@ def main() -> int:
     for violation in outcome.violations:
         print(f"VIOLATION: {violation}")
     if outcome.violations:
-        wanted = "--all" if arguments.all else f"--points {arguments.points}"
-        print(f"reproduce: scripts/faults/crashpoints.py {wanted} --seed {seed}")
+        selection = "--all" if arguments.all else f"--points {arguments.points}"
+        print(f"reproduce: scripts/faults/crashpoints.py {selection} --seed {seed}")
         print(f"artifacts: {directory}")
     elif arguments.directory is None:
         shutil.rmtree(directory)

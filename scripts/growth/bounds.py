@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from scripts.growth.clusters import Join
 from scripts.growth.interference import BackupImpact, ReplayImpact
 from scripts.growth.overheads import Overheads
-from scripts.growth.starting import Start
+from scripts.growth.startup import Start
 from scripts.growth.trimming import TrimImpact
 
 COST_FACTOR_MAX = 1.5
@@ -15,7 +15,7 @@ START_S_MAX = 5.0
 CLI_CPU_MS_MAX = 800.0
 SCRAPE_CPU_MS_MAX = 5.0
 IDLE_MEMORY_MIB_MAX = 250.0
-SLOWED_MAX = 0.30
+SLOWDOWN_MAX = 0.30
 JOIN_MEGABYTES_PER_SECOND_MIN = 50.0
 BACKUP_S_MAX = 60.0
 ELECTION_S = 1.0
@@ -45,12 +45,12 @@ def overheads(result: Overheads) -> Iterator[str]:
 
 def slowdown(result: ReplayImpact | BackupImpact | TrimImpact) -> float:
     """Return the fraction of commit throughput lost to a concurrent operation."""
-    return 1 - result.concurrent / result.alone
+    return 1 - result.concurrent / result.baseline
 
 
-def slowed(what: str, result: ReplayImpact | BackupImpact | TrimImpact) -> Iterator[str]:
-    if slowdown(result) > SLOWED_MAX:
-        yield f"{what} slowed commits by {slowdown(result):.0%}, more than {SLOWED_MAX:.0%}"
+def slowed(operation: str, result: ReplayImpact | BackupImpact | TrimImpact) -> Iterator[str]:
+    if slowdown(result) > SLOWDOWN_MAX:
+        yield f"{operation} slowed commits by {slowdown(result):.0%}, more than {SLOWDOWN_MAX:.0%}"
 
 
 def backup(result: BackupImpact) -> Iterator[str]:

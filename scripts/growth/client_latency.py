@@ -9,7 +9,7 @@ from statistics import median
 from typing import NamedTuple
 
 from scripts.growth.costs import agent_with
-from scripts.growth.writing import Writer
+from scripts.growth.workload import Writer
 from statehouse import Statehouse
 
 _CALLS = 400
@@ -48,16 +48,16 @@ def measure(address: str) -> Latencies:
 def _median_us(call: Callable[[], object]) -> float:
     spent_s = []
     for _ in range(_CALLS):
-        began = time.perf_counter()
+        started_s = time.perf_counter()
         call()
-        spent_s.append(time.perf_counter() - began)
+        spent_s.append(time.perf_counter() - started_s)
     return median(spent_s) * 1e6
 
 
 def _replay_us(replay: Callable[[], int]) -> float:
     spent_s = []
     for _ in range(5):
-        began = time.perf_counter()
+        started_s = time.perf_counter()
         events = replay()
-        spent_s.append((time.perf_counter() - began) / events)
+        spent_s.append((time.perf_counter() - started_s) / events)
     return median(spent_s) * 1e6

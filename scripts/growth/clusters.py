@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 from statehouse.testing import LocalCluster
 
-from scripts.growth.growing import grow
+from scripts.growth.populate import grow
 from scripts.growth.processes import tree_bytes
-from scripts.growth.starting import start
-from scripts.growth.writing import VALUE_BYTES
+from scripts.growth.startup import start
+from scripts.growth.workload import VALUE_BYTES
 from statehouse import Statehouse
 
 _PROBE_INTERVAL_S = 0.02
@@ -74,12 +74,12 @@ def join(cluster: LocalCluster, number: int) -> Join:
         before = client.cluster.status().term
         probe = _LatencyProbe(client)
         probe.start()
-        began, snapshot_s = time.monotonic(), 0.0
+        started_s, snapshot_s = time.monotonic(), 0.0
         total_bytes = 0
         for step in client.cluster.add_member(address):
             total_bytes = max(total_bytes, step.bytes_total)
             if step.phase == "snapshot":
-                snapshot_s = time.monotonic() - began
+                snapshot_s = time.monotonic() - started_s
         silence_s = probe.stop()
         terms = client.cluster.status().term - before
     total_bytes = total_bytes or tree_bytes(cluster.node(number).data / "state")
@@ -97,9 +97,9 @@ class _LatencyProbe(threading.Thread):
 
     def run(self) -> None:
         while not self._stopped.wait(_PROBE_INTERVAL_S):
-            began = time.monotonic()
+            started_s = time.monotonic()
             self._client.get_state("probe", "nothing")
-            self._longest_s = max(self._longest_s, time.monotonic() - began)
+            self._longest_s = max(self._longest_s, time.monotonic() - started_s)
 
     def stop(self) -> float:
         self._stopped.set()

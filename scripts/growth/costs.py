@@ -17,7 +17,7 @@ from statehouse_server.core.model import Committed
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.views import StateView
 
-from scripts.growth.writing import AGENTS, NAMESPACE, Writer, agent_name
+from scripts.growth.workload import AGENTS, NAMESPACE, Writer, agent_name
 
 _ROUNDS = 7
 _READS_PER_ROUND = 1000

@@ -24,7 +24,7 @@ from tests.helpers.waiting import eventually
 class ReplayImpact(NamedTuple):
     """Commits per second without and with a concurrent replay, and replayed events per second."""
 
-    alone: float
+    baseline: float
     concurrent: float
     silence_ms: float
     """The longest gap between commits during the replay."""
@@ -63,21 +63,21 @@ def load(cluster: LocalCluster, callers: int, seconds: float) -> LoadResult:
 def measure(cluster: LocalCluster, *, callers: int, seconds: float, rounds: int) -> ReplayImpact:
     """Measure a commit load while the leader serves full replays."""
     leader = _leader(cluster)
-    alone, concurrent, silences, events = [], [], [], []
+    baseline, concurrent, silences, events = [], [], [], []
     for _ in range(rounds):
-        alone.append(load(cluster, callers, seconds).commits_per_second)
+        baseline.append(load(cluster, callers, seconds).commits_per_second)
         with _replaying(cluster.node(leader).client_address) as replayed:
             result = load(cluster, callers, seconds)
         concurrent.append(result.commits_per_second)
         silences.append(result.silence_ms)
         events.append(replayed[0])
-    return ReplayImpact(median(alone), median(concurrent), max(silences), median(events))
+    return ReplayImpact(median(baseline), median(concurrent), max(silences), median(events))
 
 
 class BackupImpact(NamedTuple):
     """Commits per second without and with a concurrent backup, and its size and duration."""
 
-    alone: float
+    baseline: float
     concurrent: float
     silence_ms: float
     """The longest gap between commits during the backup."""
@@ -87,23 +87,23 @@ class BackupImpact(NamedTuple):
 
 def back_up(cluster: LocalCluster, file: Path, callers: int) -> BackupImpact:
     """Measure a commit load repeatedly while `statehousectl backup` runs."""
-    alone = load(cluster, callers, 5.0).commits_per_second
+    baseline = load(cluster, callers, 5.0).commits_per_second
     url = cluster.node(_leader(cluster)).client_address
-    began = time.monotonic()
+    started_s = time.monotonic()
     command = [sys.executable, "-m", "statehouse.cli", "--url", url, "backup", str(file)]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
     loads = []
     while process.poll() is None:
         loads.append(load(cluster, callers, 2.0))
-        seconds = time.monotonic() - began
+        seconds = time.monotonic() - started_s
     if process.returncode:
         raise RuntimeError("the backup failed; see its error above")
     size_bytes = file.stat().st_size
     file.unlink()
-    alone = (alone + load(cluster, callers, 5.0).commits_per_second) / 2
+    baseline = (baseline + load(cluster, callers, 5.0).commits_per_second) / 2
     concurrent = median(run.commits_per_second for run in loads)
     silence_ms = max(run.silence_ms for run in loads)
-    return BackupImpact(alone, concurrent, silence_ms, size_bytes / 1e6, seconds)
+    return BackupImpact(baseline, concurrent, silence_ms, size_bytes / 1e6, seconds)
 
 
 def _leader(cluster: LocalCluster) -> int:

@@ -19,7 +19,7 @@ import grpc
 from statehouse_proto.services import STATE_SERVICE, methods
 from statehouse_proto.v2 import state_pb2
 
-from scripts.growth.writing import NAMESPACE, Writer, value_of
+from scripts.growth.workload import NAMESPACE, Writer, value_of
 
 _EXCHANGE = methods(STATE_SERVICE)["Exchange"].path
 _GET = methods(STATE_SERVICE)["Get"].path

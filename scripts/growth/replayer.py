@@ -15,7 +15,7 @@ import grpc
 from statehouse_proto.services import STATE_SERVICE, methods
 from statehouse_proto.v2 import state_pb2
 
-from scripts.growth.writing import NAMESPACE
+from scripts.growth.workload import NAMESPACE
 
 _REPLAY = methods(STATE_SERVICE)["Replay"].path
 
@@ -23,7 +23,7 @@ _REPLAY = methods(STATE_SERVICE)["Replay"].path
 def main(address: str) -> None:
     stopped = threading.Event()
     threading.Thread(target=lambda: (sys.stdin.read(), stopped.set()), daemon=True).start()
-    events, began = 0, time.monotonic()
+    events, started_s = 0, time.monotonic()
     with grpc.insecure_channel(address) as channel:
         start = channel.unary_stream(_REPLAY)
         request = state_pb2.ReplayRequest(namespace=NAMESPACE).SerializeToString()
@@ -36,7 +36,7 @@ def main(address: str) -> None:
                 if stopped.is_set():
                     stream.cancel()
                     break
-    print(events / (time.monotonic() - began))
+    print(events / (time.monotonic() - started_s))
 
 
 if __name__ == "__main__":

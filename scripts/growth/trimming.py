@@ -10,7 +10,7 @@ from statehouse.testing import LocalCluster
 
 from scripts.growth.interference import load
 from scripts.growth.processes import tree_bytes
-from scripts.growth.writing import Writer, agent_name
+from scripts.growth.workload import Writer, agent_name
 from statehouse import Statehouse
 from tests.helpers.waiting import eventually
 
@@ -29,7 +29,7 @@ class Heartbeats(Writer):
 class TrimImpact(NamedTuple):
     """Commits per second without and with concurrent trimming, and what was trimmed."""
 
-    alone: float
+    baseline: float
     concurrent: float
     silence_ms: float
     """The longest gap between commits during trimming."""
@@ -47,10 +47,10 @@ def measure(cluster: LocalCluster, *, callers: int, seconds: float, rounds: int)
     """Alternate between load alone and load with trimming, then finish trimming without load."""
     state = cluster.node(1).data / "state"
     size_bytes = tree_bytes(state)
-    alone, concurrent, silences = [], [], []
+    baseline, concurrent, silences = [], [], []
     with cluster.client(timeout=60) as client:
         for _ in range(rounds):
-            alone.append(load(cluster, callers, seconds).commits_per_second)
+            baseline.append(load(cluster, callers, seconds).commits_per_second)
             client.set_retention(agents=_AGENT, versions=1)
             result = load(cluster, callers, seconds)
             client.delete_retention(agents=_AGENT)
@@ -58,16 +58,16 @@ def measure(cluster: LocalCluster, *, callers: int, seconds: float, rounds: int)
             silences.append(result.silence_ms)
         events = _trimmed(client) / rounds / seconds
         log = cluster.node(1).log
-        count, began = log.read_bytes().count(_RECLAIMED), time.monotonic()
+        count, started_s = log.read_bytes().count(_RECLAIMED), time.monotonic()
         client.set_retention(agents=_AGENT, versions=1)
         eventually(
             lambda: log.read_bytes().count(_RECLAIMED) > count,
             timeout_s=_WAIT_S,
             description="disk space to be reclaimed",
         )
-    took_s = time.monotonic() - began
-    measurements = max(silences), events, took_s, size_bytes / 1e6, tree_bytes(state) / 1e6
-    return TrimImpact(median(alone), median(concurrent), *measurements)
+    duration_s = time.monotonic() - started_s
+    measurements = max(silences), events, duration_s, size_bytes / 1e6, tree_bytes(state) / 1e6
+    return TrimImpact(median(baseline), median(concurrent), *measurements)
 
 
 def _trimmed(client: Statehouse) -> int:

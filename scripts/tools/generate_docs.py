@@ -33,8 +33,8 @@ This page is generated from `core/limits.py` by `scripts/tools/generate_docs.py`
 def limits_page(source: str) -> str:
     """Render the limits page from the source of core/limits.py."""
     rows = [
-        f"| `{name.lower()}` | {in_words(name, value)} | {meaning} |"
-        for name, value, meaning in declared_limits(source)
+        f"| `{name.lower()}` | {format_limit(name, value)} | {description} |"
+        for name, value, description in declared_limits(source)
     ]
     return HEADER + "\n".join(rows) + "\n"
 
@@ -67,7 +67,7 @@ def _docstring(name: str, statement: ast.stmt | None) -> str:
     raise SystemExit(f"core/limits.py: {name} needs a docstring that states its unit")
 
 
-def in_words(name: str, value: int) -> str:
+def format_limit(name: str, value: int) -> str:
     """Format a value with thousands separators and, for sizes and durations, a larger unit."""
     if "_BYTES" in name:
         units = [(1024**3, "GiB"), (1024**2, "MiB"), (1024, "KiB")]

@@ -73,9 +73,9 @@ def settings(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def load(file: Path | None, flags: Mapping[str, object]) -> config.Effective:
     """Load the effective settings. An invalid setting exits with code 1."""
-    given = {name: value for name, value in flags.items() if value is not None}
+    passed = {name: value for name, value in flags.items() if value is not None}
     try:
-        return config.load(given, os.environ, file)
+        return config.load(passed, os.environ, file)
     except config.ConfigError as error:
         raise click.ClickException(str(error)) from None
 
@@ -260,7 +260,7 @@ def _sole_member(settings: config.NodeConfig) -> dict[str, Any]:
 
 
 def _described(settings: config.NodeConfig, cluster: force_new_cluster.NewCluster) -> str:
-    then = (
+    next_step = (
         ", then add members with empty data directories."
         if settings.peer_address
         else ". It has no peer address, so members cannot be added; to allow that, create it "
@@ -270,7 +270,7 @@ def _described(settings: config.NodeConfig, cluster: force_new_cluster.NewCluste
         f"{settings.data_dir.absolute()} holds {settings.name}, the only member of the new cluster "
         f"{cluster.cluster_id}, up to commit {_format_head(cluster.head)}\n"
         f"Its fencing tokens have epoch {cluster.epoch}: keep that for --after-epoch next time.\n"
-        f"Start {settings.name} with these settings{then}"
+        f"Start {settings.name} with these settings{next_step}"
     )
 
 

@@ -46,7 +46,7 @@ from statehouse_server.core import limits
 from statehouse_server.core.feature_levels import FEATURE_LEVEL, PEER_LEVEL_MIN
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.node.monitor import Monitor
-from statehouse_server.node.monitoring.http import Admits, HttpServer
+from statehouse_server.node.monitoring.http import Authenticator, HttpServer
 from statehouse_server.node.node import Node
 from statehouse_server.rpc.server import BindError, RpcServer
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
@@ -69,7 +69,7 @@ def git_sha() -> str:
     return os.environ.get("GIT_SHA", "").strip() or "unknown"
 
 
-EXIT_REFUSED = 1
+EXIT_STARTUP_FAILED = 1
 EXIT_FAULT = 70
 EXIT_TRY_LATER = 75
 
@@ -123,7 +123,7 @@ def main(file: Path | None, print_config: bool, parent_pid: int | None, **flags:
 
     Precedence of settings: flag, environment variable, configuration file, default.
     """
-    given = {name: value for name, value in flags.items() if value is not None}
+    passed = {name: value for name, value in flags.items() if value is not None}
     context = click.get_current_context()
     command = context.invoked_subcommand
     if command is not None:
@@ -131,7 +131,7 @@ def main(file: Path | None, print_config: bool, parent_pid: int | None, **flags:
             raise click.UsageError(f"options must come after the command {command}")
         return
     try:
-        effective = config.load(given, os.environ, file)
+        effective = config.load(passed, os.environ, file)
     except config.ConfigError as error:
         _fail(str(error))
     if print_config:
@@ -160,7 +160,7 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
     if port is None:
         return
     bound_address = addresses.Address(address.host, port)
-    http = await _bind_http(settings.http_listen, certificates, server.knows)
+    http = await _bind_http(settings.http_listen, certificates, server.is_authenticated)
     if settings.log_format == "text":
         click.echo(banner(settings, str(bound_address), version(), git_sha()), nl=False)
     clock = process.Clock()
@@ -267,7 +267,9 @@ async def _bind(
 
 
 async def _bind_http(
-    listen: str, certificates: NodeCertificates | None = None, admits: Admits | None = None
+    listen: str,
+    certificates: NodeCertificates | None = None,
+    authenticate: Authenticator | None = None,
 ) -> HttpServer | None:
     """Bind the port for probes and metrics, if one is configured.
 
@@ -279,7 +281,7 @@ async def _bind_http(
     if certificates is None or addresses.is_local(listen):
         http = HttpServer()
     else:
-        http = HttpServer(certificates.web_context, admits)
+        http = HttpServer(certificates.web_context, authenticate)
     try:
         port = await http.bind(address.host, address.port)
     except OSError as error:
@@ -375,7 +377,7 @@ def exit_code_of(error: BaseException) -> int:
         ):
             return EXIT_TRY_LATER
         cause = cause.__cause__
-    return EXIT_REFUSED
+    return EXIT_STARTUP_FAILED
 
 
 def _describe_error(error: Exception, settings: NodeConfig) -> str:
@@ -386,7 +388,7 @@ def _describe_error(error: Exception, settings: NodeConfig) -> str:
     return f"{text}; free space on the disk of {settings.data_dir}" if full else text
 
 
-def _fail(message: str, code: int = EXIT_REFUSED) -> NoReturn:
+def _fail(message: str, code: int = EXIT_STARTUP_FAILED) -> NoReturn:
     _print_error(message)
     sys.exit(code)
 

@@ -20,7 +20,7 @@ _SWITCH_S = 0.001
 Python's default of 5 ms a busy event loop delays every commit."""
 _YOUNG_OBJECTS_MAX = 20_000
 """Allocations between garbage collections; Python's default is 700."""
-_BACK_US_MAX = 60_000_000
+_BACKWARD_STEP_US_MAX = 60_000_000
 
 
 class Clock:
@@ -37,7 +37,7 @@ class Clock:
     def __call__(self) -> int:
         with self._lock:
             now_us = time.time_ns() // 1000
-            if not now_us < self._last_us <= now_us + _BACK_US_MAX:
+            if not now_us < self._last_us <= now_us + _BACKWARD_STEP_US_MAX:
                 self._last_us = now_us
             return self._last_us
 

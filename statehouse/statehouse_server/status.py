@@ -31,18 +31,18 @@ class Phase(Enum):
 class Event(Enum):
     """Something that happens to a node and may change its phase."""
 
-    FORMS = "forms"
-    JOINS = "joins"
-    VOTES = "votes"
+    BOOTSTRAP = "forms"
+    JOIN = "joins"
+    PROMOTE = "votes"
     REMOVED = "removed"
     STOP = "stop"
     FAULT = "fault"
 
 
 _NEXT: Mapping[Event, Phase] = {
-    Event.FORMS: Phase.FORMING,
-    Event.JOINS: Phase.JOINING,
-    Event.VOTES: Phase.SERVING,
+    Event.BOOTSTRAP: Phase.FORMING,
+    Event.JOIN: Phase.JOINING,
+    Event.PROMOTE: Phase.SERVING,
     Event.REMOVED: Phase.REMOVED,
     Event.STOP: Phase.DRAINING,
     Event.FAULT: Phase.FAILED,
@@ -51,10 +51,10 @@ _NEXT: Mapping[Event, Phase] = {
 TRANSITIONS: Mapping[Phase, Mapping[Event, Phase]] = {
     Phase.STARTING: _NEXT,
     Phase.FORMING: _NEXT,
-    Phase.JOINING: {**_NEXT, Event.FORMS: Phase.JOINING},
-    Phase.SERVING: {**_NEXT, Event.FORMS: Phase.SERVING, Event.JOINS: Phase.SERVING},
+    Phase.JOINING: {**_NEXT, Event.BOOTSTRAP: Phase.JOINING},
+    Phase.SERVING: {**_NEXT, Event.BOOTSTRAP: Phase.SERVING, Event.JOIN: Phase.SERVING},
     # The entry that removed this node may be lost in an election: then it votes again.
-    Phase.REMOVED: {**_NEXT, Event.FORMS: Phase.REMOVED, Event.JOINS: Phase.REMOVED},
+    Phase.REMOVED: {**_NEXT, Event.BOOTSTRAP: Phase.REMOVED, Event.JOIN: Phase.REMOVED},
     Phase.DRAINING: {**dict.fromkeys(Event, Phase.DRAINING), Event.FAULT: Phase.FAILED},
     Phase.FAILED: dict.fromkeys(Event, Phase.FAILED),
 }
@@ -66,7 +66,7 @@ def next_phase(phase: Phase, event: Event) -> Phase:
     return TRANSITIONS[phase][event]
 
 
-def can_answer(phase: Phase, *, leader_known: bool) -> bool:
+def can_serve(phase: Phase, *, leader_known: bool) -> bool:
     """Whether the node can serve or redirect a client. This is what health checks report."""
     return phase is Phase.SERVING and leader_known
 
@@ -91,7 +91,7 @@ class NodeStatus(Status):
     origin: Origin
     certificate_issuer: str = ""
     """The CA that signed its certificate."""
-    certificate_ends_at_us: int = 0
+    certificate_expires_at_us: int = 0
     """When its certificate expires, or 0 without one."""
 
 

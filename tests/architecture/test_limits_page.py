@@ -30,7 +30,7 @@ def test_each_limit_becomes_a_table_row():
     ],
 )
 def test_values_also_use_the_largest_exact_unit(name, value, words):
-    assert generate_docs.in_words(name, value) == words
+    assert generate_docs.format_limit(name, value) == words
 
 
 def test_limit_without_a_docstring_is_rejected():

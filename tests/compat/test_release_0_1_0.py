@@ -14,7 +14,7 @@ import msgspec
 import pytest
 from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core.codec import CodecError
-from statehouse_server.storage.files.opening import examine
+from statehouse_server.storage.files.loader import examine
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreOpenError
 

@@ -38,7 +38,7 @@ def _check_proven(view: StateView, namespace: str, agent_id: str) -> None:
         return results
 
     before = read()
-    assert not any(view.prove(namespace, agent_id))
+    assert not any(view.verify_agent(namespace, agent_id))
     assert read() == before
 
 

@@ -236,9 +236,9 @@ class Cluster:
         """
         self.settle()
         for node in self.nodes.values():
-            engine = node.consensus._require_parts().engine
-            engine._timing = SLOW_TIMING
-            engine._SyncObj__conf.leaderFallbackTimeout = SLOW_TIMING.leader_fallback_s
+            raft = node.consensus._require_parts().raft
+            raft._timing = SLOW_TIMING
+            raft._SyncObj__conf.leaderFallbackTimeout = SLOW_TIMING.leader_fallback_s
 
     def commit(self, word: str) -> int:
         """Commit the word exactly once and return its 1-based position."""

@@ -142,7 +142,7 @@ class FakeConsensus:
 
     def set_status(self, **changes):
         members = tuple(
-            MemberStatus(member, True, True, 0, has_room=member.name not in self.full)
+            MemberStatus(member, True, True, 0, has_disk_space=member.name not in self.full)
             for member in (self.me, self.other)
         )
         self._status = dataclasses.replace(self._status, members=members, **changes)

@@ -43,7 +43,7 @@ class HostileMember(Peer):
 
     def admit(self, hello: Hello) -> HelloReply:
         reply = super().admit(hello)
-        is_owner = hello.boot_asked == self.boots.current
+        is_owner = hello.boot_to_verify == self.boots.current
         if hello.purpose == "probe":
             return msgspec.structs.replace(reply, owns_boot=is_owner)
         return rejected(reply, "not-ready", "a hostile node accepts no connections")

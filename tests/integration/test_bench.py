@@ -38,7 +38,7 @@ def test_short_run_measures_everything_and_cleans_up(tmp_path):
 
 def test_saved_results_are_shown_without_measuring(tmp_path):
     file = tmp_path / "results.json"
-    results = Results({"CPUs": "2 x known"}, {}, left_out={"etcd": "not here"})
+    results = Results({"CPUs": "2 x known"}, {}, skipped={"etcd": "not here"})
     file.write_text(results.to_json())
     result = _run("--from", file)
     assert result.returncode == 0, result.stderr

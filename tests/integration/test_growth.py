@@ -6,8 +6,9 @@ import pytest
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.settings import Bounds
 
-from scripts.growth import bounds, clusters, interference, starting
-from scripts.growth.growing import bootstrapped
+from scripts.growth import bounds, clusters, interference
+from scripts.growth import startup as starting
+from scripts.growth.populate import bootstrapped
 from tests.helpers.stalls import StallDetector, retry_after_stall
 
 EVENTS = 40_000

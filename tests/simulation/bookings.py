@@ -75,8 +75,8 @@ class _Booker:
         world = self._world
         if world.is_healed:
             return
-        running = [node for node in world.nodes.values() if node.engine is not None]
-        leaders = [node for node in running if node.engine and node.engine.is_ready()]
+        running = [node for node in world.nodes.values() if node.raft is not None]
+        leaders = [node for node in running if node.raft and node.raft.is_ready()]
         if leaders:
             slot = f"{int(world.now * _SLOTS_PER_SECOND):06}"
             with self._random.choice(running).machine.view() as view:
@@ -99,7 +99,7 @@ class _Booker:
             Submission(self._world.checker.frontier, 0, codec.encode_transaction(transaction))
         )
         ticket = _Ticket(self, slot)
-        leader.requests.append(lambda engine: engine.propose_all([(command, ticket)]))
+        leader.requests.append(lambda raft: raft.propose_all([(command, ticket)]))
         leader.wake(self._world.now)
 
 

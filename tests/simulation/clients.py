@@ -101,7 +101,7 @@ class Clients:
         self._world.history.append(operation)
         self._world.checker.proposed_once(request.command)
         self._track(node, request)
-        node.requests.append(lambda engine: engine.propose_all([(request.command, request)]))
+        node.requests.append(lambda raft: raft.propose_all([(request.command, request)]))
         return request
 
     def read(self, node: SimulatedNode) -> Request:
@@ -115,13 +115,13 @@ class Clients:
             operation = Scan(client=client, called_at_ns=now_ns, prefix="")
         request = Request(self, "read", operation=operation, needed=self._world.checker.frontier)
         self._track(node, request)
-        node.reads.append(lambda engine: engine.read([request]))
+        node.reads.append(lambda raft: raft.read([request]))
         return request
 
     def change(
         self, node: SimulatedNode, kind: str, callback: Callable[[Outcome], None] | None = None
     ) -> Request:
-        """Track a membership change or transfer that the caller submits to the engine."""
+        """Track a membership change or transfer that the caller submits to Raft."""
         request = Request(self, kind, callback=callback)
         self._track(node, request)
         return request
@@ -216,7 +216,7 @@ class Clients:
 
     def _pick_node(self) -> SimulatedNode | None:
         up = [node for node in self._world.nodes.values() if node.is_up]
-        leaders = [node for node in up if node.engine is not None and node.engine.is_leader()]
+        leaders = [node for node in up if node.raft is not None and node.raft.is_leader()]
         choices = leaders if leaders and self._world.random.random() < 0.95 else up
         # Most clients wait until there is a leader.
         if not choices or (not leaders and self._world.random.random() < 0.8):

@@ -103,14 +103,12 @@ class Convergence:
     def _has_caught_up(self) -> bool:
         """Whether every member has applied nearly all of the leader's log."""
         leader = self._ready_leader()
-        if leader is None or leader.engine is None:
+        if leader is None or leader.raft is None:
             return False
-        log = leader.engine.log
+        log = leader.raft.log
         threshold = max(log.first_index, log.last_index - _LAG_ENTRIES_MAX)
-        nodes = [self._world.node_of(member) for member in leader.engine.configuration().members]
-        return all(
-            node and node.engine and node.engine.applied_index() >= threshold for node in nodes
-        )
+        nodes = [self._world.node_of(member) for member in leader.raft.configuration().members]
+        return all(node and node.raft and node.raft.applied_index() >= threshold for node in nodes)
 
     def _check_cleanup(self) -> None:
         """Check that unused snapshots are deleted and logs are within their size limit."""
@@ -131,8 +129,8 @@ class Convergence:
         deadline = self._world.now + _SETTLE_S
         while self._world.now < deadline:
             leader = self._ready_leader()
-            if leader is not None and leader.engine is not None:
-                lost = self._lost_members(leader.engine)
+            if leader is not None and leader.raft is not None:
+                lost = self._lost_members(leader.raft)
                 if not lost:
                     return
                 request = self._clients.change(leader, "rem a member")
@@ -141,8 +139,8 @@ class Convergence:
             self._world.run_until(self._world.now + 0.1)
         raise Violation(f"a lost member cannot be removed: {self._describe_nodes()}")
 
-    def _lost_members(self, engine: RaftNode) -> list[Member]:
-        members = engine.configuration().members
+    def _lost_members(self, raft: RaftNode) -> list[Member]:
+        members = raft.configuration().members
         return [member for member in members if member.uuid in self._world.lost_uuids]
 
     def _is_finished(self, request: Request) -> bool:
@@ -201,9 +199,9 @@ class Convergence:
     def _knows_a_member(self, user: User) -> bool:
         """Whether the user knows the address of any current member."""
         leader = self._ready_leader()
-        if leader is None or leader.engine is None:
+        if leader is None or leader.raft is None:
             raise Violation(f"the leader was lost: {self._describe_nodes()}")
-        members = leader.engine.configuration().members
+        members = leader.raft.configuration().members
         if not {member.client_address for member in members} & set(user.addresses):
             self._world.cover("user whose nodes were all replaced")
             return False
@@ -211,22 +209,22 @@ class Convergence:
 
     def _ready_leader(self) -> SimulatedNode | None:
         nodes = self._world.nodes.values()
-        leaders = [n for n in nodes if n.engine is not None and n.engine.is_ready()]
-        return max(leaders, key=lambda n: n.engine.term() if n.engine else 0, default=None)
+        leaders = [n for n in nodes if n.raft is not None and n.raft.is_ready()]
+        return max(leaders, key=lambda n: n.raft.term() if n.raft else 0, default=None)
 
     def _has_converged(self) -> bool:
         leader = self._ready_leader()
-        if leader is None or leader.engine is None:
+        if leader is None or leader.raft is None:
             return False
-        last = leader.engine.log.last_index
+        last = leader.raft.log.last_index
         if leader.machine.head.erasures:
             return False
-        if self._world.options.upgrades and leader.engine.configuration().level != LATEST_LEVEL:
+        if self._world.options.upgrades and leader.raft.configuration().level != LATEST_LEVEL:
             return False
-        for member in leader.engine.configuration().members:
+        for member in leader.raft.configuration().members:
             node = self._world.node_of(member)
-            engine = None if node is None else node.engine
-            if engine is None or engine.applied_index() != last or engine.log.last_index != last:
+            raft = None if node is None else node.raft
+            if raft is None or raft.applied_index() != last or raft.log.last_index != last:
                 return False
         return not self._clients.open and not self._users.busy
 
@@ -234,9 +232,9 @@ class Convergence:
 
     def _check_final_state(self) -> None:
         leader = self._ready_leader()
-        if leader is None or leader.engine is None:
+        if leader is None or leader.raft is None:
             raise Violation("the leader was lost at the end")
-        for member in leader.engine.configuration().members:
+        for member in leader.raft.configuration().members:
             node = self._world.node_of(member)
             if node is None:
                 raise Violation(f"{member.name} is a member without a disk")
@@ -273,14 +271,14 @@ class Convergence:
     def _describe_nodes(self) -> str:
         return "; ".join(
             f"{node.label} {'rejected' if node.disk.is_rejected else 'down'}"
-            if node.engine is None
-            else f"{node.label} {node.engine.role().value} t{node.engine.term()} log "
-            f"{node.engine.log.first_index}..{node.engine.log.last_index} commit "
-            f"{node.engine.commit_index()} applied {node.engine.applied_index()} of "
-            f"{sorted(node.engine.configuration().names)}"
+            if node.raft is None
+            else f"{node.label} {node.raft.role().value} t{node.raft.term()} log "
+            f"{node.raft.log.first_index}..{node.raft.log.last_index} commit "
+            f"{node.raft.commit_index()} applied {node.raft.applied_index()} of "
+            f"{sorted(node.raft.configuration().names)}"
             for node in self._world.nodes.values()
         )
 
 
-def _remove(member: Member, request: object, engine: RaftNode) -> None:
-    engine.change(Change.REMOVE, Member(member.name, "", "", ""), request)
+def _remove(member: Member, request: object, raft: RaftNode) -> None:
+    raft.change(Change.REMOVE, Member(member.name, "", "", ""), request)

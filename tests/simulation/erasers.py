@@ -67,7 +67,7 @@ class _Eraser:
 
     def _act(self) -> None:
         nodes = self._world.nodes.values()
-        leaders = [node for node in nodes if node.engine is not None and node.engine.is_ready()]
+        leaders = [node for node in nodes if node.raft is not None and node.raft.is_ready()]
         head = leaders[0].machine.head if leaders else Head()
         if head.erasures:
             # Advance the erasure with an empty command, as a real leader does.
@@ -104,7 +104,7 @@ class _Eraser:
         self._propose(leader, command, _Ticket(self, kind, secret))
 
     def _propose(self, leader: SimulatedNode, command: bytes, ticket: _Ticket | None) -> None:
-        leader.requests.append(lambda engine: engine.propose_all([(command, ticket or self)]))
+        leader.requests.append(lambda raft: raft.propose_all([(command, ticket or self)]))
         leader.wake(self._world.now)
 
     def on_outcome(self, _node: object, _outcome: Outcome) -> None:

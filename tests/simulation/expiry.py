@@ -9,7 +9,7 @@ from statehouse_server.core.apply.timers import LeaseRow
 from statehouse_server.core.model import (
     Submission,
 )
-from statehouse_server.node.expiry import LeaseClock, clock_fault, expired
+from statehouse_server.node.expiry import LeaseClock, clock_problem, expired
 
 from tests.simulation.interfaces import Node
 
@@ -25,9 +25,9 @@ class SimulatedExpiry:
         self._known: dict[bytes, LeaseRow] = {}
         self._poll_at = 0.0
 
-    def poll(self, engine: RaftNode, now: float) -> None:
+    def poll(self, raft: RaftNode, now: float) -> None:
         """Periodically propose the expiration of leases and values that are due."""
-        if not engine.is_ready():
+        if not raft.is_ready():
             self._leases = None
             return
         if now < self._poll_at:
@@ -42,12 +42,12 @@ class SimulatedExpiry:
                     self._leases.renew(key, lease, now)
             expirations = self._leases.ended(view, now)
             values = expired(view, self._node.now_us())
-        voters = sorted(engine.configuration().names)
-        if values and not clock_fault(engine.name, voters, engine.clocks_ahead_s()):
+        voters = sorted(raft.configuration().names)
+        if values and not clock_problem(raft.name, voters, raft.clocks_ahead_s()):
             expirations += values
         if expirations:
             command = codec.encode_submission(Submission(0, 0, b"", expirations=tuple(expirations)))
-            engine.propose_all([(command, self)])
+            raft.propose_all([(command, self)])
 
     def on_outcome(self, node: Node, outcome: Outcome) -> None:
         """Ignore the outcome."""

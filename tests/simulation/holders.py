@@ -109,7 +109,7 @@ class Holder:
         command = codec.encode_submission(
             Submission(self._world.checker.frontier, 0, codec.encode_transaction(transaction))
         )
-        node.requests.append(lambda engine: engine.propose_all([(command, self)]))
+        node.requests.append(lambda raft: raft.propose_all([(command, self)]))
         node.wake(self._world.now)
 
     def on_outcome(self, node: SimulatedNode, outcome: Outcome) -> None:
@@ -126,7 +126,7 @@ class Holder:
 
 
 def _is_ready_leader(node: SimulatedNode) -> bool:
-    return node.engine is not None and node.engine.is_ready()
+    return node.raft is not None and node.raft.is_ready()
 
 
 class LeaseChecker:

@@ -35,7 +35,7 @@ class Node(Protocol):
     paused: bool
     lag_s: float
     sync_s: float
-    engine: RaftNode | None
+    raft: RaftNode | None
     parts: Parts
     machine: SimulatedMachine
     disk: Any

@@ -8,7 +8,7 @@ from random import Random
 
 from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core.codec import Head
-from statehouse_server.core.model import Answer
+from statehouse_server.core.model import CommitResult
 from statehouse_server.storage.views import StateView
 
 from tests.simulation.checker import Checker
@@ -41,7 +41,7 @@ class SimulatedMachine:
 
     def apply(
         self, entries: Sequence[Entry], position: Position, configuration: bytes | None
-    ) -> list[Sequence[Answer]]:
+    ) -> list[Sequence[CommitResult]]:
         for entry in entries:
             self._checker.applied(self.name, entry)
         if configuration is not None:

@@ -59,9 +59,9 @@ class MemberFaults:
 
     def _add(self, *, seeded: bool) -> None:
         leader = self._targets.leader()
-        if leader is None or leader.engine is None or self._learner_name is not None:
+        if leader is None or leader.raft is None or self._learner_name is not None:
             return
-        configuration = leader.engine.configuration()
+        configuration = leader.raft.configuration()
         if len(configuration.members) >= _MEMBERS_MAX:
             return
         node = self._pick_waiting_node(configuration) or self._start_new_node()
@@ -71,9 +71,7 @@ class MemberFaults:
         if seeded:
             self._learner_name = node.name
             request = self._clients.change(leader, "learner")
-            leader.requests.append(
-                lambda engine: self._start_learner(leader, engine, node, request)
-            )
+            leader.requests.append(lambda raft: self._start_learner(leader, raft, node, request))
         else:
             self._change(leader, Change.ADD, node.member)
 
@@ -111,51 +109,51 @@ class MemberFaults:
         return node
 
     def _start_learner(
-        self, leader: SimulatedNode, engine: RaftNode, node: SimulatedNode, request: Request
+        self, leader: SimulatedNode, raft: RaftNode, node: SimulatedNode, request: Request
     ) -> None:
         """Add a learner and promote it once it has nearly caught up, as learner.py does."""
         del self._clients.open[request]
         try:
-            learner.begin(engine, leader.parts, node.member)
+            learner.begin(raft, leader.parts, node.member)
         except (NotLeaderError, MembershipBusyError, MembershipRejectedError):
             self._learner_name = None
             return
         deadline = self._world.now + _LEARNER_TIMEOUT_S
         self._world.at(
             self._world.now + 0.05,
-            lambda: self._poll_learner(leader, engine, node.member, deadline),
+            lambda: self._poll_learner(leader, raft, node.member, deadline),
         )
 
     def _poll_learner(
-        self, leader: SimulatedNode, engine: RaftNode, member: Member, deadline: float
+        self, leader: SimulatedNode, raft: RaftNode, member: Member, deadline: float
     ) -> None:
-        if leader.engine is not engine or member.name not in engine.learners():
+        if leader.raft is not raft or member.name not in raft.learners():
             self._learner_name = None
             return
-        matched = engine.match_index(member.name)
-        if matched > 0 and engine.log.last_index - matched <= 8:
+        matched = raft.match_index(member.name)
+        if matched > 0 and raft.log.last_index - matched <= 8:
             self._learner_name = None
 
             def on_outcome(outcome: Outcome) -> None:
                 self._world.cover("add failed" if outcome.error else "learner became a member")
-                engine.drop_learner(member.name)
+                raft.drop_learner(member.name)
 
             self._change(leader, Change.ADD, member, on_outcome)
         elif self._world.now > deadline or self._world.is_healed:
             self._learner_name = None
             self._world.cover("learner timed out")
-            engine.drop_learner(member.name)
+            raft.drop_learner(member.name)
         else:
             self._world.at(
-                self._world.now + 0.05, lambda: self._poll_learner(leader, engine, member, deadline)
+                self._world.now + 0.05, lambda: self._poll_learner(leader, raft, member, deadline)
             )
 
     def _remove(self) -> None:
         """Remove a member, preferring one that lost its disk, since it endangers the quorum."""
         leader = self._targets.leader()
-        if leader is None or leader.engine is None:
+        if leader is None or leader.raft is None:
             return
-        configuration = leader.engine.configuration()
+        configuration = leader.raft.configuration()
         names = self._lost_names(configuration) or sorted(configuration.names)
         if len(configuration.members) > 1:
             self._change(leader, Change.REMOVE, Member(self._random.choice(names), "", "", ""))
@@ -167,9 +165,9 @@ class MemberFaults:
     def _wipe(self) -> None:
         """Destroy a member's disk, and restart it with an empty one under the same name."""
         leader = self._targets.leader()
-        if leader is None or leader.engine is None or not self._can_lose_one(leader.engine):
+        if leader is None or leader.raft is None or not self._can_lose_one(leader.raft):
             return
-        member = self._random.choice(leader.engine.configuration().members)
+        member = self._random.choice(leader.raft.configuration().members)
         node = self._world.node_of(member)
         if node is None or node.host in self._swapped_hosts:
             return
@@ -195,15 +193,15 @@ class MemberFaults:
         removed = self._world.checker.removed_uuids
         hosts = {host for host, (_, disk) in self._former.items() if disk.uuid in removed}
         hosts -= self._swapped_hosts
-        if not hosts or leader is None or leader.engine is None:
+        if not hosts or leader is None or leader.raft is None:
             return
         node, successor = self._world.nodes[self._random.choice(sorted(hosts))], ""
-        if node.uuid in {member.uuid for member in leader.engine.configuration().members}:
+        if node.uuid in {member.uuid for member in leader.raft.configuration().members}:
             self._world.cover("removed disk back at its successor's address")
             successor = node.uuid
-        is_lost = self._random.random() < 0.3 and self._can_lose_one(leader.engine)
+        is_lost = self._random.random() < 0.3 and self._can_lose_one(leader.raft)
         if self._random.random() < 0.3:
-            self._copy_elsewhere(leader.engine, node)
+            self._copy_elsewhere(leader.raft, node)
         if self._random.random() < 0.5:
             for other in self._targets.up():
                 other.lose_power()
@@ -230,22 +228,22 @@ class MemberFaults:
     def _roll_back_disk(self) -> None:
         """On one call, copy a stopped member's disk. On a later one, roll back to that copy."""
         leader = self._targets.leader()
-        if leader is None or leader.engine is None or self._world.options.rocksdb:
+        if leader is None or leader.raft is None or self._world.options.rocksdb:
             return
         if self._copied is None:
-            node = self._world.node_of(self._random.choice(leader.engine.configuration().members))
+            node = self._world.node_of(self._random.choice(leader.raft.configuration().members))
             if node is not None and node.is_up:
                 node.kill()
-                known = node.parts.engine.configuration()
+                known = node.parts.raft.configuration()
                 self._copied = node, node.disk.copy_to(node), known
                 self._world.restart_later(node)
             return
         node, copy, known = self._copied
-        members = leader.engine.configuration().members
+        members = leader.raft.configuration().members
         if node.uuid != copy.uuid:
             self._copied = None
         elif _needs_current_member(known, members, node) and self._all_can_detect_rollback(
-            leader.engine, node, copy
+            leader.raft, node, copy
         ):
             self._copied = None
             self._world.cover("disk rolled back")
@@ -257,7 +255,7 @@ class MemberFaults:
             self._world.at(self._world.now + self._random.uniform(2.0, 8.0), self._remove)
 
     def _all_can_detect_rollback(
-        self, engine: RaftNode, node: SimulatedNode, copy: SimulatedDisk
+        self, raft: RaftNode, node: SimulatedNode, copy: SimulatedDisk
     ) -> bool:
         """Whether every other member has seen this node start since the copy was made.
 
@@ -265,32 +263,32 @@ class MemberFaults:
         than it can tolerate.
         """
         known = copy.identity(node.name).boots.ids
-        for member in engine.configuration().members:
+        for member in raft.configuration().members:
             other = self._world.node_of(member)
             if other is None or not other.is_up:
                 return False
             seen = {disk.uuid: disk.boot for disk in other.parts.identity.peers}
             if other is not node and seen.get(node.uuid, known[-1]) in known:
                 return False
-        return self._can_lose_one(engine)
+        return self._can_lose_one(raft)
 
     def _start_copy(self) -> None:
         """Start a second process on another host, with a copy of a member's disk."""
         leader = self._targets.leader()
-        if leader is None or leader.engine is None or self._world.options.rocksdb:
+        if leader is None or leader.raft is None or self._world.options.rocksdb:
             return
-        members = leader.engine.configuration().members
+        members = leader.raft.configuration().members
         node = self._world.node_of(self._random.choice(members))
         if node is not None:
-            self._copy_elsewhere(leader.engine, node)
+            self._copy_elsewhere(leader.raft, node)
 
-    def _copy_elsewhere(self, engine: RaftNode, node: SimulatedNode) -> None:
-        members = engine.configuration().members
+    def _copy_elsewhere(self, raft: RaftNode, node: SimulatedNode) -> None:
+        members = raft.configuration().members
         if not node.is_up or len(members) < 2 or self._copies >= _COPIES_MAX:
             return
         if self._world.options.rocksdb:  # Its files are on the real disk.
             return
-        known = node.parts.engine.configuration().members
+        known = node.parts.raft.configuration().members
         if len(known) < 2 or not all(self._has_state(member) for member in (*members, *known)):
             return
         self._copies += 1
@@ -308,14 +306,14 @@ class MemberFaults:
         node = self._world.node_of(member)
         return node is None or node.machine.position().index > 0
 
-    def _can_lose_one(self, engine: RaftNode) -> bool:
+    def _can_lose_one(self, raft: RaftNode) -> bool:
         """Whether the cluster can lose any one disk without losing data."""
-        configuration = engine.configuration()
+        configuration = raft.configuration()
         is_changing = any(request.kind.endswith("a member") for request in self._clients.open)
         return (
-            engine.is_ready()
+            raft.is_ready()
             and not is_changing
-            and configuration == engine.applied_configuration()
+            and configuration == raft.applied_configuration()
             and len(configuration.members) >= 3
             and not self._lost_names(configuration)
         )
@@ -323,9 +321,9 @@ class MemberFaults:
     def _replace(self) -> None:
         """Stop a member, remove it, and add a new one in its place."""
         leader = self._targets.leader()
-        if leader is None or leader.engine is None:
+        if leader is None or leader.raft is None:
             return
-        configuration = leader.engine.configuration()
+        configuration = leader.raft.configuration()
         others = [member for member in configuration.members if member.name != leader.name]
         if not others or self._lost_names(configuration):
             return
@@ -347,7 +345,7 @@ class MemberFaults:
 
     def _two_changes(self) -> None:
         leader = self._targets.leader()
-        if leader is None or leader.engine is None:
+        if leader is None or leader.raft is None:
             return
         for _ in range(2):
             self._random.choice((self._remove, lambda: self._add(seeded=False)))()
@@ -360,18 +358,18 @@ class MemberFaults:
         callback: Callable[[Outcome], None] | None = None,
     ) -> None:
         request = self._clients.change(leader, f"{change.value} a member", callback)
-        leader.requests.append(lambda engine: engine.change(change, member, request))
+        leader.requests.append(lambda raft: raft.change(change, member, request))
 
     def _transfer(self) -> None:
         leader = self._targets.leader()
-        if leader is None or leader.engine is None:
+        if leader is None or leader.raft is None:
             return
-        names = sorted(leader.engine.configuration().names - {leader.name})
+        names = sorted(leader.raft.configuration().names - {leader.name})
         recent = list(self._world.checker.terms.values())[-4:]
         recent_leaders = [name for name in names if name in recent]
         target = self._random.choice([None, *names, *recent_leaders, *recent_leaders])
         request = self._clients.change(leader, "transfer")
-        leader.requests.append(lambda engine: engine.transfer(target, request))
+        leader.requests.append(lambda raft: raft.transfer(target, request))
 
 
 def _needs_current_member(

@@ -40,13 +40,13 @@ class NodeMonitor:
 
     def _check_acknowledgement(self, leader: Node, index: int) -> None:
         """Check that the log is durable and matches the leader's up to the acknowledged entry."""
-        journal, engine = self._node.parts.journal, self._node.engine
+        journal, raft = self._node.parts.journal, self._node.raft
         if journal.dirty or index > journal.last_index:
             raise Violation(f"{self._node.label} acknowledges entry {index} before it is synced")
-        if engine is None or leader.engine is None or not leader.engine.is_leader():
+        if raft is None or leader.raft is None or not leader.raft.is_leader():
             return
-        ours, theirs = engine.log, leader.engine.log
-        if engine.term() != leader.engine.term() or index < theirs.first_index:
+        ours, theirs = raft.log, leader.raft.log
+        if raft.term() != leader.raft.term() or index < theirs.first_index:
             return
         if index >= ours.first_index and not theirs.contains(index, ours.term_at(index)):
             raise Violation(
@@ -65,9 +65,9 @@ class NodeMonitor:
             self._world.cover("prevote denied")
 
     def _record_coverage(self, message: Mapping[str, Any]) -> None:
-        engine = self._node.parts.engine
-        kind, stale, cover = message["type"], message["x_term"] < engine.term(), self._world.cover
-        if kind == "next_node_idx" and stale and engine.is_leader():
+        raft = self._node.parts.raft
+        kind, stale, cover = message["type"], message["x_term"] < raft.term(), self._world.cover
+        if kind == "next_node_idx" and stale and raft.is_leader():
             cover("acknowledgement of an earlier term dropped")
         elif kind == "append_entries" and stale:
             cover("append of an earlier term rejected")
@@ -76,19 +76,19 @@ class NodeMonitor:
         elif kind == "x_snap_offer":
             cover("snapshot offered")
 
-    def after_tick(self, engine: RaftNode) -> None:
+    def after_tick(self, raft: RaftNode) -> None:
         """Check leadership, configuration, feature level and removal."""
         checker, label = self._world.checker, self._node.label
-        applied = engine.applied_index()
+        applied = raft.applied_index()
         if applied > checker.furthest[0]:
-            checker.furthest = applied, engine.log.term_at(applied), engine.term()
-        if engine.is_leader() and checker.elected(label, engine.term(), engine.log):
+            checker.furthest = applied, raft.log.term_at(applied), raft.term()
+        if raft.is_leader() and checker.elected(label, raft.term(), raft.log):
             self._world.elected(self._node)
-        configuration = engine.applied_configuration()
+        configuration = raft.applied_configuration()
         if self._checked != (applied, configuration):
             self._checked = applied, configuration
             if configuration.members:
                 checker.configured(label, applied, configuration)
-        checker.supports(label, self._node.level, engine.configuration().level)
-        if engine.removed:
+        checker.supports(label, self._node.level, raft.configuration().level)
+        if raft.removed:
             checker.removed(label, self._node.uuid)

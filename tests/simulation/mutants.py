@@ -197,7 +197,7 @@ _ALL = (
             Edit(
                 startup.Parts,
                 "install_fetched",
-                "or fetched.position.index <= self.engine.applied_index():",
+                "or fetched.position.index <= self.raft.applied_index():",
                 "or False:",
             ),
             Edit(
@@ -311,7 +311,7 @@ _ALL += (
     _mutant(
         "retried increment returns a wrong value",
         apply_engine,
-        "repeated_answer",
+        "original_result",
         "int(record_value(record))",
         "0",
     ),

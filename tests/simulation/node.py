@@ -58,7 +58,7 @@ class ProcessStopped(Exception):
     """The process stopped while it was waiting for its disk."""
 
 
-class Inbox:
+class RequestBudget:
     """Replaces the poller: delivers outcomes first, then dispatches incoming events."""
 
     def __init__(self, node: SimulatedNode) -> None:
@@ -86,7 +86,7 @@ class SimulatedNode:
         self.clock_ahead_us = 0
         """The skew of this machine's wall clock."""
         self.disk = SimulatedDisk(world, self)
-        self.engine: RaftNode | None = None
+        self.raft: RaftNode | None = None
         self.has_disk_space = True
         """Whether there is enough disk space for client writes."""
         self.sync_s = world.options.sync_s
@@ -109,7 +109,7 @@ class SimulatedNode:
 
     @property
     def is_up(self) -> bool:
-        return self.engine is not None
+        return self.raft is not None
 
     @property
     def paused(self) -> bool:
@@ -205,7 +205,7 @@ class SimulatedNode:
             randomness=randomness,
             report=self.report,
         )
-        engine = RaftNode(
+        raft = RaftNode(
             offload=self._offload if world.options.offloads_writes else None,
             name=identity.name,
             uuid=identity.uuid,
@@ -220,11 +220,11 @@ class SimulatedNode:
             randomness=randomness,
             level=settings.level,
         )
-        admission.engine, admission.snapshots = engine, self.snapshots
+        admission.raft, admission.snapshots = raft, self.snapshots
         self.parts = startup.Parts(
             settings=settings,
             identity=identity,
-            engine=engine,
+            raft=raft,
             journal=journal,
             links=self.links,
             snapshots=self.snapshots,
@@ -236,14 +236,14 @@ class SimulatedNode:
             listener=None,
             report=self.report,
         )
-        self.engine = engine
+        self.raft = raft
         self.expiry = SimulatedExpiry(self) if self._world.options.holders else None
 
     def _reset_process_state(self) -> None:
         """Reset the state that does not survive a restart."""
         world = self._world
         self.requests, self.reads = [], []
-        self.monitor, self.inbox = NodeMonitor(world, self), Inbox(self)
+        self.monitor, self.inbox = NodeMonitor(world, self), RequestBudget(self)
         self._disk_random = Random(f"disk {world.options.seed} {self.host} {self.incarnation}")
         self.awaits_disk = False
 
@@ -288,9 +288,9 @@ class SimulatedNode:
         self.machine.lose_power(self._world.random)
 
     def _detach(self) -> None:
-        if self.engine is not None:
+        if self.raft is not None:
             self.links.close()
-        self.engine = None
+        self.raft = None
         self.lag_s = 0.0
         self._world.on_node_stopped(self)
 
@@ -352,25 +352,25 @@ class SimulatedNode:
 
     def receive(self, connection: Connection, payload: bytes) -> None:
         """Queue an incoming message."""
-        if self.engine is not None:
+        if self.raft is not None:
             self._world.trace(self.host, connection.link.node.host, payload)
             self.inbox.events.append(partial(self.links.on_payload, connection, payload))
             self.wake(self._world.now + self._world.random.uniform(0.0, 0.004))
 
     def _offload(self, work: Callable[[], None], keep_alive: Callable[[], bool]) -> None:
         """Like `poller.offload`: run the simulation and `keep_alive` while the disk works."""
-        world, engine, lag_s, random = self._world, self.engine, self.lag_s, self._disk_random
+        world, raft, lag_s, random = self._world, self.raft, self.lag_s, self._disk_random
         self.awaits_disk, is_polling = True, True
         for _ in range(random.randint(0, 4)):
             world.run_until(world.now + random.uniform(0.0, 0.005 + self.sync_s))
-            if self.engine is not engine:
+            if self.raft is not raft:
                 raise ProcessStopped
             is_polling = is_polling and keep_alive()
         work()
         self.awaits_disk, self.lag_s = False, lag_s
 
     def _run(self, at: float) -> None:
-        if at != self._wake_at or self.engine is None:
+        if at != self._wake_at or self.raft is None:
             return
         self._wake_at = None
         if self.awaits_disk:
@@ -380,7 +380,7 @@ class SimulatedNode:
             self.wake(self._busy_until)
             return
         try:
-            self._tick(self.engine)
+            self._tick(self.raft)
         except ProcessStopped:
             return
         except Crash:
@@ -402,33 +402,33 @@ class SimulatedNode:
             self._world.random.choice((self.kill, self.lose_power))()
             self._world.restart_later(self)
             return
-        self.monitor.after_tick(self.engine)
-        self._schedule_next_tick(self.engine)
+        self.monitor.after_tick(self.raft)
+        self._schedule_next_tick(self.raft)
 
-    def _tick(self, engine: RaftNode) -> None:
+    def _tick(self, raft: RaftNode) -> None:
         """Run one tick, like `Consensus._tick`."""
         requests, self.requests = self.requests, []
         for request in requests:
-            request(engine)
+            request(raft)
         self.take_reads()
         if self.expiry is not None:
-            self.expiry.poll(engine, self._world.now)
-        engine.step(0.0)
+            self.expiry.poll(raft, self._world.now)
+        raft.step(0.0)
         self.snapshots.tick()
         self.parts.install_fetched()
-        self.parts.note_removal()
+        self.parts.record_removal()
         self.deliver_outcomes()
 
-    def _schedule_next_tick(self, engine: RaftNode) -> None:
+    def _schedule_next_tick(self, raft: RaftNode) -> None:
         """Account for the duration of the tick, and schedule the next one."""
         now, random = self._world.now, self._world.random
         took_s = self.lag_s + random.uniform(5e-4, 0.004)
         self.lag_s = 0.0
         self._busy_until = max(self._busy_until, now + took_s)
-        if self.inbox.events or self.requests or self.reads or engine.has_work():
+        if self.inbox.events or self.requests or self.reads or raft.has_work():
             self.wake(now)
         else:
-            due_at = min(engine.next_deadline(), now + _SLEEP_S_MAX)
+            due_at = min(raft.next_deadline(), now + _SLEEP_S_MAX)
             self.wake(max(due_at, now) + random.uniform(0.0, self._world.options.timing.poll_s))
 
     def run_in_background(self, incarnation: int, job: Callable[[], None]) -> None:
@@ -448,12 +448,12 @@ class SimulatedNode:
     def take_reads(self) -> None:
         reads, self.reads = self.reads, []
         for read in reads:
-            read(self.engine)
+            read(self.raft)
 
     def deliver_outcomes(self) -> None:
         """Deliver outcomes to clients, before each wait and at the end of a tick."""
-        if self.engine is not None:
-            for outcome in self.engine.take_outcomes():
+        if self.raft is not None:
+            for outcome in self.raft.take_outcomes():
                 outcome.ticket.on_outcome(self, outcome)
 
     def maybe_crash(self, step: str) -> None:

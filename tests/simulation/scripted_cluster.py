@@ -284,21 +284,21 @@ class RaftCluster(ScriptedCluster):
         self.nodes[a].link_down(b)
 
     def receive(self, name: str, sender: str, message: Any) -> None:
-        engine = self.nodes[name]
-        engine.accept_peer(self.member(sender))
-        engine.received(sender, decode(message))
+        raft = self.nodes[name]
+        raft.accept_peer(self.member(sender))
+        raft.received(sender, decode(message))
         # As at the end of a tick.
-        engine.log.flush()
-        engine._transport.release(engine.term())
+        raft.log.flush()
+        raft._transport.release(raft.term())
 
     def tick(self, name: str) -> None:
         self.nodes[name]._SyncObj__raftElectionDeadline = NEVER
         self._step(name)
 
     def campaign(self, name: str) -> None:
-        engine = self.nodes[name]
-        engine._transfer_term = engine.term() + 1
-        engine._SyncObj__raftElectionDeadline = -NEVER
+        raft = self.nodes[name]
+        raft._transfer_term = raft.term() + 1
+        raft._SyncObj__raftElectionDeadline = -NEVER
         self._step(name)
 
     def write(self, name: str, value: str) -> None:
@@ -312,10 +312,10 @@ class RaftCluster(ScriptedCluster):
         self.snapshots[name].offer_for("", 0)
 
     def compact(self, name: str) -> None:
-        engine, pinned = self.nodes[name], self.snapshots[name].pinned_index()
+        raft, pinned = self.nodes[name], self.snapshots[name].pinned_index()
         self.machines[name].sync()
-        applied = engine.applied_index()
-        engine.log.compact(applied if pinned is None else min(applied, pinned))
+        applied = raft.applied_index()
+        raft.log.compact(applied if pinned is None else min(applied, pinned))
 
     def join(self, name: str, others: str, leader: str) -> None:
         self.nodes[name] = self.make(name, others)
@@ -344,11 +344,11 @@ class RaftCluster(ScriptedCluster):
         return [command.decode() for command in self.machines[name].commands]
 
     def _step(self, name: str) -> None:
-        engine, snapshots = self.nodes[name], self.snapshots[name]
-        engine.step(0.0)
+        raft, snapshots = self.nodes[name], self.snapshots[name]
+        raft.step(0.0)
         if snapshots.incoming is not None and not snapshots.is_broken:
             offer, snapshots.incoming = snapshots.incoming, None
-            engine.install(Path(offer.snapshot_id), Position(*offer.position))
-        for outcome in engine.take_outcomes():
+            raft.install(Path(offer.snapshot_id), Position(*offer.position))
+        for outcome in raft.take_outcomes():
             if outcome.error is None:
                 self.acked.add(str(outcome.ticket))

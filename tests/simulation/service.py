@@ -33,23 +33,23 @@ _ROWS_PER_MESSAGE = 2
 
 
 def serve(
-    node: SimulatedNode, engine: RaftNode, name: str, request: Any, address: str, reply: Reply
+    node: SimulatedNode, raft: RaftNode, name: str, request: Any, address: str, reply: Reply
 ) -> None:
     """Respond to one call, now or after consensus. A commit's request is its `Submission`."""
     try:
         if name == "Status":
-            reply(_status(node, engine))
+            reply(_status(node, raft))
         elif name == "Commit":
-            _require_leader(engine)
+            _require_leader(raft)
             _require_disk_space(node)
             ticket = _CommitTicket(address, reply, request)
-            engine.propose_all([(codec.encode_submission(request), ticket)])
+            raft.propose_all([(codec.encode_submission(request), ticket)])
         elif point_reads.is_stale(request.consistency):
-            _require_serving(engine)
+            _require_serving(raft)
             reply(_read(node, name, request))
         else:
-            _require_leader(engine)
-            engine.read([_ReadTicket(address, reply, name, request)])
+            _require_leader(raft)
+            raft.read([_ReadTicket(address, reply, name, request)])
     except RequestError as failure:
         reply(_failed_attempt(failure, address))
 
@@ -119,9 +119,9 @@ def _scan(node: SimulatedNode, request: state_pb2.ScanRequest) -> list[state_pb2
     return [state_pb2.ScanResponse(records=part, served_at=served_at) for part in parts or [[]]]
 
 
-def _status(node: SimulatedNode, engine: RaftNode) -> cluster.StatusResponse:
-    leader = engine.leader_name()
-    members = engine.configuration().members
+def _status(node: SimulatedNode, raft: RaftNode) -> cluster.StatusResponse:
+    leader = raft.leader_name()
+    members = raft.configuration().members
     return cluster.StatusResponse(
         name=node.name,
         leader_name=leader or "",
@@ -136,36 +136,36 @@ def _require_disk_space(node: SimulatedNode) -> None:
         raise RequestError(Reason.STORAGE_FULL, f"the data disk of {node.name} is nearly full")
 
 
-def _require_serving(engine: RaftNode) -> None:
-    role = engine.role()
+def _require_serving(raft: RaftNode) -> None:
+    role = raft.role()
     if role is Role.REMOVED:
-        raise RequestError(Reason.REMOVED, f"{engine.name} was removed from its cluster")
+        raise RequestError(Reason.REMOVED, f"{raft.name} was removed from its cluster")
     if role is Role.JOINER:
-        raise RequestError(Reason.NOT_READY, f"{engine.name} waits to be added to a cluster")
+        raise RequestError(Reason.NOT_READY, f"{raft.name} waits to be added to a cluster")
 
 
-def _require_leader(engine: RaftNode) -> None:
-    _require_serving(engine)
-    if not engine.is_ready():
-        raise _not_leader_error(engine)
+def _require_leader(raft: RaftNode) -> None:
+    _require_serving(raft)
+    if not raft.is_ready():
+        raise _not_leader_error(raft)
 
 
-def _not_leader_error(engine: RaftNode) -> RequestError:
-    hint = _hint(engine)
-    if hint is None or hint.name == engine.name:
-        return RequestError(Reason.NO_LEADER, f"{engine.name} knows no leader")
-    return RequestError(Reason.NOT_LEADER, f"{engine.name} does not lead", leader=hint)
+def _not_leader_error(raft: RaftNode) -> RequestError:
+    hint = _hint(raft)
+    if hint is None or hint.name == raft.name:
+        return RequestError(Reason.NO_LEADER, f"{raft.name} knows no leader")
+    return RequestError(Reason.NOT_LEADER, f"{raft.name} does not lead", leader=hint)
 
 
-def _hint(engine: RaftNode) -> LeaderHint | None:
-    name = engine.leader_name()
-    leader = None if name is None else engine.configuration().get(name)
-    return translation.hint_of(leader, engine.term())
+def _hint(raft: RaftNode) -> LeaderHint | None:
+    name = raft.leader_name()
+    leader = None if name is None else raft.configuration().get(name)
+    return translation.hint_of(leader, raft.term())
 
 
 def _request_error(node: SimulatedNode, error: Exception) -> RequestError:
-    if isinstance(error, NotLeaderError) and node.engine is not None:
-        return _not_leader_error(node.engine)
+    if isinstance(error, NotLeaderError) and node.raft is not None:
+        return _not_leader_error(node.raft)
     failure = translation.failure_of(error)
     if failure is None:
         raise error

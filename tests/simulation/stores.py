@@ -21,7 +21,7 @@ from statehouse_server.core.apply.engine import Engine, batches
 from statehouse_server.core.apply.retention.watermarks import TRIM
 from statehouse_server.core.codec import Head
 from statehouse_server.core.keys import Table
-from statehouse_server.core.model import Answer
+from statehouse_server.core.model import CommitResult
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.views import StateView
 
@@ -85,7 +85,7 @@ class MemoryStore:
 
     def apply(
         self, entries: Sequence[Entry], position: Position, configuration: bytes | None
-    ) -> list[Sequence[Answer]]:
+    ) -> list[Sequence[CommitResult]]:
         *earlier, last = batches((entry, codec.decode_group(entry.payload)) for entry in entries)
         results = []
         for batch in earlier:
@@ -98,7 +98,7 @@ class MemoryStore:
         batch: list[tuple[Entry, codec.Group]],
         position: Position,
         configuration: bytes | None,
-    ) -> list[Sequence[Answer]]:
+    ) -> list[Sequence[CommitResult]]:
         engine = Engine(_EngineView(self.rows, self.head))
         results = [engine.apply(group, entry.index) for entry, group in batch]
         puts, deletes, head, *_ = engine.effects()

@@ -29,9 +29,7 @@ class Targets:
 
     def leader(self) -> SimulatedNode | None:
         """Return a node that considers itself the leader, usually the one with the highest term."""
-        leaders = [
-            node for node in self.up() if node.engine is not None and node.engine.is_leader()
-        ]
+        leaders = [node for node in self.up() if node.raft is not None and node.raft.is_leader()]
         if leaders and self._random.random() < 0.1:
             return self._random.choice(leaders)
-        return max(leaders, key=lambda node: node.engine.term() if node.engine else 0, default=None)
+        return max(leaders, key=lambda node: node.raft.term() if node.raft else 0, default=None)

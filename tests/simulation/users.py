@@ -330,12 +330,12 @@ class User:
         def arrive() -> None:
             if call != self._call:
                 return
-            if node.engine is None:
+            if node.raft is None:
                 self._resume_later(self._delay_s(), status_codes.not_connected(step.address))
                 return
             self._server = node, step.address
             node.requests.append(
-                lambda engine: serve(node, engine, step.name, request, step.address, reply)
+                lambda raft: serve(node, raft, step.name, request, step.address, reply)
             )
             node.wake(world.now)
 

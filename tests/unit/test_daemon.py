@@ -27,12 +27,12 @@ def caused_by(error, number):
         (OSError(errno.ENOSPC, "full"), daemon.EXIT_TRY_LATER),
         (caused_by(StartupError("port"), errno.EADDRINUSE), daemon.EXIT_TRY_LATER),
         (caused_by(StartupError("address"), errno.EADDRNOTAVAIL), daemon.EXIT_TRY_LATER),
-        (caused_by(StartupError("address"), errno.EACCES), daemon.EXIT_REFUSED),
+        (caused_by(StartupError("address"), errno.EACCES), daemon.EXIT_STARTUP_FAILED),
         (
             StoreOpenError(f"IO error: {os.strerror(errno.ENOSPC)}: 000012.log"),
             daemon.EXIT_TRY_LATER,
         ),
-        (StoreOpenError("corrupt"), daemon.EXIT_REFUSED),
+        (StoreOpenError("corrupt"), daemon.EXIT_STARTUP_FAILED),
     ],
 )
 def test_exit_code_shows_whether_a_retry_may_succeed(error, code):

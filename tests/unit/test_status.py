@@ -1,12 +1,12 @@
 from __future__ import annotations
 
 import pytest
-from statehouse_server.status import TRANSITIONS, Event, Phase, can_answer, has_status, next_phase
+from statehouse_server.status import TRANSITIONS, Event, Phase, can_serve, has_status, next_phase
 
 PHASE_AFTER = {
-    Event.FORMS: Phase.FORMING,
-    Event.JOINS: Phase.JOINING,
-    Event.VOTES: Phase.SERVING,
+    Event.BOOTSTRAP: Phase.FORMING,
+    Event.JOIN: Phase.JOINING,
+    Event.PROMOTE: Phase.SERVING,
     Event.REMOVED: Phase.REMOVED,
 }
 
@@ -42,7 +42,7 @@ def test_starting_node_follows_consensus(event):
     assert next_phase(Phase.STARTING, event) is PHASE_AFTER[event]
 
 
-@pytest.mark.parametrize("event", [Event.FORMS, Event.JOINS])
+@pytest.mark.parametrize("event", [Event.BOOTSTRAP, Event.JOIN])
 def test_a_voter_never_goes_back_to_forming_or_joining(event):
     assert next_phase(Phase.SERVING, event) is Phase.SERVING
     assert next_phase(Phase.REMOVED, event) is Phase.REMOVED
@@ -50,13 +50,13 @@ def test_a_voter_never_goes_back_to_forming_or_joining(event):
 
 def test_removal_lost_in_an_election_is_reverted():
     assert next_phase(Phase.SERVING, Event.REMOVED) is Phase.REMOVED
-    assert next_phase(Phase.REMOVED, Event.VOTES) is Phase.SERVING
+    assert next_phase(Phase.REMOVED, Event.PROMOTE) is Phase.SERVING
 
 
 @pytest.mark.parametrize("phase", Phase)
 def test_only_a_serving_node_that_knows_a_leader_is_healthy(phase):
-    assert can_answer(phase, leader_known=True) is (phase is Phase.SERVING)
-    assert not can_answer(phase, leader_known=False)
+    assert can_serve(phase, leader_known=True) is (phase is Phase.SERVING)
+    assert not can_serve(phase, leader_known=False)
 
 
 def test_status_is_available_while_forming_joining_and_removed():

@@ -76,11 +76,11 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     """Empty until the node has bootstrapped or joined a cluster."""
     bound_members: tuple[Member, ...] = ()
     """The initial configuration that this node agreed to during bootstrap, if any."""
-    begun: bool = False
+    has_journal: bool = msgspec.field(default=False, name="begun")
     """Whether the journal was created. If so, a missing journal means that votes were lost."""
     removed: bool = False
     """Whether the node was removed from its cluster. This is permanent."""
-    old_copy: str = ""
+    stale_reason: str = msgspec.field(default="", name="old_copy")
     """If not empty, why this directory was found to be a stale copy. This is permanent."""
     boots: BootHistory = BootHistory()
     """The starts of this data directory."""

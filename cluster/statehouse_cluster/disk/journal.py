@@ -6,7 +6,7 @@ term and vote, truncation and reset are durable when the call returns. Payloads 
 The log is a sequence of segment files (segment.py) of one generation. Its first entry, the base,
 always exists. A reset starts a new generation, so it takes effect with a single rename. The
 directory is synced between steps whose order matters, so a crash never leaves a gap in the log.
-record.py distinguishes a torn tail from corruption, and opening.py handles both at the next start.
+record.py distinguishes a torn tail from corruption, and loader.py handles both at the next start.
 
 After an I/O error the journal is unusable and the process must exit: it is unknown what was
 written, and a second fsync could succeed although the kernel has dropped the dirty pages.
@@ -25,7 +25,7 @@ from typing import Final
 
 from statehouse_cluster.disk.entries import EntryCache, LogEntry, LogView
 from statehouse_cluster.disk.files import Files, RunLong, run_inline
-from statehouse_cluster.disk.opening import BASE_PAYLOAD, Opened, open_directory
+from statehouse_cluster.disk.loader import BASE_PAYLOAD, Opened, open_directory
 from statehouse_cluster.disk.record import PAYLOAD_BYTES_MAX, JournalFailedError
 from statehouse_cluster.disk.segment import Segment
 from statehouse_cluster.disk.vote import TERM_MAX, Vote, store_vote

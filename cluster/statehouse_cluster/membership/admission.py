@@ -35,7 +35,7 @@ from statehouse_cluster.network.tls import Stream
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
 
-ASK_MEMBERS_S: Final = 1.0
+MEMBER_QUERY_INTERVAL_S: Final = 1.0
 """Minimum interval between queries to the other members about unknown nodes."""
 
 
@@ -77,7 +77,7 @@ class Admission:
         peer_level_min: int = LEVEL_MIN,
     ) -> None:
         self.me = me
-        self.engine: RaftNode | None = None
+        self.raft: RaftNode | None = None
         self.snapshots: SnapshotTransfer | None = None
         self._adopt = adopt
         self._update = update
@@ -93,82 +93,78 @@ class Admission:
         """Members that peers have confirmed but that are not in this node's log yet, by name."""
         self._unverified: set[str] = set()
         """Peers that were admitted without verification while this node was joining."""
-        self._ask_members_at = float("-inf")
+        self._next_member_query_at = float("-inf")
 
     def address_of(self, name: str) -> str:
         """Return a peer's address. Raises KeyError for an unknown name."""
-        return self._engine().peer(name).peer_address
+        return self._raft().peer(name).peer_address
 
-    def note_progress(self) -> None:
+    def record_progress(self) -> None:
         """Persist each peer's replication progress, for rollback detection when it restarts."""
-        engine = self._engine()
-        self._rollback_detector.note_progress(
+        raft = self._raft()
+        self._rollback_detector.record_progress(
             {
-                member.uuid: engine.reported_position(member.name)
-                for member in engine.configuration().members
+                member.uuid: raft.reported_position(member.name)
+                for member in raft.configuration().members
             }
         )
 
     # -- Link callbacks
 
     def admit(self, hello: Hello) -> HelloReply:
-        engine = self._engine()
+        raft = self._raft()
         if hello.seen is not None and (reason := check_own_rollback(self.me, hello.seen)):
             self._stop_as_stale(reason)
         me = self._own_reply(hello)
-        if hello.uuid in engine.applied_configuration().removed and hello.purpose != "probe":
+        if hello.uuid in raft.applied_configuration().removed and hello.purpose != "probe":
             text = f"{hello.name} was removed from the cluster {me.cluster_id}"
             return rejected(me, "removed", text, rejected_uuid=hello.uuid)
         known = self._known_members()
         reply = check_hello(hello, me, known)
         if reply.code in ("unknown-member", "wrong-uuid"):
-            self._ask_members(hello)
+            self._query_members(hello)
         if not reply.ok or hello.purpose == "probe":
             return reply
         member = next((member for member in known if member.uuid == hello.uuid), None)
         if member is None:
             return self._admit_while_joining(hello, reply)
         code, text = self._rollback_detector.check(
-            hello, member, self.me, engine.reported_position(member.name)
+            hello, member, self.me, raft.reported_position(member.name)
         )
         if code:
             return rejected(reply, code, text, rejected_uuid=hello.uuid)
         if hello.level < self._peer_level_min:
             return rejected(reply, "version", unsupported(hello.name, hello.level))
-        if hello.level < engine.configuration().level:
+        if hello.level < raft.configuration().level:
             return self._reject_outdated(hello, reply)
         if hello.purpose == "raft":
-            engine.accept_peer(member)
-            engine.set_peer_level(hello.name, hello.level)
+            raft.accept_peer(member)
+            raft.set_peer_level(hello.name, hello.level)
             self._unverified.discard(hello.name)
         return reply
 
     def _reject_outdated(self, hello: Hello, reply: HelloReply) -> HelloReply:
-        required = self._engine().configuration().level
+        required = self._raft().configuration().level
         # An uncommitted level can still be reverted by another leader.
-        is_final = hello.level < self._engine().applied_configuration().level
+        is_final = hello.level < self._raft().applied_configuration().level
         text = outdated(hello.name, hello.level, required)
         return rejected(reply, "outdated", text, rejected_uuid=hello.uuid if is_final else "")
 
     def on_message(self, name: str, message: dict[str, object]) -> None:
-        engine = self._engine()
-        if name in self._unverified and engine.is_member():
+        raft = self._raft()
+        if name in self._unverified and raft.is_member():
             self._unverified.discard(name)
             self._disconnect(name)
         else:
-            engine.received(name, message)
+            raft.received(name, message)
 
     def on_peer_closed(self, name: str) -> None:
-        engine = self._engine()
+        raft = self._raft()
         # The peer may return with a shorter log, under a leader that never saw its progress.
-        self.note_progress()
-        engine.peer_closed(name)
+        self.record_progress()
+        raft.peer_closed(name)
         self._unverified.discard(name)
-        if (
-            self.me.cluster_id
-            and not engine.applied_configuration().members
-            and not engine.guests()
-        ):
+        if self.me.cluster_id and not raft.applied_configuration().members and not raft.guests():
             self._set_cluster_id("")
 
     def on_snapshot_request(self, connection: Stream, hello: Hello) -> None:
@@ -179,11 +175,11 @@ class Admission:
 
     def on_connected(self, name: str) -> None:
         self._report(f"connected to {name}")
-        self._engine().link_up(name)
+        self._raft().link_up(name)
 
     def on_disconnected(self, name: str) -> None:
         self._report(f"lost the connection to {name}")
-        self._engine().link_down(name)
+        self._raft().link_down(name)
 
     def on_rejected(self, name: str, reply: HelloReply) -> None:
         """Raise StaleDataDirectoryError or OutdatedNodeError if a member proves either.
@@ -192,22 +188,22 @@ class Admission:
         """
         if self._is_proof(name, reply):
             if reply.code == "removed":
-                self._engine().mark_removed()
+                self._raft().mark_removed()
             elif reply.code == "old-copy":
                 self._stop_as_stale(reply.text)
             elif reply.code == "outdated":
                 raise OutdatedNodeError(reply.text)
-        member = self._engine().configuration().get(name)
+        member = self._raft().configuration().get(name)
         if reply.code == "unknown-member" and member is not None and member.uuid == reply.uuid:
             self._rollback_detector.report_last_seen(member, self.me)
 
     def _stop_as_stale(self, reason: str) -> NoReturn:
-        self._update(old_copy=reason)
+        self._update(stale_reason=reason)
         raise StaleDataDirectoryError(reason)
 
     def _is_proof(self, name: str, reply: HelloReply) -> bool:
         """Return whether a current member has rejected this node's own UUID."""
-        member = self._engine().configuration().get(name)
+        member = self._raft().configuration().get(name)
         return (
             reply.rejected_uuid == self.me.uuid
             and reply.state == "member"
@@ -219,8 +215,8 @@ class Admission:
     # -- Identifying peers
 
     def _known_members(self) -> list[Member]:
-        engine = self._engine()
-        known = [*engine.configuration().members, *engine.learners().values()]
+        raft = self._raft()
+        known = [*raft.configuration().members, *raft.learners().values()]
         uuids = {member.uuid for member in known}
         # Includes members removed by an uncommitted entry: one may become leader and revert it.
         return [*known, *(m for m in self._confirmed.values() if m.uuid not in uuids)]
@@ -233,23 +229,23 @@ class Admission:
             self._set_cluster_id(hello.cluster_id)
         self._unverified.add(hello.name)
         peer = Member(hello.name, hello.uuid, hello.peer_address, hello.client_address)
-        self._engine().accept_peer(peer)
+        self._raft().accept_peer(peer)
         return reply
 
     def _set_cluster_id(self, cluster_id: str) -> None:
         self.me = msgspec.structs.replace(self.me, cluster_id=cluster_id)
         self._adopt(cluster_id)
 
-    def _ask_members(self, hello: Hello) -> None:
+    def _query_members(self, hello: Hello) -> None:
         """Ask the other members whether they know the sender of `hello`.
 
         If none responds and there is no leader, ask the sender itself: together with this node, the
         recently added members may form the only available quorum.
         """
-        if self._clock() < self._ask_members_at:
+        if self._clock() < self._next_member_query_at:
             return
-        self._ask_members_at = self._clock() + ASK_MEMBERS_S
-        members = self._engine().configuration().members
+        self._next_member_query_at = self._clock() + MEMBER_QUERY_INTERVAL_S
+        members = self._raft().configuration().members
         addresses = {m.name: m.peer_address for m in members if m.name != self.me.name}
         failures = 0
 
@@ -257,7 +253,7 @@ class Admission:
             nonlocal failures
             if isinstance(reply, str):
                 failures += 1
-                if failures == len(addresses) and not self._engine().has_live_leader():
+                if failures == len(addresses) and not self._raft().has_live_leader():
                     ask(hello.name, hello.peer_address)
             elif reply.ok and reply.state == "member" and reply.cluster_id == self.me.cluster_id:
                 matches = [member for member in reply.members if member.uuid == hello.uuid]
@@ -275,17 +271,17 @@ class Admission:
     # -- This node's reply
 
     def _own_reply(self, hello: Hello) -> HelloReply:
-        engine = self._engine()
+        raft = self._raft()
         state: State = "joining"
-        if engine.removed:
+        if raft.removed:
             state = "removed"
-        elif engine.is_member():
+        elif raft.is_member():
             state = "member"
-        owns_boot = bool(hello.boot_asked) and hello.boot_asked == self.me.boots.current
-        reply = accepted(self.me, state, engine.configuration().members)
+        owns_boot = bool(hello.boot_to_verify) and hello.boot_to_verify == self.me.boots.current
+        reply = accepted(self.me, state, raft.configuration().members)
         return msgspec.structs.replace(reply, owns_boot=owns_boot)
 
-    def _engine(self) -> RaftNode:
-        if self.engine is None:
+    def _raft(self) -> RaftNode:
+        if self.raft is None:
             raise RuntimeError("a peer connected before the Raft engine was created")
-        return self.engine
+        return self.raft

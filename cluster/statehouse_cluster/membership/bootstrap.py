@@ -220,7 +220,7 @@ def _exchange_probes(
             poller.poll(_POLL_S)
             links.tick()
     except BootstrapError:
-        _keep_answering(poller, links, stop)
+        _keep_responding(poller, links, stop)
         raise
     finally:
         prober.stop()
@@ -229,7 +229,7 @@ def _exchange_probes(
         poller.close()
 
 
-def _keep_answering(poller: Poller, links: PeerLinks, stop: threading.Event) -> None:
+def _keep_responding(poller: Poller, links: PeerLinks, stop: threading.Event) -> None:
     """Keep answering briefly, so that the other nodes detect the conflict instead of a timeout."""
     until = time.monotonic() + ERROR_LINGER_S
     while not stop.is_set() and time.monotonic() < until:

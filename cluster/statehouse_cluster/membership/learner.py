@@ -56,7 +56,7 @@ def add_member(
     progress: Callable[[AddProgress], None],
 ) -> Member:
     """See `Consensus.add_member`."""
-    configuration = consensus.call(lambda engine: engine.configuration())
+    configuration = consensus.call(lambda raft: raft.configuration())
     reply = _probe_candidate(parts, configuration, peer_address)
     member = Member(
         reply.name, reply.uuid, reply.peer_address or peer_address, reply.client_address
@@ -67,15 +67,15 @@ def add_member(
         raise MembershipRejectedError(outdated(reply.name, reply.level, configuration.level))
     started = False
 
-    def start(engine: RaftNode) -> None:
+    def start(raft: RaftNode) -> None:
         nonlocal started
-        begin(engine, parts, member)
+        begin(raft, parts, member)
         started = True
 
-    def end(engine: RaftNode) -> None:
+    def end(raft: RaftNode) -> None:
         # If `start` failed, another caller may be adding a node with this name.
         if started:
-            engine.drop_learner(member.name)
+            raft.drop_learner(member.name)
 
     try:
         consensus.call(start)
@@ -130,7 +130,7 @@ def _can_join(reply: HelloReply, cluster_id: str, configuration: Configuration) 
     return same_cluster and shared >= majority(len(reply.members))
 
 
-def begin(engine: RaftNode, parts: Parts, member: Member) -> None:
+def begin(raft: RaftNode, parts: Parts, member: Member) -> None:
     """Start replicating to a learner.
 
     Raises:
@@ -138,15 +138,15 @@ def begin(engine: RaftNode, parts: Parts, member: Member) -> None:
         MembershipBusyError: Another membership change is in progress.
         MembershipRejectedError: The node cannot be added.
     """
-    if not engine.is_ready():
+    if not raft.is_ready():
         raise NotLeaderError
-    if engine.learners():
-        raise MembershipBusyError(f"{sorted(engine.learners())[0]} is being added; try again later")
-    configuration = engine.configuration()
-    leader = configuration.get(engine.name)
+    if raft.learners():
+        raise MembershipBusyError(f"{sorted(raft.learners())[0]} is being added; try again later")
+    configuration = raft.configuration()
+    leader = configuration.get(raft.name)
     if leader is not None and not leader.peer_address:
         raise MembershipRejectedError(
-            f"{engine.name} was bootstrapped without a peer address, so no member can be added. To "
+            f"{raft.name} was bootstrapped without a peer address, so no member can be added. To "
             "give it one and keep all history, stop it and run: statehoused recover --from DATA "
             "--new-cluster --data NEW --listen HOST:PORT --peer-listen HOST:PORT"
         )
@@ -155,7 +155,7 @@ def begin(engine: RaftNode, parts: Parts, member: Member) -> None:
             f"a member named {member.name} already exists; if its disk or machine is lost, remove "
             "it first, otherwise give the new node another name"
         )
-    if member.name in engine.applied_configuration().names:
+    if member.name in raft.applied_configuration().names:
         # Delayed messages from the removed node would be attributed to the new one.
         raise MembershipBusyError(f"the removal of {member.name} is not committed yet; try again")
     if member.uuid in configuration.removed:
@@ -163,7 +163,7 @@ def begin(engine: RaftNode, parts: Parts, member: Member) -> None:
             f"{member.name} was removed from this cluster; start it with an empty data directory"
         )
     parts.snapshots.forget(member.name)
-    engine.add_learner(member)
+    raft.add_learner(member)
 
 
 def _catch_up(
@@ -176,7 +176,7 @@ def _catch_up(
     last_progress: tuple[int, int] = (-1, -1)
     progressed_at = time.monotonic()
     while True:
-        lag, matched = consensus.call(lambda engine: _replication_lag(engine, member.name))
+        lag, matched = consensus.call(lambda raft: _replication_lag(raft, member.name))
         phase, sent, total = parts.snapshots.progress(member.name)
         if matched > 0:
             phase = "catching up"
@@ -198,8 +198,8 @@ def _catch_up(
         time.sleep(_POLL_S)
 
 
-def _replication_lag(engine: RaftNode, name: str) -> tuple[int, int]:
-    if not engine.is_leader() or name not in engine.learners():
+def _replication_lag(raft: RaftNode, name: str) -> tuple[int, int]:
+    if not raft.is_leader() or name not in raft.learners():
         raise NotLeaderError
-    matched = engine.match_index(name)
-    return engine.log.last_index - matched, matched
+    matched = raft.match_index(name)
+    return raft.log.last_index - matched, matched

@@ -94,7 +94,7 @@ class RollbackDetector:
             )
             self._send_probe(member.peer_address, request, lambda reply: None)
 
-    def note_progress(self, acknowledged: dict[str, tuple[int, int]]) -> None:
+    def record_progress(self, acknowledged: dict[str, tuple[int, int]]) -> None:
         """Persist the members' acknowledged (term, index), given by UUID."""
         known = [(self._seen.get(uuid), progress) for uuid, progress in acknowledged.items()]
         advanced = [
@@ -127,7 +127,7 @@ class RollbackDetector:
                     self._probe_results[member.uuid] = (boot, is_owner)
 
         request = msgspec.structs.replace(
-            me, purpose="probe", target_name=member.name, boots=BootHistory(), boot_asked=boot
+            me, purpose="probe", target_name=member.name, boots=BootHistory(), boot_to_verify=boot
         )
         self._send_probe(member.peer_address, request, done)
 

@@ -35,12 +35,12 @@ class _Pattern(NamedTuple):
     def overlaps(self, other: _Pattern) -> bool:
         """Return whether some text could match both patterns."""
         starts = sorted((self.before, other.before), key=len)
-        ends = sorted((self.after, other.after), key=len)
-        rest = starts[1][len(starts[0]) :] + ends[1][: len(ends[1]) - len(ends[0])]
+        suffixes = sorted((self.after, other.after), key=len)
+        rest = starts[1][len(starts[0]) :] + suffixes[1][: len(suffixes[1]) - len(suffixes[0])]
         return (
             self.kind == other.kind
             and starts[1].startswith(starts[0])
-            and ends[1].endswith(ends[0])
+            and suffixes[1].endswith(suffixes[0])
             and re.fullmatch(r"[A-Za-z0-9._-]*", rest) is not None
         )
 

@@ -137,9 +137,13 @@ class NodeCertificates:
         threshold = next((limit for limit in (0, *_WARNING_DAYS) if days <= limit), math.inf)
         if threshold < self._warned_days:
             self._warned_days = threshold
-            left = math.ceil(days)
-            when = "has expired" if days <= 0 else f"expires in {left} day{'s' if left > 1 else ''}"
-            self._warn(f"{self._paths[1]} {when}; renew it: statehousectl cert renew")
+            days_left = math.ceil(days)
+            expiry = (
+                "has expired"
+                if days <= 0
+                else f"expires in {days_left} day{'s' if days_left > 1 else ''}"
+            )
+            self._warn(f"{self._paths[1]} {expiry}; renew it: statehousectl cert renew")
 
     def _stat_files(self) -> list[tuple[int, int, int]]:
         try:

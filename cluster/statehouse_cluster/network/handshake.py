@@ -69,7 +69,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     snapshot_id: Id = ""
     boots: BootHistory = BootHistory()
     """The dialer's boot history. Empty in a probe, because only members may see boot IDs."""
-    boot_asked: Id = ""
+    boot_to_verify: Id = ""
     """In a probe: a boot ID to verify, presented by a node that claimed to be the target."""
     level: int = 0
     """The highest feature level that the dialer's release supports; 0 if it reported none."""
@@ -98,7 +98,7 @@ class HelloReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """With "removed", "old-copy" or a final "outdated": the UUID that is rejected. Such a rejection
     stops a node, so the receiver first compares this with its own UUID."""
     owns_boot: bool = False
-    """Whether `Hello.boot_asked` is this process's boot ID."""
+    """Whether `Hello.boot_to_verify` is this process's boot ID."""
     level: int = 0
     """The highest feature level that the accepting node's release supports; 0 if unreported."""
 
@@ -187,8 +187,8 @@ def check_hello(hello: Hello, me: HelloReply, known: Iterable[Member] = ()) -> H
         # Not "removed": a dialer that mistook this for its own removal would stop permanently.
         return rejected(me, "retired", f"node {me.name!r} was itself removed from its cluster")
     if me.state == "forming" or not hello.cluster_id:
-        who = me.name if me.state == "forming" else hello.name
-        return rejected(me, "not-ready", f"{who!r} has no cluster yet; no action is needed")
+        unformed = me.name if me.state == "forming" else hello.name
+        return rejected(me, "not-ready", f"{unformed!r} has no cluster yet; no action is needed")
     if hello.cluster_id != me.cluster_id and not (me.state == "joining" and not me.cluster_id):
         text = (
             f"{me.name!r} belongs to cluster {me.cluster_id!r}, but {hello.name!r} does not. If "

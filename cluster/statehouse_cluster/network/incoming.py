@@ -26,7 +26,7 @@ from statehouse_cluster.network.handshake import (
 )
 from statehouse_cluster.network.outgoing import HELLO_TIMEOUT_S, LinkContext
 from statehouse_cluster.network.poller import READ
-from statehouse_cluster.network.resolver import look_up
+from statehouse_cluster.network.resolver import lookup
 from statehouse_cluster.network.tls import Handshake, Stream, Tls, TlsError
 from statehouse_cluster.network.wire import FRAME_BYTES_MAX, WireError, decode
 
@@ -75,7 +75,7 @@ class _Pending:
     connection: Connection | None = None
     node: str = ""
     """The node name in the peer's certificate; empty without TLS."""
-    answered: bool = False
+    has_replied: bool = False
     """Whether it was a probe or was rejected: the reply was sent and the peer should disconnect."""
 
     def close(self) -> None:
@@ -87,7 +87,7 @@ class _Pending:
 
 def open_listener(host: str, port: int) -> socket.socket:
     """Open a non-blocking listening socket; port 0 picks a free port. Raises OSError."""
-    endpoint = look_up(Address(host, port))[0]
+    endpoint = lookup(Address(host, port))[0]
     listener = socket.socket(endpoint.family, socket.SOCK_STREAM)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -159,7 +159,7 @@ class IncomingLinks:
     def tick(self, now: float) -> None:
         """Close pending connections that have timed out, and resume a paused listener."""
         for pending in [pending for pending in self._pending if pending.deadline <= now]:
-            reason = "" if pending.answered else "timed out waiting for a hello"
+            reason = "" if pending.has_replied else "timed out waiting for a hello"
             self._close_pending(pending, reason)
         if self._resume_at is not None and now >= self._resume_at:
             self._resume_at = None
@@ -240,7 +240,7 @@ class IncomingLinks:
             accepted,
             self._context.poller,
             lambda payload: self._on_hello(pending, payload),
-            lambda reason: self._close_pending(pending, "" if pending.answered else reason),
+            lambda reason: self._close_pending(pending, "" if pending.has_replied else reason),
             payload_bytes_max=HELLO_BYTES_MAX,
             tls=tls,
         )
@@ -257,7 +257,7 @@ class IncomingLinks:
 
     def _on_hello(self, pending: _Pending, payload: bytes) -> None:
         connection = pending.connection
-        if connection is None or pending.answered or not connection.is_between_frames:
+        if connection is None or pending.has_replied or not connection.is_between_frames:
             self._close_pending(pending, "the peer sent data before the reply to its hello")
             return
         try:
@@ -282,7 +282,7 @@ class IncomingLinks:
         if not connection.send(encode_reply(reply)):
             self._close_pending(pending, "the reply to its hello could not be sent")
         elif not reply.ok or hello.purpose == "probe":
-            pending.answered = True
+            pending.has_replied = True
             if not reply.ok and reply.code not in TRANSIENT_CODES:
                 self._context.report(
                     f"rejected the connection from {hello.name} at {pending.address}: {reply.text}",

@@ -26,7 +26,7 @@ from statehouse_cluster.network.handshake import (
     encode_hello,
 )
 from statehouse_cluster.network.poller import BackgroundJobs
-from statehouse_cluster.network.resolver import look_up
+from statehouse_cluster.network.resolver import lookup
 from statehouse_cluster.network.tls import Stream, TlsStream, perform_handshake
 from statehouse_cluster.network.wire import FrameReader, WireError, frame
 
@@ -71,7 +71,7 @@ def open_stream(
         ProbeError: No valid reply arrived in time.
     """
     try:
-        endpoint = look_up(parse(address))[0]
+        endpoint = lookup(parse(address))[0]
         deadline = time.monotonic() + timeout_s
         connection = socket.socket(endpoint.family, socket.SOCK_STREAM)
     except (AddressError, OSError) as error:

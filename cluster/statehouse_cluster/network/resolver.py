@@ -24,7 +24,7 @@ Resolved = Callable[[list[Endpoint], str], None]
 """Receives the endpoints, or an empty list and an error message."""
 
 
-def look_up(address: Address) -> list[Endpoint]:
+def lookup(address: Address) -> list[Endpoint]:
     """Resolve an address, blocking unless it is numeric. Raises OSError on failure."""
     try:
         results = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
@@ -54,6 +54,6 @@ class Resolver:
 
 def _resolve(address: Address) -> tuple[list[Endpoint], str]:
     try:
-        return look_up(address), ""
+        return lookup(address), ""
     except OSError as error:
         return [], str(error)

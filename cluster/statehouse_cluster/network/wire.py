@@ -69,7 +69,7 @@ SCHEMAS: Final = (
         "flag:reset",
         "flag:success",
         "x_round",
-        "flag:x_has_room",
+        "flag:x_has_disk_space",
         "x_clock_us",
     ),
     _schema(3, "request_vote", "term", "last_log_index", "last_log_term", "flag:x_transfer"),

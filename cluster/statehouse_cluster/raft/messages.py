@@ -43,7 +43,7 @@ class AppendResponse(_Envelope):
     """The consistency check failed: the leader should resend from `next_node_idx`."""
     x_round: int
     """The ReadIndex round of the request."""
-    x_has_room: bool
+    x_has_disk_space: bool
     """Whether the follower's free disk space is at least the reserve."""
     x_clock_us: int
     """The follower's wall clock, used only to report clock skew."""

@@ -132,7 +132,7 @@ _logger = logging.getLogger("statehouse.cluster.raft")
 _FOLLOWER, _CANDIDATE, _LEADER = 0, 1, 2
 _STATE_NAMES: Final = ("follower", "candidate", "leader")
 
-_LONG_AGO: Final = -math.inf
+_NEVER: Final = -math.inf
 
 _REQUEST_TYPES: Final = frozenset(
     {"append_entries", "x_snap_offer", "request_vote", "x_timeout_now"}
@@ -163,10 +163,10 @@ _Proposal = tuple[bytes, Ticket]
 class Snapshots(Protocol):
     """Creates, serves and downloads snapshots, without copying data on the raft thread."""
 
-    def offer_for(self, name: str, least: int) -> Offer | None:
+    def offer_for(self, name: str, min_index: int) -> Offer | None:
         """Return a snapshot for a follower that needs compacted entries, or None if none is ready.
 
-        The snapshot must reach index `least`, the start of the log, or there would be a gap.
+        The snapshot must reach `min_index`, the start of the log, or there would be a gap.
         """
 
     def offered(self, leader: str, offer: Offer) -> None:
@@ -292,7 +292,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if self.term() == 0 and self._configuration.names == {name}:
             # A new single-node cluster has no leader to wait for. A restarted one does wait: its
             # data directory may be an old copy that lacks members, who connect in the meantime.
-            self._SyncObj__raftElectionDeadline = _LONG_AGO
+            self._SyncObj__raftElectionDeadline = _NEVER
         if offload is not None:
             journal.run_long = partial(self._await_disk, offload)
         self._debug(
@@ -315,7 +315,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def _init_elections(self) -> None:
         self._votes = rules.VoteTally()
         self._prevote = rules.PreVote()
-        self._leader_heard_at = _LONG_AGO
+        self._leader_heard_at = _NEVER
         self._elections_without_leader = 0
         """Elections that this node has started since it last heard from a leader."""
         self._is_starting_election = False
@@ -330,13 +330,13 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         """While a leader's message is being handled: the next index to acknowledge, if the
         library would compute the wrong one."""
         self._has_disk_space = True
-        self._disk_checked_at = _LONG_AGO
-        self._next_compaction_at = _LONG_AGO
+        self._disk_checked_at = _NEVER
+        self._next_compaction_at = _NEVER
         self._erase_index = -1
         """Entries up to this index must be removed from disk."""
         self._erase_snapshots_before = 0
         """A snapshot created before this entry must be removed too; 0 once there is none."""
-        self._polled_at = _LONG_AGO
+        self._polled_at = _NEVER
         self._may_poll = False
         """True during a tick, except while a message is being handled or a write is offloaded."""
         self._has_held_messages = False
@@ -478,7 +478,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         own_us, now_s = self.machine.now_us(), self._now()
         skews = {}
         for name, progress in self._progress.copy().items():
-            sampled_at, clock_us = progress.clock_sample or (_LONG_AGO, 0)
+            sampled_at, clock_us = progress.clock_sample or (_NEVER, 0)
             if now_s - sampled_at < _FOLLOWER_SILENCE_S:
                 skews[name] = (clock_us - own_us) / 1e6 + now_s - sampled_at
         return skews
@@ -860,7 +860,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if sum(map(self.is_connected, voters)) >= majority(len(voters)):
             self._debug("%s is transferring leadership: starting an election without PreVote", node)
             self._transfer_term = self.term() + 1
-            self._SyncObj__raftElectionDeadline = _LONG_AGO
+            self._SyncObj__raftElectionDeadline = _NEVER
 
     # -- Proposals
 
@@ -993,7 +993,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
                 f"{self.log.last_index}"
             )
         progress.clock_sample = self._now(), message["x_clock_us"]
-        progress.has_disk_space = message["x_has_room"]
+        progress.has_disk_space = message["x_has_disk_space"]
         self._record_read_ack(node, message["x_round"])
         if message["success"]:
             # The library rewinds next_index to the acknowledged entry, which would resend
@@ -1101,7 +1101,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             "reset": reset,
             "success": success,
             "x_round": round_number,
-            "x_has_room": self.has_disk_space(self.name),
+            "x_has_disk_space": self.has_disk_space(self.name),
             "x_clock_us": max(self.machine.now_us(), 0),
         }
 
@@ -1384,10 +1384,10 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if name != self.leader_name() or self.is_leader():
             return
         self._debug("leader %s closed its connection: shortening the election timeout", name)
-        self._leader_heard_at = _LONG_AGO
+        self._leader_heard_at = _NEVER
         self._SyncObj__raftLeader = None
-        soon = self._now() + self._random.uniform(0.05, self._timing.hasten_max_s)
-        self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, soon)
+        deadline = self._now() + self._random.uniform(0.05, self._timing.early_election_max_s)
+        self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, deadline)
 
     def guests(self) -> frozenset[str]:
         """Return the names of connected peers that our log does not list."""

@@ -160,10 +160,10 @@ class SnapshotTransfer:
 
     # -- Called by Raft on the leader
 
-    def offer_for(self, name: str, least: int) -> Offer | None:
+    def offer_for(self, name: str, min_index: int) -> Offer | None:
         """Return the snapshot to offer to a follower, or None if none is available to it yet.
 
-        A snapshot before index `least` is replaced, because the log no longer continues from it.
+        A snapshot before `min_index` is replaced, because the log no longer continues from it.
         """
         now = self._clock()
         follower = self._followers.setdefault(name, _Follower())
@@ -171,7 +171,7 @@ class SnapshotTransfer:
         if now < follower.problem_at + PROBLEM_S or not self._has_disk_space():
             return None
         follower.used_at = now
-        if self._checkpoint is not None and self._checkpoint.offer.position.index < least:
+        if self._checkpoint is not None and self._checkpoint.offer.position.index < min_index:
             self._drop_checkpoint()
         if self._checkpoint is None and now >= self._make_at and self._machine.prepare_checkpoint():
             self._make_checkpoint()

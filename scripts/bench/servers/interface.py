@@ -114,7 +114,7 @@ class Child:
             self.kill()
 
 
-def wait_for(ready: Callable[[], bool], what: str, children: list[Child]) -> None:
+def wait_for(ready: Callable[[], bool], description: str, children: list[Child]) -> None:
     """Wait until `ready` holds; raise BenchmarkError on timeout or if a child exits."""
     deadline_s = time.monotonic() + START_TIMEOUT_S
     while not ready():
@@ -123,7 +123,7 @@ def wait_for(ready: Callable[[], bool], what: str, children: list[Child]) -> Non
         if time.monotonic() > deadline_s:
             logs = ", ".join(str(child.log) for child in children)
             raise BenchmarkError(
-                f"timed out waiting for {what} after {START_TIMEOUT_S:g} s; see {logs}"
+                f"timed out waiting for {description} after {START_TIMEOUT_S:g} s; see {logs}"
             )
         time.sleep(POLL_INTERVAL_S)
 

@@ -51,7 +51,7 @@ class Token(Struct, frozen=True, array_like=True, gc=False):
     token_id: str
     digest: str
     """The SHA-256 of the secret, in hex."""
-    ends_at_us: int = 0
+    expires_at_us: int = 0
     """0 if it never expires."""
 
 
@@ -70,7 +70,7 @@ class User(Struct, frozen=True, gc=False):
     @property
     def is_permanent_admin(self) -> bool:
         """Whether this is an admin with a token that never expires."""
-        return self.is_admin and any(not token.ends_at_us for token in self.tokens)
+        return self.is_admin and any(not token.expires_at_us for token in self.tokens)
 
 
 class Grant(Struct, frozen=True, array_like=True, gc=False):
@@ -103,7 +103,8 @@ class Quota(Struct, frozen=True, gc=False, omit_defaults=True):
     """Counts all calls other than commits."""
     bytes_per_s: int = 0
     """Applies to transactions and, separately, to responses."""
-    followers: int = 0
+    watchers: int = msgspec.field(default=0, name="followers")
+    """Concurrent watch streams. The encoded name is also used in the protocol and in metrics."""
 
 
 NO_QUOTA: Final = Quota()
@@ -133,7 +134,7 @@ class Revocation(Struct, frozen=True, gc=False):
     deleted: bool = False
     owner: str = ""
     """Instead of `serial`: user/NAME or node/NAME."""
-    began_before_s: int = 0
+    issued_before_s: int = 0
     """Revokes the owner's certificates whose validity starts before this Unix time."""
 
 
@@ -166,7 +167,7 @@ _decode_second = msgspec.json.Decoder(int).decode
 def operation_of(system_record: AccessRecord) -> Operation:
     """Returns the operation that stores a user, role or revocation."""
     if isinstance(system_record, Revocation):
-        value = _encode(system_record.began_before_s) if system_record.owner else b"null"
+        value = _encode(system_record.issued_before_s) if system_record.owner else b"null"
         kind, value = (_TOMBSTONE, b"") if system_record.deleted else (_JSON, value)
         return Operation(
             NAMESPACE,
@@ -246,7 +247,7 @@ def _decode_owner_revocation(owner: str, kind: int, value: bytes) -> Revocation:
         second = 0
     if not 0 < second <= _SECOND_MAX or _encode(second) != value:
         raise ValueError(f"the revocation of the certificates of {owner} needs a Unix time")
-    return Revocation(owner=owner, began_before_s=second)
+    return Revocation(owner=owner, issued_before_s=second)
 
 
 def _checked_user(user: User, subject: str) -> User:
@@ -255,7 +256,7 @@ def _checked_user(user: User, subject: str) -> User:
     if list(user.roles) != sorted(set(user.roles)):
         raise ValueError(f"{subject}: list each role once, sorted by name")
     for token in user.tokens:
-        if not (_is_name(token.token_id) and _is_digest(token.digest)) or token.ends_at_us < 0:
+        if not (_is_name(token.token_id) and _is_digest(token.digest)) or token.expires_at_us < 0:
             raise ValueError(f"{subject}: token {token.token_id!r:.80} is invalid")
     if len({token.digest for token in user.tokens}) < len(user.tokens):
         raise ValueError(f"{subject} has a duplicate token")

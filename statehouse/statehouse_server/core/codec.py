@@ -69,7 +69,7 @@ class Group(Struct, frozen=True, array_like=True, gc=False):
     """Whether the entry runs a step of retention trimming."""
 
     @property
-    def is_alone(self) -> bool:
+    def needs_own_batch(self) -> bool:
         """Whether the entry must be applied in a batch of its own."""
         return self.erases or self.trims
 

@@ -49,7 +49,7 @@ REMOVED_ERASURE_LEVEL: Final = 5
 """Erasing a removed agent does not recreate it."""
 REMOVED_RANGE_LEVEL: Final = 5
 """A range read of a removed agent is not mistaken for one whose events were trimmed."""
-KEPT_ROLE_LEVEL: Final = 5
+ASSIGNED_ROLE_LEVEL: Final = 5
 """A role cannot be removed while it is assigned to a user."""
 GENERATION_LEVEL: Final = 6
 """Versions, preconditions, TTLs and forks do not reach into an earlier generation."""
@@ -75,7 +75,7 @@ def needed_by(transaction: Transaction) -> int:
     return max([ACTION_LEVELS[operation.action] for operation in operations], default=LEVEL_MIN)
 
 
-def too_early(level: int) -> str:
+def level_too_low(level: int) -> str:
     """Returns the error message for a transaction that needs a level above `level`."""
     return f"it needs a higher feature level than the cluster's, which is {level}"
 

@@ -19,7 +19,7 @@ SUFFIX_BYTES = _SUFFIX.size
 
 
 class Table(IntEnum):
-    """The tables of a store. Their names are stored: never change one."""
+    """The tables of a store. Their `column_family` names are stored: never change one."""
 
     META = 0
     """name -> store metadata."""
@@ -60,7 +60,7 @@ class Table(IntEnum):
     """due_us, namespace, agent, key -> the commit_ts of the write that expires then."""
     LEASES = 16
     """namespace, agent, key of a lease -> the log index of its last renewal, and its ttl."""
-    LIVES = 17
+    GENERATIONS = 17
     """namespace, agent, commit_ts of a removal -> the generation that it ended."""
     ERASURES = 18
     """namespace, agent -> the progress of its erasure.
@@ -79,6 +79,11 @@ class Table(IntEnum):
 
     The agent's state at that point is retained until the label or fork changes.
     """
+
+    @property
+    def column_family(self) -> str:
+        """The table's name in RocksDB."""
+        return "LIVES" if self is Table.GENERATIONS else self.name
 
 
 META_FORMAT = b"format"

@@ -201,7 +201,7 @@ class Rejected(Struct, frozen=True, array_like=True, gc=False):
     """As in `core.errors.RequestError`."""
 
 
-Answer = Committed | Rejected
+CommitResult = Committed | Rejected
 
 
 class Record(Struct, frozen=True, gc=False):

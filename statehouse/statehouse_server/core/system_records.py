@@ -135,7 +135,7 @@ class Rule(Struct, frozen=True, gc=False):
 
 SystemRecord = Label | Fork | Removal | Erasure | Lease | Cursor | Rule | AccessRecord
 
-_ALONE = Fork | Removal | Erasure | Rule | AccessRecord
+_EXCLUSIVE = Fork | Removal | Erasure | Rule | AccessRecord
 """These must be the only operation of a transaction, except as in `erases_and_removes`."""
 
 
@@ -220,7 +220,7 @@ def has_system_records(transaction: Transaction) -> bool:
     return False
 
 
-def fault_of(transaction: Transaction) -> str | None:
+def validation_error(transaction: Transaction) -> str | None:
     """Validates the form of a transaction's system records; returns an error message or None."""
     for operation in transaction.operations:
         if (
@@ -236,8 +236,8 @@ def fault_of(transaction: Transaction) -> str | None:
             return str(error)
         if (operation.namespace == access.NAMESPACE) != isinstance(system_record, AccessRecord):
             return f"{display_name(operation.agent_id, operation.key)} is in the wrong namespace"
-        is_alone = len(transaction.operations) == 1 or erases_and_removes(transaction)
-        if isinstance(system_record, _ALONE) and not is_alone:
+        is_only_operation = len(transaction.operations) == 1 or erases_and_removes(transaction)
+        if isinstance(system_record, _EXCLUSIVE) and not is_only_operation:
             subject = display_name(operation.agent_id, operation.key)
             return (
                 f"the {subject} of agent {operation.agent_id!r} cannot be combined with other "

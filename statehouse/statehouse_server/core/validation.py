@@ -1,7 +1,7 @@
 """Validates names, values, numbers and sizes before a transaction enters the log.
 
 Each check raises `RequestError`, naming the field and any exceeded limit. The engine relies on
-these checks and repeats only `shape_fault`, which covers input that could crash it.
+these checks and repeats only `shape_error`, which covers input that could crash it.
 """
 
 import re
@@ -96,9 +96,9 @@ def check_transaction(
         _check_ranges(transaction.ranges)
     if transaction.preconditions:
         _check_preconditions(transaction, system_indexes)
-    fault = system_records.fault_of(transaction) if system_indexes else None
-    if fault is not None:
-        raise _invalid(fault)
+    problem = system_records.validation_error(transaction) if system_indexes else None
+    if problem is not None:
+        raise _invalid(problem)
     check_metadata(transaction.metadata)
     encoded = codec.encode_transaction(transaction)
     if len(encoded) > limits.TRANSACTION_BYTES_MAX:
@@ -156,7 +156,7 @@ def check_metadata(metadata: Metadata) -> None:
         _check_number(commit_ts, 1, f"metadata.caused_by[{number}]")
 
 
-def shape_fault(
+def shape_error(
     submission: Submission, transaction: Transaction, *, has_system: bool
 ) -> str | None:
     """Returns an error message if the engine could not handle the transaction, else None.
@@ -176,13 +176,13 @@ def shape_fault(
         if operation.kind not in _KINDS:
             return f"an operation on key {operation.key!r} has the unknown kind {operation.kind}"
         if operation.action or operation.ttl_us:
-            fault = action_fault(operation, len(transaction.operations))
-            if fault is not None:
-                return f"the operation on key {operation.key!r} {fault}"
+            problem = action_error(operation, len(transaction.operations))
+            if problem is not None:
+                return f"the operation on key {operation.key!r} {problem}"
     if has_system:
-        fault = system_records.fault_of(transaction)
-        if fault is not None:
-            return fault
+        problem = system_records.validation_error(transaction)
+        if problem is not None:
+            return problem
     causes = transaction.metadata.caused_by
     if causes and min(causes) < 1:
         return f"metadata.caused_by names {min(causes)}, which is not a valid commit_ts"
@@ -192,7 +192,7 @@ def shape_fault(
     return None
 
 
-def action_fault(operation: Operation, operations: int) -> str | None:
+def action_error(operation: Operation, operations: int) -> str | None:
     """Returns an error message for an invalid action or TTL, else None.
 
     `operations` is the number of operations in the transaction.
@@ -236,7 +236,7 @@ def _check_op_id(transaction: Transaction) -> None:
 
 
 def _check_system_record(operation: Operation, field: str) -> None:
-    """Checks the names in a system record; `system_records.fault_of` checks the rest."""
+    """Checks the names in a system record; `system_records.validation_error` checks the rest."""
     if operation.namespace == access.NAMESPACE:
         return
     check_name(operation.namespace, field, "namespace")
@@ -284,9 +284,9 @@ def check_erasure(erasure: system_records.Erasure, field: str) -> None:
 
 
 def _check_action(operation: Operation, field: str, operations: int) -> None:
-    fault = action_fault(operation, operations)
-    if fault is not None:
-        raise _invalid(f"{field}key {operation.key!r} {fault}")
+    problem = action_error(operation, operations)
+    if problem is not None:
+        raise _invalid(f"{field}key {operation.key!r} {problem}")
     if operation.action == Action.APPEND:
         check_name(operation.key + _APPENDED, field, "key")
 
@@ -327,28 +327,26 @@ def _element(field: str, number: int) -> str:
     return f"{field}[{number}]."
 
 
-def _check_key(namespace: str, agent_id: str, key: str, where: str) -> None:
+def _check_key(namespace: str, agent_id: str, key: str, path: str) -> None:
     if _ordinary_key(f"{namespace}\n{agent_id}\n{key}\n"):
         return
-    check_name(namespace, where, "namespace")
-    check_name(agent_id, where, "agent_id")
-    check_name(key, where, "key")
+    check_name(namespace, path, "namespace")
+    check_name(agent_id, path, "agent_id")
+    check_name(key, path, "key")
 
 
-def check_name(name: str, where: str, field: str = "") -> None:
+def check_name(name: str, path: str, field: str = "") -> None:
     """Checks that a name is non-empty, printable and not too long; errors name its field."""
     if _ordinary(name):
         return
     if not name:
-        raise _invalid(f"{where}{field} is empty; give a name")
-    size_bytes = _text_bytes(name, where + field)
+        raise _invalid(f"{path}{field} is empty; give a name")
+    size_bytes = _text_bytes(name, path + field)
     if size_bytes > limits.NAME_BYTES_MAX:
-        raise _too_large(where + field, "name_bytes_max", size_bytes)
+        raise _too_large(path + field, "name_bytes_max", size_bytes)
     match = _CONTROL.search(name)
     if match is not None:
-        raise _invalid(
-            f"{where}{field} contains the control character {match.group()!r}; remove it"
-        )
+        raise _invalid(f"{path}{field} contains the control character {match.group()!r}; remove it")
 
 
 def _text_bytes(text: str, field: str) -> int:

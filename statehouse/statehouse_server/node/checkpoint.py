@@ -2,7 +2,7 @@
 
 A checkpoint is mostly hard links to immutable SST files. It blocks no writes, and uses disk space
 only for files that the database deletes in the meantime. It therefore works on a full node too,
-where reclaiming.py aborts it before those files exhaust the reserve. An erasure waits for
+where reclaimer.py aborts it before those files exhaust the reserve. An erasure waits for
 checkpoints that may hold its values, and aborts only those that have stalled.
 """
 
@@ -21,7 +21,7 @@ from statehouse_server.core import limits
 from statehouse_server.core.codec import Head
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.logs import Log
-from statehouse_server.node.waiting import call_in_thread
+from statehouse_server.node.async_bridge import call_in_thread
 from statehouse_server.status import CopyPart, StateCopy, StateFile
 from statehouse_server.storage.compaction import NotEnoughSpaceError
 from statehouse_server.storage.state_store import StateStore

@@ -115,24 +115,25 @@ class DiskPressure(NamedTuple):
 
     def error(self) -> RequestError:
         """The error to reject a write with."""
-        where = f"low disk space on {', '.join(self.names)}"
+        problem = f"low disk space on {', '.join(self.names)}"
         if self.successor:
             return RequestError(
-                Reason.NO_LEADER, f"{where}; transferring leadership to {self.successor}: try again"
+                Reason.NO_LEADER,
+                f"{problem}; transferring leadership to {self.successor}: try again",
             )
         return RequestError(
             Reason.STORAGE_FULL,
-            f"writes are rejected, reads continue: {where}; free up space (see disk_reserve_mib)",
+            f"writes are rejected, reads continue: {problem}; free up space (see disk_reserve_mib)",
         )
 
 
 def disk_pressure(status: Status) -> DiskPressure | None:
     """Return None while the leader and a quorum have enough disk space."""
     voters = [member for member in status.members if member.voter]
-    with_space = [member for member in voters if member.has_room]
+    with_space = [member for member in voters if member.has_disk_space]
     if len(with_space) == len(voters):
         return None
-    names = tuple([member.name for member in voters if not member.has_room])
+    names = tuple([member.name for member in voters if not member.has_disk_space])
     has_quorum = len(with_space) > len(voters) // 2
     if has_quorum and status.name not in names:
         return None

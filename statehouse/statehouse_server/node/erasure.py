@@ -22,12 +22,12 @@ from statehouse_cluster.settings import ClusterSettings
 from statehouse_server.core.errors import RequestError
 from statehouse_server.core.model import Submission
 from statehouse_server.logs import Log
+from statehouse_server.node.async_bridge import call_in_thread
 from statehouse_server.node.checkpoint import (
     list_copies,
     remove_copies_that_use_space,
     remove_stalled_copies,
 )
-from statehouse_server.node.waiting import call_in_thread
 from statehouse_server.node.worker import WorkerHost
 from statehouse_server.storage.compaction import CompactionError, NotEnoughSpaceError
 from statehouse_server.storage.state_store import StateStore

@@ -19,14 +19,14 @@ from statehouse_server.core.apply.timers import LeaseRow, decode_lease
 from statehouse_server.core.errors import RequestError
 from statehouse_server.core.model import Expiration, Submission
 from statehouse_server.core.view import LeaseChange
-from statehouse_server.node.waiting import start_work
+from statehouse_server.node.async_bridge import start_work
 from statehouse_server.node.worker import WorkerHost
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.views import StateView
 
 CLOCK_DIFFERENCE_S_MAX: Final = 5.0
 """Values expire only while the leader's clock is within this skew of a quorum's."""
-_EXCESS_S_MAX: Final = 3600.0
+_CLOCK_LEAD_S_MAX: Final = 3600.0
 _POLL_S: Final = 0.5
 """How often the leader polls for new timers. The minimum TTL is one second."""
 _STALL_S: Final = 1.0
@@ -79,7 +79,7 @@ class LeaseClock:
             self._add(now_s + _STALL_S, expiration.key, expiration.number)
         return expirations
 
-    def rest_s(self, now_s: float) -> float:
+    def delay_s(self, now_s: float) -> float:
         """Return the seconds until the next deadline or the next poll, whichever is sooner."""
         return min(_POLL_S, max(self._due[0][0] - now_s, 0.0)) if self._due else _POLL_S
 
@@ -94,7 +94,7 @@ def expired(view: StateView, now_us: int) -> list[Expiration]:
     return expirations
 
 
-def excess_us(ahead_s: Collection[float]) -> int:
+def clock_lead_us(ahead_s: Collection[float]) -> int:
     """Return how far the leader's clock is ahead of the median, or 0 if at most an hour.
 
     Log time never goes backwards: one commit dated next month affects all commits for a month.
@@ -102,10 +102,10 @@ def excess_us(ahead_s: Collection[float]) -> int:
     """
     clocks_s = sorted([0.0, *ahead_s])
     median_s = clocks_s[(len(clocks_s) - 1) // 2]
-    return int(-median_s * 1e6) if median_s < -_EXCESS_S_MAX else 0
+    return int(-median_s * 1e6) if median_s < -_CLOCK_LEAD_S_MAX else 0
 
 
-def future_fault(name: str, ahead_s: float) -> str:
+def future_timestamp_problem(name: str, ahead_s: float) -> str:
     """Describe the problem if log time is ahead of the leader's clock, or return ""."""
     if ahead_s <= CLOCK_DIFFERENCE_S_MAX:
         return ""
@@ -116,7 +116,7 @@ def future_fault(name: str, ahead_s: float) -> str:
     )
 
 
-def clock_fault(name: str, voters: Sequence[str], ahead_s: Mapping[str, float]) -> str:
+def clock_problem(name: str, voters: Sequence[str], ahead_s: Mapping[str, float]) -> str:
     """Describe the clock skew that stops values from expiring, or return "".
 
     `ahead_s` is how far each other member's clock is ahead of the leader's, where known.
@@ -150,8 +150,8 @@ class ExpiryWorker:
         self._task: asyncio.Task[None] | None = None
         self._waiters: dict[bytes, set[asyncio.Future[None]]] = {}
         """Callers waiting for a lease to be released, by lease key."""
-        store.on_leases(self._note_changes)
-        store.correct_clock(lambda: excess_us(consensus.clocks_ahead_s().values()))
+        store.on_leases(self._record_changes)
+        store.correct_clock(lambda: clock_lead_us(consensus.clocks_ahead_s().values()))
 
     def set_leading(self, *, leads: bool) -> None:
         """Start on gaining leadership, and stop on losing it."""
@@ -168,13 +168,15 @@ class ExpiryWorker:
         """Describe the clock problem that delays expiry and retention on this leader, if any."""
         status = self._consensus.status()
         ahead_us = self._store.head.committed_at_us - self._store.now_us()
-        return self._clock_fault() or status.ready * future_fault(status.name, ahead_us / 1e6)
+        return self._clock_problem() or status.ready * future_timestamp_problem(
+            status.name, ahead_us / 1e6
+        )
 
-    def _clock_fault(self) -> str:
+    def _clock_problem(self) -> str:
         status = self._consensus.status()
         voters = [member.name for member in status.members if member.voter]
         ahead_s = self._consensus.clocks_ahead_s()
-        return clock_fault(status.name, voters, ahead_s) if status.ready else ""
+        return clock_problem(status.name, voters, ahead_s) if status.ready else ""
 
     async def wait_for_end(self, key: bytes, timeout_s: float) -> bool:
         """Wait until the current lease is released or leadership is lost. False on timeout."""
@@ -202,7 +204,7 @@ class ExpiryWorker:
             if not waiter.done():
                 waiter.set_result(None)
 
-    def _note_changes(self, changes: Sequence[LeaseChange]) -> None:
+    def _record_changes(self, changes: Sequence[LeaseChange]) -> None:
         # Runs on the raft thread.
         if self._task is None:
             return
@@ -229,14 +231,14 @@ class ExpiryWorker:
                 now_s = self._loop.time()
                 expirations = leases.ended(view, now_s)
                 values = expired(view, self._store.now_us())
-            if values and not self._clock_fault():
+            if values and not self._clock_problem():
                 # Leases first, because clients may be waiting for them.
                 expirations = (expirations + values)[: limits.EXPIRATIONS_MAX]
-            rest_s = (
-                0.0 if expirations and await self._propose(expirations) else leases.rest_s(now_s)
+            delay_s = (
+                0.0 if expirations and await self._propose(expirations) else leases.delay_s(now_s)
             )
-            awake_until_s = self._loop.time() + rest_s
-            await asyncio.sleep(rest_s)
+            awake_until_s = self._loop.time() + delay_s
+            await asyncio.sleep(delay_s)
 
     async def _add_all(self, leases: LeaseClock, view: StateView) -> None:
         """Give each holder its full TTL, because it could not renew before this node served."""

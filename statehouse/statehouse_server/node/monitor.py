@@ -7,13 +7,13 @@ from typing import Final
 
 from statehouse_server import status
 from statehouse_server.logs import Log
+from statehouse_server.node.async_bridge import call_in_thread
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.node.monitoring import usage
 from statehouse_server.node.monitoring.http import HttpServer, Page
 from statehouse_server.node.monitoring.metrics import ScrapeData, exposition
 from statehouse_server.node.monitoring.usage import DiskUsage
 from statehouse_server.node.node import Node
-from statehouse_server.node.waiting import call_in_thread
 from statehouse_server.supervisor import supervise
 
 DISK_INTERVAL_S: Final = 10.0
@@ -52,7 +52,7 @@ class Monitor:
         await self._http.start(
             {"/livez": _livez, "/readyz": self._readyz, "/metrics": self._metrics},
             # Probes reveal nothing confidential.
-            open_to_all=("/livez", "/readyz"),
+            public_paths=("/livez", "/readyz"),
         )
         self._measuring = asyncio.create_task(supervise("disk usage", self._measure))
 
@@ -75,7 +75,7 @@ class Monitor:
 
     def _readyz(self) -> Page:
         phase, is_leader_known = self._node.status().phase, self._node.leader() is not None
-        if status.can_answer(phase, leader_known=is_leader_known):
+        if status.can_serve(phase, leader_known=is_leader_known):
             return Page(HTTPStatus.OK, "ready\n")
         cause = phase.value if is_leader_known else f"{phase.value}, no leader is known"
         return Page(HTTPStatus.SERVICE_UNAVAILABLE, f"not ready: {cause}\n")

@@ -28,15 +28,7 @@ from statehouse_server.core.errors import LeaderHint, Reason, RequestError
 from statehouse_server.core.model import Committed, Submission
 from statehouse_server.logs import Log
 from statehouse_server.node import translation
-from statehouse_server.node.checkpoint import copy_state
-from statehouse_server.node.disk import disk_pressure, is_urgent
-from statehouse_server.node.erasure import ErasureWorker
-from statehouse_server.node.expiry import ExpiryWorker
-from statehouse_server.node.faults import FaultLog
-from statehouse_server.node.monitoring.counters import Counts
-from statehouse_server.node.reclaiming import SpaceReclaimer
-from statehouse_server.node.retention import RetentionWorker
-from statehouse_server.node.waiting import (
+from statehouse_server.node.async_bridge import (
     BarrierBatch,
     Barriers,
     CommitCallback,
@@ -47,6 +39,14 @@ from statehouse_server.node.waiting import (
     call_in_thread,
     start_work,
 )
+from statehouse_server.node.checkpoint import copy_state
+from statehouse_server.node.disk import disk_pressure, is_urgent
+from statehouse_server.node.erasure import ErasureWorker
+from statehouse_server.node.expiry import ExpiryWorker
+from statehouse_server.node.monitoring.counters import Counts
+from statehouse_server.node.problems import ProblemLog
+from statehouse_server.node.reclaimer import SpaceReclaimer
+from statehouse_server.node.retention import RetentionWorker
 from statehouse_server.status import CopyPart, Event, NodeStatus, Phase
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.views import StateView
@@ -94,7 +94,7 @@ class Node:
             report=_consensus_log.info,
         )
         self._erasure = ErasureWorker(self, settings, store, self._consensus)
-        self._faults = FaultLog(settings, self._consensus.clocks_ahead_s)
+        self._problems = ProblemLog(settings, self._consensus.clocks_ahead_s)
         self._barriers = Barriers(self._loop, self._consensus.barrier, counts.barrier_durations)
         self._expiry = ExpiryWorker(self, store, self._consensus)
         self._retention = RetentionWorker(self, store, self._expiry)
@@ -109,7 +109,7 @@ class Node:
 
     def start(self) -> None:
         """Start the raft thread; `status` shows the node's progress."""
-        self._enter(Event.JOINS if self._settings.join else Event.FORMS)
+        self._enter(Event.JOIN if self._settings.join else Event.BOOTSTRAP)
         self._consensus.start()
         jobs = (
             self._erasure.propose_steps(),
@@ -154,7 +154,7 @@ class Node:
             self._logged_leader = leader
             self.counts.leader_changes += leader is not None
             _log.info("Leader changed", leader=leader or "none", term=status.term)
-        self._faults.note(status)
+        self._problems.record(status)
         self._expiry.set_leading(leads=self.leads())
         self._notifier.notify()
 
@@ -255,7 +255,7 @@ class Node:
         except Exception as error:
             raise self._translate_error(error) from None
 
-    async def wait_beyond(self, commit_ts: int, *, stale: bool) -> None:
+    async def wait_for_commit_after(self, commit_ts: int, *, stale: bool) -> None:
         def is_applied() -> bool:
             self._require_serving() if stale else self.require_leading()
             return self._store.head.commit_ts > commit_ts
@@ -267,9 +267,9 @@ class Node:
     def leads(self) -> bool:
         return self.phase is Phase.SERVING and self._consensus.status().ready
 
-    def is_short_of_space(self) -> bool:
+    def is_low_on_space(self) -> bool:
         """Whether a member has less free disk space than its reserve; only a leader knows."""
-        return not all(member.has_room for member in self._consensus.status().members)
+        return not all(member.has_disk_space for member in self._consensus.status().members)
 
     def leader(self) -> LeaderHint | None:
         status = self._consensus.status()

@@ -1,4 +1,4 @@
-"""Trims history on the leader. reclaiming.py then frees the disk space.
+"""Trims history on the leader. reclaimer.py then frees the disk space.
 
 The leader proposes steps, and core/apply/retention decides what each removes. Each pass scans all
 events. A pass starts when there are half as many new events as the last one kept, or after a day.
@@ -26,28 +26,28 @@ _POLL_S: Final = 5.0
 _JUMP_S: Final = 5.0
 _PAUSE_AFTER_JUMP_S: Final = 3600.0
 """Trimming is irreversible, so give an operator time to fix a clock that jumped ahead."""
-_STEPS_APART: Final = 8
+_STEP_INTERVAL_FACTOR: Final = 8
 """Under write load, steps start this many times the last step's duration apart.
 
 A step delays commits on both the leader and a follower, so at most a quarter of the time.
 """
 _DAY_US: Final = 24 * 60 * 60 * 1_000_000
-_REST_WHEN_SHORT_US: Final = 15 * 1_000_000
+_LOW_SPACE_INTERVAL_US: Final = 15 * 1_000_000
 """A full cluster has few new events, but versions age, and agents and labels are removed."""
 
 
-def is_due(sweep: Sweep, reachable: int, now_us: int, *, is_short: bool = False) -> bool:
+def is_due(sweep: Sweep, reachable: int, now_us: int, *, is_low_on_space: bool = False) -> bool:
     """Whether to run a retention pass.
 
     Args:
         reachable: The last event that is old enough to trim.
-        is_short: Whether a member is low on disk space.
+        is_low_on_space: Whether a member is low on disk space.
     """
     if sweep.through:
         return True
     new = reachable - sweep.ended_through
-    rest_us = _REST_WHEN_SHORT_US if is_short else _DAY_US
-    return new > sweep.kept // 2 or now_us - sweep.ended_at_us > rest_us
+    interval_us = _LOW_SPACE_INTERVAL_US if is_low_on_space else _DAY_US
+    return new > sweep.kept // 2 or now_us - sweep.ended_at_us > interval_us
 
 
 class RetentionWorker:
@@ -82,13 +82,15 @@ class RetentionWorker:
             return False
         with self._store.view() as view:
             reachable = view.resolve_time(now_us - limits.RECEIPT_WINDOW_US)
-            due = is_due(view.sweep, reachable, now_us, is_short=self._node.is_short_of_space())
+            due = is_due(
+                view.sweep, reachable, now_us, is_low_on_space=self._node.is_low_on_space()
+            )
         # A clock that is or was ahead would trim history that must still be kept.
         return due and not self._expiry.fault()
 
     async def _step(self) -> None:
         loop, before = asyncio.get_running_loop(), self._store.head.commit_ts
-        began_s = loop.time()
+        started_s = loop.time()
         try:
             await self._node.commit(_TRIM)
         except RequestError:
@@ -98,5 +100,5 @@ class RetentionWorker:
             if not view.sweep.through:
                 _log.debug("Retention finished a pass", through=view.sweep.ended_through)
         if self._store.head.commit_ts > before:
-            next_s = began_s + _STEPS_APART * self._store.trimming_s
+            next_s = started_s + _STEP_INTERVAL_FACTOR * self._store.trimming_s
             await asyncio.sleep(next_s - loop.time())

@@ -61,8 +61,8 @@ def event_of(status: Status, *, joins: bool) -> Event:
     if status.role is Role.REMOVED:
         return Event.REMOVED
     if not status.cluster_id:
-        return Event.JOINS if joins else Event.FORMS
-    return Event.JOINS if status.role is Role.JOINER else Event.VOTES
+        return Event.JOIN if joins else Event.BOOTSTRAP
+    return Event.JOIN if status.role is Role.JOINER else Event.PROMOTE
 
 
 def hint_of(leader: Member | None, term: int) -> LeaderHint | None:
@@ -112,7 +112,9 @@ def node_status(
         expiry_fault=expiry_fault,
         origin=store.origin,
         certificate_issuer="" if certificate is None else certificate.issuer,
-        certificate_ends_at_us=0 if certificate is None else certificate.expires_at_s * 1_000_000,
+        certificate_expires_at_us=0
+        if certificate is None
+        else certificate.expires_at_s * 1_000_000,
     )
 
 

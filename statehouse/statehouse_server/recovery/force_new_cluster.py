@@ -35,7 +35,7 @@ from statehouse_platform.files import lock as lock_file
 from statehouse_server.core import codec, feature_levels, limits, system_records
 from statehouse_server.core.codec import Head
 from statehouse_server.core.model import (
-    Answer,
+    CommitResult,
     Expiration,
     Metadata,
     Origin,
@@ -46,7 +46,7 @@ from statehouse_server.core.system_records import SystemRecord
 from statehouse_server.core.validation import check_transaction
 from statehouse_server.node.disk import reserve_bytes_of
 from statehouse_server.storage import state_store
-from statehouse_server.storage.files import opening
+from statehouse_server.storage.files import loader
 from statehouse_server.storage.files.directory import sync_tree
 
 _PROBE_S: Final = 1.0
@@ -103,7 +103,7 @@ def examine(source: Path, *, without_log: bool = False) -> Survivor:
     with _locked(source) as identity, tempfile.TemporaryDirectory() as temporary:
         scratch = Path(temporary)
         (scratch / "state").mkdir()
-        state, stored = opening.examine(source / "state", scratch / "state")
+        state, stored = loader.examine(source / "state", scratch / "state")
         applied = Position(state.index, state.term)
         # Opening a journal runs crash recovery, which writes, so open a copy.
         with closing(_copy_log(source, scratch / "journal", applied, without_log)) as journal:
@@ -127,34 +127,34 @@ def check_lost(survivor: Survivor, certificates: Certificates | None) -> str:
     """
     me = survivor.identity
     hello = Hello("probe", "recovery", "", "", "", "")
-    alive, unclear, others = [], [], []
+    alive, unidentified, in_other_cluster = [], [], []
     for member in survivor.members:
         try:
             reply = probe(member.peer_address, hello, _PROBE_S, certificates)
         except ProbeError as failure:
             if failure.connected:
-                unclear.append(f"{member.name} at {failure}")
+                unidentified.append(f"{member.name} at {failure}")
             continue
         if reply.uuid == member.uuid and reply.state == "member":
             alive.append(member.name)
         elif reply.state == "member" and reply.cluster_id != me.cluster_id:
-            others.append(f"{member.name} runs in cluster {reply.cluster_id}")
+            in_other_cluster.append(f"{member.name} runs in cluster {reply.cluster_id}")
     if len(alive) >= majority(len(survivor.members)):
         raise RecoveryError(
             f"cluster {me.cluster_id} is not lost: {', '.join(alive)} respond, a quorum of "
             f"{len(survivor.members)}; start {me.name} again, or replace it"
         )
-    if len(alive) + len(unclear) >= majority(len(survivor.members)):
+    if len(alive) + len(unidentified) >= majority(len(survivor.members)):
         raise RecoveryError(
             f"cluster {me.cluster_id} may be alive: a process is listening for "
-            f"{'; '.join(unclear)}. If the nodes use TLS, pass --certs-dir; otherwise stop it"
+            f"{'; '.join(unidentified)}. If the nodes use TLS, pass --certs-dir; otherwise stop it"
         )
-    if not others:
+    if not in_other_cluster:
         return ""
     return (
-        f"{', '.join(others)} already. If that cluster was recovered from {me.cluster_id}, do not "
-        "create a second one, because clients would write to both (split brain). Start this node "
-        "with --join and an empty data directory, and add it there."
+        f"{', '.join(in_other_cluster)} already. If that cluster was recovered from "
+        f"{me.cluster_id}, do not create a second one, because clients would write to both (split "
+        "brain). Start this node with --join and an empty data directory, and add it there."
     )
 
 
@@ -218,7 +218,7 @@ def create_data_directory(
                     uuid=member.uuid,
                     cluster_id=cluster_id,
                     bound_members=(member,),
-                    begun=True,
+                    has_journal=True,
                 )
             )
             unfinished.unlink()
@@ -259,7 +259,7 @@ def take_over(
     journal.reset(*store.position())
 
 
-def append(store: state_store.StateStore, *commands: bytes) -> Sequence[Answer]:
+def append(store: state_store.StateStore, *commands: bytes) -> Sequence[CommitResult]:
     """Apply commands as the next log entry, bypassing consensus, and return their results."""
     applied = store.position()
     position = Position(applied.index + 1, applied.term)
@@ -269,7 +269,7 @@ def append(store: state_store.StateStore, *commands: bytes) -> Sequence[Answer]:
 
 def commit_system_record(
     store: state_store.StateStore, namespace: str, agent_id: str, record: SystemRecord, reason: str
-) -> Answer:
+) -> CommitResult:
     """Commit a system record on behalf of the restore. Raises RequestError if it is invalid."""
     operation = system_records.operation_of(namespace, agent_id, record)
     metadata = Metadata("statehoused restore", reason)
@@ -327,7 +327,7 @@ def _locked(source: Path) -> Iterator[Identity]:
     try:
         lock_file(lock)
         identity = directory.load()
-        if identity is None or not identity.begun:
+        if identity is None or not identity.has_journal:
             raise RecoveryError(f"{source} holds no state: its node was never a member")
         yield identity
     except BlockingIOError:
@@ -340,8 +340,12 @@ def _locked(source: Path) -> Iterator[Identity]:
 
 
 def _check_target(source: Path, target: Path) -> None:
-    here, there = source.resolve(), target.resolve()
-    if here == there or here in there.parents or there in here.parents:
+    source_path, target_path = source.resolve(), target.resolve()
+    if (
+        source_path == target_path
+        or source_path in target_path.parents
+        or target_path in source_path.parents
+    ):
         raise RecoveryError(f"{target} and {source} overlap; choose another --data directory")
 
 

@@ -52,7 +52,7 @@ def read_list(path: Path) -> list[PastErasure]:
                 "JSON of `erase(...).to_dict()`"
             ) from None
         text = text[end:].lstrip()
-    return [each for erasure in erasures for each in (*erasure.forks, erasure)]
+    return [past_erasure for erasure in erasures for past_erasure in (*erasure.forks, erasure)]
 
 
 def _checked(erasure: PastErasure) -> PastErasure:
@@ -61,7 +61,7 @@ def _checked(erasure: PastErasure) -> PastErasure:
     return erasure
 
 
-def erase_again(store: StateStore, erasures: Sequence[PastErasure]) -> None:
+def reapply_erasures(store: StateStore, erasures: Sequence[PastErasure]) -> None:
     """Repeat the erasures that are missing from the restored history.
 
     Agents created after the backup are skipped, because there is nothing to erase.

@@ -23,8 +23,8 @@ from statehouse_server.recovery.force_new_cluster import (
     create_data_directory,
     take_over,
 )
-from statehouse_server.recovery.repeat_erasures import PastErasure, erase_again
-from statehouse_server.storage.files.opening import read_state
+from statehouse_server.recovery.repeat_erasures import PastErasure, reapply_erasures
+from statehouse_server.storage.files.loader import read_state
 from statehouse_server.storage.files.point_in_time import rewind
 from statehouse_server.storage.state_store import StateStore
 
@@ -71,7 +71,7 @@ def restore(
                 )
                 if isinstance(result, Rejected):
                     raise RecoveryError(f"a retention rule cannot be recorded: {result.message}")
-            erase_again(store, erasures)
+            reapply_erasures(store, erasures)
             journal.reset(*store.position())
             return store.head, store.origin.epoch
         except SnapshotRejectedError as error:

@@ -73,7 +73,7 @@ class Backend(Protocol):
         commit that may still get a timestamp up to it.
         """
 
-    async def wait_beyond(self, commit_ts: int, *, stale: bool) -> None:
+    async def wait_for_commit_after(self, commit_ts: int, *, stale: bool) -> None:
         """Return once a commit after `commit_ts` is applied.
 
         Fails if this node stops or, unless `stale`, loses leadership.

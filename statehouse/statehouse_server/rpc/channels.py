@@ -43,11 +43,11 @@ Certificates = Callable[[], Pem]
 
 
 def server_credentials(
-    certificates: Certificates, *, asks_clients: bool = True
+    certificates: Certificates, *, require_client_cert: bool = True
 ) -> grpc.ServerCredentials:
     """Build server credentials that pick up renewed certificates on each connection.
 
-    `asks_clients` requires client certificates (mutual TLS).
+    `require_client_cert` requires client certificates (mutual TLS).
     """
 
     def configuration(
@@ -62,7 +62,7 @@ def server_credentials(
         before, used = used, certificates()
         return None if used is before else configuration(*used)
 
-    return grpc.dynamic_ssl_server_credentials(configuration(*used), renewed, asks_clients)  # type: ignore[arg-type]  # None: as before
+    return grpc.dynamic_ssl_server_credentials(configuration(*used), renewed, require_client_cert)  # type: ignore[arg-type]  # None: as before
 
 
 class Channels:

@@ -17,7 +17,7 @@ from statehouse_server.status import Phase
 
 _log = Log("divergence")
 
-DOUBTS_MAX = 3
+INCONCLUSIVE_ROUNDS_MAX = 3
 """The node stops after this many consecutive DOUBTFUL rounds."""
 
 _TIMEOUT_S = 2.0
@@ -46,13 +46,13 @@ class PeerChain:
 class Verdict(Enum):
     """The result of one round."""
 
-    SOUND = "sound"
+    CONSISTENT = "sound"
     """Every peer that responded agrees."""
     CONFIRMED = "confirmed"
     """A peer differs, but a quorum has this node's history."""
-    DOUBTFUL = "doubtful"
+    INCONCLUSIVE = "doubtful"
     """A peer differs, and the peers that did not respond could still confirm this node."""
-    WRONG = "wrong"
+    DIVERGED = "wrong"
     """A peer differs, and no quorum can have this node's history."""
 
 
@@ -63,27 +63,27 @@ def evaluate(voters: int, peers: Sequence[PeerChain]) -> Verdict:
     """
     differing = [peer for peer in peers if not peer.agrees]
     if not differing:
-        return Verdict.SOUND
+        return Verdict.CONSISTENT
     furthest = max(peer.commit_ts for peer in differing)
     agreeing = sum(peer.agrees and peer.commit_ts >= furthest for peer in peers)
     silent = voters - 1 - len(differing) - agreeing
     quorum = voters // 2 + 1
     if 1 + agreeing >= quorum:
         return Verdict.CONFIRMED
-    return Verdict.DOUBTFUL if 1 + agreeing + silent >= quorum else Verdict.WRONG
+    return Verdict.INCONCLUSIVE if 1 + agreeing + silent >= quorum else Verdict.DIVERGED
 
 
-class HistoryDiffers(Exception):
+class HistoryDivergedError(Exception):
     """This node's history is not the one its cluster agreed on."""
 
 
-def divergence_of(name: str, voters: int, peers: Sequence[PeerChain]) -> HistoryDiffers:
+def divergence_of(name: str, voters: int, peers: Sequence[PeerChain]) -> HistoryDivergedError:
     """The error with which the node `name` stops."""
     differing = sorted((peer for peer in peers if not peer.agrees), key=lambda peer: peer.commit_ts)
     first = differing[0]
     others = ", ".join(f"{peer.name} at {peer.address}" for peer in differing)
     verb = "differs" if len(differing) == 1 else "differ"
-    return HistoryDiffers(
+    return HistoryDivergedError(
         f"at commit_ts {first.commit_ts} the history of {name} has the hash {first.own.hex()}, "
         f"that of {first.name} has {first.theirs.hex()}; {others} {verb}, and no quorum "
         f"of the {voters} members confirms {name}. Run `statehousectl verify` against the other "
@@ -99,7 +99,7 @@ class DivergenceCheck:
         self._backend = backend
         self._channels = channels
         self._interval_s = interval_s
-        self._doubts = 0
+        self._inconclusive_rounds = 0
         self._differing: frozenset[str] = frozenset()
 
     async def run(self) -> None:
@@ -121,11 +121,13 @@ class DivergenceCheck:
         peers = await self._ask_all(others, status.cluster_id)
         self._log_changes(peers)
         verdict = evaluate(len(voters), peers)
-        self._doubts = self._doubts + 1 if verdict is Verdict.DOUBTFUL else 0
-        if verdict is Verdict.WRONG or self._doubts >= DOUBTS_MAX:
+        self._inconclusive_rounds = (
+            self._inconclusive_rounds + 1 if verdict is Verdict.INCONCLUSIVE else 0
+        )
+        if verdict is Verdict.DIVERGED or self._inconclusive_rounds >= INCONCLUSIVE_ROUNDS_MAX:
             self._backend.fail(divergence_of(status.name, len(voters), peers))
-        is_conclusive = verdict is not Verdict.DOUBTFUL and 1 + len(peers) > len(voters) // 2
-        if is_conclusive and verdict is not Verdict.WRONG:
+        is_conclusive = verdict is not Verdict.INCONCLUSIVE and 1 + len(peers) > len(voters) // 2
+        if is_conclusive and verdict is not Verdict.DIVERGED:
             self._backend.counts.confirm_history()
         return is_conclusive
 

@@ -24,8 +24,8 @@ from statehouse_server.rpc.auth.authentication import AccessController
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.backend import Counts, MethodCounts
 from statehouse_server.rpc.backpressure.calls import only_request
-from statehouse_server.rpc.backpressure.request_budget import Inbox
-from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.request_budget import RequestBudget
+from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.wire import status_codes
 from statehouse_server.rpc.wire.requests import decoded
 
@@ -50,14 +50,14 @@ class Handlers:
 
     def __init__(
         self,
-        inbox: Inbox,
-        outbox: Outbox,
+        request_budget: RequestBudget,
+        response_budget: ResponseBudget,
         counts: Counts,
         controller: AccessController | None = None,
     ) -> None:
         """`controller` authorizes all calls. None disables access control."""
-        self._inbox = inbox
-        self._outbox = outbox
+        self._request_budget = request_budget
+        self._response_budget = response_budget
         self._counts = counts
         self._controller = controller
         self._delayed = 0
@@ -70,8 +70,8 @@ class Handlers:
         *,
         late: Reason = Reason.DEADLINE_EXCEEDED,
         prefix: str = "",
-        names_connection: bool = False,
-        names_caller: bool = False,
+        pass_connection: bool = False,
+        pass_caller: bool = False,
         is_large: bool = False,
         expands: bool = False,
     ) -> grpc.RpcMethodHandler[Any, Any]:
@@ -80,36 +80,34 @@ class Handlers:
         Args:
             late: The error reason for a timeout.
             prefix: Prepended to every error message.
-            names_connection: Pass the client's connection to `respond` as a second argument.
-            names_caller: Pass the caller instead.
+            pass_connection: Pass the client's connection to `respond` as a second argument.
+            pass_caller: Pass the caller instead.
             is_large: Requests may be megabytes, so read only a few at a time.
             expands: Decoding may take ten times their size, so process one at a time.
         """
 
         async def handle(payload: bytes, context: Context, caller: Caller) -> bytes:
             client = context.peer()
-            self._inbox.took(client, payload)
+            self._request_budget.record_delivery(client, payload)
             try:
                 request, payload = decoded(method.request, payload), b""
                 self._authorize(caller, method, request)
                 async with asyncio.timeout(_time_left_s(context)):
-                    extra_args = (
-                        (caller,) if names_caller else (client,) if names_connection else ()
-                    )
+                    extra_args = (caller,) if pass_caller else (client,) if pass_connection else ()
                     pending = respond(request, *extra_args)
                     # Drop this reference early, because the request may be megabytes.
                     request = b""
                     response = await pending
                 encoded = _encoded(method, response)
                 if caller.is_restricted:
-                    caller.spend_sent(len(encoded))
+                    caller.charge_response(len(encoded))
                 return encoded
             except Exception as error:
                 failure = failure_of(method, error, late)
             # gRPC keeps this frame until garbage collection, so drop the request.
             request = payload = b""
             await self._delay(failure)
-            return await refuse(context, failure, prefix)
+            return await abort_call(context, failure, prefix)
 
         async def handle_alone(payload: bytes, context: Context, caller: Caller) -> bytes:
             # While it waits, the request still counts against the request budget.
@@ -124,7 +122,7 @@ class Handlers:
             # No variable here may hold the request: see above.
             if not is_large:
                 return await take(await only_request(context), context, caller)
-            reading = self._inbox.large_request(context.peer(), requests)
+            reading = self._request_budget.large_request(context.peer(), requests)
             return await take(await reading, context, caller)
 
         # To the client a stream of one message is the same as a single request.
@@ -132,20 +130,20 @@ class Handlers:
         return grpc.stream_unary_rpc_method_handler(counted(counts, serve))
 
     def read(
-        self, method: Method, respond: Unary, *, prefix: str = "", names_caller: bool = False
+        self, method: Method, respond: Unary, *, prefix: str = "", pass_caller: bool = False
     ) -> grpc.RpcMethodHandler[Any, Any]:
         """A handler for one request and one response that may take megabytes."""
 
         async def respond_once(
             request: Any, *caller: Caller
         ) -> AsyncGenerator[Message | bytes, None]:
-            await self._outbox.room()
+            await self._response_budget.wait_for_capacity()
             async with asyncio.timeout(_CALL_TIME_S_MAX):
                 response = await respond(request, *caller)
             yield response
 
         # To the client a stream of one message is the same as a single response.
-        return self.stream(method, respond_once, prefix=prefix, names_caller=names_caller)
+        return self.stream(method, respond_once, prefix=prefix, pass_caller=pass_caller)
 
     def stream(
         self,
@@ -154,27 +152,27 @@ class Handlers:
         *,
         late: Reason = Reason.DEADLINE_EXCEEDED,
         prefix: str = "",
-        names_caller: bool = False,
+        pass_caller: bool = False,
     ) -> grpc.RpcMethodHandler[Any, Any]:
         """A handler for one request and a stream of responses; parameters as for `unary`."""
 
         async def handle(_requests: AsyncIterable[bytes], context: Context) -> None:
             caller = await self._caller(context, method, prefix)
             payload = await only_request(context)
-            self._inbox.took(context.peer(), payload)
+            self._request_budget.record_delivery(context.peer(), payload)
             deadline = asyncio.timeout(context.time_remaining())
             try:
                 request, payload = decoded(method.request, payload), b""
                 self._authorize(caller, method, request)
-                extra_args = (caller,) if names_caller else ()
-                count = caller.following() if _is_endless(request) else nullcontext()
+                extra_args = (caller,) if pass_caller else ()
+                count = caller.watching() if _is_endless(request) else nullcontext()
                 async with deadline, aclosing(respond(request, *extra_args)) as messages:
                     with count:
                         async for message in messages:
                             caller.recheck()
                             encoded = _encoded(method, message)
-                            await self._outbox.write(context, encoded, deadline)
-                            pause_s = caller.spend_sent(len(encoded))
+                            await self._response_budget.write(context, encoded, deadline)
+                            pause_s = caller.charge_response(len(encoded))
                             if pause_s:
                                 await asyncio.sleep(min(pause_s, _PAUSE_S_MAX))
                 return
@@ -182,7 +180,7 @@ class Handlers:
                 failure = failure_of(method, error, late)
             request = payload = b""  # As in `unary`.
             await self._delay(failure)
-            await refuse(context, failure, prefix)
+            await abort_call(context, failure, prefix)
 
         counts = self._counts.of_method(method.path)
         return grpc.stream_stream_rpc_method_handler(counted(counts, handle))
@@ -210,7 +208,7 @@ class Handlers:
             return await self._controller.caller(context)
         except Exception as error:
             failure = failure_of(method, error)
-        return await refuse(context, failure, prefix)
+        return await abort_call(context, failure, prefix)
 
     def _authorize(self, caller: Caller, method: Method, request: Any) -> None:
         if self._controller is not None:
@@ -269,11 +267,11 @@ def _encoded(method: Method, message: Message | bytes) -> bytes:
 
 
 def _time_left_s(context: Context) -> float:
-    left = context.time_remaining()
-    return _CALL_TIME_S_MAX if left is None else min(left, _CALL_TIME_S_MAX)
+    remaining = context.time_remaining()
+    return _CALL_TIME_S_MAX if remaining is None else min(remaining, _CALL_TIME_S_MAX)
 
 
-async def refuse(context: Context, failure: RequestError, prefix: str = "") -> NoReturn:
+async def abort_call(context: Context, failure: RequestError, prefix: str = "") -> NoReturn:
     """End the call with the failure's code and details."""
     await context.abort(
         status_codes.CODES[failure.reason],

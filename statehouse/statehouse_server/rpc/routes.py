@@ -17,10 +17,10 @@ from statehouse_proto.services import (
 from statehouse_server.core.errors import Reason
 from statehouse_server.rpc.auth.service import AccessService
 from statehouse_server.rpc.handlers import Handlers, Unary
+from statehouse_server.rpc.services.activity import RecentActivity
 from statehouse_server.rpc.services.cluster import ClusterService
 from statehouse_server.rpc.services.exchange import Exchange
 from statehouse_server.rpc.services.history import HistoryService
-from statehouse_server.rpc.services.recent import RecentActivity
 from statehouse_server.rpc.services.replay import Replays
 from statehouse_server.rpc.services.state import StateService
 from statehouse_server.rpc.v1.gateway import V1Gateway
@@ -33,7 +33,7 @@ def state_handlers(make: Handlers, state: StateService, exchange: Exchange) -> M
     method, unknown = methods(STATE_SERVICE), Reason.OUTCOME_UNKNOWN
     return {
         "Commit": make.unary(
-            method["Commit"], state.commit, late=unknown, names_caller=True, is_large=True
+            method["Commit"], state.commit, late=unknown, pass_caller=True, is_large=True
         ),
         "Get": make.read(method["Get"], state.get),
         "GetMany": make.read(method["GetMany"], state.get_many),
@@ -41,13 +41,13 @@ def state_handlers(make: Handlers, state: StateService, exchange: Exchange) -> M
         "ListKeys": make.stream(method["ListKeys"], state.list_keys),
         "Scan": make.stream(method["Scan"], state.scan),
         "ReadMany": make.stream(method["ReadMany"], state.read_many),
-        "ListAgents": make.stream(method["ListAgents"], state.list_agents, names_caller=True),
+        "ListAgents": make.stream(method["ListAgents"], state.list_agents, pass_caller=True),
         "ListLeases": make.stream(method["ListLeases"], state.list_leases),
         "WaitForLease": make.unary(method["WaitForLease"], state.wait_for_lease),
         "ListNamespaces": make.stream(
-            method["ListNamespaces"], state.list_namespaces, names_caller=True
+            method["ListNamespaces"], state.list_namespaces, pass_caller=True
         ),
-        "Replay": make.stream(method["Replay"], state.replay, names_caller=True),
+        "Replay": make.stream(method["Replay"], state.replay, pass_caller=True),
     }
 
 
@@ -61,18 +61,18 @@ def history_handlers(
         "Versions": make.stream(method["Versions"], history.versions),
         "Activity": make.read(method["Activity"], recent.activity),
         "RecentAgents": make.stream(method["RecentAgents"], recent.recent_agents),
-        "RecentRuns": make.stream(method["RecentRuns"], recent.recent_runs, names_caller=True),
+        "RecentRuns": make.stream(method["RecentRuns"], recent.recent_runs, pass_caller=True),
         "Blame": make.stream(method["Blame"], history.blame),
-        "Explain": make.stream(method["Explain"], history.explain, names_caller=True),
+        "Explain": make.stream(method["Explain"], history.explain, pass_caller=True),
         "Diff": make.stream(method["Diff"], history.diff),
         "ListLabels": make.stream(method["ListLabels"], history.list_labels),
-        "Lineage": make.read(method["Lineage"], history.lineage, names_caller=True),
-        "GetCursor": make.read(method["GetCursor"], history.get_cursor, names_caller=True),
-        "ListCursors": make.stream(method["ListCursors"], history.list_cursors, names_caller=True),
+        "Lineage": make.read(method["Lineage"], history.lineage, pass_caller=True),
+        "GetCursor": make.read(method["GetCursor"], history.get_cursor, pass_caller=True),
+        "ListCursors": make.stream(method["ListCursors"], history.list_cursors, pass_caller=True),
         "ListRules": make.read(method["ListRules"], history.list_rules),
         "PreviewRule": make.stream(method["PreviewRule"], history.preview_rule),
         "PreviewErasure": make.stream(
-            method["PreviewErasure"], history.preview_erasure, names_caller=True
+            method["PreviewErasure"], history.preview_erasure, pass_caller=True
         ),
         "Verify": make.stream(method["Verify"], history.verify),
     }
@@ -83,7 +83,7 @@ def access_handlers(make: Handlers, access: AccessService, replays: Replays) -> 
     method = methods(ACCESS_SERVICE)
     return {
         "ListAccess": make.read(method["ListAccess"], access.list_access),
-        "CheckAccess": make.unary(method["CheckAccess"], access.check_access, names_caller=True),
+        "CheckAccess": make.unary(method["CheckAccess"], access.check_access, pass_caller=True),
         "ReplayAccess": make.stream(method["ReplayAccess"], replays.replay_access),
     }
 
@@ -129,23 +129,23 @@ def v1_handlers(make: Handlers, gateway: V1Gateway) -> MethodHandlers:
             method["BeginTransaction"],
             gateway.begin,
             prefix=prefix["BeginTransaction"],
-            names_connection=True,
+            pass_connection=True,
         ),
         "Commit": make.unary(
             method["Commit"],
             gateway.commit,
             late=unknown,
             prefix=prefix["Commit"],
-            names_caller=True,
+            pass_caller=True,
         ),
         "Replay": make.stream(
-            method["Replay"], gateway.replay, prefix=prefix["Replay"], names_caller=True
+            method["Replay"], gateway.replay, prefix=prefix["Replay"], pass_caller=True
         ),
     }
     for name, call in calls.items():
         handlers[name] = make.unary(method[name], call, prefix=prefix[name])
     for name, read in reads.items():
-        handlers[name] = make.read(method[name], read, prefix=prefix[name], names_caller=True)
+        handlers[name] = make.read(method[name], read, prefix=prefix[name], pass_caller=True)
     return handlers
 
 

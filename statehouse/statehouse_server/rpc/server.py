@@ -32,8 +32,8 @@ from statehouse_server.rpc.auth.service import AccessService
 from statehouse_server.rpc.backend import Backend
 from statehouse_server.rpc.backpressure import request_budget, response_budget, sockets
 from statehouse_server.rpc.backpressure.calls import Calls
-from statehouse_server.rpc.backpressure.request_budget import Inbox
-from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.request_budget import RequestBudget
+from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.channels import Certificates, Channels, server_credentials
 from statehouse_server.rpc.divergence import DivergenceCheck
@@ -47,12 +47,12 @@ from statehouse_server.rpc.routes import (
     state_handlers,
     v1_handlers,
 )
+from statehouse_server.rpc.services.activity import RecentActivity
 from statehouse_server.rpc.services.cluster import ClusterService
 from statehouse_server.rpc.services.exchange import Exchange
 from statehouse_server.rpc.services.history import HistoryService
-from statehouse_server.rpc.services.points import NowUs
+from statehouse_server.rpc.services.point_resolution import NowUs
 from statehouse_server.rpc.services.reads import Reads
-from statehouse_server.rpc.services.recent import RecentActivity
 from statehouse_server.rpc.services.replay import Replays
 from statehouse_server.rpc.services.state import StateService
 from statehouse_server.rpc.services.watch import WatchHub
@@ -96,7 +96,7 @@ _FILES_SHORT_INTERVAL_S = 0.005
 _FILES_LOG_INTERVAL_S = 10.0
 _MEMORY_INTERVAL_S = 0.1
 _MEMORY_STEP_BYTES = 16 * 1024 * 1024
-_MEMORY_CALM_S = 3.0
+_MEMORY_RETRIM_DELAY_S = 3.0
 """By this time after a growth, most of the memory has been freed again."""
 
 
@@ -130,7 +130,7 @@ class RpcServer:
         self._owner_of = owner_of
         self._clients = clients
         self._credentials = certificates and server_credentials(
-            certificates, asks_clients=clients == CERTIFICATES
+            certificates, require_client_cert=clients == CERTIFICATES
         )
         options = (
             *_OPTIONS,
@@ -142,8 +142,10 @@ class RpcServer:
             maximum_concurrent_rpcs=limits.CALLS_MAX + limits.CONNECTION_STREAMS_MAX,
         )
         self._channels = Channels(certificates)
-        self._inbox = Inbox(lambda: sockets.received_bytes(self._port), self._disconnect)
-        self._outbox = Outbox(self._disconnect)
+        self._request_budget = RequestBudget(
+            lambda: sockets.received_bytes(self._port), self._disconnect
+        )
+        self._response_budget = ResponseBudget(self._disconnect)
         self._tasks: list[asyncio.Task[None]] = []
         self._controller: AccessController | None = None
 
@@ -160,9 +162,11 @@ class RpcServer:
         except RuntimeError as error:
             raise BindError(f"cannot listen on {bracketed}:{port}: {error}") from None
 
-    def knows(self, header: str, certificate: bytes) -> bool:
+    def is_authenticated(self, header: str, certificate: bytes) -> bool:
         """Whether an authorization header, or a verified PEM certificate, is a user's or node's."""
-        return self._controller is not None and self._controller.knows(header, certificate)
+        return self._controller is not None and self._controller.is_authenticated(
+            header, certificate
+        )
 
     def _disconnect(self, client: str) -> None:
         sockets.disconnect(self._port, client)
@@ -190,7 +194,7 @@ class RpcServer:
             max_stale_read_time_s: How long to serve stale reads without a leader. 0: no limit.
             set_revocations: Called periodically with `AccessRules.revoked`.
         """
-        pacer = Pacer(backend.is_committing, self._outbox)
+        pacer = Pacer(backend.is_committing, self._response_budget)
         reads = Reads(backend, pacer, now_us)
         watchers = WatchHub(backend, pacer)
         replays, controller = Replays(reads, watchers), None
@@ -203,7 +207,7 @@ class RpcServer:
             self._start_job(
                 "revocations", partial(_enforce_revocations, controller, set_revocations)
             )
-        self._exchange = Exchange(reads, self._inbox, self._outbox, controller)
+        self._exchange = Exchange(reads, self._request_budget, self._response_budget, controller)
         gateway = V1Gateway(
             backend,
             route,
@@ -213,7 +217,7 @@ class RpcServer:
         )
         self._health = Health(backend)
         await self._health.refresh()
-        make = Handlers(self._inbox, self._outbox, backend.counts, controller)
+        make = Handlers(self._request_budget, self._response_budget, backend.counts, controller)
         cluster = ClusterService(backend, pacer, version, git_sha)
         history = history_handlers(make, HistoryService(reads), RecentActivity(reads))
         self._server.add_generic_rpc_handlers(
@@ -238,10 +242,10 @@ class RpcServer:
         self._start_job("memory", _trim_memory)
         self._start_job("sweep", partial(_every, SWEEP_INTERVAL_S, gateway.sweep))
         self._start_job(
-            "inbox", partial(_every, request_budget.SWEEP_INTERVAL_S, self._inbox.sweep)
+            "inbox", partial(_every, request_budget.SWEEP_INTERVAL_S, self._request_budget.sweep)
         )
         self._start_job(
-            "outbox", partial(_every, response_budget.SWEEP_INTERVAL_S, self._outbox.sweep)
+            "outbox", partial(_every, response_budget.SWEEP_INTERVAL_S, self._response_budget.sweep)
         )
         if certs_dir is not None and self._clients == TOKENS:
             bootstrap = BootstrapAdmin(backend, certs_dir / FILE, lambda: os.urandom(16))
@@ -320,12 +324,12 @@ async def _guard_file_descriptors(port: int) -> None:
 async def _trim_memory() -> None:
     """Return free memory to the OS whenever the process has grown, and again shortly after."""
     now_s = asyncio.get_running_loop().time
-    kept_bytes, again_at_s = process.memory_bytes(), math.inf
+    baseline_bytes, retrim_at_s = process.memory_bytes(), math.inf
     while True:
         await asyncio.sleep(_MEMORY_INTERVAL_S)
         with contextlib.suppress(OSError):
-            has_grown = process.memory_bytes() > kept_bytes + _MEMORY_STEP_BYTES
-            if has_grown or now_s() >= again_at_s:
+            has_grown = process.memory_bytes() > baseline_bytes + _MEMORY_STEP_BYTES
+            if has_grown or now_s() >= retrim_at_s:
                 await asyncio.to_thread(return_free_memory)
-                kept_bytes = process.memory_bytes()
-                again_at_s = now_s() + _MEMORY_CALM_S if has_grown else math.inf
+                baseline_bytes = process.memory_bytes()
+                retrim_at_s = now_s() + _MEMORY_RETRIM_DELAY_S if has_grown else math.inf

@@ -14,9 +14,9 @@ from statehouse_server.core.query_results import ActiveAgent, ActiveRun, AgentRo
 from statehouse_server.storage.events import Events
 from statehouse_server.storage.mvcc.lineage import Lineage
 from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
-from statehouse_server.storage.mvcc.recent import (
+from statehouse_server.storage.mvcc.recent_activity import (
     RUN_EVENTS_MAX,
-    Active,
+    ActiveName,
     AgentNames,
     RunNames,
     latest_first,
@@ -49,14 +49,14 @@ class Activity:
         Agents with a non-empty `delimiter` after the prefix are grouped into folders.
         """
         names = AgentNames(self._rows, self._lineage, self._last, namespace, prefix, delimiter)
-        events = self._events.every(1, before - 1, newest_first=True)
+        events = self._events.scan_all(1, before - 1, newest_first=True)
         for active in latest_first(names, events, before, limit):
-            if not isinstance(active, Active):
+            if not isinstance(active, ActiveName):
                 yield active
                 continue
             name = active.name
-            last = self._event(active.commit_ts, namespace, name, names.is_folder(name))
-            if names.is_folder(name):
+            last = self._event(active.commit_ts, namespace, name, names.is_group(name))
+            if names.is_group(name):
                 yield ActiveAgent(name, last, (yield from names.count(name)))
             else:
                 yield (yield from self._agent(namespace, name, last))
@@ -73,9 +73,9 @@ class Activity:
             segments = self._lineage.event_segments(namespace, agent_id, self._last)
             events = self._events.walk_agent(segments, 1, before - 1, newest_first=True)
         else:
-            events = self._events.every(1, before - 1, newest_first=True)
+            events = self._events.scan_all(1, before - 1, newest_first=True)
         for active in latest_first(names, events, before, limit):
-            if isinstance(active, Active):
+            if isinstance(active, ActiveName):
                 yield self._run(namespace, active.name, active.commit_ts)
             else:
                 yield active
@@ -88,7 +88,7 @@ class Activity:
             if row is None or (yield from self._is_live(namespace, row.agent_id)):
                 yield row
 
-    def ends(self, namespace: str, agent_id: str, at: int) -> tuple[int, int]:
+    def commit_range(self, namespace: str, agent_id: str, at: int) -> tuple[int, int]:
         """Returns the first and last commit_ts up to `at` of the agent's generation, or zeros.
 
         They may belong to its ancestors.
@@ -121,8 +121,8 @@ class Activity:
             before = self._number(segment.agent, segment.through) - offset
         spans.reverse()
         for point in points:
-            begun = (span for span in spans if span[1] <= point)
-            agent, _, through, offset = next(begun, (b"", 0, 0, 0))
+            started_spans = (span for span in spans if span[1] <= point)
+            agent, _, through, offset = next(started_spans, (b"", 0, 0, 0))
             yield self._number(agent, min(point, through)) - offset if agent else 0
 
     def _number(self, agent: bytes, at: int) -> int:
@@ -167,13 +167,13 @@ class Activity:
     def _bare(self, commit_ts: int) -> Event:
         return structs.replace(self._events.without_values(commit_ts), rows=(), values=())
 
-    def _event(self, commit_ts: int, namespace: str, name: str, is_folder: bool) -> Event:
+    def _event(self, commit_ts: int, namespace: str, name: str, is_group: bool) -> Event:
         event = self._events.without_values(commit_ts)
         rows = [
             row
             for row in event.rows
             if row.namespace == namespace
-            and (row.agent_id.startswith(name) if is_folder else row.agent_id == name)
+            and (row.agent_id.startswith(name) if is_group else row.agent_id == name)
         ][:_OPERATIONS_SHOWN]
         values = [
             self._events.value(row, commit_ts)

@@ -4,7 +4,7 @@ Writes are not synced, because the Raft journal can replay everything after the 
 a power failure, the WAL recovery mode point_in_time keeps the longest intact prefix of the
 write-ahead log, which is an earlier, consistent state. Recovery writes that state to new, synced
 files, so a log whose fsync had failed does no harm. All tables are flushed together (atomic_flush),
-so none is ahead of another. files/opening.py rejects a state that is too old. Paranoid checks and
+so none is ahead of another. files/loader.py rejects a state that is too old. Paranoid checks and
 checksums stay on: corruption causes an error, never wrong data.
 
 rocksdict raises bare Exceptions, which become StoreFailedError or StoreOpenError. Its high-level
@@ -98,11 +98,11 @@ class Database:
             self._db = Rdict(
                 str(path),
                 options.database(create),
-                {table.name: options.table(table, self.sizes) for table in tables},
+                {table.column_family: options.table(table, self.sizes) for table in tables},
                 AccessType.read_only(False) if read_only else AccessType.read_write(),
             )
-            self._tables = [self._db.get_column_family(t.name) for t in tables]
-            self._handles = [self._db.get_column_family_handle(t.name) for t in tables]
+            self._tables = [self._db.get_column_family(t.column_family) for t in tables]
+            self._handles = [self._db.get_column_family_handle(t.column_family) for t in tables]
         except Exception as error:
             raise StoreOpenError(
                 f"the database in {path} cannot be opened: {error}; {_opening_advice(path, error)}"
@@ -413,7 +413,7 @@ def _has_other_tables(path: Path) -> bool:
         names = set(Rdict.list_cf(str(path)))
     except Exception:
         return False  # unreadable
-    return names - {"default"} != {table.name for table in Table}
+    return names - {"default"} != {table.column_family for table in Table}
 
 
 def _failure_advice(error: Exception) -> str:

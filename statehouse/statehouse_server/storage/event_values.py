@@ -133,7 +133,7 @@ class _ReadAhead:
         values: dict[bytes, bytes] = {}
         size_bytes, value_of_row = 0, codec.record_value
         rows_left = YIELD_AFTER_ROWS
-        for key, row in zip(ordered, self._look_up(ordered), strict=True):
+        for key, row in zip(ordered, self._lookup(ordered), strict=True):
             if row is not None:
                 values[key] = value_of_row(row)
                 size_bytes += len(row)
@@ -147,7 +147,7 @@ class _ReadAhead:
             self.value_bytes = size_bytes // len(values)
         return list(map(values.get, keys))
 
-    def _look_up(self, keys: Sequence[bytes]) -> Iterable[bytes | None]:
+    def _lookup(self, keys: Sequence[bytes]) -> Iterable[bytes | None]:
         if len(keys) < 2:
             return [self._rows.get(_RECORDS, key) for key in keys]
         return self._rows.get_many(_RECORDS, keys)

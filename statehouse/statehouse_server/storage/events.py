@@ -68,7 +68,7 @@ class Scope:
         return max(watermarks, default=0)
 
     @property
-    def everything(self) -> bool:
+    def is_unrestricted(self) -> bool:
         return self.namespace is None and not self.prefix
 
     def operations(self, body: EventBody) -> Sequence[EventOperationRow]:
@@ -89,7 +89,7 @@ class Scope:
                 rows = [
                     row for row in rows if not self._is_of_other_generation(row, body.commit_ts)
                 ]
-        elif not self.everything:
+        elif not self.is_unrestricted:
             rows = [
                 row
                 for row in rows
@@ -110,17 +110,17 @@ class Scope:
             for agent_id, after, through in self.other_generations
         )
 
-    def chooser(self) -> Callable[[EventBody], Sequence[EventOperationRow]]:
+    def operation_filter(self) -> Callable[[EventBody], Sequence[EventOperationRow]]:
         """Returns a function like `operations` that is faster for events with a single write."""
-        choose, namespace = self.operations, self.namespace
+        select_operations, namespace = self.operations, self.namespace
         if self.agents is None or self.prefix or self.other_generations:
-            return choose
+            return select_operations
         through, later_erasures = self.agents.get, self.later_erasures
 
         def of_agents(body: EventBody) -> Sequence[EventOperationRow]:
             rows = body.operations
             if len(rows) != 1 or body.commit_ts in later_erasures:
-                return choose(body)
+                return select_operations(body)
             row = rows[0]
             in_scope = through(row.agent_id, 0) >= body.commit_ts and row.namespace == namespace
             return rows if in_scope else ()
@@ -236,17 +236,21 @@ class Events:
 
     def _matches(self, walk: Iterable[bytes], scope: Scope) -> Iterator[Match | None]:
         yield_point = YieldPoint()
-        decode, operations_of, everything = codec.decode_event, scope.chooser(), scope.everything
+        decode, operations_of, is_unrestricted = (
+            codec.decode_event,
+            scope.operation_filter(),
+            scope.is_unrestricted,
+        )
         for row in walk:
             body = decode(row)
             operations = operations_of(body)
-            if operations or everything:
+            if operations or is_unrestricted:
                 yield_point.reset()
                 yield row, body, operations
             elif yield_point.due(len(row)):
                 yield None
 
-    def every(self, first: int, last: int, newest_first: bool = False) -> Iterator[bytes]:
+    def scan_all(self, first: int, last: int, newest_first: bool = False) -> Iterator[bytes]:
         """Yields the event rows from first to last, inclusive, skipping trimmed events."""
         walk = self._backward(first, last) if newest_first else self.linked(first, last)
         for _, row in walk:
@@ -259,13 +263,13 @@ class Events:
         if first > last:
             return
         for batch in self._rows.batches(Table.EVENTS, u64(first), b""):
-            wanted = batch[: last + 1 - expected]
+            in_range = batch[: last + 1 - expected]
             # Keys ascend: if the last one is right, none before it is missing.
-            if wanted[-1][0] == u64(expected + len(wanted) - 1):
-                yield from wanted
-                expected += len(wanted)
+            if in_range[-1][0] == u64(expected + len(in_range) - 1):
+                yield from in_range
+                expected += len(in_range)
             else:
-                for entry in wanted:
+                for entry in in_range:
                     expected = _next_after(*entry, expected)
                     yield entry
                     if expected > last:
@@ -273,7 +277,7 @@ class Events:
             if expected > last:
                 return
             # Free them before reading the next batch: events may be large.
-            del batch, wanted
+            del batch, in_range
         raise lost(expected)
 
     def _backward(self, first: int, last: int) -> Iterator[Row]:
@@ -314,7 +318,7 @@ class Events:
                 window = _SAMPLE
             window = min(2 * window, _WINDOW_MAX)
             after = min(sample[0] + window - 1, last)
-            yield from self.every(sample[0], after)
+            yield from self.scan_all(sample[0], after)
             numbers = self.of_agent(segments, after + 1, last)
 
     def walk_fork(

@@ -193,12 +193,12 @@ class History:
         at: int,
         ref: VersionRef,
         limit: int,
-        sees: Callable[[str, str], bool],
+        may_read: Callable[[str, str], bool],
     ) -> Iterator[ExplainedCommit | None]:
         """Yields at most `limit` commits that led to the version `ref`.
 
-        `at` is a commit_ts at which the agent had this version. `sees` decides whether to follow
-        merge metadata into another agent, since any client may write such metadata.
+        `at` is a commit_ts at which the agent had this version. `may_read` decides whether to
+        follow merge metadata into another agent, since any client may write such metadata.
         """
         start = ref[1][1]
         shown = self._writers(namespace, agent_id, key, at)
@@ -207,7 +207,7 @@ class History:
         while (cause := search.next()) is not None:
             event = self._events.without_values(cause.commit_ts)
             reads: list[ReadRow] = []
-            merged = self._merged(event, cause, sees)
+            merged = self._merged(event, cause, may_read)
             for number, read in enumerate(chain(self._reads(event), merged), 1):
                 reads.append(read)
                 if read.commit_ts:
@@ -281,7 +281,7 @@ class History:
             yield ReadRow(key_range.namespace, key_range.agent_id, key, version, commit_ts)
 
     def _merged(
-        self, event: Event, cause: Cause, sees: Callable[[str, str], bool]
+        self, event: Event, cause: Cause, may_read: Callable[[str, str], bool]
     ) -> Iterator[ReadRow]:
         """Yields the source versions that a merge copied, limited to the keys of `cause`."""
         source = merge_source(event.metadata)
@@ -293,7 +293,7 @@ class History:
                 cause.keys and row.key not in cause.keys
             ):
                 continue
-            if not sees(*names[:2]):
+            if not may_read(*names[:2]):
                 continue
             ref = self._records.locate_or_trimmed(*names, source.commit_ts)
             if ref is not None and ref[1][2] != TRIMMED:
@@ -365,13 +365,13 @@ class History:
             if entry is None:
                 yield None
                 continue
-            key, here, there = entry
-            if here is not None and there is not None and _same_commit(here, there):
+            key, ref_a, ref_b = entry
+            if ref_a is not None and ref_b is not None and _same_commit(ref_a, ref_b):
                 if yield_point.due():
                     yield None
                 continue
-            left = None if here is None else self._records.record(key, here)
-            right = None if there is None else self._records.record(key, there)
+            left = None if ref_a is None else self._records.record(key, ref_a)
+            right = None if ref_b is None else self._records.record(key, ref_b)
             if (
                 left is None
                 or right is None
@@ -415,6 +415,6 @@ def _setter(record: Record, writer: str) -> _Setter:
     return record.version, record.commit_ts, record.committed_at_us, writer
 
 
-def _same_commit(here: VersionRef, there: VersionRef) -> bool:
+def _same_commit(ref_a: VersionRef, ref_b: VersionRef) -> bool:
     """Whether both sides have the same version of the same record."""
-    return here[0] == there[0] and here[1][:2] == there[1][:2]
+    return ref_a[0] == ref_b[0] and ref_a[1][:2] == ref_b[1][:2]

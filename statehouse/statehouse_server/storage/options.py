@@ -34,7 +34,7 @@ _FILE_BYTES_MAX = 64 * 1024 * 1024
 _BASE_LEVEL_BYTES_MAX = 256 * 1024 * 1024
 
 # These tables are only scanned, or read by keys that exist, so Bloom filters would not help.
-_NEVER_MISSED = (
+_WITHOUT_BLOOM_FILTER = (
     Table.EVENTS,
     Table.AGENT_EVENTS,
     Table.TIMES,
@@ -101,16 +101,16 @@ _cache = _new_block_cache()
 _row_cache = Cache(_ROW_CACHE_BYTES)
 
 
-def table(which: Table, sizes: Sizes) -> Options:
+def table(table_id: Table, sizes: Sizes) -> Options:
     options = Options(raw_mode=True)
-    options.set_block_based_table_factory(_block_options(which))
+    options.set_block_based_table_factory(_block_options(table_id))
     options.set_write_buffer_size(_TABLE_WRITE_BUFFER_BYTES)
     options.set_compression_type(DBCompressionType.lz4())
     options.set_level_compaction_dynamic_level_bytes(True)
     options.set_max_compaction_bytes(sizes.compaction_bytes)
     options.set_target_file_size_base(sizes.file_bytes)
     options.set_max_bytes_for_level_base(sizes.base_level_bytes)
-    if which is Table.TIMES:
+    if table_id is Table.TIMES:
         # Rows arrive in order: level compaction would only move its small files, never merge them.
         options.set_compaction_style(DBCompactionStyle.universal())
     return options
@@ -130,6 +130,6 @@ def _block_options(table: Table) -> BlockBasedOptions:
     blocks.set_partition_filters(True)
     blocks.set_metadata_block_size(_METADATA_BLOCK_BYTES)
     blocks.set_pin_top_level_index_and_filter(True)
-    if table not in _NEVER_MISSED:
+    if table not in _WITHOUT_BLOOM_FILTER:
         blocks.set_bloom_filter(_BLOOM_BITS, False)
     return blocks

@@ -24,14 +24,14 @@ from statehouse_server.core.apply.retention import watermarks
 from statehouse_server.core.codec import Group, Head, State
 from statehouse_server.core.errors import InvariantViolation
 from statehouse_server.core.keys import META_CONFIGURATION, META_STATE, Table
-from statehouse_server.core.model import Answer, Origin
+from statehouse_server.core.model import CommitResult, Origin
 from statehouse_server.core.view import LeaseChange
 from statehouse_server.storage import compaction
 from statehouse_server.storage.compaction import KeyRange
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.files.directory import StoreDirectory, sync_tree
-from statehouse_server.storage.files.opening import make_database, open_database, read_state
-from statehouse_server.storage.integrity.verified_reads import Proven
+from statehouse_server.storage.files.loader import make_database, open_database, read_state
+from statehouse_server.storage.integrity.verified_reads import VerifiedScope
 from statehouse_server.storage.mvcc.erasures import erased_prefixes
 from statehouse_server.storage.mvcc.tombstone_ranges import TombstoneRangeCache
 from statehouse_server.storage.table_rows import EngineView, StoreFailedError, StoreOpenError
@@ -82,7 +82,7 @@ class StateStore:
         self._prepared = False
         self._swap = Lock()
         self._on_failure: Callable[[StoreFailedError], None] = lambda failure: None
-        self._excess_us: Callable[[], int] = lambda: 0
+        self._clock_lead_us: Callable[[], int] = lambda: 0
         self._on_leases: Callable[[list[LeaseChange]], None] = lambda changes: None
         if not self._directory.ready:
             make_database(self._directory)
@@ -91,7 +91,7 @@ class StateStore:
         )
         self._engine_view = EngineView(self._database, self._state.head)
         self._gaps = TombstoneRangeCache(self._state.head.commit_ts)
-        self._proven: set[Proven] = set()
+        self._verified: set[VerifiedScope] = set()
         self._access = Access()
         self.trimming_s = 0.0
         """Duration of the last trim step, in seconds."""
@@ -110,9 +110,9 @@ class StateStore:
         """Sets a callback for renewed and ended leases; it runs on the Raft thread."""
         self._on_leases = call
 
-    def correct_clock(self, excess_us: Callable[[], int]) -> None:
+    def correct_clock(self, clock_lead_us: Callable[[], int]) -> None:
         """Sets a function that returns how far the local clock is ahead; 0 if unknown."""
-        self._excess_us = excess_us
+        self._clock_lead_us = clock_lead_us
 
     # -- For readers
 
@@ -130,7 +130,7 @@ class StateStore:
         """Returns a view of the applied state; close it."""
         with self._swap:
             database, head = self._database, self._state.head
-            caches = self._gaps, self._proven
+            caches = self._gaps, self._verified
             database.retain()
         return StateView(database, head, database.release, *caches)
 
@@ -195,7 +195,7 @@ class StateStore:
             compaction.flush(database)
             few_ranges = ranges if len(ranges) <= _ERASED_RANGES_MAX else None
             compaction.compact(database, Table.RECORDS, few_ranges)
-            return logs | database.obsolete_files() | self._directory.others
+            return logs | database.obsolete_files() | self._directory.previous_databases
 
     def compact_trimmed(self) -> set[Path]:
         """Like `compact_erased`, for all rows that retention has trimmed."""
@@ -216,7 +216,7 @@ class StateStore:
             database.purge_obsolete_files()
             # A file that was still being written then is live now.
             obsolete = database.obsolete_files() | set(database.wal_files())
-            return files & (obsolete | self._directory.others)
+            return files & (obsolete | self._directory.previous_databases)
 
     def mark_erased(self, commit_ts: int, database_path: Path) -> bool:
         """Records that the values of erasures up to `commit_ts` are gone from this node's files.
@@ -241,7 +241,7 @@ class StateStore:
 
     def group(self, commands: Sequence[bytes], level: int = feature_levels.LEVEL_MIN) -> bytes:
         """Builds the payload of a log entry, with this node's time."""
-        time_us = max(self._now_us() - self._excess_us(), self._state.head.committed_at_us)
+        time_us = max(self._now_us() - self._clock_lead_us(), self._state.head.committed_at_us)
         seed = self._random_bytes(codec.SEED_BYTES)
         erases = self._state.head.erasures > 0
         trims = watermarks.TRIM in commands
@@ -249,7 +249,7 @@ class StateStore:
 
     def apply(
         self, entries: Sequence[Entry], position: Position, configuration: bytes | None
-    ) -> list[Sequence[Answer]]:
+    ) -> list[Sequence[CommitResult]]:
         """Applies entries and returns the results of each entry's commands.
 
         Entries share a write batch, except those that erase or trim: such a step must see all
@@ -257,7 +257,7 @@ class StateStore:
         """
         groups = [(entry, codec.decode_group(entry.payload)) for entry in entries]
         *earlier, last = batches(groups)
-        results: list[Sequence[Answer]] = []
+        results: list[Sequence[CommitResult]] = []
         for batch in earlier:
             reached = batch[-1][0]
             results += self._apply(batch, Position(reached.index, reached.term), None)
@@ -268,12 +268,12 @@ class StateStore:
         entries: Sequence[tuple[Entry, Group]],
         position: Position,
         configuration: bytes | None,
-    ) -> list[Sequence[Answer]]:
+    ) -> list[Sequence[CommitResult]]:
         """Applies entries in one batch."""
         started_s = time.monotonic()
         engine = Engine(self._engine_view)
         index = self._state.index
-        results: list[Sequence[Answer]] = []
+        results: list[Sequence[CommitResult]] = []
         for entry, group in entries:
             if entry.index <= index:
                 raise InvariantViolation(f"entry {entry.index} comes after {index}")
@@ -349,7 +349,7 @@ class StateStore:
             old, self._database = self._database, database
             self._engine_view = EngineView(database, state.head)
             self._gaps = TombstoneRangeCache(state.head.commit_ts)
-            self._proven = set()
+            self._verified = set()
             self._state, self._configuration = state, configuration
         old.on_close(partial(_remove_database, old.path, self._on_failure))
         old.release()

@@ -54,7 +54,11 @@ from statehouse_server.storage.activity import Activity
 from statehouse_server.storage.events import Events
 from statehouse_server.storage.history import History
 from statehouse_server.storage.integrity.verification import Verification
-from statehouse_server.storage.integrity.verified_reads import Known, Proven, ReadVerifier
+from statehouse_server.storage.integrity.verified_reads import (
+    KnownCommit,
+    ReadVerifier,
+    VerifiedScope,
+)
 from statehouse_server.storage.mvcc.erased_events import later_erasures, with_erasures
 from statehouse_server.storage.mvcc.erasure_preview import ErasurePreview
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment, followed
@@ -102,7 +106,7 @@ class StateView:
         head: Head,
         release: Callable[[], None],
         gaps: TombstoneRangeCache | None = None,
-        proven: set[Proven] | None = None,
+        verified: set[VerifiedScope] | None = None,
     ) -> None:
         self._rows = rows
         self._head = head
@@ -120,7 +124,7 @@ class StateView:
             masks=head.level >= MASKED_ERASURE_LEVEL,
         )
         self._records = Records(rows, head.commit_ts, self._lineage, gaps or TombstoneRangeCache())
-        self._proven = set() if proven is None else proven
+        self._verified = set() if verified is None else verified
 
     # Created lazily: a plain get needs neither.
 
@@ -243,7 +247,7 @@ class StateView:
                 yield None
 
     def preview_erasure(
-        self, namespace: str, agent_id: str, erasure: Erasure, sees: Callable[[str], bool]
+        self, namespace: str, agent_id: str, erasure: Erasure, may_read: Callable[[str], bool]
     ) -> Iterator[ErasureRow | None]:
         """Yields the related agents that have values under an erasure's keys, then the agent.
 
@@ -252,7 +256,7 @@ class StateView:
         masks = self._head.level >= MASKED_ERASURE_LEVEL
         lineage = Lineage(self._rows, self.commit_ts, trims=self._lineage.trims, masks=masks)
         preview = ErasurePreview(self._rows, self.commit_ts, lineage, namespace, erasure)
-        return preview.run(agent_id, sees)
+        return preview.run(agent_id, may_read)
 
     def has_agent(self, namespace: str, agent_id: str) -> bool:
         """Whether the agent was ever written to, or is a fork."""
@@ -383,7 +387,7 @@ class StateView:
         elif segments:
             walk = events.walk_agent(segments, first, last, newest_first)
         else:
-            walk = events.every(first, last, newest_first)
+            walk = events.scan_all(first, last, newest_first)
         scope = events.scope(namespace, segments, prefix)
         selected = events.select(
             walk,
@@ -462,13 +466,13 @@ class StateView:
         at: int | None = None,
         version: int = 0,
         limit: int = 1000,
-        sees: Callable[[str, str], bool] = lambda *_: True,
+        may_read: Callable[[str, str], bool] = lambda *_: True,
     ) -> Iterator[ExplainedCommit | None]:
         """Yields the commit that set the key, then the commits that led to it, nearest first.
 
         A commit leads to those that read its writes, name it as a cause, or merge its writes.
         Yields at most `limit` commits, the latest first at equal distance. See `History.explain`
-        for `sees`.
+        for `may_read`.
         """
         at = self._clip(at)
         if version:
@@ -476,7 +480,7 @@ class StateView:
         else:
             ref = self._records.locate(namespace, agent_id, key, at)
         names = namespace, agent_id, key
-        return self._history.explain(*names, at, ref, limit, sees) if ref else iter(())
+        return self._history.explain(*names, at, ref, limit, may_read) if ref else iter(())
 
     def diff(
         self,
@@ -585,13 +589,13 @@ class StateView:
             raise ValueError(f"commit_ts {after} is not between 0 and {self.commit_ts}")
         checks = Verification(self._events, self._rows)
         if namespace is None or agent_id is None:
-            return checks.everything(after, self.commit_ts, self.chain_head)
+            return checks.all_events(after, self.commit_ts, self.chain_head)
         if after:
             raise ValueError("`after` cannot be combined with an agent")
         names = namespace, agent_id
         return checks.agent(self._lineage, names, self.commit_ts, self.chain_head)
 
-    def prove(
+    def verify_agent(
         self,
         namespace: str,
         agent_id: str,
@@ -605,13 +609,15 @@ class StateView:
         `chain_hash` identify a commit that the history must contain. Yields None periodically.
         Raises RequestError (REWRITTEN) if anything differs from what was committed.
         """
-        self._records.guard = self._verifier
-        return self._verifier.prove((namespace, agent_id), keys, Known(commit_ts, chain_hash))
+        self._records.read_verifier = self._verifier
+        return self._verifier.verify_agent(
+            (namespace, agent_id), keys, KnownCommit(commit_ts, chain_hash)
+        )
 
     @cached_property
     def _verifier(self) -> ReadVerifier:
         return ReadVerifier(
-            self._rows, self._events, self._lineage, self._proven, self.commit_ts, self.chain_head
+            self._rows, self._events, self._lineage, self._verified, self.commit_ts, self.chain_head
         )
 
     def _clip(self, at: int | None) -> int:

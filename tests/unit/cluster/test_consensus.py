@@ -63,9 +63,9 @@ def test_single_node_cluster(tmp_path: Path) -> None:
 def test_idle_node_ticks_once_per_heartbeat(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 1)
     cluster.commit("word")
-    engine = cluster.leader().consensus._require_parts().engine
-    step, ticks = engine.step, []
-    engine.step = lambda timeout_s: (ticks.append(1), step(timeout_s))  # type: ignore[method-assign]  # counts ticks
+    raft = cluster.leader().consensus._require_parts().raft
+    step, ticks = raft.step, []
+    raft.step = lambda timeout_s: (ticks.append(1), step(timeout_s))  # type: ignore[method-assign]  # counts ticks
     time.sleep(1.0)
     assert 0 < len(ticks) <= 1.0 / QUICK.heartbeat_s + 3
     cluster.close()
@@ -91,10 +91,10 @@ def test_leader_reports_followers_low_on_disk_space(tmp_path: Path) -> None:
 
     def low_on_disk_space() -> list[str]:
         members = leader.consensus.status().members
-        return [status.member.name for status in members if not status.has_room]
+        return [status.member.name for status in members if not status.has_disk_space]
 
     for free_bytes, expected in ((0, [follower.name]), (1, [])):
-        journal = follower.consensus._require_parts().engine.log.journal
+        journal = follower.consensus._require_parts().raft.log.journal
         journal.free_bytes = lambda free_bytes=free_bytes: free_bytes  # type: ignore[method-assign]  # fakes the disk
         eventually(
             lambda expected=expected: low_on_disk_space() == expected,
@@ -135,7 +135,7 @@ def _suppress_elections(cluster: Cluster) -> None:
     """Raise every node's election timeout to at least 30 seconds."""
     timing = replace(QUICK, election_min_s=30, election_max_s=40, leader_fallback_s=60)
     for node in cluster.nodes.values():
-        node.consensus.call(lambda engine: setattr(engine, "_timing", timing))
+        node.consensus.call(lambda raft: setattr(raft, "_timing", timing))
     cluster.commit("patience")
     eventually(
         lambda: all(node.machine.words for node in cluster.nodes.values()),
@@ -174,7 +174,7 @@ def test_transfer_to_an_unknown_or_disconnected_node_is_rejected(cluster: Cluste
     removed_name = next(name for name in cluster.nodes if name != leader.name)
     cluster.kill(removed_name)
     eventually(
-        lambda: not leader.consensus.call(lambda engine: engine.is_connected(removed_name)),
+        lambda: not leader.consensus.call(lambda raft: raft.is_connected(removed_name)),
         description=f"{removed_name} disconnected",
     )
     with pytest.raises(MembershipRejectedError, match=f"{removed_name} is not connected"):
@@ -264,7 +264,7 @@ def test_node_whose_addition_was_not_committed_can_be_added_again(cluster: Clust
     links, others = old.consensus._parts.links, {"n1", "n2", "n3"} - {old.name}
     for node in (old, newcomer):
         # The next leader must be one of the nodes that missed the change.
-        node.consensus._parts.engine._SyncObj__connectedToAnyone = lambda: False
+        node.consensus._parts.raft._SyncObj__connectedToAnyone = lambda: False
 
     def on_progress(step: AddProgress) -> None:
         if step.phase == "catching up":

@@ -29,10 +29,10 @@ SYSTEM_RECORDS = [
     User("ada", deleted=True),
     Role("billing", (Grant(("read", "write"), "default", "billing-"), Grant(("read",)))),
     Role("billing", deleted=True),
-    Role("slow", quota=Quota(commits_per_s=10, followers=2)),
+    Role("slow", quota=Quota(commits_per_s=10, watchers=2)),
     Role("billing", (Grant(("read",)),), quota=Quota(bytes_per_s=1)),
     Revocation("1f"),
-    Revocation(owner="user/ada", began_before_s=1_700_000_000),
+    Revocation(owner="user/ada", issued_before_s=1_700_000_000),
     Revocation(owner="node/n1", deleted=True),
 ]
 
@@ -63,7 +63,7 @@ def test_users_and_roles_round_trip(change):
         )
         == change
     )
-    assert system_records.fault_of(transaction(operation, sequence=1)) is None
+    assert system_records.validation_error(transaction(operation, sequence=1)) is None
 
 
 @pytest.mark.parametrize(
@@ -81,10 +81,10 @@ def test_users_and_roles_round_trip(change):
         (Role("r", (Grant(("own",), "n"),)), "one or more verbs from read"),
         (Role("r", (Grant(("admin",)),)), "use the built-in role admin"),
         (Role("r", quota=Quota(reads_per_s=-1)), "must be between"),
-        (Revocation(owner="zoe", began_before_s=9), "not a valid hexadecimal certificate serial"),
+        (Revocation(owner="zoe", issued_before_s=9), "not a valid hexadecimal certificate serial"),
         (Revocation(owner="user/ada"), "needs a Unix time"),
         (
-            Revocation(owner="user/a/b", began_before_s=9),
+            Revocation(owner="user/a/b", issued_before_s=9),
             "not a valid hexadecimal certificate serial",
         ),
     ],
@@ -99,11 +99,13 @@ def test_access_records_are_allowed_only_in_their_namespace():
     misplaced = Operation(
         "default", operation.agent_id, operation.key, operation.kind, operation.value
     )
-    assert "is in the wrong namespace" in system_records.fault_of(
+    assert "is in the wrong namespace" in system_records.validation_error(
         transaction(misplaced, sequence=1)
     )
     inside = Operation(NAMESPACE, "a", system_records.LABEL + "l", Kind.JSON.value, b"1")
-    assert "is in the wrong namespace" in system_records.fault_of(transaction(inside, sequence=1))
+    assert "is in the wrong namespace" in system_records.validation_error(
+        transaction(inside, sequence=1)
+    )
 
 
 def test_first_record_must_create_an_admin():

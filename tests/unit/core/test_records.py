@@ -45,7 +45,7 @@ def test_system_record_round_trips(change):
         == change
     )
     assert system_records.is_system_record(operation.agent_id, operation.key)
-    assert system_records.fault_of(transaction(operation, sequence=1)) is None
+    assert system_records.validation_error(transaction(operation, sequence=1)) is None
 
 
 def test_deleted_record_is_a_tombstone():
@@ -99,14 +99,14 @@ MALFORMED = [
 def test_malformed_system_record_is_reported(record, expected):
     with pytest.raises(ValueError, match=expected):
         system_records.decode_system_record(record.agent_id, record.key, record.kind, record.value)
-    assert expected in system_records.fault_of(transaction(write("k"), record, sequence=1))
+    assert expected in system_records.validation_error(transaction(write("k"), record, sequence=1))
 
 
 def test_fork_must_be_the_only_operation():
     combined = transaction(
         system_operation(Fork("a", 1), agent="f"), write("k", agent="f"), sequence=1
     )
-    assert "commit it alone" in system_records.fault_of(combined)
+    assert "commit it alone" in system_records.validation_error(combined)
 
 
 def test_display_names_have_no_control_characters():

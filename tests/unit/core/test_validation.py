@@ -157,7 +157,7 @@ def test_only_declared_operations_may_set_system_records(operation):
     ]
     txn = transaction(operation, sequence=1, preconditions=request)
     validation.check_transaction(txn, frozenset({0}))
-    assert validation.shape_fault(Submission(0, 0, b""), txn, has_system=True) is None
+    assert validation.shape_error(Submission(0, 0, b""), txn, has_system=True) is None
 
 
 @pytest.mark.parametrize("operation", SYSTEM_RECORDS, ids=repr)
@@ -276,11 +276,11 @@ def test_oversized_input_names_the_limit(oversized, limit):
 
 def test_validated_transaction_passes_the_engines_shape_check():
     valid = transaction(write("k"), sequence=2, preconditions=[version_is("k", 0)])
-    assert validation.shape_fault(Submission(0, 1, b""), valid, has_system=False) is None
-    assert "acknowledged_through 2" in validation.shape_fault(
+    assert validation.shape_error(Submission(0, 1, b""), valid, has_system=False) is None
+    assert "acknowledged_through 2" in validation.shape_error(
         Submission(0, 2, b""), valid, has_system=False
     )
     invalid = transaction(Operation("n", "a", "k", 3, b""), sequence=1)
-    assert "unknown kind 3" in validation.shape_fault(
+    assert "unknown kind 3" in validation.shape_error(
         Submission(0, 0, b""), invalid, has_system=False
     )

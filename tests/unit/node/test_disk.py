@@ -16,11 +16,11 @@ def status(full, silent=(), names=("n1", "n2", "n3")):
             voter=True,
             connected=name not in silent,
             match_index=position,
-            has_room=name not in full,
+            has_disk_space=name not in full,
         )
         for position, name in enumerate(names)
     )
-    learner = MemberStatus(Member("n4", "", "", ""), False, True, 9, has_room=False)
+    learner = MemberStatus(Member("n4", "", "", ""), False, True, 9, has_disk_space=False)
     return Status("n1", "", "", Role.LEADER, 1, None, True, (*members, learner), 0, 0, 0, 0)
 
 

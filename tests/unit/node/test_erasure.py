@@ -13,9 +13,9 @@ from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core.errors import RequestError
 from statehouse_server.core.keys import Table
 from statehouse_server.core.system_records import Erasure
+from statehouse_server.node.async_bridge import start_work
 from statehouse_server.node.checkpoint import copy_state
 from statehouse_server.node.erasure import ErasureWorker
-from statehouse_server.node.waiting import start_work
 from statehouse_server.storage.compaction import CompactionError, NotEnoughSpaceError
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.state_store import StateStore

@@ -9,7 +9,7 @@ from statehouse_server.core.apply.timers import LeaseRow
 from statehouse_server.core.keys import latest_key
 from statehouse_server.core.model import Expiration
 from statehouse_server.core.system_records import LEASE
-from statehouse_server.node.expiry import LeaseClock, clock_fault, excess_us
+from statehouse_server.node.expiry import LeaseClock, clock_lead_us, clock_problem
 
 from tests.helpers.served_node import operation, run, serving
 
@@ -74,9 +74,9 @@ def test_lease_key_is_stored_once_across_renewals():
 
 
 def test_leader_clock_must_be_close_to_a_quorum():
-    assert clock_fault("n1", VOTERS, {"n2": 4.9, "n3": -3600.0}) == ""
-    assert clock_fault("n1", ["n1"], {}) == ""
-    fault = clock_fault("n1", VOTERS, {"n2": -7.25})
+    assert clock_problem("n1", VOTERS, {"n2": 4.9, "n3": -3600.0}) == ""
+    assert clock_problem("n1", ["n1"], {}) == ""
+    fault = clock_problem("n1", VOTERS, {"n2": -7.25})
     assert "n2 is -7.2 s away, n3 does not respond" in fault
 
 
@@ -96,7 +96,7 @@ DAY_S = 86_400.0
     ids=["two others", "one answers", "only one other", "behind", "a minute", "alone"],
 )
 def test_clock_far_ahead_of_the_median_is_detected(ahead_s, days):
-    assert excess_us(ahead_s) == days * DAY_S * 1e6
+    assert clock_lead_us(ahead_s) == days * DAY_S * 1e6
 
 
 def acquire(agent, name, ttl_s):

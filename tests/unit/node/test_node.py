@@ -13,8 +13,8 @@ from statehouse_cluster.interfaces import (
 from statehouse_server.core import codec
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Kind, Operation, Submission, Transaction
+from statehouse_server.node import async_bridge
 from statehouse_server.node import node as node_module
-from statehouse_server.node import waiting
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.status import Phase
 
@@ -49,7 +49,7 @@ def test_view_includes_earlier_commits(tmp_path):
 
 
 def test_is_committing_stays_true_briefly_after_the_last_commit(tmp_path, monkeypatch):
-    monkeypatch.setattr(waiting, "_BUSY_GRACE_S", 3600)
+    monkeypatch.setattr(async_bridge, "_BUSY_GRACE_S", 3600)
 
     async def scenario():
         async with serving(tmp_path) as served:
@@ -239,12 +239,12 @@ def test_add_member_continues_after_its_caller_disconnects(tmp_path):
 def test_wait_beyond_wakes_on_a_commit_and_fails_on_leadership_loss(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
-            waits = asyncio.create_task(served.node.wait_beyond(0, stale=False))
-            stale = asyncio.create_task(served.node.wait_beyond(1, stale=True))
+            waits = asyncio.create_task(served.node.wait_for_commit_after(0, stale=False))
+            stale = asyncio.create_task(served.node.wait_for_commit_after(1, stale=True))
             await asyncio.sleep(0)
             await served.node.commit(submission())
             await waits
-            lost = asyncio.create_task(served.node.wait_beyond(1, stale=False))
+            lost = asyncio.create_task(served.node.wait_for_commit_after(1, stale=False))
             await asyncio.sleep(0)
             served.consensus.follow(served.consensus.other)
             assert (await error_from(lost)).reason is Reason.NOT_LEADER

@@ -12,7 +12,7 @@ from statehouse_server.core import codec, limits
 from statehouse_server.core.apply.retention.watermarks import Sweep
 from statehouse_server.core.model import Committed
 from statehouse_server.core.system_records import Rule
-from statehouse_server.node import reclaiming, retention
+from statehouse_server.node import reclaimer, retention
 
 from tests.helpers.served_node import CallError, cursor, label, rule, serving
 from tests.oracle.writing import Writer, system_operation, write
@@ -37,8 +37,8 @@ def test_when_a_pass_is_due(sweep, reachable, now_us, due):
 def test_full_cluster_runs_passes_without_new_events():
     sweep = Sweep(kept=100, ended_through=500, ended_at_us=1)
     assert not retention.is_due(sweep, 500, 60_000_000)
-    assert retention.is_due(sweep, 500, 60_000_000, is_short=True)
-    assert not retention.is_due(sweep, 500, 1_000_000, is_short=True)
+    assert retention.is_due(sweep, 500, 60_000_000, is_low_on_space=True)
+    assert not retention.is_due(sweep, 500, 1_000_000, is_low_on_space=True)
 
 
 def test_running_node_trims_and_reclaims_space(tmp_path, monkeypatch):
@@ -47,8 +47,8 @@ def test_running_node_trims_and_reclaims_space(tmp_path, monkeypatch):
 
 async def _trim_on_a_running_node(tmp_path, monkeypatch):
     monkeypatch.setattr(retention, "_POLL_S", 0.01)
-    monkeypatch.setattr(reclaiming, "_POLL_S", 0.01)
-    monkeypatch.setattr(reclaiming, "is_due", lambda *_, **__: True)
+    monkeypatch.setattr(reclaimer, "_POLL_S", 0.01)
+    monkeypatch.setattr(reclaimer, "is_due", lambda *_, **__: True)
     monkeypatch.setattr(retention, "_PAUSE_AFTER_JUMP_S", 0.0)
     ahead_us = 0
 
@@ -112,11 +112,11 @@ async def _lead_with_a_wrong_clock(tmp_path, monkeypatch):
         expirations = served.node._retention._expiry
         checked = asyncio.Event()
 
-        def clock_fault():
+        def clock_problem():
             checked.set()
             return "the clock is off"
 
-        monkeypatch.setattr(expirations, "_clock_fault", clock_fault)
+        monkeypatch.setattr(expirations, "_clock_problem", clock_problem)
         await served.commit(rule("a", versions=1))
         await checked.wait()
         with served.node._store.view() as view:

@@ -52,7 +52,7 @@ def make_member(directory, removed="n1"):
     uuids = {"n1": "u1", "n2": identity.uuid, "n3": "u3"}
     members = tuple(Member(name, uuid, UNREACHABLE, "") for name, uuid in uuids.items())
     identity = msgspec.structs.replace(
-        identity, cluster_id="old", bound_members=members, begun=True
+        identity, cluster_id="old", bound_members=members, has_journal=True
     )
     files.directory.store(identity)
     journal = Journal.open(files.directory.journal, RealFiles(), report=print)

@@ -11,7 +11,7 @@ from statehouse_cluster.interfaces import Member, MemberStatus
 from statehouse_proto.v2 import cluster_pb2, history_pb2
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.divergence import (
-    DOUBTS_MAX,
+    INCONCLUSIVE_ROUNDS_MAX,
     DivergenceCheck,
     PeerChain,
     Verdict,
@@ -141,9 +141,11 @@ def test_confirmed_node_continues_and_logs_the_diverged_peer_once(caplog):
 def test_repeated_doubtful_rounds_stop_the_node():
     node = FakeNode(member(2), member(3))
     channels = FakeChannels(n3=(10, BAD))
-    assert after(node, channels, rounds=DOUBTS_MAX - 1) == [False] * (DOUBTS_MAX - 1)
+    assert after(node, channels, rounds=INCONCLUSIVE_ROUNDS_MAX - 1) == [False] * (
+        INCONCLUSIVE_ROUNDS_MAX - 1
+    )
     assert not node.faults
-    after(node, channels, rounds=DOUBTS_MAX)
+    after(node, channels, rounds=INCONCLUSIVE_ROUNDS_MAX)
     assert len(node.faults) == 1
 
 
@@ -152,8 +154,8 @@ def test_conclusive_round_resets_the_doubt_count():
     comparison = DivergenceCheck(node, channels, 10)
 
     async def rounds():
-        for _ in range(DOUBTS_MAX):
-            for _ in range(DOUBTS_MAX - 1):
+        for _ in range(INCONCLUSIVE_ROUNDS_MAX):
+            for _ in range(INCONCLUSIVE_ROUNDS_MAX - 1):
                 assert not await comparison.round()
             channels.nodes["n2"] = (10, GOOD)
             assert await comparison.round()
@@ -202,21 +204,21 @@ def differs(name="n3", commit_ts=10):
 @pytest.mark.parametrize(
     ("voters", "reports", "verdict"),
     [
-        (1, [], Verdict.SOUND),
-        (3, [], Verdict.SOUND),
-        (3, [agrees()], Verdict.SOUND),
-        (3, [agrees(), agrees("n3")], Verdict.SOUND),
+        (1, [], Verdict.CONSISTENT),
+        (3, [], Verdict.CONSISTENT),
+        (3, [agrees()], Verdict.CONSISTENT),
+        (3, [agrees(), agrees("n3")], Verdict.CONSISTENT),
         # One of the three is wrong: it alone has no quorum.
         (3, [agrees(), differs()], Verdict.CONFIRMED),
-        (3, [differs("n2"), differs()], Verdict.WRONG),
+        (3, [differs("n2"), differs()], Verdict.DIVERGED),
         # The third is silent and could confirm either.
-        (3, [differs()], Verdict.DOUBTFUL),
+        (3, [differs()], Verdict.INCONCLUSIVE),
         # With two nodes it is unknown which is right, so neither may continue.
-        (2, [differs()], Verdict.WRONG),
+        (2, [differs()], Verdict.DIVERGED),
         (5, [agrees(), agrees("n3"), differs("n4"), differs("n5")], Verdict.CONFIRMED),
-        (5, [agrees(), differs("n3"), differs("n4"), differs("n5")], Verdict.WRONG),
-        (5, [agrees(), differs("n3"), differs("n4")], Verdict.DOUBTFUL),
-        (4, [agrees(), differs("n3"), differs("n4")], Verdict.WRONG),
+        (5, [agrees(), differs("n3"), differs("n4"), differs("n5")], Verdict.DIVERGED),
+        (5, [agrees(), differs("n3"), differs("n4")], Verdict.INCONCLUSIVE),
+        (4, [agrees(), differs("n3"), differs("n4")], Verdict.DIVERGED),
         (4, [agrees(), agrees("n3"), differs("n4")], Verdict.CONFIRMED),
     ],
 )
@@ -225,11 +227,11 @@ def test_node_continues_after_a_difference_only_with_a_quorum(voters, reports, v
 
 
 def test_peer_lagging_behind_the_difference_confirms_nothing():
-    assert evaluate(3, [agrees(commit_ts=9), differs(commit_ts=10)]) is Verdict.DOUBTFUL
+    assert evaluate(3, [agrees(commit_ts=9), differs(commit_ts=10)]) is Verdict.INCONCLUSIVE
     assert evaluate(3, [agrees(commit_ts=10), differs(commit_ts=10)]) is Verdict.CONFIRMED
     # It agrees at the first difference, but the second is at a later commit.
     result = [agrees(commit_ts=20), differs("n3", 10), differs("n4", 30), agrees("n5", 20)]
-    assert evaluate(5, result) is Verdict.DOUBTFUL
+    assert evaluate(5, result) is Verdict.INCONCLUSIVE
 
 
 def test_healthy_quorum_never_stops_and_a_diverged_node_always_does():
@@ -242,9 +244,9 @@ def test_healthy_quorum_never_stops_and_a_diverged_node_always_does():
             for number, item in enumerate(behaviors, 2)
             if item != "silent" and (number <= 3 or item == "reported")
         ]
-        assert evaluate(5, right) is not Verdict.WRONG
+        assert evaluate(5, right) is not Verdict.DIVERGED
     all_peers = [differs(f"n{number}") for number in range(2, 5)] + [agrees("n5")]
-    assert evaluate(5, all_peers) is Verdict.WRONG
+    assert evaluate(5, all_peers) is Verdict.DIVERGED
 
 
 def test_error_names_the_commit_both_hashes_the_peers_and_the_fix():

@@ -13,7 +13,7 @@ from scripts.bench import processes
 from scripts.bench.clients import etcd_wire as wire
 from scripts.bench.errors import BenchmarkError
 from scripts.bench.failover import meets_guarantee, silence_s
-from scripts.bench.load import Window, by_tasks, by_threads
+from scripts.bench.load import Window, run_in_tasks, run_in_threads
 
 
 def test_only_responses_inside_the_window_are_recorded():
@@ -25,23 +25,23 @@ def test_only_responses_inside_the_window_are_recorded():
         calls += 1
         await asyncio.sleep(0.001)
 
-    asyncio.run(by_tasks([call] * 4, window))
+    asyncio.run(run_in_tasks([call] * 4, window))
     assert 0 < len(window.latencies_s) < calls
-    assert window.lasted_s >= 0.5
+    assert window.duration_s >= 0.5
     assert all(latency_s >= 0.001 for latency_s in window.latencies_s)
 
 
 def test_window_waits_for_a_response():
     window = Window(0.0, 0.01)
-    asyncio.run(by_tasks([lambda: asyncio.sleep(0.2)], window))
+    asyncio.run(run_in_tasks([lambda: asyncio.sleep(0.2)], window))
     assert len(window.latencies_s) == 1
-    assert window.lasted_s >= 0.2
+    assert window.duration_s >= 0.2
 
 
 def test_callback_runs_when_the_window_opens_and_closes():
     edges = []
     window = Window(0.0, 0.01, on_edge=lambda: edges.append(1))
-    asyncio.run(by_tasks([lambda: asyncio.sleep(0.001)], window))
+    asyncio.run(run_in_tasks([lambda: asyncio.sleep(0.001)], window))
     assert len(edges) == 2
 
 
@@ -50,7 +50,7 @@ def test_failing_task_stops_the_load():
         raise ConnectionError("lost")
 
     with pytest.raises(ExceptionGroup) as failed:
-        asyncio.run(by_tasks([fail], Window(60.0, 60.0)))
+        asyncio.run(run_in_tasks([fail], Window(60.0, 60.0)))
     assert failed.group_contains(ConnectionError, match="lost")
 
 
@@ -65,7 +65,7 @@ def test_threads_call_concurrently():
         time.sleep(0.001)
 
     window = Window(0.0, 0.5)
-    by_threads([call] * 4, window)
+    run_in_threads([call] * 4, window)
     assert len(threads) == 4
     assert window.latencies_s
 
@@ -75,7 +75,7 @@ def test_error_in_a_thread_is_raised():
         raise ConnectionError("lost")
 
     with pytest.raises(ConnectionError, match="lost"):
-        by_threads([fail], Window(0.0, 0.01))
+        run_in_threads([fail], Window(0.0, 0.01))
 
 
 def test_failover_time_is_the_longest_gap_after_the_loss():
@@ -113,7 +113,7 @@ def test_cpu_time_of_a_process_is_read_from_the_kernel():
     spent = usage.spent()
     assert spent.client_s >= 0.03
     assert spent.server_s >= 0.03
-    assert 0.0 <= spent.others <= 1.1
+    assert 0.0 <= spent.background_cpu <= 1.1
 
 
 def test_missing_process_has_no_cpu_time():

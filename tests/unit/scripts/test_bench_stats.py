@@ -11,7 +11,7 @@ from scripts.bench.targets import TARGETS, Target
 from scripts.bench.workloads import COMMIT, EVERYTHING, GET, QUICK, REPLAY, Workload, chosen
 
 COMMITS = Workload(COMMIT, 64)
-CPU_USAGE = CpuUsage(client_s=0.002, server_s=0.004, others=0.1)
+CPU_USAGE = CpuUsage(client_s=0.002, server_s=0.004, background_cpu=0.1)
 
 
 def sample(workload, per_s, p50_ms=1.0):
@@ -35,7 +35,7 @@ def test_sample_has_throughput_latencies_and_cpu_time_per_operation():
     assert result.per_s == 2.0
     assert (result.p50_ms, result.p99_ms) == (2.0, 4.0)
     assert (result.client_us, result.server_us) == (500.0, 1000.0)
-    assert result.others == 0.1
+    assert result.background_cpu == 0.1
 
 
 def test_a_replay_has_a_rate_and_no_latency():
@@ -72,7 +72,7 @@ def test_missing_workload_has_no_result():
 def test_results_round_trip_through_json():
     run = results(statehouse=[sample(COMMITS, 10), sample(Workload(REPLAY), 5)])
     run.systems["statehouse"] = System("0.1.0", "3 nodes")
-    run.left_out["redis"] = "redis-server not found"
+    run.skipped["redis"] = "redis-server not found"
     run.failovers_s["dies"] = {"statehouse": [1.5]}
     text = run.to_json()
     assert Results.from_json(text) == run

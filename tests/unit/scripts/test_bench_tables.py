@@ -13,7 +13,7 @@ from scripts.bench.results import Results, System
 from scripts.bench.stats import CpuUsage, sample_of
 from scripts.bench.workloads import COMMIT, GET_AT, REPLAY, Workload
 
-CPU_USAGE = CpuUsage(client_s=0.1, server_s=0.2, others=0.25)
+CPU_USAGE = CpuUsage(client_s=0.1, server_s=0.2, background_cpu=0.25)
 
 
 def sample(workload, per_s):
@@ -28,7 +28,7 @@ def results():
         machine={"CPUs": "2 x fast"},
         settings={"measured": "2 rounds"},
         systems={"statehouse": System("0.1.0", "3 nodes"), "etcd": System("3.4", "3 nodes")},
-        left_out={"redis": "redis-server not found: apt-get install redis-server"},
+        skipped={"redis": "redis-server not found: apt-get install redis-server"},
         samples={
             "statehouse": [
                 *(sample(single, 50), sample(concurrent, 2000), sample(Workload(GET_AT), 10)),

@@ -84,8 +84,8 @@ def test_simulation_summary_is_parsed(soak):
 def test_text_report_includes_all_counts(soak):
     part = soak.Part(minutes=2, rounds=3, counts=soak.Counter(faults=41), seeds=["7 on 3"])
     part.faults["pause"] = 17
-    part.note_worst("longest outage in seconds", 2.5)
-    part.note_worst("longest outage in seconds", 1.5)
+    part.record_worst("longest outage in seconds", 2.5)
+    part.record_worst("longest outage in seconds", 1.5)
     text = soak.format_report(soak.build_report({"chaos": part}, 5))
     for value in ("no violations", "41 faults", "17 x pause", "2.5 longest outage", "7 on 3"):
         assert value in text

@@ -8,7 +8,7 @@ import pytest
 from statehouse_server.core.model import Metadata
 from statehouse_server.core.query_results import NextPage
 from statehouse_server.core.system_records import Fork, Removal
-from statehouse_server.storage.mvcc import recent
+from statehouse_server.storage.mvcc import recent_activity
 
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import Writer, delete, group, system_operation, write
@@ -44,7 +44,7 @@ def pages(read, limit):
 def test_agents_and_folders_appear_once_ordered_by_last_commit(
     store, writer, monkeypatch, events_max
 ):
-    monkeypatch.setattr(recent, "EVENTS_MAX", events_max)
+    monkeypatch.setattr(recent_activity, "EVENTS_MAX", events_max)
     random = Random(7)
     last = {}
     for commit_ts in range(1, 61):
@@ -140,5 +140,5 @@ def test_events_are_counted_across_forks_and_reused_names(store, writer):
         for agent, counts in expected.items():
             assert list(view.activity.counts("default", agent, range(9))) == counts
         assert list(view.activity.counts("default", "nobody", [0, 8])) == [0, 0]
-        assert view.activity.ends("default", "f", 8) == (1, 8)
-        assert view.activity.ends("default", "nobody", 8) == (0, 0)
+        assert view.activity.commit_range("default", "f", 8) == (1, 8)
+        assert view.activity.commit_range("default", "nobody", 8) == (0, 0)

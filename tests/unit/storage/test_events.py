@@ -134,9 +134,9 @@ def events_in(database, rows):
 def test_event_missing_from_rocksdb_is_detected(database, missing):
     events = events_in(database, {n: b"%d" % n for n in range(1, 31) if n != missing})
     with pytest.raises(MissingRowError, match=f"commit_ts {missing} is not"):
-        list(events.every(1, 30))
-    assert len(list(events.every(1, missing - 1))) == missing - 1
-    assert len(list(events.every(missing + 1, 30))) == 30 - missing
+        list(events.scan_all(1, 30))
+    assert len(list(events.scan_all(1, missing - 1))) == missing - 1
+    assert len(list(events.scan_all(missing + 1, 30))) == 30 - missing
 
 
 def test_few_large_events_are_held_in_memory_at_once(database):
@@ -144,7 +144,7 @@ def test_few_large_events_are_held_in_memory_at_once(database):
     events = events_in(database, dict.fromkeys(range(1, 31), b"x" * large))
     tracemalloc.start()
     try:
-        assert sum(map(len, events.every(1, 30))) == 30 * large
+        assert sum(map(len, events.scan_all(1, 30))) == 30 * large
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

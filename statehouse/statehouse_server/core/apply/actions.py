@@ -161,13 +161,13 @@ class Writes:
         # Rejections are stored for retries, so they must not contain a value that may be erased.
         holds = _kind_of(old.kind, value)
         subject = f"key {operation.key!r} of agent {operation.agent_id!r}"
-        fault = f"{subject} holds a value of type {holds}, not a 64-bit integer"
+        problem = f"{subject} holds a value of type {holds}, not a 64-bit integer"
         if before is not None:
-            fault = f"the sum in {subject} would overflow a 64-bit integer"
+            problem = f"the sum in {subject} would overflow a 64-bit integer"
         names = operation.namespace, operation.agent_id, operation.key
         precondition = Precondition(*names, Expectation.VERSION.value, old.version)
         conflict = Conflict(precondition, old.version, old.commit_ts, old.kind != _TOMBSTONE, holds)
-        raise _RejectedError(Reason.NOT_A_NUMBER, fault, conflict)
+        raise _RejectedError(Reason.NOT_A_NUMBER, problem, conflict)
 
 
 def _kind_of(kind: int, value: bytes) -> str:

@@ -93,7 +93,7 @@ class Agents:
         generation = self.last_generation(agent)
         if generation is None or generation.removed_at <= commit_ts:
             return generation if generation is not None and generation.first_commit_ts else None
-        row = self._rows.first(Table.LIVES, agent + u64(commit_ts + 1))
+        row = self._rows.first(Table.GENERATIONS, agent + u64(commit_ts + 1))
         if row is not None and row[0][:-8] == agent:
             return generations.decode_agent(row[1])
         return next(ended for ended_at, ended in self._ended[agent] if ended_at > commit_ts)
@@ -121,7 +121,7 @@ class Agents:
         generation = self.current(agent)
         if generation is not None:
             self._puts.append(
-                (Table.LIVES, agent + u64(commit_ts), generations.encode_agent(generation))
+                (Table.GENERATIONS, agent + u64(commit_ts), generations.encode_agent(generation))
             )
             self._ended.setdefault(agent, []).append((commit_ts, generation))
         self._set(agent, AgentGeneration(0, removed_at=commit_ts, version=version))
@@ -194,8 +194,8 @@ class Agents:
             ]
             mask, masks = NO_MASK, []
             for fork, generation in forks:
-                began = 0 if generation is None else generation.first_commit_ts
-                mask = mask.extended(completed_erasures(self._rows, fork, began))
+                first_write = 0 if generation is None else generation.first_commit_ts
+                mask = mask.extended(completed_erasures(self._rows, fork, first_write))
                 masks.append(mask)
             self._masks[agent] = masks
         return self._masks[agent]

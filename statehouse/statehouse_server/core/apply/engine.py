@@ -18,11 +18,11 @@ from statehouse_server.core.apply import erasure, preconditions
 from statehouse_server.core.apply.actions import Writes
 from statehouse_server.core.apply.commits import Commits
 from statehouse_server.core.apply.ranges import Ranges
-from statehouse_server.core.apply.repeats import repeated_answer
 from statehouse_server.core.apply.retention import watermarks
 from statehouse_server.core.apply.retention.pins import Pins, merged_agents, points_of, rows_of
 from statehouse_server.core.apply.retention.trimming import Trimming
 from statehouse_server.core.apply.retention.watermarks import Sweep
+from statehouse_server.core.apply.retries import original_result
 from statehouse_server.core.apply.sessions import Sessions
 from statehouse_server.core.apply.system_preconditions import access_after, check_system_records
 from statehouse_server.core.apply.timers import Timers
@@ -32,7 +32,7 @@ from statehouse_server.core.keys import Table, agent_key, names, terminated
 from statehouse_server.core.model import (
     Action,
     ActionRow,
-    Answer,
+    CommitResult,
     Committed,
     Expiration,
     Kind,
@@ -41,7 +41,7 @@ from statehouse_server.core.model import (
     Submission,
     Transaction,
 )
-from statehouse_server.core.validation import shape_fault
+from statehouse_server.core.validation import shape_error
 from statehouse_server.core.view import Delete, Effects, Put, View
 
 _TOMBSTONE = Kind.TOMBSTONE.value
@@ -58,7 +58,7 @@ def batches(entries: Iterable[tuple[Entry, Group]]) -> Iterator[list[tuple[Entry
     """Splits log entries into batches; an entry that erases or trims gets a batch of its own."""
     batch: list[tuple[Entry, Group]] = []
     for entry, group in entries:
-        if batch and (group.is_alone or batch[-1][1].is_alone):
+        if batch and (group.needs_own_batch or batch[-1][1].needs_own_batch):
             yield batch
             batch = []
         batch.append((entry, group))
@@ -98,7 +98,7 @@ class Engine:
         """Created lazily: only transactions with system records need it."""
         return Pins(self._view, self._commits)
 
-    def apply(self, group: Group, index: int) -> list[Answer]:
+    def apply(self, group: Group, index: int) -> list[CommitResult]:
         """Applies a group and returns one result per submission. Log indexes must ascend."""
         commits, sessions = self._commits, self._sessions
         self._level = max(self._level, group.level)
@@ -148,7 +148,7 @@ class Engine:
 
     # -- One submission
 
-    def _submit(self, encoded: bytes, time_us: int, index: int) -> Answer:
+    def _submit(self, encoded: bytes, time_us: int, index: int) -> CommitResult:
         try:
             submission = codec.decode_submission(encoded)
             if not submission.transaction:
@@ -157,22 +157,22 @@ class Engine:
         except CodecError as error:
             return preconditions.invalid(str(error))
         has_system = system_records.has_system_records(transaction)
-        fault = shape_fault(submission, transaction, has_system=has_system)
-        if has_system and fault is None and self._level < feature_levels.QUOTA_LEVEL:
+        problem = shape_error(submission, transaction, has_system=has_system)
+        if has_system and problem is None and self._level < feature_levels.QUOTA_LEVEL:
             # Older releases reject such a record as malformed, without a receipt. Do the same.
             is_access = transaction.operations[0].namespace == access.NAMESPACE
             if is_access and self._level < feature_levels.needed_by(transaction):
-                fault = feature_levels.too_early(self._level)
+                problem = feature_levels.level_too_low(self._level)
         is_early = self._level < feature_levels.REMOVING_ERASURE_LEVEL
         if (
             has_system
-            and fault is None
+            and problem is None
             and is_early
             and system_records.erases_and_removes(transaction)
         ):
-            fault = feature_levels.too_early(self._level)
-        if fault is not None:
-            return preconditions.invalid(fault)
+            problem = feature_levels.level_too_low(self._level)
+        if problem is not None:
+            return preconditions.invalid(problem)
         if has_system and transaction.operations[0].action == Action.RENEW:
             return self._renew(transaction.operations[0], time_us, index)
         earlier = self._sessions.find_receipt(submission, transaction)
@@ -185,7 +185,7 @@ class Engine:
             if erased:
                 # No receipt is stored, so the client can retry with the same op id.
                 return preconditions.erasing(erased)
-        result: Answer | None = self._check(
+        result: CommitResult | None = self._check(
             transaction, submission.read_at, index, has_system=has_system
         )
         if result is None:
@@ -195,14 +195,14 @@ class Engine:
 
     def _repeat_result(
         self, receipt: Receipt, submission: Submission, transaction: Transaction
-    ) -> Answer:
+    ) -> CommitResult:
         """Returns the original result of a retried op id, if the transaction is the same."""
         if not isinstance(receipt, int):
             original, rejected = receipt
             same = fingerprint(submission.transaction) == original
             return rejected if same else preconditions.op_id_reused(transaction.sequence)
         event = codec.decode_event(self._commits.event_row(receipt))
-        result = repeated_answer(event, transaction, submission.user, self._commits.records)
+        result = original_result(event, transaction, submission.user, self._commits.records)
         return result or preconditions.op_id_reused(transaction.sequence)
 
     def _check(
@@ -230,7 +230,7 @@ class Engine:
 
     def _commit(
         self, transaction: Transaction, user: str, index: int, *, has_system: bool
-    ) -> Answer:
+    ) -> CommitResult:
         commits = self._commits
         if has_system:
             transaction = system_records.with_own_commit(transaction, commits.commit_ts + 1)
@@ -249,7 +249,7 @@ class Engine:
 
     def _commit_actions(
         self, transaction: Transaction, user: str, index: int, *, has_system: bool
-    ) -> Answer:
+    ) -> CommitResult:
         """Commits a transaction with appends, increments, creates or TTLs."""
         commits = self._commits
         writes = Writes(transaction, commits)
@@ -381,7 +381,7 @@ class Engine:
 
     # -- Leases and expiry
 
-    def _renew(self, operation: Operation, time_us: int, index: int) -> Answer:
+    def _renew(self, operation: Operation, time_us: int, index: int) -> CommitResult:
         """Renews a lease. This is idempotent and creates no event."""
         commits = self._commits
         agent = agent_key(operation.namespace, operation.agent_id)
@@ -392,7 +392,7 @@ class Engine:
         self._timers.renew_lease(key, index, lease.ttl_us)
         return Committed(commits.commit_ts, time_us, (latest[0],))
 
-    def _expire(self, expirations: tuple[Expiration, ...], time_us: int) -> Answer:
+    def _expire(self, expirations: tuple[Expiration, ...], time_us: int) -> CommitResult:
         """Deletes the values and leases that the leader reported as expired, if they still are."""
         operations = []
         for expiration in expirations:

@@ -31,7 +31,7 @@ from statehouse_server.core import codec, limits
 from statehouse_server.core.codec import Receipt, Receipts, Session
 from statehouse_server.core.errors import InvariantViolation, Reason
 from statehouse_server.core.keys import Table, number_of, receipts_key, u64
-from statehouse_server.core.model import Answer, Committed, Rejected, Submission, Transaction
+from statehouse_server.core.model import CommitResult, Committed, Rejected, Submission, Transaction
 from statehouse_server.core.view import Delete, Put, View
 
 
@@ -72,7 +72,7 @@ class Sessions:
         return receipt
 
     def remember(
-        self, submission: Submission, transaction: Transaction, result: Answer, index: int
+        self, submission: Submission, transaction: Transaction, result: CommitResult, index: int
     ) -> None:
         """Stores the result of an op id that `find_receipt` found to be new."""
         client_id, sequence = transaction.client_id, transaction.sequence

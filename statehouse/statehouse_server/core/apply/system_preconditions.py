@@ -9,8 +9,8 @@ from statehouse_server.core.apply.retention.pins import Pins, merged_agent, poin
 from statehouse_server.core.codec import record_value
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.feature_levels import (
+    ASSIGNED_ROLE_LEVEL,
     GENERATION_LEVEL,
-    KEPT_ROLE_LEVEL,
     OWN_COMMIT_LEVEL,
 )
 from statehouse_server.core.keys import agent_key, escaped, last_name, terminated
@@ -30,7 +30,7 @@ from statehouse_server.core.system_records import (
     is_system_record,
 )
 
-_NAMED_MAX = 5
+_USERS_LISTED_MAX = 5
 """Maximum number of users named in an error message."""
 
 
@@ -199,12 +199,12 @@ def _check_access(system_record: AccessRecord, commits: Commits) -> Rejected | N
     if (
         isinstance(system_record, Role)
         and system_record.deleted
-        and commits.level >= KEPT_ROLE_LEVEL
+        and commits.level >= ASSIGNED_ROLE_LEVEL
     ):
         users = _users_with(system_record.name, commits)
         if users:
-            assignees = ", ".join(users[:_NAMED_MAX]) + (
-                " and others" if users[_NAMED_MAX:] else ""
+            assignees = ", ".join(users[:_USERS_LISTED_MAX]) + (
+                " and others" if users[_USERS_LISTED_MAX:] else ""
             )
             return invalid(
                 f"role {system_record.name!r} is assigned to {assignees}; unassign it first"

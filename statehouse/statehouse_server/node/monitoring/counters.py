@@ -11,7 +11,7 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.logs import Log
 
 COMMITTED: Final = "committed"
-_LIKELY: Final = (
+_PREREGISTERED_REASONS: Final = (
     Reason.CONFLICT,
     Reason.OVERLOADED,
     Reason.STORAGE_FULL,
@@ -87,14 +87,17 @@ class Counts:
     """All counters of a node, since it started."""
 
     def __init__(self) -> None:
-        self.commits = {COMMITTED: 0, **{outcome_of(reason): 0 for reason in _LIKELY}}
+        self.commits = {
+            COMMITTED: 0,
+            **{outcome_of(reason): 0 for reason in _PREREGISTERED_REASONS},
+        }
         """By outcome."""
         self.commit_durations = Histogram()
         self.apply_durations = Histogram()
         self.barrier_durations = Histogram()
         self.methods: dict[str, MethodCounts] = {}
         """By service and name, such as StateService/Get."""
-        self.quota_refusals = dict.fromkeys(Quota.__struct_fields__, 0)
+        self.quota_rejections = dict.fromkeys(Quota.__struct_encode_fields__, 0)
         """By the name of the quota."""
         self.leader_changes = 0
         self.history_confirmed_s: float | None = None
@@ -107,7 +110,7 @@ class Counts:
 
     def count_quota_rejection(self, name: str) -> None:
         """Count a call rejected by the named quota."""
-        self.quota_refusals[name] += 1
+        self.quota_rejections[name] += 1
 
     def confirm_history(self) -> None:
         """Record that a quorum has just confirmed this node's history."""

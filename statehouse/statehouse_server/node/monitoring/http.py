@@ -34,7 +34,7 @@ Pages = Mapping[str, Callable[[], Page]]
 """The handler for each path. Handlers run on the event loop and must not block."""
 
 
-Admits = Callable[[str, bytes], bool]
+Authenticator = Callable[[str, bytes], bool]
 """Authenticates a client for the endpoints that are not public.
 
 Receives the `authorization` header and the verified client certificate in PEM. Either may be empty.
@@ -45,7 +45,9 @@ class HttpServer:
     """An HTTP server with a few fixed endpoints. Call `bind`, then `start`."""
 
     def __init__(
-        self, encryption: Callable[[], ssl.SSLContext] | None = None, admits: Admits | None = None
+        self,
+        encryption: Callable[[], ssl.SSLContext] | None = None,
+        authenticate: Authenticator | None = None,
     ) -> None:
         """Create the server.
 
@@ -54,7 +56,7 @@ class HttpServer:
             admits: Authenticates clients. None makes all endpoints public.
         """
         self._encryption = encryption
-        self._admits = admits
+        self._authenticate = authenticate
         self._open: Collection[str] = ()
         self._pages: Pages = {}
         self._writers: dict[asyncio.StreamWriter, asyncio.Timeout] = {}
@@ -73,9 +75,9 @@ class HttpServer:
         bound: int = self._server.sockets[0].getsockname()[1]
         return bound
 
-    async def start(self, pages: Pages, open_to_all: Collection[str] = ()) -> None:
-        """Start accepting connections. The paths in `open_to_all` need no authentication."""
-        self._pages, self._open = pages, open_to_all
+    async def start(self, pages: Pages, public_paths: Collection[str] = ()) -> None:
+        """Start accepting connections. The paths in `public_paths` need no authentication."""
+        self._pages, self._open = pages, public_paths
         await self._server.start_serving()
 
     def stop(self) -> None:
@@ -110,14 +112,14 @@ class HttpServer:
             self._writers.pop(writer, None)
             writer.close()
 
-    def _is_admitted(self, request: bytes, writer: asyncio.StreamWriter) -> bool:
-        if self._admits is None:
+    def _is_authenticated(self, request: bytes, writer: asyncio.StreamWriter) -> bool:
+        if self._authenticate is None:
             return True
         header = _AUTHORIZATION.search(request)
         connection = writer.get_extra_info("ssl_object")
         encoded = connection.getpeercert(binary_form=True) if connection else None
         certificate = ssl.DER_cert_to_PEM_cert(encoded).encode() if encoded else b""
-        return self._admits(header[1].decode("latin-1") if header else "", certificate)
+        return self._authenticate(header[1].decode("latin-1") if header else "", certificate)
 
     def _response(self, request: bytes, writer: asyncio.StreamWriter) -> bytes:
         match = _REQUEST_LINE.match(request)
@@ -128,7 +130,7 @@ class HttpServer:
             page = Page(HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD are supported\n")
         elif path not in self._pages:
             page = Page(HTTPStatus.NOT_FOUND, f"not found; try {', '.join(self._pages)}\n")
-        elif path not in self._open and not self._is_admitted(request, writer):
+        elif path not in self._open and not self._is_authenticated(request, writer):
             text = "authentication required: send a valid bearer token or client certificate\n"
             page = Page(HTTPStatus.UNAUTHORIZED, text)
         else:

@@ -159,7 +159,7 @@ METRICS: Final = (
     _counter(
         "statehouse_quota_refusals_total",
         "Calls rejected because the user exceeded a quota. The log names the user.",
-        lambda data: {(name,): count for name, count in data.counts.quota_refusals.items()},
+        lambda data: {(name,): count for name, count in data.counts.quota_rejections.items()},
         ("quota",),
     ),
     _gauge(
@@ -232,7 +232,7 @@ METRICS: Final = (
     _gauge(
         "statehouse_certificate_end_timestamp_seconds",
         "Expiry of this node's certificate, in Unix time. Absent without TLS.",
-        lambda data: data.status.certificate_ends_at_us / 1_000_000 or None,
+        lambda data: data.status.certificate_expires_at_us / 1_000_000 or None,
     ),
     _gauge(
         "statehouse_disk_free_bytes",

@@ -27,7 +27,7 @@ from statehouse_server.rpc.auth.identity import (
     user_of,
 )
 from statehouse_server.rpc.auth.permissions import NODE, AccessRules, digest_of
-from statehouse_server.rpc.auth.requirements import NEEDS
+from statehouse_server.rpc.auth.requirements import REQUIREMENTS
 from statehouse_server.rpc.backend import Backend
 
 CERTIFICATES: Final = "certificates"
@@ -108,9 +108,9 @@ class AccessController:
         if is_stale:
             self.require_recent_rules()
         try:
-            caller.require(NEEDS[path](request))
+            caller.require(REQUIREMENTS[path](request))
             if path not in _COMMITS:
-                caller.spend_read()
+                caller.charge_read()
         except RequestError:
             if not is_stale and (hasattr(request, "consistency") or path in _LEADER_ONLY):
                 # Redirect to the leader, which may have a newer rule that allows the call.
@@ -128,15 +128,19 @@ class AccessController:
                 "permissions; use another node, or reconnect this one to the cluster",
             )
 
-    def knows(self, header: str, certificate: bytes) -> bool:
+    def is_authenticated(self, header: str, certificate: bytes) -> bool:
         """Whether the token or the verified certificate is currently valid."""
         rules = self.rules()
-        permissions, ends_at_us = rules.of_token(digest_of(header.removeprefix(SCHEME)))
-        if permissions is not None and not 0 < ends_at_us <= self.now_us():
+        permissions, expires_at_us = rules.of_token(digest_of(header.removeprefix(SCHEME)))
+        if permissions is not None and not 0 < expires_at_us <= self.now_us():
             return True
-        owner, serial, began_s = self.owners.parse_certificate(certificate)
+        owner, serial, not_before_s = self.owners.parse_certificate(certificate)
         name = owner.removeprefix("user/")
-        return bool(name) and self._knows(name) and not rules.is_revoked(owner, serial, began_s)
+        return (
+            bool(name)
+            and self._is_authenticated(name)
+            and not rules.is_revoked(owner, serial, not_before_s)
+        )
 
     def _known_client(self, context: Context) -> KnownCaller | None:
         """The fast path: return the caller if the current rules have already accepted its token."""
@@ -160,7 +164,7 @@ class AccessController:
                     "statehouse://user/NAME, or a name that matches `cert_name_patterns`",
                 )
             caller = KnownCaller(self, context, user_of(owner, header_of(context, FOR_USER)))
-            if not self._knows(caller.user):
+            if not self._is_authenticated(caller.user):
                 await self._catch_up()
             return caller
         caller = KnownCaller(self, context, header=header_of(context, HEADER))
@@ -175,7 +179,7 @@ class AccessController:
         caller.permissions()
         return caller
 
-    def _knows(self, user: str) -> bool:
+    def _is_authenticated(self, user: str) -> bool:
         rules = self.rules()
         return not rules.exist or bool(rules.of_user(user)) or user.startswith(f"{NODE}/")
 
@@ -187,16 +191,16 @@ class AccessController:
         if self.backend.leads():
             return
         clock = asyncio.get_running_loop().time
-        asked_at_s = clock()
+        arrived_at_s = clock()
         try:
             async with asyncio.timeout(_CATCH_UP_S):
                 async with self._query_lock:
                     # Callers that arrived before a query share its result, so unauthenticated
                     # clients cause at most one query to the leader at a time.
-                    if self._last_query[0] <= asked_at_s:
+                    if self._last_query[0] <= arrived_at_s:
                         self._last_query = clock(), await self._last_commit_ts()
                     _, last = self._last_query
-                await self.backend.wait_beyond(last - 1, stale=True)
+                await self.backend.wait_for_commit_after(last - 1, stale=True)
         except (RequestError, TimeoutError):
             raise RequestError(
                 Reason.NOT_READY,

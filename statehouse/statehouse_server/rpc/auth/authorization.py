@@ -17,9 +17,15 @@ from statehouse_server.core.model import Operation, Transaction
 from statehouse_server.core.query_results import CursorRow
 from statehouse_server.logs import Log
 from statehouse_server.rpc.auth.identity import FOR_USER, HEADER, SCHEME, Context, Owners
-from statehouse_server.rpc.auth.permissions import NODE, AccessRules, Need, Permissions, digest_of
+from statehouse_server.rpc.auth.permissions import (
+    NODE,
+    AccessRules,
+    Permissions,
+    Requirement,
+    digest_of,
+)
 from statehouse_server.rpc.auth.quotas import QuotaExceeded
-from statehouse_server.rpc.auth.requirements import ADD, needs_of
+from statehouse_server.rpc.auth.requirements import ADD, requirements_of
 from statehouse_server.rpc.backend import Backend
 
 Headers = tuple[tuple[str, str], ...] | None
@@ -39,25 +45,25 @@ class Caller:
     """The authenticated user name."""
     is_restricted = False
 
-    def spend_commit(self, request: CommitRequest) -> None:
+    def charge_commit(self, request: CommitRequest) -> None:
         """Count a transaction, valid or not. Raises RequestError if it exceeds a quota."""
 
     def authorize(self, transaction: Transaction) -> None:
         """Raise RequestError unless the caller may commit this transaction."""
 
-    def spend_read(self) -> None:
+    def charge_read(self) -> None:
         """Count a call other than a commit. Raises RequestError if it exceeds a quota."""
 
-    def spend_sent(self, size_bytes: int) -> float:
+    def charge_response(self, size_bytes: int) -> float:
         """Count response bytes, and return the seconds to wait before sending more."""
         return 0.0
 
     @contextmanager
-    def following(self) -> Iterator[None]:
+    def watching(self) -> Iterator[None]:
         """Count an open watch stream; raises RequestError if it exceeds the quota."""
         yield
 
-    def require(self, needs: Iterable[Need]) -> None:
+    def require(self, requirements: Iterable[Requirement]) -> None:
         """Raise RequestError unless the caller has these permissions."""
 
     def require_read(self, namespace: str, agent_id: str) -> None:
@@ -69,11 +75,11 @@ class Caller:
     def require_recent_rules(self) -> None:
         """Raise RequestError for a stale read if this node may have missed a revocation."""
 
-    def sees(self, namespace: str, agent_id: str) -> bool:
+    def may_read(self, namespace: str, agent_id: str) -> bool:
         """Whether the caller may read the agent, or all agents if `agent_id` is empty."""
         return True
 
-    def sees_any_of(self, namespace: str) -> bool:
+    def may_read_any_of(self, namespace: str) -> bool:
         """Whether the caller may read anything in the namespace."""
         return True
 
@@ -95,7 +101,7 @@ class Denials:
     def __init__(self) -> None:
         self._second = self._count = 0
 
-    def note(self, **fields: str) -> None:
+    def record(self, **fields: str) -> None:
         second = int(time.monotonic())
         if second != self._second:
             if self._count > _DENIALS_PER_SECOND_MAX:
@@ -125,9 +131,9 @@ class KnownCaller(Caller):
 
     is_restricted = True
     # Class-level defaults save initializing them on every call.
-    _needs: Iterable[Need] = ()
+    _requirements: Iterable[Requirement] = ()
     _rules: AccessRules | None = None
-    _ends_at_us = 0
+    _expires_at_us = 0
     _is_watching = False
 
     def __init__(
@@ -162,23 +168,23 @@ class KnownCaller(Caller):
         Raises RequestError if the user no longer exists.
         """
         rules = self._controller.rules()
-        if rules is not self._rules or self._ends_at_us:
+        if rules is not self._rules or self._expires_at_us:
             self._permissions = self._authenticate(rules)
             self._rules = rules
         return self._permissions
 
     def _authenticate(self, rules: AccessRules) -> Permissions | None:
         if self.digest:
-            permissions, self._ends_at_us = rules.of_token(self.digest)
-            if permissions is None or 0 < self._ends_at_us <= self._controller.now_us():
-                self._controller.denials.note(client=self._context.peer())
+            permissions, self._expires_at_us = rules.of_token(self.digest)
+            if permissions is None or 0 < self._expires_at_us <= self._controller.now_us():
+                self._controller.denials.record(client=self._context.peer())
                 raise RequestError(
                     Reason.NOT_AUTHENTICATED,
                     "token is invalid, expired or revoked; ask an admin for a new one: "
                     "statehousectl token create",
                 )
             self.user = permissions.user
-            if self._header and not self._ends_at_us:
+            if self._header and not self._expires_at_us:
                 rules.clients[self._header] = permissions
             return permissions
         if not rules.exist:
@@ -201,16 +207,16 @@ class KnownCaller(Caller):
             )
         return known
 
-    def require(self, needs: Iterable[Need]) -> None:
-        self._needs, permissions = needs, self.permissions()
+    def require(self, requirements: Iterable[Requirement]) -> None:
+        self._requirements, permissions = requirements, self.permissions()
         if permissions is not None:
-            for need in needs:
-                if not permissions.allow(need):
-                    raise self._denied(need)
+            for requirement in requirements:
+                if not permissions.allow(requirement):
+                    raise self._denied(requirement)
 
     def recheck(self) -> None:
-        if self._controller.rules() is not self._rules or self._ends_at_us:
-            self.require(self._needs)
+        if self._controller.rules() is not self._rules or self._expires_at_us:
+            self.require(self._requirements)
             if self._is_watching:
                 self._check_watchers()
 
@@ -220,9 +226,9 @@ class KnownCaller(Caller):
     def require_read(self, namespace: str, agent_id: str) -> None:
         permissions = self.permissions()
         if permissions is not None and not permissions.may_read(namespace, agent_id):
-            raise self._denied(Need(access.READ, namespace, agent_id, bool(agent_id)))
+            raise self._denied(Requirement(access.READ, namespace, agent_id, bool(agent_id)))
 
-    def sees(self, namespace: str, agent_id: str) -> bool:
+    def may_read(self, namespace: str, agent_id: str) -> bool:
         try:
             permissions = self.permissions()
         except RequestError:
@@ -230,65 +236,70 @@ class KnownCaller(Caller):
             return False
         return permissions is None or permissions.may_read(namespace, agent_id)
 
-    def sees_any_of(self, namespace: str) -> bool:
+    def may_read_any_of(self, namespace: str) -> bool:
         permissions = self.permissions()
         return permissions is None or permissions.may_read_any_of(namespace)
 
     def may_erase(self, namespace: str, agent_id: str) -> bool:
         permissions = self.permissions()
-        return permissions is None or permissions.allow(Need(access.ERASE, namespace, agent_id))
+        return permissions is None or permissions.allow(
+            Requirement(access.ERASE, namespace, agent_id)
+        )
 
     def credentials(self) -> Headers:
         if self._header:
             return ((HEADER, self._header),)
         return ((FOR_USER, self.user),) if self.user else None
 
-    def _denied(self, need: Need) -> RequestError:
-        self._controller.denials.note(
-            user=self.user, verb=need.verb, scope=need.scope, client=self._context.peer()
+    def _denied(self, requirement: Requirement) -> RequestError:
+        self._controller.denials.record(
+            user=self.user,
+            verb=requirement.verb,
+            scope=requirement.scope,
+            client=self._context.peer(),
         )
         return RequestError(
             Reason.NOT_PERMITTED,
-            f"{self.user} may not {need}; an admin can change that: statehousectl role set",
-            denied=Denied(self.user, need.verb, need.scope),
+            f"{self.user} may not {requirement}; an admin can change that: statehousectl role set",
+            denied=Denied(self.user, requirement.verb, requirement.scope),
         )
 
-    def spend_read(self) -> None:
+    def charge_read(self) -> None:
         permissions = self._permissions
         if permissions is not None and permissions.quota is not None:
             self._enforce_quota(permissions.budget.read(permissions.quota))
 
-    def spend_sent(self, size_bytes: int) -> float:
+    def charge_response(self, size_bytes: int) -> float:
         permissions = self._permissions
         if permissions is None or permissions.quota is None:
             return 0.0
         return permissions.budget.send(permissions.quota, size_bytes)
 
     @contextmanager
-    def following(self) -> Iterator[None]:
+    def watching(self) -> Iterator[None]:
         permissions = self.permissions()
         if permissions is None:
             yield
             return
         self._is_watching = True
-        permissions.budget.followers += 1
+        permissions.budget.watchers += 1
         try:
             self._check_watchers()
             yield
         finally:
-            permissions.budget.followers -= 1
+            permissions.budget.watchers -= 1
 
     def _check_watchers(self) -> None:
         permissions = self._permissions
         if permissions is not None and permissions.quota is not None:
-            self._enforce_quota(permissions.budget.follow(permissions.quota))
+            self._enforce_quota(permissions.budget.watch(permissions.quota))
 
     def _enforce_quota(self, exceeded: QuotaExceeded | None) -> None:
         """Raise RequestError if a quota was exceeded."""
         if exceeded is None:
             return
         self._controller.backend.counts.count_quota_rejection(exceeded.name)
-        self._controller.denials.note(
+        self._controller.denials.record(
             user=self.user, quota=exceeded.name, client=self._context.peer()
         )
         advice = (
@@ -301,7 +312,7 @@ class KnownCaller(Caller):
             retry_after_ms=math.ceil(exceeded.wait_s * 1000),
         )
 
-    def spend_commit(self, request: CommitRequest) -> None:
+    def charge_commit(self, request: CommitRequest) -> None:
         # A leader that is ready has applied every change of the rules that was acknowledged.
         self._controller.backend.require_leading()
         permissions = self.permissions()
@@ -321,11 +332,15 @@ class KnownCaller(Caller):
                     break
             else:
                 return
-        for need in needs_of(transaction):
-            is_write = need.verb == access.WRITE and need.exact
-            allowed = permissions.may_write(*need[1:3]) if is_write else permissions.allow(need)
+        for requirement in requirements_of(transaction):
+            is_write = requirement.verb == access.WRITE and requirement.exact
+            allowed = (
+                permissions.may_write(*requirement[1:3])
+                if is_write
+                else permissions.allow(requirement)
+            )
             if not allowed:
-                raise self._denied(need)
+                raise self._denied(requirement)
         source = dict(transaction.metadata.extra).get("merge.source", "")
         contained = cache(lambda namespace: self._contained(permissions, namespace, source))
         for operation in transaction.operations:
@@ -341,10 +356,10 @@ class KnownCaller(Caller):
             cursor, owner = view.cursor(namespace, name), view.cursor_owner(namespace, name)
         if not operation.value and not _may_see(cursor, permissions, namespace):
             # The error must not name the agent that the cursor follows.
-            raise self._denied(Need(access.READ, namespace, "", False))
-        need = Need(access.WRITE, namespace, "", False)
-        if owner not in ("", self.user) and not permissions.allow(need):
-            raise self._denied(need)
+            raise self._denied(Requirement(access.READ, namespace, "", False))
+        requirement = Requirement(access.WRITE, namespace, "", False)
+        if owner not in ("", self.user) and not permissions.allow(requirement):
+            raise self._denied(requirement)
 
     def _check_merged(
         self, permissions: Permissions, label: Operation, contained: Callable[[str], Merged]
@@ -362,7 +377,7 @@ class KnownCaller(Caller):
         if not any(
             agent_id == merged and int(label.value) <= at for agent_id, at in contained(namespace)
         ):
-            raise self._denied(Need(access.READ, namespace, merged))
+            raise self._denied(Requirement(access.READ, namespace, merged))
 
     def _contained(self, permissions: Permissions, namespace: str, source: str) -> Merged:
         """The other agents whose history the merge source contains, and up to which commit."""

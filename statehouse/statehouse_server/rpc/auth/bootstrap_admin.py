@@ -44,7 +44,7 @@ class BootstrapAdmin:
         """Run until cancelled."""
         while True:
             try:
-                await self.look()
+                await self.poll()
             except RequestError as failure:
                 # This node lost leadership, or other members run an older release.
                 if failure.message != self._last_error:
@@ -52,7 +52,7 @@ class BootstrapAdmin:
                     self._last_error = failure.message
             await asyncio.sleep(_POLL_S)
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Create the admin if the file holds a hash that has never been used."""
         digest = self._read()
         if digest in ("", self._done) or not self._backend.leads():

@@ -12,17 +12,17 @@ HIDDEN: Final = "hidden"
 """Replaces redacted agent and key names."""
 
 
-def hide(commit: history_pb2.ExplainedCommit, caller: Caller) -> None:
+def redact(commit: history_pb2.ExplainedCommit, caller: Caller) -> None:
     """Redact unreadable agents' names and values, and the author if nothing is readable."""
     event = commit.event
     seen = [_is_shown(row, caller) for row in event.operations]
     for row in (*commit.reads, *commit.ranges):
         _is_shown(row, caller)
     if not any(seen):
-        hide_author(event)
+        redact_author(event)
 
 
-def hide_author(event: state_pb2.Event) -> None:
+def redact_author(event: state_pb2.Event) -> None:
     """Redact a commit's author and metadata."""
     event.txn_id = event.user = ""
     event.ClearField("metadata")
@@ -30,7 +30,7 @@ def hide_author(event: state_pb2.Event) -> None:
 
 def _is_shown(row: Any, caller: Caller) -> bool:
     """Return whether the caller may see the row. If not, clear everything but its commit_ts."""
-    if caller.sees(row.namespace, row.agent_id):
+    if caller.may_read(row.namespace, row.agent_id):
         return True
     commit_ts = getattr(row, "commit_ts", 0)
     row.Clear()
@@ -42,11 +42,11 @@ def _is_shown(row: Any, caller: Caller) -> bool:
     return False
 
 
-def without_reads_of_others(event: Event, caller: Caller) -> Event:
+def without_unreadable_reads(event: Event, caller: Caller) -> Event:
     """Omit the transaction's reads of agents that the caller may not read."""
     context = event.context
     if context is None:
         return event
-    reads = [row for row in context.reads if caller.sees(row.namespace, row.agent_id)]
-    ranges = [row for row in context.ranges if caller.sees(row.namespace, row.agent_id)]
+    reads = [row for row in context.reads if caller.may_read(row.namespace, row.agent_id)]
+    ranges = [row for row in context.ranges if caller.may_read(row.namespace, row.agent_id)]
     return structs.replace(event, context=structs.replace(context, reads=reads, ranges=ranges))

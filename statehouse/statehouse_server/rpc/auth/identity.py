@@ -68,9 +68,9 @@ def user_of(owner: str, on_behalf_of: str) -> str:
     return on_behalf_of or owner
 
 
-def header_of(context: Context, wanted: str) -> str:
+def header_of(context: Context, header_name: str) -> str:
     """Return a header's value, or "" if it is absent."""
     for name, value in context.invocation_metadata() or ():
-        if name == wanted:
+        if name == header_name:
             return str(value)
     return ""

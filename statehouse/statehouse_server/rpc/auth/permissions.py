@@ -24,7 +24,7 @@ from statehouse_server.core.access import (
     User,
 )
 from statehouse_server.core.limits import NAME_BYTES_MAX
-from statehouse_server.rpc.auth.quotas import Budget, lowest
+from statehouse_server.rpc.auth.quotas import Budget, strictest
 
 NODE: Final = "node"
 """The user name of a node that authenticates by token."""
@@ -38,7 +38,7 @@ _CACHED_NAME_LENGTH_MAX: Final = 256
 """Longer names are not cached: callers choose them, and could exhaust memory."""
 
 
-class Need(NamedTuple):
+class Requirement(NamedTuple):
     """A permission that a call requires: a verb on one agent, or on several."""
 
     verb: str
@@ -85,7 +85,7 @@ class Permissions:
         """A cache of the (namespace, agent) pairs that the user may write."""
         self._readable: set[tuple[str, str]] = set()
 
-    def allow(self, need: Need) -> bool:
+    def allow(self, need: Requirement) -> bool:
         if need.exact and need.verb == READ:
             return self.may_read(need.namespace, need.agents)
         return need.is_in(self.grants)
@@ -107,7 +107,7 @@ class Permissions:
             return True
         if namespace == NAMESPACE:
             verb = ADMIN  # A reader of everything may still not read users and roles.
-        allowed = Need(verb, namespace, agent_id, bool(agent_id)).is_in(self.grants)
+        allowed = Requirement(verb, namespace, agent_id, bool(agent_id)).is_in(self.grants)
         if allowed and len(namespace) + len(agent_id) <= _CACHED_NAME_LENGTH_MAX:
             if len(known) >= _CACHE_SIZE_MAX:
                 known.clear()
@@ -152,22 +152,22 @@ class AccessRules:
         ]
         serials = frozenset(revocation.serial for revocation in revocations if revocation.serial)
         return serials, {
-            revocation.owner: revocation.began_before_s
+            revocation.owner: revocation.issued_before_s
             for revocation in revocations
             if revocation.owner
         }
 
-    def is_revoked(self, owner: str, serial: str, began_s: int) -> bool:
+    def is_revoked(self, owner: str, serial: str, not_before_s: int) -> bool:
         """Whether a certificate is revoked."""
-        serials, began_before_s = self.revoked
-        return serial in serials or began_s < began_before_s.get(owner, 0)
+        serials, issued_before_s = self.revoked
+        return serial in serials or not_before_s < issued_before_s.get(owner, 0)
 
     @cached_property
     def node_token(self) -> str:
         """The token that nodes authenticate to each other with, derived from a token hash."""
         for user in self._records.values():
             if isinstance(user, User) and user.is_permanent_admin:
-                return next(_node_token(token) for token in user.tokens if not token.ends_at_us)
+                return next(_node_token(token) for token in user.tokens if not token.expires_at_us)
         return ""
 
     def of_user(self, name: str) -> Permissions | None:
@@ -179,15 +179,15 @@ class AccessRules:
                 return None
             roles = [self._role(role) for role in user.roles]
             grants = tuple(grant for role in roles for grant in role.grants)
-            quota = lowest(role.quota for role in roles)
+            quota = strictest(role.quota for role in roles)
             budget = self._budgets.setdefault(name, Budget())
             permissions = self._permissions[name] = Permissions(name, grants, quota, budget)
         return permissions
 
     def of_token(self, digest: bytes) -> tuple[Permissions | None, int]:
         """The permissions of a token's owner (or None), and its expiry in microseconds (or 0)."""
-        name, ends_at_us = self._tokens.get(digest, ("", 0))
-        return (Permissions(NODE) if name == _NODE_OWNER else self.of_user(name)), ends_at_us
+        name, expires_at_us = self._tokens.get(digest, ("", 0))
+        return (Permissions(NODE) if name == _NODE_OWNER else self.of_user(name)), expires_at_us
 
     def has_token(self, digest: bytes) -> bool:
         """Whether the token is known, even if it has expired."""
@@ -200,9 +200,11 @@ class AccessRules:
 
 def _owners(user: User) -> dict[bytes, tuple[str, int]]:
     """The entries of `AccessRules._tokens` that come from one user."""
-    entries = {bytes.fromhex(token.digest): (user.name, token.ends_at_us) for token in user.tokens}
+    entries = {
+        bytes.fromhex(token.digest): (user.name, token.expires_at_us) for token in user.tokens
+    }
     if user.is_permanent_admin:
-        tokens = [_node_token(token) for token in user.tokens if not token.ends_at_us]
+        tokens = [_node_token(token) for token in user.tokens if not token.expires_at_us]
         entries.update({digest_of(token): (_NODE_OWNER, 0) for token in tokens})
     return entries
 

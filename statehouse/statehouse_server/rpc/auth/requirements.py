@@ -17,25 +17,25 @@ from statehouse_proto.services import (
 from statehouse_server.core import access, system_records
 from statehouse_server.core.access import ADMIN, ERASE, OPERATE, READ, WRITE
 from statehouse_server.core.model import Action, Operation, Transaction
-from statehouse_server.rpc.auth.permissions import Need
+from statehouse_server.rpc.auth.permissions import Requirement
 
-Needs = Callable[[Any], Iterable[Need]]
+RequirementsOf = Callable[[Any], Iterable[Requirement]]
 """What a request needs."""
 
 
-def _nothing(_: Any) -> Iterable[Need]:
+def _nothing(_: Any) -> Iterable[Requirement]:
     return ()
 
 
-def _fixed(*needs: Need) -> Needs:
-    return lambda _: needs
+def _fixed(*requirements: Requirement) -> RequirementsOf:
+    return lambda _: requirements
 
 
-def _agent(request: Any) -> Iterable[Need]:
-    return (Need(READ, request.namespace, request.agent_id),)
+def _agent(request: Any) -> Iterable[Requirement]:
+    return (Requirement(READ, request.namespace, request.agent_id),)
 
 
-def _keys(request: Any) -> Iterable[Need]:
+def _keys(request: Any) -> Iterable[Requirement]:
     return _agent(request) if reveals_agent(request) else ()
 
 
@@ -44,21 +44,21 @@ def reveals_agent(request: Any) -> bool:
     return bool(request.keys) or request.at.HasField("label") or request.HasField("verified")
 
 
-def _agent_or_all(request: Any) -> Iterable[Need]:
+def _agent_or_all(request: Any) -> Iterable[Requirement]:
     """Read one agent, or all of the namespace."""
-    return (Need(READ, request.namespace, request.agent_id, bool(request.agent_id)),)
+    return (Requirement(READ, request.namespace, request.agent_id, bool(request.agent_id)),)
 
 
-def _agent_prefix(request: Any) -> Iterable[Need]:
+def _agent_prefix(request: Any) -> Iterable[Requirement]:
     """Read all agents with the prefix."""
-    return (Need(READ, request.namespace, request.prefix, False),)
+    return (Requirement(READ, request.namespace, request.prefix, False),)
 
 
-def _namespace(request: Any) -> Iterable[Need]:
-    return (Need(READ, request.namespace, "", False),)
+def _namespace(request: Any) -> Iterable[Requirement]:
+    return (Requirement(READ, request.namespace, "", False),)
 
 
-def _agent_if_named(request: Any) -> Iterable[Need]:
+def _agent_if_named(request: Any) -> Iterable[Requirement]:
     """An agent's labels, verification errors and runs require read permission.
 
     Without an agent, commit numbers and hashes are public, and the service filters the runs.
@@ -66,39 +66,41 @@ def _agent_if_named(request: Any) -> Iterable[Need]:
     return _agent(request) if request.agent_id else ()
 
 
-def _queries(request: Any) -> Iterable[Need]:
-    return [Need(READ, query.namespace, query.agent_id) for query in request.queries]
+def _queries(request: Any) -> Iterable[Requirement]:
+    return [Requirement(READ, query.namespace, query.agent_id) for query in request.queries]
 
 
-def _both_agents(request: Any) -> Iterable[Need]:
+def _both_agents(request: Any) -> Iterable[Requirement]:
     other = request.other_agent_id or request.agent_id
-    return Need(READ, request.namespace, request.agent_id), Need(READ, request.namespace, other)
+    return Requirement(READ, request.namespace, request.agent_id), Requirement(
+        READ, request.namespace, other
+    )
 
 
-def _replay(request: Any) -> Iterable[Need]:
+def _replay(request: Any) -> Iterable[Requirement]:
     if not (request.namespace or request.proof_only):
         # The full log includes the changes to users and roles.
-        return Need(READ), Need(ADMIN)
+        return Requirement(READ), Requirement(ADMIN)
     # A proof holds the names of all that the transaction wrote, and of what it had read.
     if request.with_proof or request.proof_only:
-        return (Need(READ),)
+        return (Requirement(READ),)
     return _agent_or_all(request)
 
 
-def _lease(request: Any) -> Iterable[Need]:
-    return (Need(WRITE, request.namespace, request.agent_id),)
+def _lease(request: Any) -> Iterable[Requirement]:
+    return (Requirement(WRITE, request.namespace, request.agent_id),)
 
 
 ADD: Final = Action.ADD.value
 
-BY_OPERATION: Final[Needs] = _nothing
-"""Determined per transaction by `needs_of`."""
-BY_ROW: Final[Needs] = _nothing
+BY_OPERATION: Final[RequirementsOf] = _nothing
+"""Determined per transaction by `requirements_of`."""
+BY_ROW: Final[RequirementsOf] = _nothing
 """The service filters out, or rejects, what the caller may not read."""
-BY_LEADER: Final[Needs] = _nothing
+BY_LEADER: Final[RequirementsOf] = _nothing
 """Checked by the leader, on the v2 call that this is translated to."""
 
-_METHODS: Final[Mapping[str, Mapping[str, Needs]]] = {
+_METHODS: Final[Mapping[str, Mapping[str, RequirementsOf]]] = {
     STATE_SERVICE: {
         "Commit": BY_OPERATION,
         "Get": _agent,
@@ -133,15 +135,15 @@ _METHODS: Final[Mapping[str, Mapping[str, Needs]]] = {
     },
     CLUSTER_SERVICE: {
         "Status": _nothing,
-        "AddMember": _fixed(Need(OPERATE)),
-        "RemoveMember": _fixed(Need(OPERATE)),
-        "TransferLeadership": _fixed(Need(OPERATE)),
-        "CopyState": _fixed(Need(OPERATE), Need(READ)),
+        "AddMember": _fixed(Requirement(OPERATE)),
+        "RemoveMember": _fixed(Requirement(OPERATE)),
+        "TransferLeadership": _fixed(Requirement(OPERATE)),
+        "CopyState": _fixed(Requirement(OPERATE), Requirement(READ)),
     },
     ACCESS_SERVICE: {
-        "ListAccess": _fixed(Need(ADMIN)),
+        "ListAccess": _fixed(Requirement(ADMIN)),
         "CheckAccess": BY_ROW,
-        "ReplayAccess": _fixed(Need(ADMIN)),
+        "ReplayAccess": _fixed(Requirement(ADMIN)),
     },
     V1_SERVICE: {
         "Health": _nothing,
@@ -159,55 +161,55 @@ _METHODS: Final[Mapping[str, Mapping[str, Needs]]] = {
     },
 }
 
-NEEDS: Final[Mapping[str, Needs]] = {
-    f"/{service}/{name}": needs
+REQUIREMENTS: Final[Mapping[str, RequirementsOf]] = {
+    f"/{service}/{name}": requirements
     for service, methods in _METHODS.items()
-    for name, needs in methods.items()
+    for name, requirements in methods.items()
 }
 """By the path of the method."""
 
 
-def needs_of(transaction: Transaction) -> Iterator[Need]:
+def requirements_of(transaction: Transaction) -> Iterator[Requirement]:
     """The permissions that a validated transaction requires.
 
     Preconditions and increments require read permission, because their results reveal the value.
     """
     for operation in transaction.operations:
         if system_records.is_system_record(operation.agent_id, operation.key):
-            yield from _system_record_needs(operation)
+            yield from _system_record_requirements(operation)
             continue
-        yield Need(WRITE, operation.namespace, operation.agent_id)
+        yield Requirement(WRITE, operation.namespace, operation.agent_id)
         if operation.action == ADD:
-            yield Need(READ, operation.namespace, operation.agent_id)
+            yield Requirement(READ, operation.namespace, operation.agent_id)
     for condition in transaction.preconditions:
         if not system_records.is_system_record(condition.agent_id, condition.key):
-            yield Need(READ, condition.namespace, condition.agent_id)
+            yield Requirement(READ, condition.namespace, condition.agent_id)
         elif condition.agent_id[:1] != system_records.PREFIX:
             # A lease that must be held, or the version of a label.
-            yield Need(WRITE, condition.namespace, condition.agent_id)
+            yield Requirement(WRITE, condition.namespace, condition.agent_id)
     for key_range in transaction.ranges:
-        yield Need(READ, key_range.namespace, key_range.agent_id)
+        yield Requirement(READ, key_range.namespace, key_range.agent_id)
 
 
-def _system_record_needs(operation: Operation) -> Iterator[Need]:
+def _system_record_requirements(operation: Operation) -> Iterator[Requirement]:
     namespace, agent_id, key = operation.namespace, operation.agent_id, operation.key
     if namespace == access.NAMESPACE:
-        yield Need(ADMIN)
+        yield Requirement(ADMIN)
     elif agent_id == system_records.RULES:
-        yield Need(ADMIN, namespace, "", False)
+        yield Requirement(ADMIN, namespace, "", False)
     elif agent_id == system_records.CURSORS:
         record = system_records.decode_system_record(agent_id, key, operation.kind, operation.value)
         # A deletion names no agent: the caller checks it against the stored cursor.
         if isinstance(record, system_records.Cursor) and not record.deleted:
-            yield Need(READ, namespace, record.agent_id, bool(record.agent_id))
+            yield Requirement(READ, namespace, record.agent_id, bool(record.agent_id))
     elif key in (system_records.REMOVED, system_records.ERASED):
-        yield Need(ERASE, namespace, agent_id)
+        yield Requirement(ERASE, namespace, agent_id)
     else:
-        yield Need(WRITE, namespace, agent_id)
+        yield Requirement(WRITE, namespace, agent_id)
         if key == system_records.FORK:
             record = system_records.decode_system_record(
                 agent_id, key, operation.kind, operation.value
             )
-            yield Need(
+            yield Requirement(
                 READ, namespace, record.parent_id if isinstance(record, system_records.Fork) else ""
             )

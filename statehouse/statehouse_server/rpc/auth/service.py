@@ -14,7 +14,7 @@ from statehouse_server.core.access import (
 )
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.auth.authorization import Caller
-from statehouse_server.rpc.auth.permissions import Need
+from statehouse_server.rpc.auth.permissions import Requirement
 from statehouse_server.rpc.backend import Backend, StateView
 from statehouse_server.rpc.wire import system_records
 
@@ -58,21 +58,23 @@ class AccessService:
             )
         name = request.user or caller.user
         exact = bool(request.agent_id)
-        need = Need(request.verb, request.namespace, request.agent_id, exact)
+        requirement = Requirement(request.verb, request.namespace, request.agent_id, exact)
         with await self._view(request) as view:
             records = [entry for entry, _ in view.access_records()]
             response = access_pb2.CheckAccessResponse(user=name, served_at=view.commit_ts)
         if name != caller.user:
-            caller.require([Need(ADMIN)])
+            caller.require([Requirement(ADMIN)])
         roles = dict(BUILT_IN)
         roles.update({role.name: role.grants for role in records if isinstance(role, Role)})
         users = [user for user in records if isinstance(user, User)]
         response.allowed = not users
         for user in users:
             if user.name == name:
-                allowing = [role for role in user.roles if need.is_in(roles.get(role, ()))]
-                response.roles.extend(allowing)
-                response.allowed = bool(allowing)
+                granting_roles = [
+                    role for role in user.roles if requirement.is_in(roles.get(role, ()))
+                ]
+                response.roles.extend(granting_roles)
+                response.allowed = bool(granting_roles)
         return response
 
     async def _view(self, request: Any) -> StateView:

@@ -7,7 +7,7 @@ from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
 from statehouse_server.core.model import Committed
-from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.wire import commits
 
 _COMMITTED_BYTES_MAX = 1024 * 1024
@@ -22,9 +22,11 @@ class Replies:
     `count_commits` records successful commits, given their start times.
     """
 
-    def __init__(self, outbox: Outbox, count_commits: Callable[[list[float]], None]) -> None:
+    def __init__(
+        self, response_budget: ResponseBudget, count_commits: Callable[[list[float]], None]
+    ) -> None:
         self.size_bytes = 0
-        self._outbox = outbox
+        self._response_budget = response_budget
         self._count_commits = count_commits
         self._committed: deque[tuple[int, float, Committed, int]] = deque()
         self._encoded: deque[bytes] = deque()
@@ -92,4 +94,4 @@ class Replies:
 
     def _hold(self, size_bytes: int) -> None:
         self.size_bytes += size_bytes
-        self._outbox.unsent_bytes += size_bytes
+        self._response_budget.unsent_bytes += size_bytes

@@ -21,8 +21,8 @@ from statehouse_server.logs import Log
 
 _log = Log("rpc")
 
-_LARGE_AT_ONCE: Final = 4
-_OF_CLIENT_AT_ONCE: Final = 3
+_LARGE_REQUEST_SLOTS: Final = 4
+_SLOTS_PER_CLIENT: Final = 3
 """Leaves one slot for others, even if a client opens thousands of calls and sends nothing."""
 _SLOW_S: Final = 1.0
 """A request that takes longer to arrive no longer keeps the next one waiting."""
@@ -40,7 +40,7 @@ SWEEP_INTERVAL_S: Final = 0.05
 """How often to call `sweep`."""
 
 
-class Inbox:
+class RequestBudget:
     """The memory budget for requests that gRPC has not delivered yet.
 
     Args:
@@ -53,7 +53,7 @@ class Inbox:
     ) -> None:
         self._received = received
         self._disconnect = disconnect
-        self._slots = asyncio.Semaphore(_LARGE_AT_ONCE)
+        self._slots = asyncio.Semaphore(_LARGE_REQUEST_SLOTS)
         self._client_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         """The slots of each client that is sending large requests."""
         self._taken: Counter[str] = Counter()
@@ -63,7 +63,7 @@ class Inbox:
 
     async def large_request(self, client: str, requests: AsyncIterable[bytes]) -> bytes:
         """Wait for a slot, then read a call's only message. Empty if there is none."""
-        client_slots = self._client_slots.setdefault(client, asyncio.Semaphore(_OF_CLIENT_AT_ONCE))
+        client_slots = self._client_slots.setdefault(client, asyncio.Semaphore(_SLOTS_PER_CLIENT))
         # Unless it is closed, gRPC's generator keeps the message it gave.
         messages: Any = aiter(requests)
         async with aclosing(messages):
@@ -78,7 +78,7 @@ class Inbox:
                     raise
             return await reading
 
-    def took(self, client: str, payload: bytes, *, is_call: bool = True) -> None:
+    def record_delivery(self, client: str, payload: bytes, *, is_call: bool = True) -> None:
         """Count a delivered message. `is_call` is false for later messages of a stream."""
         overhead_bytes = _CALL_BYTES if is_call else _MESSAGE_BYTES
         # TLS adds 22 bytes to 16 KiB, and HTTP/2 nine.

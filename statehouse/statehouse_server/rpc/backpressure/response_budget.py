@@ -28,10 +28,10 @@ SWEEP_INTERVAL_S = 5.0
 class _Write(NamedTuple):
     context: grpc.aio.ServicerContext[Any, Any]
     size_bytes: int
-    began_s: float
+    started_s: float
 
 
-class Outbox:
+class ResponseBudget:
     """The memory budget for responses that are being written.
 
     `disconnect` closes a client's connection, given its gRPC peer name. Only that frees gRPC's
@@ -60,7 +60,7 @@ class Outbox:
             self.unsent_bytes -= len(message)
             del self._writes[deadline]
 
-    async def room(self) -> None:
+    async def wait_for_capacity(self) -> None:
         """Return when there is memory for one more response, up to 4 MiB."""
         while self.unsent_bytes > limits.UNSENT_BYTES_MAX:
             self._disconnect_largest()
@@ -70,7 +70,7 @@ class Outbox:
         """End the calls of clients that accept nothing any more."""
         give_up_s = time.monotonic() - _GIVE_UP_S
         for deadline, write in self._writes.items():
-            if write.began_s <= give_up_s and not deadline.expired():
+            if write.started_s <= give_up_s and not deadline.expired():
                 deadline.reschedule(asyncio.get_running_loop().time())
 
     def _disconnect_largest(self) -> None:
@@ -81,7 +81,7 @@ class Outbox:
         self._check_again_at_s, stalled_s = now_s + _POLL_S, now_s - _STALLED_S
         unread: Counter[str] = Counter()
         for write in self._writes.values():
-            if write.began_s <= stalled_s:
+            if write.started_s <= stalled_s:
                 unread[write.context.peer()] += write.size_bytes
         for client, size_bytes in unread.most_common(1):
             _log.warning(

@@ -73,7 +73,7 @@ async def _encoded(
     return await asyncio.to_thread(lambda: build(rows).SerializeToString())
 
 
-def at_most(rows: Iterable[Row | None], count: int) -> Iterator[Row | None]:
+def limit_rows(rows: Iterable[Row | None], count: int) -> Iterator[Row | None]:
     """The first `count` rows, and every None among them; 0: all. Reads no further row."""
     seen = 0
     for row in rows:

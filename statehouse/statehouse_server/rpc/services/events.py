@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from statehouse_server.core import limits
 from statehouse_server.core.model import Event
 from statehouse_server.rpc.auth.authorization import Caller
-from statehouse_server.rpc.auth.filtering import without_reads_of_others
+from statehouse_server.rpc.auth.filtering import without_unreadable_reads
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.wire.events import event_field, replay_response
-from statehouse_server.rpc.wire.previews import cut_event
+from statehouse_server.rpc.wire.previews import truncate_event
 
 _WINDOW_COMMITS = 16_384
 """How many commits are scanned between progress reports to the client."""
@@ -67,19 +67,19 @@ class EventScope:
         )
         caller, max_bytes = self.caller, self.preview_bytes
         if caller is not None:
-            events = (event and without_reads_of_others(event, caller) for event in events)
+            events = (event and without_unreadable_reads(event, caller) for event in events)
         if max_bytes is None:
             return events
-        return (None if event is None else cut_event(event, max_bytes) for event in events)
+        return (None if event is None else truncate_event(event, max_bytes) for event in events)
 
 
 class EventReader:
     """Reads the events of a scope, batch after batch, in turns with other long reads."""
 
-    def __init__(self, scope: EventScope, pacer: Pacer, *, rests: bool = False) -> None:
+    def __init__(self, scope: EventScope, pacer: Pacer, *, throttled: bool = False) -> None:
         self._scope = scope
         self._pacer = pacer
-        self._turns = pacer.start(rests=rests)
+        self._turns = pacer.start(throttled=throttled)
         self.through = 0
         """The batch included every event up to this commit_ts."""
         self.count = 0
@@ -114,7 +114,7 @@ class EventReader:
             self._turns.pause()
         ready = batch.messages()
         self.count, self.through = batch.count, batch.through or end
-        with self._pacer.holding(sum(map(len, ready))):
+        with self._pacer.track_unsent(sum(map(len, ready))):
             for message in ready:
                 yield message
 

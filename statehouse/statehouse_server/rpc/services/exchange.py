@@ -27,10 +27,10 @@ from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.requirements import reveals_agent
 from statehouse_server.rpc.backend import CommitCallback, StateView
 from statehouse_server.rpc.backpressure.replies import Replies
-from statehouse_server.rpc.backpressure.request_budget import Inbox
-from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.request_budget import RequestBudget
+from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import TURN_S
-from statehouse_server.rpc.handlers import Context, counted, failure_of, refuse
+from statehouse_server.rpc.handlers import Context, abort_call, counted, failure_of
 from statehouse_server.rpc.services import point_reads
 from statehouse_server.rpc.services.point_reads import is_stale
 from statehouse_server.rpc.services.reads import Reads, view_key
@@ -54,7 +54,7 @@ _UNSENT_BYTES_MAX = limits.MESSAGE_BYTES_MAX
 """Bytes of waiting replies above which reads pause, and the stream is not read."""
 
 
-_TAKE_S_MAX = 0.02
+_DECODE_S_MAX = 0.02
 """How long the calls of one message are decoded before other calls get the event loop."""
 
 _QUOTA_PAUSE_S, _QUOTA_PAUSE_S_MAX = 0.01, 1.0
@@ -74,11 +74,15 @@ class Exchange:
     """The exchange streams of one node."""
 
     def __init__(
-        self, reads: Reads, inbox: Inbox, outbox: Outbox, controller: AccessController | None = None
+        self,
+        reads: Reads,
+        request_budget: RequestBudget,
+        response_budget: ResponseBudget,
+        controller: AccessController | None = None,
     ) -> None:
         self._reads = reads
-        self._inbox = inbox
-        self._outbox = outbox
+        self._request_budget = request_budget
+        self._response_budget = response_budget
         self._controller = controller
         self._streams: set[_Stream] = set()
         self._ending = False
@@ -100,8 +104,8 @@ class Exchange:
                 caller = await self._controller.caller(context)
                 self._controller.authorize(caller, _EXCHANGE.path, None)
         except RequestError as failure:
-            await refuse(context, failure)
-        stream = _Stream(self._reads, self._inbox, self._outbox, context, caller)
+            await abort_call(context, failure)
+        stream = _Stream(self._reads, self._request_budget, self._response_budget, context, caller)
         self._streams.add(stream)
         if self._ending:
             stream.end()
@@ -117,19 +121,19 @@ class _Stream:
     def __init__(
         self,
         reads: Reads,
-        inbox: Inbox,
-        outbox: Outbox,
+        request_budget: RequestBudget,
+        response_budget: ResponseBudget,
         context: Context,
         caller: Caller,
     ) -> None:
         self._reads = reads
-        self._inbox = inbox
-        self._outbox = outbox
+        self._request_budget = request_budget
+        self._response_budget = response_budget
         self._context = context
         self._caller = caller
         count = reads.backend.counts.of_method
         self._counts = {kind: count(method.path) for kind, method in _METHOD_OF.items()}
-        self._replies = Replies(outbox, self._counts["commit"].end_all)
+        self._replies = Replies(response_budget, self._counts["commit"].end_all)
         self._in_flight = 0
         self._over_quota = 0
         """The number of calls in the last message that exceeded a quota."""
@@ -157,7 +161,7 @@ class _Stream:
             for task in self._read_tasks:
                 task.cancel()
         if self._failure is not None:
-            await refuse(self._context, self._failure)
+            await abort_call(self._context, self._failure)
 
     def end(self) -> None:
         """Accept no further calls."""
@@ -167,11 +171,11 @@ class _Stream:
 
     async def _read(self) -> None:
         client = self._context.peer()
-        self._inbox.took(client, b"")
+        self._request_budget.record_delivery(client, b"")
         try:
             # Iterating over the requests would keep the last one until the next comes.
             while (payload := await self._next_request()) is not _EOF:
-                self._inbox.took(client, payload, is_call=False)
+                self._request_budget.record_delivery(client, payload, is_call=False)
                 started_s = time.monotonic()
                 self._caller.recheck()
                 rest = iter(_calls_of(payload))
@@ -201,14 +205,14 @@ class _Stream:
         ):
             self._has_capacity.clear()
             await self._has_capacity.wait()
-        if self._outbox.unsent_bytes > limits.UNSENT_BYTES_MAX:
-            await self._outbox.room()
+        if self._response_budget.unsent_bytes > limits.UNSENT_BYTES_MAX:
+            await self._response_budget.wait_for_capacity()
         return await self._context.read()
 
     def _take(self, calls: Iterator[bytes], started_s: float) -> bool:
         """Start calls for up to 20 ms. Returns whether any may be left."""
         now_s = asyncio.get_running_loop().time
-        stop_at_s, is_late = now_s() + _TAKE_S_MAX, False
+        stop_at_s, is_late = now_s() + _DECODE_S_MAX, False
         commits: list[tuple[Submission, CommitCallback]] = []
         shared: dict[tuple[int, bool], list[_Read]] = {}
         complete, backend = self._complete, self._reads.backend
@@ -224,7 +228,7 @@ class _Stream:
                     commits.append((submitted, partial(complete, call_id, started_s)))
                 else:
                     if self._caller.is_restricted:
-                        self._caller.spend_read()
+                        self._caller.charge_read()
                     read = _read_of(call_id, kind, call, started_s)
                     if read.request.at.time_us:
                         # It may have to wait until the state at that time is final.
@@ -261,9 +265,9 @@ class _Stream:
             now_s = asyncio.get_running_loop().time
             pause_at_s = now_s() + TURN_S
             for read in reads:
-                if self._outbox.unsent_bytes > limits.UNSENT_BYTES_MAX:
-                    await self._outbox.room()
-                await self._run_read(view, read, is_alone=len(reads) == 1)
+                if self._response_budget.unsent_bytes > limits.UNSENT_BYTES_MAX:
+                    await self._response_budget.wait_for_capacity()
+                await self._run_read(view, read, is_separate=len(reads) == 1)
                 if now_s() >= pause_at_s:
                     await asyncio.sleep(0)
                     pause_at_s = now_s() + TURN_S
@@ -273,7 +277,7 @@ class _Stream:
         finally:
             view.close()
 
-    async def _run_read(self, view: StateView, read: _Read, *, is_alone: bool) -> None:
+    async def _run_read(self, view: StateView, read: _Read, *, is_separate: bool) -> None:
         # A message with one reply: encoded messages of repeated fields may be concatenated.
         response = state_pb2.ExchangeResponse()
         reply = response.replies.add()
@@ -281,9 +285,9 @@ class _Stream:
         try:
             if read.kind == "get" or reveals_agent(read.request):
                 self._caller.require_read(read.request.namespace, read.request.agent_id)
-            if is_alone:
-                await self._reads.prove(view, read.request)
-            elif not self._reads.prove_soon(view, read.request):
+            if is_separate:
+                await self._reads.verify_read(view, read.request)
+            elif not self._reads.try_verify(view, read.request):
                 # Retry it separately, so that the others do not wait for its verification.
                 self._start_reads([read])
                 return
@@ -295,7 +299,7 @@ class _Stream:
             self._fail(read.call_id, read.kind, read.started_s, error)
         else:
             self._counts[read.kind].end("OK", read.started_s)
-            self._caller.spend_sent(self._send(response))
+            self._caller.charge_response(self._send(response))
 
     # -- Replies out
 
@@ -330,7 +334,7 @@ class _Stream:
                 self._has_replies.clear()
                 await self._has_replies.wait()
             message, count = self._replies.next_message()
-            await self._outbox.write(self._context, message, deadline)
+            await self._response_budget.write(self._context, message, deadline)
             self._in_flight -= count
             self._has_capacity.set()
 

@@ -29,14 +29,19 @@ from statehouse_server.core.query_results import (
 )
 from statehouse_server.core.system_records import Erasure
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
-from statehouse_server.rpc.auth.filtering import hide
+from statehouse_server.rpc.auth.filtering import redact
 from statehouse_server.rpc.backend import StateView
-from statehouse_server.rpc.backpressure.streaming import at_most
-from statehouse_server.rpc.services import points
-from statehouse_server.rpc.services.points import LabelScope
+from statehouse_server.rpc.backpressure.streaming import limit_rows
+from statehouse_server.rpc.services import point_resolution
+from statehouse_server.rpc.services.point_resolution import LabelScope
 from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.rpc.wire import history
-from statehouse_server.rpc.wire.previews import cut_difference, cut_event, cut_rows, cut_version
+from statehouse_server.rpc.wire.previews import (
+    truncate_difference,
+    truncate_event,
+    truncate_rows,
+    truncate_version,
+)
 from statehouse_server.rpc.wire.system_records import rule_from_wire, rule_to_wire
 
 _FORKS_MAX = 1000
@@ -99,15 +104,15 @@ class HistoryService:
             scope = LabelScope(request.namespace, request.agent_id)
             start, end = 1, view.commit_ts
             if request.HasField("start"):
-                start = points.range_start(request.start, view, scope)
+                start = point_resolution.range_start(request.start, view, scope)
             if request.HasField("end"):
-                end = points.range_end(request.end, view, scope)
+                end = point_resolution.range_end(request.end, view, scope)
             if request.HasField("verified"):
                 # Any version may be returned, so verify the whole agent, as for a listing.
                 agent = state_pb2.ListKeysRequest(
                     namespace=names[0], agent_id=names[1], verified=request.verified
                 )
-                await self._reads.prove(view, agent)
+                await self._reads.verify_read(view, agent)
 
             def build(rows: list[VersionRow]) -> history_pb2.VersionsResponse:
                 versions = [history.version_to_wire(row) for row in rows]
@@ -117,8 +122,8 @@ class HistoryService:
                     verified=request.HasField("verified"),
                 )
 
-            rows = cut_rows(_versions(view, request, start, end), cut_version, request)
-            first = at_most(rows, request.limit)
+            rows = truncate_rows(_versions(view, request, start, end), truncate_version, request)
+            first = limit_rows(rows, request.limit)
             async for message in self._reads.stream(first, history.version_bytes, build):
                 yield message
 
@@ -136,7 +141,7 @@ class HistoryService:
                 return history_pb2.DiffResponse(keys=keys, a=a, b=b, served_at=view.commit_ts)
 
             differences = view.diff(*names, a, other, b, request.prefix)
-            rows = cut_rows(differences, cut_difference, request)
+            rows = truncate_rows(differences, truncate_difference, request)
             async for message in self._reads.stream(rows, history.diff_bytes, build):
                 yield message
 
@@ -163,25 +168,25 @@ class HistoryService:
         validation.check_names(*names)
         if request.version and request.HasField("at"):
             raise RequestError(Reason.INVALID_ARGUMENT, "version and at are mutually exclusive")
-        left = _explained_limit(request.limit)
+        remaining = _explained_limit(request.limit)
         async with self._reads.view(request, request.at) as view:
             scope = LabelScope(request.namespace, request.agent_id)
             at = self._reads.resolve(view, request, "at", scope)
 
             def build(rows: list[ExplainedCommit]) -> history_pb2.ExplainResponse:
-                nonlocal left
-                included = [_with_inputs_cut(row, request.key) for row in rows[:left]]
-                left -= len(included)
+                nonlocal remaining
+                included = [_with_truncated_inputs(row, request.key) for row in rows[:remaining]]
+                remaining -= len(included)
                 commits = [history.explained_to_wire(row) for row in included]
                 for commit in commits if caller.is_restricted else ():
-                    hide(commit, caller)
+                    redact(commit, caller)
                 truncated = len(included) < len(rows)
                 return history_pb2.ExplainResponse(
                     commits=commits, truncated=truncated, served_at=at
                 )
 
             # One row more than the limit shows whether there are more.
-            rows = view.explain(*names, at, request.version, left + 1, caller.sees)
+            rows = view.explain(*names, at, request.version, remaining + 1, caller.may_read)
             async for message in self._reads.stream(rows, history.explained_bytes, build):
                 yield message
 
@@ -195,7 +200,7 @@ class HistoryService:
         async with self._reads.view(request, request.at) as view:
             at = self._reads.resolve(view, request, "at", LabelScope(*names))
             ancestry, all_forks = view.lineage(*names, at), view.forks(*names, _FORKS_MAX)
-            forks = [row for row in all_forks if caller.sees(request.namespace, row.agent_id)]
+            forks = [row for row in all_forks if caller.may_read(request.namespace, row.agent_id)]
             return history_pb2.LineageResponse(
                 ancestry=[history.fork_to_wire(row) for row in ancestry],
                 forks=[history.fork_to_wire(row) for row in forks],
@@ -212,7 +217,11 @@ class HistoryService:
         validation.check_name(request.name, "name")
         async with self._reads.view(request) as view:
             row = view.cursor(request.namespace, request.name)
-            if row is not None and row.exists and not caller.sees(request.namespace, row.agent_id):
+            if (
+                row is not None
+                and row.exists
+                and not caller.may_read(request.namespace, row.agent_id)
+            ):
                 # The error must not reveal the agent's name.
                 caller.require_read(request.namespace, "")
             return history_pb2.GetCursorResponse(
@@ -230,7 +239,7 @@ class HistoryService:
                 return history_pb2.ListCursorsResponse(cursors=cursors, served_at=view.commit_ts)
 
             rows = (
-                row if row is None or caller.sees(request.namespace, row.agent_id) else None
+                row if row is None or caller.may_read(request.namespace, row.agent_id) else None
                 for row in view.cursors(request.namespace)
             )
             async for message in self._reads.stream(rows, _cursor_bytes, build):
@@ -269,7 +278,7 @@ class HistoryService:
         validation.check_scope(namespace, agent_id, "")
         validation.check_erasure(erasure, "")
         async with self._reads.view(request) as view:
-            points.check_reached(erasure.before, view)
+            point_resolution.check_reached(erasure.before, view)
 
             def build(rows: list[ErasureRow]) -> history_pb2.PreviewErasureResponse:
                 agents = [history_pb2.ErasureReach(**structs.asdict(row)) for row in rows]
@@ -279,8 +288,8 @@ class HistoryService:
 
             rows: Iterator[ErasureRow | None] = iter(())
             if view.has_agent(namespace, agent_id):
-                sees = partial(caller.sees, namespace)
-                rows = view.preview_erasure(namespace, agent_id, erasure, sees)
+                may_read = partial(caller.may_read, namespace)
+                rows = view.preview_erasure(namespace, agent_id, erasure, may_read)
             async for message in self._reads.stream(rows, _erasure_bytes, build):
                 yield message
 
@@ -292,7 +301,7 @@ class HistoryService:
         turns = self._reads.pacer.start()
         progress = history_pb2.VerifyResponse(through=request.after)
         try:
-            points.check_reached(request.after, view)
+            point_resolution.check_reached(request.after, view)
             names = request.namespace or None, request.agent_id or None
             while not await turns.resume():
                 yield progress.SerializeToString()
@@ -348,8 +357,8 @@ def _check_verify(request: history_pb2.VerifyRequest) -> None:
         )
 
 
-def _with_inputs_cut(row: ExplainedCommit, key: str) -> ExplainedCommit:
-    return structs.replace(row, event=cut_event(row.event, _INPUT_BYTES_MAX, whole=key))
+def _with_truncated_inputs(row: ExplainedCommit, key: str) -> ExplainedCommit:
+    return structs.replace(row, event=truncate_event(row.event, _INPUT_BYTES_MAX, full_key=key))
 
 
 def _explained_limit(limit: int) -> int:

@@ -8,9 +8,9 @@ from statehouse_server.core import limits, validation
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.core.model import Record
 from statehouse_server.rpc.backend import StateView
-from statehouse_server.rpc.services import points
+from statehouse_server.rpc.services import point_resolution
 from statehouse_server.rpc.wire import state
-from statehouse_server.rpc.wire.previews import cut_record
+from statehouse_server.rpc.wire.previews import truncate_record
 
 _MESSAGE_OVERHEAD_BYTES = 64 * 1024
 _STALE = common_pb2.CONSISTENCY_STALE
@@ -35,7 +35,7 @@ def check_get(request: state_pb2.GetRequest) -> None:
 
 
 def get(
-    view: StateView, request: state_pb2.GetRequest, now_us: points.NowUs
+    view: StateView, request: state_pb2.GetRequest, now_us: point_resolution.NowUs
 ) -> state_pb2.GetResponse:
     """Serve a validated request."""
     response = state_pb2.GetResponse()
@@ -47,7 +47,7 @@ def fill_get(
     response: state_pb2.GetResponse,
     view: StateView,
     request: state_pb2.GetRequest,
-    now_us: points.NowUs,
+    now_us: point_resolution.NowUs,
 ) -> None:
     """Serve a validated request into the empty message `response`."""
     namespace, agent_id, key = request.namespace, request.agent_id, request.key
@@ -60,7 +60,7 @@ def fill_get(
     else:
         record, served_at = view.get(namespace, agent_id, key), view.commit_ts
     if record is not None and request.HasField("preview_bytes"):
-        record = cut_record(record, request.preview_bytes)
+        record = truncate_record(record, request.preview_bytes)
     state.fill_record(response.record, key, record)
     response.served_at = served_at
     if request.HasField("verified"):
@@ -68,10 +68,12 @@ def fill_get(
 
 
 def _at(
-    view: StateView, request: state_pb2.GetRequest | state_pb2.GetManyRequest, now_us: points.NowUs
+    view: StateView,
+    request: state_pb2.GetRequest | state_pb2.GetManyRequest,
+    now_us: point_resolution.NowUs,
 ) -> int:
-    scope = points.LabelScope(request.namespace, request.agent_id)
-    return points.state_at(request.at, view, now_us, scope)
+    scope = point_resolution.LabelScope(request.namespace, request.agent_id)
+    return point_resolution.state_at(request.at, view, now_us, scope)
 
 
 def check_get_many(request: state_pb2.GetManyRequest) -> None:
@@ -91,7 +93,7 @@ def fill_get_many(
     response: state_pb2.GetManyResponse,
     view: StateView,
     request: state_pb2.GetManyRequest,
-    now_us: points.NowUs,
+    now_us: point_resolution.NowUs,
 ) -> Iterator[int]:
     """Serve a validated request into the empty message `response`, up to the message size limit.
 
@@ -107,7 +109,7 @@ def fill_get_many(
     for key in request.keys:
         record = view.get(request.namespace, request.agent_id, key, at)
         if record is not None and max_bytes is not None:
-            record = cut_record(record, max_bytes)
+            record = truncate_record(record, max_bytes)
         size_bytes += len(key) * 4 + (0 if record is None else len(record.value))
         _check_bytes(size_bytes)
         filled = response.records.add()

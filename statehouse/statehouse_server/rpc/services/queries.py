@@ -11,8 +11,8 @@ from statehouse_server.core import limits, validation
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.core.model import Record
 from statehouse_server.rpc.backend import StateView
-from statehouse_server.rpc.backpressure.streaming import at_most
-from statehouse_server.rpc.wire.previews import cut_record
+from statehouse_server.rpc.backpressure.streaming import limit_rows
+from statehouse_server.rpc.wire.previews import truncate_record
 
 Row = TypeVar("Row")
 
@@ -26,12 +26,12 @@ class FoundRecord(NamedTuple):
     record: Record | None
     """None: the key was never written."""
 
-    def cut(self, max_bytes: int) -> FoundRecord:
+    def truncated(self, max_bytes: int) -> FoundRecord:
         """The record with its value truncated to `max_bytes`."""
         return (
             self
             if self.record is None
-            else self._replace(record=cut_record(self.record, max_bytes))
+            else self._replace(record=truncate_record(self.record, max_bytes))
         )
 
     def size_bytes(self) -> int:
@@ -76,4 +76,4 @@ def page_of(rows: Iterator[Row | None], page: state_pb2.Page) -> Iterator[Row | 
     """Limit the rows to one page. Each None is passed on, so that other calls can run."""
     if not page.HasField("limit"):
         return rows
-    return at_most(rows, page.limit) if page.limit else iter(())
+    return limit_rows(rows, page.limit) if page.limit else iter(())

@@ -15,12 +15,12 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.backend import Backend, StateView
 from statehouse_server.rpc.backpressure import streaming
 from statehouse_server.rpc.backpressure.scheduler import QUIET_S, TURN_S, Pacer
-from statehouse_server.rpc.services import point_reads, points
+from statehouse_server.rpc.services import point_reads, point_resolution
 from statehouse_server.rpc.services.point_reads import is_stale
 
 Agent = tuple[str, str]
 """A namespace, and the name of an agent in it."""
-Prove = Callable[[], Iterator[None]]
+Verifier = Callable[[], Iterator[None]]
 
 Row = TypeVar("Row")
 
@@ -29,7 +29,7 @@ _CLOCK_TOLERANCE_US = 1_000_000
 
 _VERIFIED = object()
 
-_REACH_S_MAX = 0.5
+_CATCH_UP_WAIT_S = 0.5
 """How long a stale read waits for the commit that its client has already seen."""
 
 
@@ -45,13 +45,13 @@ def _read_of(request: Any, queries: Iterable[Any]) -> dict[Agent, Collection[str
     return {agent: () if "" in read else read for agent, read in keys.items()}
 
 
-def _proofs(view: StateView, request: Any, queries: Iterable[Any]) -> dict[Agent, Prove]:
+def _verifiers(view: StateView, request: Any, queries: Iterable[Any]) -> dict[Agent, Verifier]:
     """The verification to run for each agent, if the request asks for a verified read."""
     if not request.HasField("verified"):
         return {}
     known = request.verified.commit_ts, request.verified.chain_hash
     read = _read_of(request, queries)
-    return {agent: partial(view.prove, *agent, keys, *known) for agent, keys in read.items()}
+    return {agent: partial(view.verify_agent, *agent, keys, *known) for agent, keys in read.items()}
 
 
 def view_key(request: Any) -> tuple[int, bool]:
@@ -68,7 +68,7 @@ def view_key(request: Any) -> tuple[int, bool]:
 class Reads:
     """The read path that a node's services share."""
 
-    def __init__(self, backend: Backend, pacer: Pacer, now_us: points.NowUs) -> None:
+    def __init__(self, backend: Backend, pacer: Pacer, now_us: point_resolution.NowUs) -> None:
         self.backend = backend
         self.pacer = pacer
         self.now_us = now_us
@@ -102,8 +102,8 @@ class Reads:
         if applied >= commit_ts:
             return
         try:
-            async with asyncio.timeout(_REACH_S_MAX):
-                await self.backend.wait_beyond(commit_ts - 1, stale=True)
+            async with asyncio.timeout(_CATCH_UP_WAIT_S):
+                await self.backend.wait_for_commit_after(commit_ts - 1, stale=True)
         except TimeoutError:
             raise RequestError(
                 Reason.NOT_READY,
@@ -120,17 +120,17 @@ class Reads:
         finally:
             view.close()
 
-    def prove_soon(self, view: StateView, request: Any) -> bool:
-        """Like `prove`, but give up and return False unless it finishes in one step."""
-        proofs = _proofs(view, request, [request]).values()
-        return all(next(prove(), _VERIFIED) is _VERIFIED for prove in proofs)
+    def try_verify(self, view: StateView, request: Any) -> bool:
+        """Like `verify_read`, but give up and return False unless it finishes in one step."""
+        verifiers = _verifiers(view, request, [request]).values()
+        return all(next(verify(), _VERIFIED) is _VERIFIED for verify in verifiers)
 
-    async def prove(self, view: StateView, request: Any) -> None:
+    async def verify_read(self, view: StateView, request: Any) -> None:
         """Verify the agent that the request reads, if it asks for a verified read."""
-        async for _ in self._prove(view, request, [request]):
+        async for _ in self._verify_agents(view, request, [request]):
             pass
 
-    async def _prove(
+    async def _verify_agents(
         self, view: StateView, request: Any, queries: Iterable[Any]
     ) -> AsyncGenerator[None, None]:
         """Verify the agents, yielding every half second.
@@ -138,19 +138,19 @@ class Reads:
         Verifying an agent with many keys takes seconds and megabytes, so concurrent reads of the
         same agent wait for one verification and share its result.
         """
-        for agent, prove in _proofs(view, request, queries).items():
-            while next(prove(), _VERIFIED) is not _VERIFIED:
+        for agent, verify in _verifiers(view, request, queries).items():
+            while next(verify(), _VERIFIED) is not _VERIFIED:
                 in_flight = self._verifying.get(agent)
                 if in_flight is None:
-                    async with aclosing(self._prove_agent(agent, prove())) as proof:
-                        async for _ in proof:
+                    async with aclosing(self._verify_agent(agent, verify())) as steps:
+                        async for _ in steps:
                             yield
                     break
                 while not in_flight.done():
                     await asyncio.wait((in_flight,), timeout=QUIET_S)
                     yield
 
-    async def _prove_agent(
+    async def _verify_agent(
         self, agent: Agent, steps: Iterator[None]
     ) -> AsyncGenerator[bytes, None]:
         proof = self._verifying[agent] = asyncio.get_running_loop().create_future()
@@ -164,23 +164,25 @@ class Reads:
 
     async def fill_get_many(self, response: Any, view: StateView, request: Any) -> None:
         """Like `point_reads.fill_get_many`, but yield to the event loop periodically."""
-        await self.pacer.room()
+        await self.pacer.wait_for_capacity()
         steps = point_reads.fill_get_many(response, view, request, self.now_us)
         size_bytes = _turn(steps)
         if size_bytes is None:
             return
         # Continue one at a time: thousands of partial responses would exhaust memory.
-        with self.pacer.holding(size_bytes):
+        with self.pacer.track_unsent(size_bytes):
             async with self._long_get_many:
                 while size_bytes is not None:
                     await asyncio.sleep(0)
                     size_bytes = _turn(steps)
 
-    def resolve(self, view: StateView, request: Any, field: str, scope: points.LabelScope) -> int:
+    def resolve(
+        self, view: StateView, request: Any, field: str, scope: point_resolution.LabelScope
+    ) -> int:
         """The commit_ts of the point in a field of the request; without one, the view's own."""
         if not request.HasField(field):
             return view.commit_ts
-        return points.state_at(getattr(request, field), view, self.now_us, scope)
+        return point_resolution.state_at(getattr(request, field), view, self.now_us, scope)
 
     def stream(
         self,
@@ -191,7 +193,7 @@ class Reads:
         """As `streaming.messages`."""
         return streaming.messages(self.pacer, rows, size, build)
 
-    async def stream_proven(
+    async def stream_verified(
         self,
         view: StateView,
         request: Any,
@@ -201,8 +203,8 @@ class Reads:
         build: Callable[[list[Row]], Message],
     ) -> AsyncGenerator[bytes, None]:
         """Like `stream`, after verifying the queried agents if the request asks for that."""
-        async with aclosing(self._prove(view, request, queries)) as proofs:
-            async for _ in proofs:
+        async with aclosing(self._verify_agents(view, request, queries)) as steps:
+            async for _ in steps:
                 yield build([]).SerializeToString()
         async with aclosing(self.stream(rows, size, build)) as messages:
             async for message in messages:

@@ -11,7 +11,7 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure.scheduler import QUIET_S
-from statehouse_server.rpc.services import points
+from statehouse_server.rpc.services import point_resolution
 from statehouse_server.rpc.services.events import EventReader, EventScope
 from statehouse_server.rpc.services.point_reads import is_stale
 from statehouse_server.rpc.services.reads import Reads
@@ -21,7 +21,7 @@ from statehouse_server.rpc.wire.events import replay_response
 _PROGRESS_INTERVAL_S = 0.25
 """The minimum interval between progress reports while the scan finds nothing."""
 
-_COUNTED_AT_ONCE = 256
+_COUNT_BATCH_SIZE = 256
 
 
 class Replays:
@@ -47,7 +47,7 @@ class Replays:
             start, end = _range(request, view)
             if request.follow and not stale:
                 # A watcher resumes after its last event, which this cluster must have.
-                points.check_reached(start - 1, view)
+                point_resolution.check_reached(start - 1, view)
             if (
                 request.follow
                 and start > 1
@@ -94,7 +94,7 @@ class Replays:
                 return
             start, end = _range(request, view)
             if not stale:
-                points.check_reached(start - 1, view)
+                point_resolution.check_reached(start - 1, view)
         yield replay_response([], start - 1)
         # The first write may lie outside the prefix.
         updates = self._watchers.follow(replace(scope, prefix=""), end, applied=end, stale=stale)
@@ -115,7 +115,7 @@ class Replays:
         turns, now_s = self._reads.pacer.start(), self._reads.pacer.now_s
         seen = 0
         # A scan may read many events for each match; an index lookup reads only matches.
-        batch_size = min(count, _COUNTED_AT_ONCE) if scope.is_indexed else _COUNTED_AT_ONCE
+        batch_size = min(count, _COUNT_BATCH_SIZE) if scope.is_indexed else _COUNT_BATCH_SIZE
         try:
             while not await turns.resume():
                 yield None
@@ -143,12 +143,12 @@ class Replays:
         """Stream at most `limit` events of [start, end]. Finally report `end`, if reached."""
         now_s = self._reads.pacer.now_s
         reader = EventReader(scope, self._reads.pacer)
-        sent_at_s, sent_through, left = now_s(), -1, limit
+        sent_at_s, sent_through, remaining = now_s(), -1, limit
         # The first events come soon; later batches are larger, which costs less for each event.
         batch_size = limits.CHUNK_ROWS_MAX
         while start <= end:
             async for message in reader.batch(
-                view, start, end, min(left or batch_size, batch_size)
+                view, start, end, min(remaining or batch_size, batch_size)
             ):
                 yield message
                 sent_at_s = now_s()
@@ -157,9 +157,9 @@ class Replays:
             elif now_s() - sent_at_s >= _PROGRESS_INTERVAL_S:
                 yield replay_response([], reader.through)
                 sent_at_s, sent_through = now_s(), reader.through
-            if limit and reader.count == left:
+            if limit and reader.count == remaining:
                 return
-            left -= reader.count if limit else 0
+            remaining -= reader.count if limit else 0
             start = reader.through + 1
             batch_size = min(2 * batch_size, limits.READ_AHEAD_EVENTS_MAX)
         if sent_through != end:
@@ -215,9 +215,17 @@ def _check_filters(request: state_pb2.ReplayRequest) -> None:
 def _range(
     request: state_pb2.ReplayRequest | access_pb2.ReplayAccessRequest, view: StateView
 ) -> tuple[int, int]:
-    scope = points.LabelScope(getattr(request, "namespace", ""), getattr(request, "agent_id", ""))
-    start = points.range_start(request.start, view, scope) if request.HasField("start") else 1
-    end = points.range_end(request.end, view, scope) if request.HasField("end") else view.commit_ts
+    scope = point_resolution.LabelScope(
+        getattr(request, "namespace", ""), getattr(request, "agent_id", "")
+    )
+    start = (
+        point_resolution.range_start(request.start, view, scope) if request.HasField("start") else 1
+    )
+    end = (
+        point_resolution.range_end(request.end, view, scope)
+        if request.HasField("end")
+        else view.commit_ts
+    )
     return start, end
 
 

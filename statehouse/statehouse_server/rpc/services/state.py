@@ -18,12 +18,12 @@ from statehouse_server.core.query_results import AgentRow, HeldLease
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.backend import Backend, StateView
 from statehouse_server.rpc.services import point_reads, queries
-from statehouse_server.rpc.services.points import LabelScope
+from statehouse_server.rpc.services.point_resolution import LabelScope
 from statehouse_server.rpc.services.queries import FoundRecord, page_of
 from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.rpc.services.replay import Replays
 from statehouse_server.rpc.wire import commits, state
-from statehouse_server.rpc.wire.previews import cut_record, cut_rows
+from statehouse_server.rpc.wire.previews import truncate_record, truncate_rows
 
 _WAIT_MS_MAX = 30_000
 """Shorter than any call may last."""
@@ -52,15 +52,15 @@ class StateService:
     async def get(self, request: state_pb2.GetRequest) -> state_pb2.GetResponse:
         point_reads.check_get(request)
         async with self._reads.view(request, request.at) as view:
-            await self._reads.prove(view, request)
+            await self._reads.verify_read(view, request)
             # Thousands may have waited for the same barrier.
-            await self._reads.pacer.room()
+            await self._reads.pacer.wait_for_capacity()
             return point_reads.get(view, request, self._reads.now_us)
 
     async def get_many(self, request: state_pb2.GetManyRequest) -> state_pb2.GetManyResponse:
         point_reads.check_get_many(request)
         async with self._reads.view(request, request.at) as view:
-            await self._reads.prove(view, request)
+            await self._reads.verify_read(view, request)
             response = state_pb2.GetManyResponse()
             await self._reads.fill_get_many(response, view, request)
             return response
@@ -78,7 +78,7 @@ class StateService:
             page, verified = request.page, request.HasField("verified")
             matches = view.keys(*names, request.prefix, at, page.after, page.reverse)
             read, rows = (view, request, [request]), page_of(matches, page)
-            async for message in self._reads.stream_proven(*read, rows, len, build):
+            async for message in self._reads.stream_verified(*read, rows, len, build):
                 yield message
 
     async def scan(self, request: state_pb2.ScanRequest) -> AsyncGenerator[bytes, None]:
@@ -96,9 +96,11 @@ class StateService:
 
             page, verified = request.page, request.HasField("verified")
             matches = view.scan(*names, request.prefix, at, page.after, page.reverse)
-            rows = cut_rows(page_of(matches, page), cut_record, request)
+            rows = truncate_rows(page_of(matches, page), truncate_record, request)
             read = view, request, [request]
-            async for message in self._reads.stream_proven(*read, rows, state.record_bytes, build):
+            async for message in self._reads.stream_verified(
+                *read, rows, state.record_bytes, build
+            ):
                 yield message
 
     async def read_many(self, request: state_pb2.ReadManyRequest) -> AsyncGenerator[bytes, None]:
@@ -109,20 +111,20 @@ class StateService:
             timestamps = [self._timestamp(view, query, at) for query in request.queries]
             reported = timestamps if any(query.HasField("at") for query in request.queries) else ()
 
-            def build(answers: list[FoundRecord]) -> state_pb2.ReadManyResponse:
+            def build(batch: list[FoundRecord]) -> state_pb2.ReadManyResponse:
                 response = state_pb2.ReadManyResponse(
                     served_at=at, moments=reported, verified=verified
                 )
-                for query, key, record in answers:
+                for query, key, record in batch:
                     state.fill_record(response.answers.add(query=query).record, key, record)
                 return response
 
             verified = request.HasField("verified")
-            rows = cut_rows(
-                queries.results(view, request.queries, timestamps), FoundRecord.cut, request
+            rows = truncate_rows(
+                queries.results(view, request.queries, timestamps), FoundRecord.truncated, request
             )
             read = view, request, request.queries
-            async for message in self._reads.stream_proven(
+            async for message in self._reads.stream_verified(
                 *read, rows, FoundRecord.size_bytes, build
             ):
                 yield message
@@ -154,8 +156,8 @@ class StateService:
             candidates: Iterator[AgentRow | None] = listed(
                 request.namespace, request.prefix, page.after, page.reverse
             )
-            if not caller.sees(request.namespace, ""):
-                seen = partial(caller.sees, request.namespace)
+            if not caller.may_read(request.namespace, ""):
+                seen = partial(caller.may_read, request.namespace)
                 candidates = (
                     row if row is None or seen(row.agent_id) else None for row in candidates
                 )
@@ -201,7 +203,7 @@ class StateService:
             def build(names: list[str]) -> state_pb2.ListNamespacesResponse:
                 return state_pb2.ListNamespacesResponse(namespaces=names, served_at=view.commit_ts)
 
-            seen = filter(caller.sees_any_of, view.namespaces())
+            seen = filter(caller.may_read_any_of, view.namespaces())
             async for message in self._reads.stream(seen, len, build):
                 yield message
 
@@ -215,7 +217,7 @@ def submission(
     """
     if caller.is_restricted:
         # Charge the quota first: rejecting costs nearly as much as committing.
-        caller.spend_commit(request)
+        caller.charge_commit(request)
     transaction, system_indexes = commits.transaction_from_wire(request)
     encoded, op_id = validation.check_transaction(transaction, system_indexes), request.op_id
     if system_indexes or _ACTIONS_NEED_LEVELS:

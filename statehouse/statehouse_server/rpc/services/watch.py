@@ -23,7 +23,7 @@ from statehouse_server.rpc.wire.events import event_field, replay_response
 
 PROGRESS_INTERVAL_S = 5.0
 """The longest interval between progress reports to a watcher."""
-MARK_INTERVAL_S = 0.25
+BUSY_PROGRESS_INTERVAL_S = 0.25
 """The interval between progress reports while there are commits, but none in its scope."""
 
 _FEED_BYTES_MAX: Final = 1024 * 1024
@@ -32,14 +32,14 @@ _MESSAGES_MAX: Final = 16
 """The size of a feed's message cache. Most watchers are at the same position."""
 _STALLED_S: Final = 1.0
 """A client that has not accepted its message for this long no longer holds up its feed."""
-_WOKEN_AT_ONCE: Final = 32
+_WAKE_BATCH_SIZE: Final = 32
 """The number of messages sent before yielding to other calls: about 2 ms."""
-_WOKEN_BYTES_MAX: Final = 4 * 1024 * 1024
-_REST_FACTOR: Final = 4.0
+_WAKE_BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
+_THROTTLE_FACTOR: Final = 4.0
 """Half of a message's cost is paid later or in gRPC's threads, and as much again by its client."""
 _SENT_BYTES_PER_SECOND: Final = 100_000_000
 """The bandwidth limit while commits are in flight."""
-_BEHIND_MAX: Final = 256
+_LAGGING_WATCHERS_MAX: Final = 256
 _READ_S_MAX: Final = 0.002
 _TOUCHED_COMMITS_MAX: Final = 64
 """Up to this many new commits, only the feeds whose agents they write to are read."""
@@ -115,7 +115,7 @@ class WatchHub:
             self._has_work.set()
 
     async def _catch_up(self, watcher: _Watcher) -> AsyncGenerator[bytes, None]:
-        reader = EventReader(watcher.feed.scope, self._pacer, rests=True)
+        reader = EventReader(watcher.feed.scope, self._pacer, throttled=True)
         view = await self._backend.view(stale=True)
         try:
             start, end = watcher.through + 1, watcher.feed.start
@@ -143,8 +143,8 @@ class WatchHub:
                 continue
             stale = all(watcher.stale for watcher in watchers)
             try:
-                async with asyncio.timeout(MARK_INTERVAL_S):
-                    await self._backend.wait_beyond(self._read_through, stale=stale)
+                async with asyncio.timeout(BUSY_PROGRESS_INTERVAL_S):
+                    await self._backend.wait_for_commit_after(self._read_through, stale=stale)
                 await self._read_commits()
             except TimeoutError:
                 pass
@@ -156,9 +156,9 @@ class WatchHub:
             now_s = self._pacer.now_s()
             if now_s >= progress_at_s:
                 self._report_progress(watchers, now_s)
-                progress_at_s = now_s + MARK_INTERVAL_S
+                progress_at_s = now_s + BUSY_PROGRESS_INTERVAL_S
             # Wait until most watchers have caught up, which batches the events in between.
-            while len(self._behind) > _BEHIND_MAX:
+            while len(self._behind) > _LAGGING_WATCHERS_MAX:
                 await asyncio.sleep(_READ_S_MAX)
 
     async def _read_commits(self) -> None:
@@ -230,7 +230,7 @@ class WatchHub:
     def _report_progress(self, watchers: list[_Watcher], now_s: float) -> None:
         """Queue the watchers that are due for a progress report."""
         # Scale the interval, so that thousands of watchers do not keep the node busy.
-        lagging_interval_s = max(MARK_INTERVAL_S, len(watchers) / 1000)
+        lagging_interval_s = max(BUSY_PROGRESS_INTERVAL_S, len(watchers) / 1000)
         for watcher in watchers:
             is_behind = watcher.through < watcher.feed.through
             interval_s = lagging_interval_s if is_behind else PROGRESS_INTERVAL_S
@@ -244,27 +244,27 @@ class WatchHub:
         while True:
             await self._has_work.wait()
             # Clients that read nothing are disconnected before they take all memory.
-            await self._pacer.room()
-            began_s = self._pacer.processor_s()
+            await self._pacer.wait_for_capacity()
+            started_s = self._pacer.cpu_time_s()
             sent_bytes = self._wake_some()
             # One event loop iteration for their writes, and one for all other calls.
             await asyncio.sleep(0)
             await asyncio.sleep(0)
-            worked_s = self._pacer.processor_s() - began_s
+            cpu_used_s = self._pacer.cpu_time_s() - started_s
             if self._pacer.is_busy():
-                rest_s = max(worked_s * _REST_FACTOR, sent_bytes / _SENT_BYTES_PER_SECOND)
-                await asyncio.sleep(rest_s)
+                delay_s = max(cpu_used_s * _THROTTLE_FACTOR, sent_bytes / _SENT_BYTES_PER_SECOND)
+                await asyncio.sleep(delay_s)
 
     def _wake_some(self) -> int:
         """Wake the watchers that have waited longest. Returns the bytes they will send."""
         size_bytes = 0
-        for _ in range(min(_WOKEN_AT_ONCE, len(self._behind))):
+        for _ in range(min(_WAKE_BATCH_SIZE, len(self._behind))):
             watcher = self._behind.popleft()
             watcher.is_queued = False
             if watcher.turn is not None and not watcher.turn.done():
                 watcher.turn.set_result(None)
                 size_bytes += watcher.next_bytes()
-            if size_bytes >= _WOKEN_BYTES_MAX:
+            if size_bytes >= _WAKE_BATCH_BYTES_MAX:
                 break
         if not self._behind:
             self._has_work.clear()

@@ -71,7 +71,7 @@ class V1Gateway:
 
     async def health(self, request: v1.HealthRequest) -> v1.HealthResponse:
         status = self._backend.status()
-        if not lifecycle.can_answer(status.phase, leader_known=self._backend.leader() is not None):
+        if not lifecycle.can_serve(status.phase, leader_known=self._backend.leader() is not None):
             raise RequestError(
                 Reason.NOT_READY,
                 f"node {status.name} is {status.phase.value} and knows no leader; try again",

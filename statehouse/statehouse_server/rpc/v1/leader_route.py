@@ -20,7 +20,7 @@ from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
-from statehouse_server.rpc.auth.requirements import NEEDS
+from statehouse_server.rpc.auth.requirements import REQUIREMENTS
 from statehouse_server.rpc.backend import Backend
 from statehouse_server.rpc.channels import Channels
 from statehouse_server.rpc.services.state import StateService
@@ -174,7 +174,7 @@ class LeaderRoute:
 
         async def attempt() -> Message:
             if self._backend.leads():
-                caller.require(NEEDS[method.path](request))
+                caller.require(REQUIREMENTS[method.path](request))
                 response = await local(request)
                 caller.recheck()
                 return response
@@ -195,7 +195,7 @@ class LeaderRoute:
     ) -> AsyncGenerator[Any, None]:
         method: Method = _METHODS[name]
         if self._backend.leads():
-            caller.require(NEEDS[method.path](request))
+            caller.require(REQUIREMENTS[method.path](request))
             async with aclosing(local(request)) as encoded:
                 async for message in encoded:
                     caller.recheck()

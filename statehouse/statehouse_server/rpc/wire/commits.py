@@ -83,13 +83,13 @@ def _operation(index: int, message: state_pb2.Operation) -> tuple[Operation, boo
     """Return the operation, and whether it is a system record."""
     value, is_system_record = message.value, message.HasField("mark")
     namespace, agent_id, key = message.namespace, message.agent_id, message.key
-    which = value.WhichOneof("kind")
-    if which == "json":
+    field_name = value.WhichOneof("kind")
+    if field_name == "json":
         action, ttl_us = message.action, message.ttl_us
         return Operation(
             namespace, agent_id, key, _JSON, value.json, action, ttl_us
         ), is_system_record
-    if which == "raw":
+    if field_name == "raw":
         action, ttl_us = message.action, message.ttl_us
         return Operation(
             namespace, agent_id, key, _BYTES, value.raw, action, ttl_us
@@ -123,14 +123,14 @@ def _system_record_precondition(
 
 
 def _precondition(index: int, message: state_pb2.Precondition) -> Precondition:
-    which = message.WhichOneof("expected")
-    if which == "version":
+    field_name = message.WhichOneof("expected")
+    if field_name == "version":
         expectation, number = Expectation.VERSION, message.version
-    elif which == "unchanged_since":
+    elif field_name == "unchanged_since":
         expectation, number = Expectation.UNCHANGED_SINCE, message.unchanged_since
-    elif which == "absent" and message.absent:
+    elif field_name == "absent" and message.absent:
         expectation, number = Expectation.ABSENT, 0
-    elif which == "lease":
+    elif field_name == "lease":
         key = core_records.LEASE + message.key
         held = Expectation.HELD.value
         return Precondition(message.namespace, message.agent_id, key, held, message.lease)

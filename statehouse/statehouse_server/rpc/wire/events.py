@@ -36,8 +36,8 @@ def replay_response(events: Sequence[bytes], served_at: int) -> bytes:
 def event_field(event: Event) -> bytes:
     """Encode an event as a field of a ReplayResponse."""
     body, rows, values = event.body, event.rows, event.values
-    is_rare = event.salts or body.actions or event.trimmed_from or event.trimmed_before[0]
-    if is_rare or event.erases_through or event.context is not None:
+    needs_slow_path = event.salts or body.actions or event.trimmed_from or event.trimmed_before[0]
+    if needs_slow_path or event.erases_through or event.context is not None:
         message = state_pb2.Event()
         state.fill_event(message, event)
         return _sized(b"\x0a", message.SerializeToString())
@@ -111,8 +111,8 @@ def _names(namespace: str, agent_id: str, key: str) -> bytes:
 def _value_tags(kind: int, size_bytes: int) -> bytes:
     """Encode the tags and lengths before a value of this size."""
     size = varint(size_bytes)
-    whole = varint(1 + len(size) + size_bytes)
-    return b"".join((b"\x2a", whole, _VALUE_TAGS[kind], size))
+    value_size = varint(1 + len(size) + size_bytes)
+    return b"".join((b"\x2a", value_size, _VALUE_TAGS[kind], size))
 
 
 @lru_cache(maxsize=64)

@@ -28,7 +28,7 @@ def fill_preview(message: common_pb2.Value, kind: int, value: Preview) -> None:
     preview.json = kind == _JSON
 
 
-def cut_rows(
+def truncate_rows(
     rows: Iterator[Row | None], cut: Callable[[Row, int], Row], request: Any
 ) -> Iterator[Row | None]:
     """Truncate the rows' values, if the request asks for previews."""
@@ -38,37 +38,37 @@ def cut_rows(
     return (None if row is None else cut(row, max_bytes) for row in rows)
 
 
-def cut_record(record: Record, max_bytes: int) -> Record:
+def truncate_record(record: Record, max_bytes: int) -> Record:
     """The record with its value truncated to `max_bytes`."""
-    value = _cut(record.kind, record.value, max_bytes)
+    value = _truncate(record.kind, record.value, max_bytes)
     return record if value is record.value else structs.replace(record, value=value)
 
 
-def cut_version(row: VersionRow, max_bytes: int) -> VersionRow:
-    return structs.replace(row, record=cut_record(row.record, max_bytes))
+def truncate_version(row: VersionRow, max_bytes: int) -> VersionRow:
+    return structs.replace(row, record=truncate_record(row.record, max_bytes))
 
 
-def cut_difference(row: DiffRow, max_bytes: int) -> DiffRow:
-    a, b = [None if side is None else cut_record(side, max_bytes) for side in (row.a, row.b)]
+def truncate_difference(row: DiffRow, max_bytes: int) -> DiffRow:
+    a, b = [None if side is None else truncate_record(side, max_bytes) for side in (row.a, row.b)]
     return structs.replace(row, a=a, b=b)
 
 
-def cut_event(event: Event, max_bytes: int, whole: str = "") -> Event:
-    """The event with each value truncated to `max_bytes`, except those of the key `whole`."""
+def truncate_event(event: Event, max_bytes: int, full_key: str = "") -> Event:
+    """The event with each value truncated to `max_bytes`, except those of the key `full_key`."""
     values = [
         value
-        if row.key == whole or system_records.is_system_record(row.agent_id, row.key)
-        else _cut(row.kind, value, max_bytes)
+        if row.key == full_key or system_records.is_system_record(row.agent_id, row.key)
+        else _truncate(row.kind, value, max_bytes)
         for row, value in zip(event.rows, event.values, strict=True)
     ]
     context = event.context or Context()
     before = [
-        None if record is None else cut_record(record, max_bytes) for record in context.before
+        None if record is None else truncate_record(record, max_bytes) for record in context.before
     ]
     return structs.replace(event, values=values, context=structs.replace(context, before=before))
 
 
-def _cut(kind: int, value: bytes, max_bytes: int) -> bytes:
+def _truncate(kind: int, value: bytes, max_bytes: int) -> bytes:
     if len(value) <= max_bytes or value is ERASED or value is TRIMMED_VALUE:
         return value
     start = value[:max_bytes]

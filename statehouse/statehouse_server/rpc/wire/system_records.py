@@ -1,6 +1,6 @@
 """Converts system records, which the protocol calls marks, to and from messages."""
 
-from msgspec import structs
+from msgspec import structs, to_builtins
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import system_records
@@ -39,21 +39,23 @@ def operation_from_wire(field: str, message: state_pb2.Operation) -> Operation:
     """The operation that stores a system record. Errors refer to the message as `field`."""
     if message.key:
         raise _invalid(f"{field}.key is {message.key!r}, but a mark has no key: leave it empty")
-    which = message.mark.WhichOneof("mark")
-    if which is None:
+    field_name = message.mark.WhichOneof("mark")
+    if field_name is None:
         raise _invalid(f"{field}.mark is empty; set one of its fields")
-    if which in ("user", "role", "ban"):
+    if field_name in ("user", "role", "ban"):
         if message.namespace or message.agent_id:
-            raise _invalid(f"{field} names a namespace or an agent, but a {which} belongs to none")
-    elif which in ("cursor", "rule"):
+            raise _invalid(
+                f"{field} names a namespace or an agent, but a {field_name} belongs to none"
+            )
+    elif field_name in ("cursor", "rule"):
         if message.agent_id:
             raise _invalid(
-                f"{field}.agent_id is {message.agent_id!r}, but a {which} belongs to its "
-                f"namespace: leave it empty, and select the agents in mark.{which}"
+                f"{field}.agent_id is {message.agent_id!r}, but a {field_name} belongs to its "
+                f"namespace: leave it empty, and select the agents in mark.{field_name}"
             )
     elif not message.agent_id:
-        raise _invalid(f"{field}.agent_id is empty; name the agent that the {which} is for")
-    if which == "lease" and message.mark.lease.renew:
+        raise _invalid(f"{field}.agent_id is empty; name the agent that the {field_name} is for")
+    if field_name == "lease" and message.mark.lease.renew:
         return _renewal(message)
     return system_records.operation_of(
         message.namespace, message.agent_id, _record_from_wire(message.mark)
@@ -104,16 +106,18 @@ def _record_from_wire(message: state_pb2.Mark) -> SystemRecord:
         tokens = [Token(token.token_id, token.digest, token.ends_at_us) for token in user.tokens]
         return User(user.name, tuple(user.roles), tuple(tokens), user.deleted)
     if message.HasField("ban"):
-        ban = message.ban
-        return Revocation(ban.serial, ban.deleted, ban.owner, ban.began_before_s)
+        revocation = message.ban
+        return Revocation(
+            revocation.serial, revocation.deleted, revocation.owner, revocation.began_before_s
+        )
     if message.HasField("role"):
         role = message.role
         grants = [
             Grant(tuple(grant.verbs), grant.namespace, grant.agents, grant.exact)
             for grant in role.grants
         ]
-        quota = {name: getattr(role.quota, name) for name in Quota.__struct_fields__}
-        return Role(role.name, tuple(grants), role.deleted, Quota(**quota))
+        quota = [getattr(role.quota, name) for name in Quota.__struct_encode_fields__]
+        return Role(role.name, tuple(grants), role.deleted, Quota(*quota))
     cursor = message.cursor
     return Cursor(cursor.name, cursor.through, cursor.agent_id, cursor.prefix, cursor.deleted)
 
@@ -181,18 +185,28 @@ def rule_to_wire(rule: Rule) -> state_pb2.RuleMark:
 
 
 def user_to_wire(user: User) -> state_pb2.UserMark:
-    tokens = [state_pb2.AccessToken(**structs.asdict(token)) for token in user.tokens]
+    tokens = [
+        state_pb2.AccessToken(
+            token_id=token.token_id, digest=token.digest, ends_at_us=token.expires_at_us
+        )
+        for token in user.tokens
+    ]
     return state_pb2.UserMark(name=user.name, roles=user.roles, tokens=tokens, deleted=user.deleted)
 
 
 def role_to_wire(role: Role) -> state_pb2.RoleMark:
     grants = [state_pb2.Grant(**structs.asdict(grant)) for grant in role.grants]
-    quota = None if role.quota == NO_QUOTA else state_pb2.Quota(**structs.asdict(role.quota))
+    quota = None if role.quota == NO_QUOTA else state_pb2.Quota(**to_builtins(role.quota))
     return state_pb2.RoleMark(name=role.name, grants=grants, deleted=role.deleted, quota=quota)
 
 
 def revocation_to_wire(revocation: Revocation) -> state_pb2.BanMark:
-    return state_pb2.BanMark(**structs.asdict(revocation))
+    return state_pb2.BanMark(
+        serial=revocation.serial,
+        deleted=revocation.deleted,
+        owner=revocation.owner,
+        began_before_s=revocation.issued_before_s,
+    )
 
 
 def _invalid(message: str) -> RequestError:

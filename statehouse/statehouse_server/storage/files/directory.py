@@ -66,7 +66,7 @@ class StoreDirectory:
             sync_directory(path.parent)
             self._current = _Current(_FORMAT, 1, ready=False, durable_index=0, checksum=0)
             self._write()
-        self._remove_others()
+        self._remove_previous()
 
     @property
     def database(self) -> Path:
@@ -74,7 +74,7 @@ class StoreDirectory:
         return self.path / f"db-{self._current.generation}"
 
     @property
-    def others(self) -> set[Path]:
+    def previous_databases(self) -> set[Path]:
         """Previous databases; each is removed when its last reader closes."""
         return set(self.path.glob("db-*")) - {self.database}
 
@@ -146,7 +146,7 @@ class StoreDirectory:
             raise StoreFailedError(f"cannot write {file}: {error}; this node stops") from error
         self._current = current
 
-    def _remove_others(self) -> None:
+    def _remove_previous(self) -> None:
         for database in self.path.glob("db-*"):
             if database != self.database or not self.ready:
                 shutil.rmtree(database)

@@ -60,10 +60,10 @@ def _manifest(database: Path) -> Path:
 
 def _record_bytes(content: bytes, offset: int) -> int | None:
     """Returns the size of the record at `offset`, or None if it is unreadable."""
-    left = _BLOCK_BYTES - offset % _BLOCK_BYTES
-    if left < _HEADER.size:
-        rest = content[offset : offset + left]
-        return left if rest == bytes(len(rest)) else None
+    remaining = _BLOCK_BYTES - offset % _BLOCK_BYTES
+    if remaining < _HEADER.size:
+        rest = content[offset : offset + remaining]
+        return remaining if rest == bytes(len(rest)) else None
     if not _is_record(content, offset):
         return None
     length: int = _HEADER.unpack_from(content, offset)[1]

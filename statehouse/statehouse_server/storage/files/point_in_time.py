@@ -294,8 +294,8 @@ class _Rollback:
     def _dropped_rules(self) -> list[tuple[str, Rule]]:
         if not watermark_of(self._database, EVERYTHING).events:
             return []
-        gone = [key for key in sorted(self._rules) if not self._database.get(Table.LATEST, key)]
-        named = [names(key) for key in gone]
+        dropped = [key for key in sorted(self._rules) if not self._database.get(Table.LATEST, key)]
+        named = [names(key) for key in dropped]
         return [
             (namespace, system_records.rule_of(name, _TOMBSTONE, b""))
             for namespace, _, name in named
@@ -336,7 +336,7 @@ class _Rollback:
             if row.key == system_records.FORK:
                 self._unlist_fork(agent, record_key(key, *record), encoded_ts)
             elif row.key == system_records.REMOVED:
-                deletes.append((Table.LIVES, agent + encoded_ts))
+                deletes.append((Table.GENERATIONS, agent + encoded_ts))
                 self._removed_at[agent] = event.commit_ts
             elif row.agent_id == system_records.RULES:
                 self._rules.add(key)
@@ -405,13 +405,13 @@ class _Rollback:
         else:
             self._puts.append((Table.AGENTS, agent, generations.encode_agent(generation)))
         namespace = namespace_of(agent)
-        began = self._database.get(Table.NAMESPACES, namespace)
-        if began is not None and number_of(began) > self._last:
+        first_write = self._database.get(Table.NAMESPACES, namespace)
+        if first_write is not None and number_of(first_write) > self._last:
             self._deletes.append((Table.NAMESPACES, namespace))
 
     def _generation(self, agent: bytes) -> AgentGeneration | None:
         """Returns the agent's generation at `last`, which is empty if it was removed by then."""
-        ended = self._database.first(Table.LIVES, agent + u64(self._last + 1))
+        ended = self._database.first(Table.GENERATIONS, agent + u64(self._last + 1))
         if ended is not None and ended[0][:-8] == agent:
             row: bytes | None = ended[1]
         else:

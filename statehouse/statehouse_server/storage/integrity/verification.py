@@ -18,9 +18,9 @@ from statehouse_server.core.apply.retention.watermarks import (
     EVERYTHING,
     compacted_range_at,
     decode_compacted_range,
-    is_bare,
     is_compacted_range,
     is_trimmed,
+    is_trimmed_with_event,
     watermark_of,
 )
 from statehouse_server.core.codec import GENESIS, HASH_BYTES, CodecError, event_hash
@@ -29,7 +29,7 @@ from statehouse_server.core.model import EventBody, EventOperationRow
 from statehouse_server.core.query_results import VerifyRow
 from statehouse_server.storage.event_values import Match, key_of_record
 from statehouse_server.storage.events import Events
-from statehouse_server.storage.integrity.listing import Listing
+from statehouse_server.storage.integrity.key_index import KeyIndexCheck
 from statehouse_server.storage.integrity.rules import Rules
 from statehouse_server.storage.mvcc.erasures import Erasures
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
@@ -69,7 +69,7 @@ class Verification:
         self.fault: tuple[int, str] | None = None
         """The commit_ts and message of an error that ended the event scan; reported last."""
 
-    def everything(self, after: int, last: int, head: bytes) -> Iterator[VerifyRow | None]:
+    def all_events(self, after: int, last: int, head: bytes) -> Iterator[VerifyRow | None]:
         """Checks the events after `after`, whose hash is trusted, up to `last`.
 
         `head` is the hash that the last event must have.
@@ -80,8 +80,8 @@ class Verification:
 
         if after:
             # For the tail of a long history, scanning all records would cost too much.
-            return self._one_by_one(walk())
-        return self._by_sums(walk, [(b"", 0, last)])
+            return self._compare_each(walk())
+        return self._compare_sums(walk, [(b"", 0, last)])
 
     def agent(
         self, lineage: Lineage, names: tuple[str, str], last: int, head: bytes
@@ -101,7 +101,7 @@ class Verification:
         ranges = [(segment.agent, segment.since, segment.through) for segment in segments]
         dense = set() if lineage.trims else {segment.agent for segment in segments}
         dense -= {segment.agent for segment in segments if segment.since}
-        return self._by_sums(walk, ranges, dense)
+        return self._compare_sums(walk, ranges, dense)
 
     # -- Checking events against the hash chain
 
@@ -185,7 +185,7 @@ class Verification:
 
     # -- Checking records against events: fast path, by multiset hashes
 
-    def _by_sums(
+    def _compare_sums(
         self,
         walk: Callable[[], Iterator[Match]],
         ranges: _Ranges,
@@ -220,7 +220,7 @@ class Verification:
             for key, row, listing in records:
                 if unlisted is None and (fault := listing.fault(key, row)):
                     unlisted = decode_record_suffix(key)[0], fault
-                if is_bare(row) and self._is_compacted(key):
+                if is_trimmed_with_event(row) and self._is_compacted(key):
                     actual += not self._rules.may_trim(key)
                     continue
                 kind = row[0]
@@ -239,14 +239,14 @@ class Verification:
                 yield self._row(*(unlisted or (0, "")), True)
                 return
         self._begin()
-        yield from self._one_by_one(walk(), ranges)
+        yield from self._compare_each(walk(), ranges)
 
     def _listed_records(
         self, ranges: _Ranges, dense: Collection[bytes]
-    ) -> Iterator[tuple[bytes, bytes, Listing]]:
+    ) -> Iterator[tuple[bytes, bytes, KeyIndexCheck]]:
         for bounds in ranges:
             prefix, _, last = bounds
-            listing = Listing(self._rows, prefix, last, is_dense=prefix in dense)
+            listing = KeyIndexCheck(self._rows, prefix, last, is_dense=prefix in dense)
             for key, row in self._records([bounds]):
                 yield key, row, listing
 
@@ -260,7 +260,7 @@ class Verification:
 
     # -- Checking records against events: slow path, by lookups
 
-    def _one_by_one(
+    def _compare_each(
         self, walk: Iterator[Match], ranges: _Ranges | None = None
     ) -> Iterator[VerifyRow | None]:
         """If `ranges` is given, also looks there for records without an event."""
@@ -287,7 +287,7 @@ class Verification:
         key = key_of_record(operation, body.commit_ts)
         row = self._rows.get(Table.RECORDS, key)
         version = f"version {operation.version} of key {operation.key!r}"
-        if (row is None or is_bare(row)) and self._is_compacted(key):
+        if (row is None or is_trimmed_with_event(row)) and self._is_compacted(key):
             return 0  # Trimmed since this scan began.
         if row is None:
             raise _MismatchError(f"{version} is not in the database")

@@ -32,7 +32,7 @@ from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment, next
 from statehouse_server.storage.table_rows import MissingRowError, Rows, YieldPoint
 
 _TOMBSTONE = Kind.TOMBSTONE.value
-PROVEN_MAX: Final = 16 * 1024
+VERIFIED_CACHE_MAX: Final = 16 * 1024
 _KEYS_MAX: Final = 100_000
 """For an agent with more keys all records are scanned, which is slower but needs no memory."""
 _RECENT_MAX: Final = 16
@@ -44,11 +44,11 @@ Names = tuple[str, str]
 Generations = tuple[tuple[bytes, int], ...]
 """An agent and its ancestors, each with the commit_ts after which its generation starts."""
 
-Proven = Generations | tuple[Generations, str]
+VerifiedScope = Generations | tuple[Generations, str]
 """A verified agent, or one verified key of it."""
 
 
-class Known(NamedTuple):
+class KnownCommit(NamedTuple):
     """A commit that a client has seen."""
 
     commit_ts: int = 0
@@ -63,15 +63,15 @@ class ReadVerifier:
         rows: Rows,
         events: Events,
         lineage: Lineage,
-        proven: set[Proven],
+        verified: set[VerifiedScope],
         last: int,
         head: bytes,
     ) -> None:
-        """`proven` is shared by all views of a store; `head` is the hash of the last commit."""
+        """`verified` is shared by all views of a store; `head` is the hash of the last commit."""
         self._rows = rows
         self._events = events
         self._lineage = lineage
-        self._proven = proven
+        self._verified = verified
         self._last = last
         self._head = head
         self._digests: dict[int, dict[bytes, bytes]] = {}
@@ -79,7 +79,9 @@ class ReadVerifier:
 
     # -- Before an agent is read
 
-    def prove(self, agent: Names, keys: Collection[str], known: Known) -> Iterator[None]:
+    def verify_agent(
+        self, agent: Names, keys: Collection[str], known: KnownCommit
+    ) -> Iterator[None]:
         """Verifies an agent's key indexes, yielding None periodically.
 
         If `keys` is not empty, only they will be read. Raises RequestError on a mismatch.
@@ -88,8 +90,10 @@ class ReadVerifier:
             self._check_known(agent_key(*agent), known)
         segments = self._lineage.event_segments(*agent, self._last)
         generations = tuple((segment.agent, segment.since) for segment in segments)
-        proven = self._proven
-        if generations in proven or (keys and all((generations, key) in proven for key in keys)):
+        verified = self._verified
+        if generations in verified or (
+            keys and all((generations, key) in verified for key in keys)
+        ):
             return
         if len(segments) == 1 and self._are_recent(agent, segments, keys):
             self._remember((generations, key) for key in keys)
@@ -103,10 +107,10 @@ class ReadVerifier:
                 yield None
         self._remember([generations])
 
-    def _remember(self, proven: Iterable[Proven]) -> None:
-        if len(self._proven) >= PROVEN_MAX:
-            self._proven.clear()
-        self._proven.update(proven)
+    def _remember(self, verified: Iterable[VerifiedScope]) -> None:
+        if len(self._verified) >= VERIFIED_CACHE_MAX:
+            self._verified.clear()
+        self._verified.update(verified)
 
     def _are_recent(
         self, agent: Names, segments: list[LineageSegment], keys: Collection[str]
@@ -184,7 +188,7 @@ class ReadVerifier:
                     return False
         return not newest
 
-    def _check_known(self, agent: bytes, known: Known) -> None:
+    def _check_known(self, agent: bytes, known: KnownCommit) -> None:
         """Checks that the history contains a commit, and that the agent's index lists it."""
         commit_ts, agent_id = known.commit_ts, names(agent)[-1]
         if commit_ts > self._last:

@@ -85,10 +85,10 @@ class ErasurePreview:
         self._due = YieldPoint().due
         self._is_truncated = False
 
-    def run(self, agent_id: str, sees: Callable[[str], bool]) -> Iterator[ErasureRow | None]:
+    def run(self, agent_id: str, may_read: Callable[[str], bool]) -> Iterator[ErasureRow | None]:
         """Yields a row for each fork and each agent with copies, then one for the agent itself.
 
-        `sees` returns whether the caller may read an agent; others only mark the result incomplete.
+        Agents for which `may_read` is false are omitted, and mark the result as incomplete.
         """
         ancestors = self._ancestors(agent_id)
         forks = yield from self._forks(agent_id)
@@ -96,30 +96,33 @@ class ErasurePreview:
         if self._lineage.trims:
             merged |= yield from self._unpinned_targets(agent_id, ancestors)
         related = {name: ("ancestor", segments) for name, segments in ancestors.items()}
-        related |= {name: ("merge", [self._whole(name)]) for name in sorted(merged)}
+        related |= {name: ("merge", [self._all_generations(name)]) for name in sorted(merged)}
         for name, segments in forks.items():
-            related[name] = "fork", [self._whole(name)] if related.pop(name, None) else segments
+            related[name] = (
+                "fork",
+                [self._all_generations(name)] if related.pop(name, None) else segments,
+            )
         is_hidden = False
         for name, (relation, segments) in related.items():
-            if relation != "ancestor" and not sees(name):
+            if relation != "ancestor" and not may_read(name):
                 # Regardless of its contents, or the caller could probe its key names by prefix.
                 is_hidden = True
                 continue
             before = self._before if relation == "ancestor" else self._last + 1
             count = yield from self._count(segments, 1, before, _COPY_KEYS_SHOWN, masks=False)
-            if not sees(name):
+            if not may_read(name):
                 is_hidden = is_hidden or count.key_count > 0
             elif count.key_count or relation == "fork":
                 is_reused = len(forks.get(name, ())) < len(self._generations(name))
                 yield self._row(name, relation, count, reused=relation == "fork" and is_reused)
-        own = [self._whole(agent_id)]
+        own = [self._all_generations(agent_id)]
         if self._before <= self._last:
             newer = yield from self._count(own, self._before, self._last + 1, _COPY_KEYS_SHOWN)
             if newer.key_count:
                 yield self._row(agent_id, "newer", newer)
         inherited = [segment for segments in ancestors.values() for segment in segments]
         covered = yield from self._count(own + inherited, 1, self._before, _KEYS_SHOWN)
-        found = yield from self._ever_had(own[0], inherited)
+        found = yield from self._ever_had_key(own[0], inherited)
         incomplete = is_hidden or self._is_truncated
         yield self._row(agent_id, "self", covered, found=found, incomplete=incomplete)
 
@@ -133,7 +136,7 @@ class ErasurePreview:
     def _key(self, agent_id: str) -> bytes:
         return agent_key(self._namespace, agent_id)
 
-    def _whole(self, agent_id: str) -> LineageSegment:
+    def _all_generations(self, agent_id: str) -> LineageSegment:
         """Returns a segment that spans all generations of an agent."""
         return LineageSegment(agent_id, self._key(agent_id), self._last)
 
@@ -143,7 +146,7 @@ class ErasurePreview:
         agent = self._key(agent_id)
         ended = [
             _Generation(generations.decode_agent(row), number_of(key))
-            for key, row in self._rows.forward(Table.LIVES, agent, agent)
+            for key, row in self._rows.forward(Table.GENERATIONS, agent, agent)
             if number_of(key) <= self._last
         ]
         current = self._lineage.generation_at(agent, self._last)
@@ -163,7 +166,7 @@ class ErasurePreview:
     def _forks(self, agent_id: str) -> Generator[None, None, dict[str, list[LineageSegment]]]:
         """The generations that descend from the agent, by name, parents before their forks."""
         by_name: dict[str, list[LineageSegment]] = {}
-        parents = deque([self._whole(agent_id)])
+        parents = deque([self._all_generations(agent_id)])
         remaining = RELATED_MAX
         while parents:
             parent = parents.popleft()
@@ -276,7 +279,7 @@ class ErasurePreview:
             )
             yield name, key[-SUFFIX_BYTES:], segment.agent, len(row), has_value
 
-    def _ever_had(
+    def _ever_had_key(
         self, own: LineageSegment, inherited: Sequence[LineageSegment]
     ) -> Generator[None, None, bool]:
         """Whether any generation ever wrote or inherited a selected key."""

@@ -34,10 +34,10 @@ class Erasures:
                 if codec.is_erased(row) and commit_ts < erasure.before:
                     return True
                 if not row[0] and commit_ts == erasure.commit_ts and name != _ERASURE:
-                    return not self._spares(key, erasure)
+                    return not self._excludes(key, erasure)
         return False
 
-    def _spares(self, key: bytes, erasure: StoredErasure) -> bool:
+    def _excludes(self, key: bytes, erasure: StoredErasure) -> bool:
         """Whether the version before this delete was too new for the erasure."""
         if erasure.before >= erasure.commit_ts:
             return False

@@ -37,7 +37,7 @@ class LineageSegment(NamedTuple):
 
 def next_removal(rows: Rows, agent: bytes, commit_ts: int) -> int:
     """Returns the first removal of an agent after `commit_ts`, or 0."""
-    ended = rows.first(Table.LIVES, agent + u64(commit_ts + 1))
+    ended = rows.first(Table.GENERATIONS, agent + u64(commit_ts + 1))
     return number_of(ended[0]) if ended is not None and ended[0][:-8] == agent else 0
 
 
@@ -106,11 +106,11 @@ class Lineage:
         """Like `segments`, but for a removed agent returns those of its last generation."""
         generation = self._row_at(agent_key(namespace, agent_id), at) if self.removals else None
         # A fork has its parent's history, back to the removal.
-        begun_by = at if generation is None or generation.parent_id is None else self._last
+        history_end = at if generation is None or generation.parent_id is None else self._last
         if (
             generation is None
             or not generation.removed_at
-            or 0 < generation.first_commit_ts <= begun_by
+            or 0 < generation.first_commit_ts <= history_end
         ):
             return self.segments(namespace, agent_id, at)
         own, *ancestors = self.segments(namespace, agent_id, generation.removed_at - 1)
@@ -167,7 +167,7 @@ class Lineage:
         row = self._rows.get(Table.AGENTS, agent)
         generation = None if row is None else generations.decode_agent(row)
         if generation is not None and generation.removed_at > at:
-            ended = self._rows.first(Table.LIVES, agent + u64(at + 1))
+            ended = self._rows.first(Table.GENERATIONS, agent + u64(at + 1))
             if ended is None or ended[0][:-8] != agent:
                 raise MissingRowError(f"a generation of agent {agent!r} is not in the database")
             generation = generations.decode_agent(ended[1])

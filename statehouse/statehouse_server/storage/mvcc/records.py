@@ -62,7 +62,7 @@ class Records:
         self._last = last
         self._lineage = lineage
         self._gaps = gaps
-        self.guard: Verifier | None = None
+        self.read_verifier: Verifier | None = None
         """If set, verifies every read."""
 
     # -- One key
@@ -131,13 +131,13 @@ class Records:
         ref = None
         if entry is not None and entry[0].startswith(prefix):
             ref = _ref(prefix, entry)
-        if self.guard is not None:
-            self.guard.check_latest(prefix, at, 0 if ref is None else ref[1][0])
+        if self.read_verifier is not None:
+            self.read_verifier.check_latest(prefix, at, 0 if ref is None else ref[1][0])
         return ref if ref is not None and ref[1][1] > since else None
 
     def check_gap(self, prefix: bytes, at: int) -> None:
         """In a verified read, raises RequestError if the version at `at` is missing."""
-        if self.guard is not None:
+        if self.read_verifier is not None:
             self.find(prefix, at)
 
     def walk(
@@ -176,8 +176,8 @@ class Records:
         if row is None or kind == _TOMBSTONE:
             erased = row is not None and codec.is_erased(row)
             return Record(key, kind, b"", version, commit_ts, committed_at_us, erased)
-        if self.guard is not None:
-            self.guard.check_value(record_key(prefix, commit_ts, version), row)
+        if self.read_verifier is not None:
+            self.read_verifier.check_value(record_key(prefix, commit_ts, version), row)
         return Record(key, kind, codec.record_value(row), version, commit_ts, committed_at_us)
 
     def record_or_trimmed(self, key: str, ref: VersionRef) -> Record:
@@ -192,8 +192,8 @@ class Records:
         ref = self.find(prefix, commit_ts)
         if ref is not None and ref[1][2] == TRIMMED:
             return trimmed_state(self._rows, prefix)
-        if self.guard is not None:
-            return self.guard.lost_value(prefix, commit_ts, version)
+        if self.read_verifier is not None:
+            return self.read_verifier.lost_value(prefix, commit_ts, version)
         return MissingRowError(f"version {version} of key {key!r} is not in the database")
 
     def _latest_ref(self, prefix: bytes) -> VersionRef | None:

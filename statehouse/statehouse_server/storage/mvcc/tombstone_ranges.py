@@ -26,7 +26,7 @@ class TombstoneRangeCache:
         self._lock = Lock()
         self._ends: dict[bytes, bytes] = {}
         """The end of each gap, by its start."""
-        self._begins: list[bytes] = []
+        self._starts: list[bytes] = []
         """Sorted; gaps do not overlap."""
         self._written: deque[bytes] = deque(maxlen=_WRITES_KEPT)
         self.writes = 0
@@ -71,8 +71,8 @@ class TombstoneRangeCache:
             ):
                 return
             # Gaps that only touch are not merged: their common boundary may be a live key.
-            while index := bisect_left(self._begins, end):
-                known = self._begins[index - 1]
+            while index := bisect_left(self._starts, end):
+                known = self._starts[index - 1]
                 if self._ends[known] <= begin:
                     break
                 begin, end = min(begin, known), max(end, self._ends[known])
@@ -80,21 +80,21 @@ class TombstoneRangeCache:
             self._insert(begin, end)
 
     def _insert(self, begin: bytes, end: bytes) -> None:
-        if len(self._begins) == _GAPS_MAX:
-            self._drop(self._begins[0])
-        self._begins.insert(bisect_right(self._begins, begin), begin)
+        if len(self._starts) == _GAPS_MAX:
+            self._drop(self._starts[0])
+        self._starts.insert(bisect_right(self._starts, begin), begin)
         self._ends[begin] = end
 
     def _invalidate(self, agent: bytes) -> None:
         """Drops an agent's gaps: as a fork it has values that were never written to it."""
-        index = bisect_left(self._begins, agent)
-        while index < len(self._begins) and self._begins[index].startswith(agent):
-            self._drop(self._begins[index])
+        index = bisect_left(self._starts, agent)
+        while index < len(self._starts) and self._starts[index].startswith(agent):
+            self._drop(self._starts[index])
 
     def _before(self, key: bytes) -> bytes | None:
         """Returns the start of the last gap that starts at or before the key."""
-        index = bisect_right(self._begins, key)
-        return self._begins[index - 1] if index else None
+        index = bisect_right(self._starts, key)
+        return self._starts[index - 1] if index else None
 
     def _drop(self, begin: bytes) -> None:
-        del self._begins[bisect_right(self._begins, begin) - 1], self._ends[begin]
+        del self._starts[bisect_right(self._starts, begin) - 1], self._ends[begin]

@@ -25,7 +25,7 @@ def reply_codes(
     configuration: Configuration, dialer: Member, applied: Configuration | None = None
 ) -> list[str]:
     """Return A's reply codes for two hellos from B. C, which A asks, still knows B's old UUID."""
-    engine = SimpleNamespace(
+    raft = SimpleNamespace(
         removed=False,
         is_member=lambda: True,
         configuration=lambda: configuration,
@@ -43,7 +43,7 @@ def reply_codes(
         send_probe=lambda address, hello, done: done(reply_of_c),
         clock=lambda: 0.0,
     )
-    admission.engine = engine
+    admission.raft = raft
     return [admission.admit(hello_of(dialer)).code for _ in range(2)]
 
 
@@ -76,7 +76,7 @@ def test_member_below_the_minimum_peer_level_is_rejected(level, code):
         seen=[LastSeen(C.uuid, 1, hello.boots.current)],
         peer_level_min=5,
     )
-    admission.engine = SimpleNamespace(
+    admission.raft = SimpleNamespace(
         removed=False,
         is_member=lambda: True,
         configuration=lambda: Configuration((A, C)),

@@ -47,9 +47,9 @@ def catch_up(snapshots: FakeSnapshots) -> list[str]:
     """Return the phases that n4 goes through, followed by the final error message."""
     phases: list[str] = []
     parts = SimpleNamespace(snapshots=snapshots, settings=SimpleNamespace(timing=Timing()))
-    raft = SimpleNamespace(call=lambda action: (500, 0))
+    thread = SimpleNamespace(call=lambda action: (500, 0))
     with pytest.raises(MembershipRejectedError) as error:
-        learner._catch_up(raft, parts, N4, lambda step: phases.append(step.phase))
+        learner._catch_up(thread, parts, N4, lambda step: phases.append(step.phase))
     return [*dict.fromkeys(phases), str(error.value)]
 
 
@@ -70,21 +70,21 @@ def test_learner_without_disk_space_is_rejected_immediately(now):
 class BusyRaft:
     """Runs the first call. Later calls time out and stay queued in `inbox`."""
 
-    def __init__(self, engine):
-        self.engine, self.inbox, self.is_busy = engine, [], False
+    def __init__(self, raft):
+        self.raft, self.inbox, self.is_busy = raft, [], False
 
     def call(self, action):
         if self.is_busy:
             self.inbox.append(action)
             raise TimeoutError
         self.is_busy = True
-        return action(self.engine)
+        return action(self.raft)
 
 
 @pytest.mark.parametrize("others", [{}, {"n4": N4}], ids=["alone", "added by another caller"])
 def test_learner_added_after_timeout_is_dropped(others, monkeypatch):
     learners = dict(others)
-    engine = SimpleNamespace(
+    raft = SimpleNamespace(
         name="n1",
         is_ready=lambda: True,
         learners=lambda: learners,
@@ -99,22 +99,22 @@ def test_learner_added_after_timeout_is_dropped(others, monkeypatch):
         snapshots=SimpleNamespace(forget=lambda name: None),
         settings=SimpleNamespace(peer_level_min=9),
     )
-    raft = BusyRaft(engine)
+    thread = BusyRaft(raft)
     with pytest.raises(TimeoutError):
-        learner.add_member(raft, parts, "n4:1", lambda step: None)
-    for action in raft.inbox:
+        learner.add_member(thread, parts, "n4:1", lambda step: None)
+    for action in thread.inbox:
         with suppress(MembershipBusyError):
-            action(engine)
+            action(raft)
     assert learners == others
 
 
 def test_node_below_the_minimum_peer_level_is_not_added(monkeypatch):
     reply = SimpleNamespace(name="n4", uuid="u", peer_address="n4:1", client_address="", level=4)
     monkeypatch.setattr(learner, "_probe_candidate", lambda *_: reply)
-    raft = SimpleNamespace(call=lambda action: Configuration((N1,)))
+    thread = SimpleNamespace(call=lambda action: Configuration((N1,)))
     parts = SimpleNamespace(settings=SimpleNamespace(peer_level_min=5))
     with pytest.raises(MembershipRejectedError, match=r"n4 runs .* level 4.*commit 868b382c"):
-        learner.add_member(raft, parts, "n4:1", lambda step: None)
+        learner.add_member(thread, parts, "n4:1", lambda step: None)
 
 
 def validate(node, monkeypatch, *members):
@@ -143,7 +143,7 @@ def test_node_that_considers_itself_a_member_is_added_only_with_same_history(mon
 
 
 def test_name_cannot_be_reused_until_removal_is_applied():
-    engine = SimpleNamespace(
+    raft = SimpleNamespace(
         name="n1",
         is_ready=lambda: True,
         learners=dict,
@@ -151,4 +151,4 @@ def test_name_cannot_be_reused_until_removal_is_applied():
         applied_configuration=lambda: Configuration((replace(N4, uuid="an older disk"),)),
     )
     with pytest.raises(MembershipBusyError, match="the removal of n4 is not committed yet"):
-        learner.begin(engine, SimpleNamespace(), N4)
+        learner.begin(raft, SimpleNamespace(), N4)

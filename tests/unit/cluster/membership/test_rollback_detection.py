@@ -56,7 +56,7 @@ def test_member_is_accepted_after_its_address_confirms_boot_id():
     node = Node()
     assert node.code(hello("a")) == "unconfirmed"
     address, request, _ = node.probes[0]
-    assert (address, request.purpose, request.boot_asked) == ("n1:1", "probe", "a")
+    assert (address, request.purpose, request.boot_to_verify) == ("n1:1", "probe", "a")
     assert request.boots == BootHistory(), "a probe must not reveal boot IDs"
     node.reply(reply(owns_boot=True))
     assert node.code(hello("a")) == ""
@@ -125,7 +125,7 @@ def test_copy_of_running_node_is_detected_by_missing_entries(is_stored):
     node = Node()
     node.verify(hello("a"))
     if is_stored:
-        node.detector.note_progress({"u1": (1, 10), "u9": (1, 10)})
+        node.detector.record_progress({"u1": (1, 10), "u9": (1, 10)})
         node = Node(node.stored)
     copy = hello("a", "b")
     node.code(copy)
@@ -138,9 +138,9 @@ def test_copy_of_running_node_is_detected_by_missing_entries(is_stored):
 def test_progress_is_persisted_only_when_it_advances():
     node = Node()
     node.verify(hello("a"))
-    node.detector.note_progress({"u1": (1, 5)})
+    node.detector.record_progress({"u1": (1, 5)})
     stored, node.stored = node.stored, ()
-    node.detector.note_progress({"u1": (1, 5)})
+    node.detector.record_progress({"u1": (1, 5)})
     assert node.stored == ()
     assert stored[0].acknowledged == 5
 

@@ -126,7 +126,7 @@ def test_non_member_can_only_probe(cluster: Cluster) -> None:
             reply = send_after_hello(address, hello, VOTE)
             assert reply is None or not reply.ok or hello.purpose == "probe", hello
     for node in cluster.nodes.values():
-        assert node.consensus.call(lambda engine: engine.guests()) == frozenset()
+        assert node.consensus.call(lambda raft: raft.guests()) == frozenset()
     cluster.commit("after")
 
 
@@ -142,7 +142,7 @@ def test_joining_node_survives_forged_peers_and_can_still_be_added(cluster: Clus
     for hello in hellos(probe(address, OUTSIDER, 5)):
         send_after_hello(address, hello, VOTE)
     eventually(
-        lambda: not newcomer.consensus.call(lambda engine: engine.guests()),
+        lambda: not newcomer.consensus.call(lambda raft: raft.guests()),
         description="disconnects",
     )
 

@@ -55,7 +55,7 @@ MESSAGES = st.one_of(
         "x_clock_us",
         reset=st.booleans(),
         success=st.booleans(),
-        x_has_room=st.booleans(),
+        x_has_disk_space=st.booleans(),
     ),
     plain("request_vote", "term", "last_log_index", "last_log_term", x_transfer=st.booleans()),
     plain("response_vote", "term"),

@@ -113,7 +113,7 @@ def with_leader():
 
 def write_long(cluster, name, before_poll):
     """Run a tick whose write outlasts an election timeout, calling `before_poll` each time."""
-    engine = cluster.nodes[name]
+    raft = cluster.nodes[name]
 
     def offload(work, keep_alive):
         ends_at, is_polling = cluster.now + 1.7 * TIMING.election_min_s, True
@@ -124,8 +124,8 @@ def write_long(cluster, name, before_poll):
                 is_polling = keep_alive()
         work()
 
-    engine.log.journal.run_long = partial(engine._await_disk, offload)
-    engine.step(0.0)
+    raft.log.journal.run_long = partial(raft._await_disk, offload)
+    raft.step(0.0)
 
 
 def test_follower_handles_heartbeats_during_a_long_write(with_leader):

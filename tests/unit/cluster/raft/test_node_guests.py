@@ -19,22 +19,22 @@ def cluster():
 
 
 def receive_from_removed_disk(cluster, kind, **fields):
-    engine = cluster.nodes["A"]
-    engine.accept_peer(REMOVED)
-    engine.received("B", {"type": kind, "x_term": engine.term(), **fields})
+    raft = cluster.nodes["A"]
+    raft.accept_peer(REMOVED)
+    raft.received("B", {"type": kind, "x_term": raft.term(), **fields})
 
 
 def test_removed_disk_cannot_vote(cluster):
     cluster.campaign("A")
-    engine = cluster.nodes["A"]
-    receive_from_removed_disk(cluster, "response_vote", term=engine.term())
+    raft = cluster.nodes["A"]
+    receive_from_removed_disk(cluster, "response_vote", term=raft.term())
     assert not cluster.is_leader("A")
-    engine._transfer_term, engine._SyncObj__raftElectionDeadline = 0, 0.0
+    raft._transfer_term, raft._SyncObj__raftElectionDeadline = 0, 0.0
     cluster._step("A")
-    receive_from_removed_disk(cluster, "x_prevote_ok", next=engine.term() + 1)
-    term = engine.term()
+    receive_from_removed_disk(cluster, "x_prevote_ok", next=raft.term() + 1)
+    term = raft.term()
     cluster._step("A")
-    assert engine.term() == term, "it must not start an election"
+    assert raft.term() == term, "it must not start an election"
 
     cluster.campaign("A")
     cluster.settle("AB")
@@ -46,15 +46,15 @@ def test_removed_disk_cannot_commit_writes_or_confirm_reads(cluster):
     cluster.settle("ABC")
     for name in "BC":
         cluster.disconnect("A", name)
-    engine = cluster.nodes["A"]
+    raft = cluster.nodes["A"]
     cluster.write("A", "lost")
     cluster.read("A", "stale read")
     cluster.tick("A")
-    acknowledgement = {"next_node_idx": engine.log.last_index + 1, "reset": False, "success": True}
-    extensions = {"x_has_room": True, "x_clock_us": 0}
+    acknowledgement = {"next_node_idx": raft.log.last_index + 1, "reset": False, "success": True}
+    extensions = {"x_has_disk_space": True, "x_clock_us": 0}
     receive_from_removed_disk(
-        cluster, "next_node_idx", **acknowledgement, **extensions, x_round=engine._reads.round
+        cluster, "next_node_idx", **acknowledgement, **extensions, x_round=raft._reads.round
     )
     cluster.tick("A")
     assert cluster.acked.isdisjoint({"lost", "stale read"})
-    assert engine.commit_index() < engine.log.last_index
+    assert raft.commit_index() < raft.log.last_index

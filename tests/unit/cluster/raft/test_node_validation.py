@@ -25,17 +25,23 @@ def cluster():
 
 
 def response(cluster, **fields):
-    valid = {"next_node_idx": 1, "reset": False, "success": True, "x_round": 0, "x_has_room": True}
+    valid = {
+        "next_node_idx": 1,
+        "reset": False,
+        "success": True,
+        "x_round": 0,
+        "x_has_disk_space": True,
+    }
     valid["x_clock_us"] = 0
     return {"type": "next_node_idx", "x_term": cluster.nodes["A"].term(), **valid, **fields}
 
 
 def append(cluster, *, previous=None, **fields):
     """Return an append for B that follows entry `previous`, by default B's last one."""
-    engine = cluster.nodes["B"]
-    previous = engine.log.last_index if previous is None else previous
-    position = {"prevLogIdx": previous, "prevLogTerm": engine.log.term_at(previous)}
-    term = {"term": engine.term(), "x_term": engine.term()}
+    raft = cluster.nodes["B"]
+    previous = raft.log.last_index if previous is None else previous
+    position = {"prevLogIdx": previous, "prevLogTerm": raft.log.term_at(previous)}
+    term = {"term": raft.term(), "x_term": raft.term()}
     valid = {"commit_index": 0, "x_round": 0, "entries": []}
     return {"type": "append_entries", **term, **valid, **position, **fields}
 
@@ -56,28 +62,26 @@ def test_invalid_acknowledgement_does_not_stop_the_leader(cluster, fields, error
 
 
 def test_follower_rejects_entries_that_contradict_committed_ones(cluster):
-    engine = cluster.nodes["B"]
-    committed, term = engine.commit_index(), engine.term()
+    raft = cluster.nodes["B"]
+    committed, term = raft.commit_index(), raft.term()
     other = (b"\x00other", committed, term + 1)
     with pytest.raises(WireError, match=f"contradicts committed entry {committed}"):
-        engine.received(
-            "A", append(cluster, previous=committed - 1, entries=[other], term=term + 1)
-        )
+        raft.received("A", append(cluster, previous=committed - 1, entries=[other], term=term + 1))
     with pytest.raises(WireError, match=f"contradicts committed entry {committed}"):
-        engine.received("A", append(cluster, previous=committed, prevLogTerm=term + 1))
+        raft.received("A", append(cluster, previous=committed, prevLogTerm=term + 1))
 
 
 def test_follower_rejects_a_decreasing_term_after_its_first_entry(cluster):
-    engine = cluster.nodes["B"]
-    engine.erase_log(engine.applied_index() - 1)
+    raft = cluster.nodes["B"]
+    raft.erase_log(raft.applied_index() - 1)
     cluster.tick("B")
-    first = engine.log.first_index
-    assert first == engine.log.last_index
+    first = raft.log.first_index
+    assert first == raft.log.last_index
     # Entries up to the first index of the log are not compared.
     position = {"prevLogIdx": first - 1, "prevLogTerm": 0}
     entries = [(b"\x01", first, 0), (b"\x01", first + 1, 0)]
     with pytest.raises(WireError, match=f"the term decreases at entry {first + 1} from A"):
-        engine.received("A", {**append(cluster), **position, "entries": entries})
+        raft.received("A", {**append(cluster), **position, "entries": entries})
     cluster.write("A", "after")
     cluster.settle("ABC")
     assert cluster.data("B")[-1] == "after"
@@ -85,12 +89,12 @@ def test_follower_rejects_a_decreasing_term_after_its_first_entry(cluster):
 
 @pytest.mark.parametrize("payload", [b"", b"\x07", b"\x02", b"\x02garbage", b"\x02\x92\xa3odd\x94"])
 def test_malformed_entry_is_not_stored(cluster, payload):
-    engine = cluster.nodes["B"]
-    last = engine.log.last_index
-    entry = (payload, last + 1, engine.term())
+    raft = cluster.nodes["B"]
+    last = raft.log.last_index
+    entry = (payload, last + 1, raft.term())
     with pytest.raises(WireError, match=f"entry {last + 1} from A"):
-        engine.received("A", append(cluster, entries=[entry]))
-    assert engine.log.last_index == last
+        raft.received("A", append(cluster, entries=[entry]))
+    assert raft.log.last_index == last
 
 
 def test_term_jumps_are_bounded_and_members_still_converge(cluster):

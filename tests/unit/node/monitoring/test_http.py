@@ -27,7 +27,7 @@ PAGES = {
 async def serving(*security):
     server = HttpServer(*security)
     port = await server.bind("127.0.0.1", 0)
-    await server.start(PAGES, open_to_all=["/livez"])
+    await server.start(PAGES, public_paths=["/livez"])
     try:
         async with asyncio.timeout(30):
             yield server, port
@@ -144,7 +144,7 @@ def test_remote_clients_use_tls_and_must_authenticate_for_metrics(tmp_path, monk
     node = ca.node("n1")
     ada = ca.make("user/ada")
 
-    def admits(header, certificate):
+    def authenticate(header, certificate):
         owner = _x509.leaf_owner_and_not_before(certificate)[0] if certificate else ""
         return "Bearer t" in header or owner == "user/ada"
 
@@ -152,7 +152,7 @@ def test_remote_clients_use_tls_and_must_authenticate_for_metrics(tmp_path, monk
         return "\r\n".join([f"GET {path} HTTP/1.1", *headers, "\r\n"]).encode()
 
     async def scenario():
-        async with serving(node.web_context, admits) as (_, port):
+        async with serving(node.web_context, authenticate) as (_, port):
 
             async def status(path, *headers, pair=None):
                 context = ca.context(pair)

@@ -68,7 +68,7 @@ class Node:
         if not self.leading:
             raise RequestError(Reason.NOT_LEADER, "not yet")
 
-    async def wait_beyond(self, commit_ts, *, stale):
+    async def wait_for_commit_after(self, commit_ts, *, stale):
         assert stale
         while self.rules.changed_at <= commit_ts:
             await asyncio.sleep(0)
@@ -121,9 +121,9 @@ def reason(call, *arguments):
 def test_leader_that_is_not_ready_authorizes_nothing():
     node = Node()
     ada = caller(node, "a")
-    ada.spend_commit(CommitRequest())
+    ada.charge_commit(CommitRequest())
     node.leading = False
-    assert reason(ada.spend_commit, CommitRequest()) is Reason.NOT_LEADER
+    assert reason(ada.charge_commit, CommitRequest()) is Reason.NOT_LEADER
 
 
 def test_increment_requires_read_permission():
@@ -154,15 +154,15 @@ def test_token_expires():
 def test_revoked_user_sees_nothing_and_does_not_fail_other_readers():
     node = Node()
     ada = caller(node, "a")
-    assert ada.sees("default", "a")
+    assert ada.may_read("default", "a")
     node.rules = rules(2, ROOT)
-    assert not ada.sees("default", "a")
+    assert not ada.may_read("default", "a")
 
 
 def test_node_token_is_valid_until_the_admin_tokens_change():
     token = controller_for(Node()).node_token()
     assert caller(Node(), token).user == "node"
-    assert not caller(Node(), token).sees("default", "a")
+    assert not caller(Node(), token).may_read("default", "a")
     other = rules(2, user("root", "admin", "another"))
     assert reason(caller, Node(other), token) is Reason.NOT_AUTHENTICATED
     assert controller_for(Node(), clients="certificates").node_token() == ""
@@ -273,9 +273,9 @@ def test_denials_do_not_fill_the_log(caplog, monkeypatch):
     denials = Denials()
     with caplog.at_level("WARNING", logger="statehouse.access"):
         for _ in range(100):
-            denials.note(user="eve")
+            denials.record(user="eve")
         now_s = 2
-        denials.note(user="eve")
+        denials.record(user="eve")
     assert [record.message for record in caplog.records].count("Denied a call") == 21
     (summary,) = [record for record in caplog.records if record.message == "Denied more calls"]
     assert summary.fields == {"count": 80}
@@ -296,7 +296,7 @@ def test_lowest_role_quota_applies_and_errors_have_a_retry_delay(
 
     def commit(size_bytes=1, user="e"):
         # It is counted before it is validated.
-        authenticate(controller, user).spend_commit(CommitRequest(txn_id="x" * size_bytes))
+        authenticate(controller, user).charge_commit(CommitRequest(txn_id="x" * size_bytes))
 
     commit()
     commit()
@@ -314,13 +314,13 @@ def test_lowest_role_quota_applies_and_errors_have_a_retry_delay(
         commit()
     now_s[0] += error.value.retry_after_ms / 1000
     commit()
-    authenticate(controller, "e").spend_read()
+    authenticate(controller, "e").charge_read()
     with pytest.raises(RequestError, match="reads_per_s = 1"):
-        authenticate(controller, "e").spend_read()
+        authenticate(controller, "e").charge_read()
     # New rules do not reset usage, and other users are unaffected.
     node.rules = rules(2, *roles, ROOT, ADA, eve)
     with pytest.raises(RequestError, match="reads_per_s = 1"):
-        authenticate(controller, "e").spend_read()
+        authenticate(controller, "e").charge_read()
     for _ in range(100):
         commit(10**6, "r")
     assert node.rejections == ["commits_per_s", "bytes_per_s", "reads_per_s", "reads_per_s"]
@@ -332,10 +332,10 @@ def test_lowering_the_watcher_quota_closes_only_the_excess():
     controller = controller_for(node)
     streams = [authenticate(controller, "e") for _ in range(3)]
     with ExitStack() as first, ExitStack() as others:
-        first.enter_context(streams[0].following())
+        first.enter_context(streams[0].watching())
         for stream in streams[1:]:
-            others.enter_context(stream.following())
-        role = Role("few", quota=Quota(followers=2))
+            others.enter_context(stream.watching())
+        role = Role("few", quota=Quota(watchers=2))
         node.rules = rules(2, role, ROOT, replace(eve, roles=("few", "reader")))
         with pytest.raises(RequestError, match=r"followers = 2; close a watch first"):
             streams[0].recheck()
@@ -344,7 +344,7 @@ def test_lowering_the_watcher_quota_closes_only_the_excess():
             stream.recheck()
         with (
             pytest.raises(RequestError, match="followers"),
-            authenticate(controller, "e").following(),
+            authenticate(controller, "e").watching(),
         ):
             pytest.fail("one too many")
         assert [stream.recheck() for stream in streams[1:]] == [None, None]

@@ -23,7 +23,7 @@ def test_each_hash_is_used_once(tmp_path):
             async def run_once(token=""):
                 if token:
                     (tmp_path / FILE).write_text(digest_of(token).hex())
-                await BootstrapAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16)).look()
+                await BootstrapAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16)).poll()
 
             await run_once()
             assert served.node.access().records == {}
@@ -51,7 +51,7 @@ def test_existing_admin_keeps_its_roles_and_tokens(tmp_path):
             await served.commit({"mark": root})
             await served.commit({"mark": {"user": {"name": "admin", "roles": ["reader"]}}})
             (tmp_path / FILE).write_text(digest_of("lost").hex() + "\n")
-            await BootstrapAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16)).look()
+            await BootstrapAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16)).poll()
             (admin,) = admins(served)
             assert admin.roles == ("admin", "reader")
 
@@ -64,8 +64,8 @@ def test_invalid_file_is_proposed_once(tmp_path):
             (tmp_path / FILE).write_text("a token, not its digest")
             first_admin = BootstrapAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16))
             with pytest.raises(RequestError, match="is invalid"):
-                await first_admin.look()
-            await first_admin.look()
+                await first_admin.poll()
+            await first_admin.poll()
             assert served.node.access().records == {}
 
     run(scenario)

@@ -11,11 +11,11 @@ import pytest
 from statehouse_proto.v2 import history_pb2, state_pb2
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.auth.authorization import Caller
-from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import Pacer
+from statehouse_server.rpc.services.activity import RecentActivity
 from statehouse_server.rpc.services.history import HistoryService
 from statehouse_server.rpc.services.reads import Reads
-from statehouse_server.rpc.services.recent import RecentActivity
 from statehouse_server.rpc.services.replay import Replays
 from statehouse_server.rpc.services.watch import WatchHub
 from statehouse_server.storage.views import StateView
@@ -31,11 +31,11 @@ class Clerk(Caller):
     is_restricted = True
     sees_all = False
 
-    def sees(self, namespace, agent_id):
+    def may_read(self, namespace, agent_id):
         return self.sees_all or (namespace, agent_id) == ("ns", "a")
 
     def require_read(self, namespace, agent_id):
-        if not self.sees(namespace, agent_id):
+        if not self.may_read(namespace, agent_id):
             raise RequestError(
                 Reason.NOT_PERMITTED, f"clerk may not read {namespace}/{agent_id or '*'}"
             )
@@ -45,7 +45,7 @@ class Clerk(Caller):
 async def node_and_reads(directory):
     """A node, and its reads without the handlers."""
     async with serving(directory) as node:
-        pacer = Pacer(lambda: False, Outbox(print))
+        pacer = Pacer(lambda: False, ResponseBudget(print))
         yield node, Reads(node.node, pacer, lambda: time.time_ns() // 1000)
 
 
@@ -166,7 +166,7 @@ def test_agent_is_not_verified_for_a_caller_without_read_permission(tmp_path, mo
             node.server._exchange._controller = SimpleNamespace(caller=caller, authorize=print)
             checked = []
             monkeypatch.setattr(
-                StateView, "prove", lambda _, *names: checked.append(names[1]) or iter(())
+                StateView, "verify_agent", lambda _, *names: checked.append(names[1]) or iter(())
             )
             calls = [
                 {"id": number, "get": {"namespace": "ns", "agent_id": agent, "key": "k"}}

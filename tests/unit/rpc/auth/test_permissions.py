@@ -11,7 +11,7 @@ from statehouse_server.core.access import (
     Token,
     User,
 )
-from statehouse_server.rpc.auth.permissions import NODE, AccessRules, Need, digest_of
+from statehouse_server.rpc.auth.permissions import NODE, AccessRules, Requirement, digest_of
 
 
 def user(name, *roles, token):
@@ -73,4 +73,4 @@ def test_oversized_names_are_neither_cached_nor_logged_in_full():
     assert ada.may_read("default", "x" * 1000)
     assert ada.may_read("default", "a")
     assert ada._readable == {("default", "a")}
-    assert len(Need("write", huge, huge).scope) == 2049
+    assert len(Requirement("write", huge, huge).scope) == 2049

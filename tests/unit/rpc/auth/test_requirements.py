@@ -8,8 +8,8 @@ from statehouse_proto.v2 import state_pb2
 from statehouse_server.core.access import User
 from statehouse_server.core.model import Expectation
 from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, Lease, Removal, Rule
-from statehouse_server.rpc.auth.permissions import Need
-from statehouse_server.rpc.auth.requirements import NEEDS, needs_of
+from statehouse_server.rpc.auth.permissions import Requirement
+from statehouse_server.rpc.auth.requirements import REQUIREMENTS, requirements_of
 from statehouse_server.rpc.server import SERVICES
 
 from tests.oracle.writing import (
@@ -25,13 +25,13 @@ from tests.oracle.writing import (
 
 def test_every_method_has_requirements():
     served = {method.path for service in SERVICES for method in methods(service).values()}
-    assert served == set(NEEDS)
+    assert served == set(REQUIREMENTS)
 
 
 def test_requirements_accept_an_empty_request():
     for service in SERVICES:
         for method in methods(service).values():
-            for need in NEEDS[method.path](method.request()):
+            for need in REQUIREMENTS[method.path](method.request()):
                 assert need.verb in ("read", "write", "erase", "operate", "admin")
 
 
@@ -54,24 +54,24 @@ def test_requirements_accept_an_empty_request():
     ids=repr,
 )
 def test_permissions_required_by_operations(operation, needs):
-    assert [str(need) for need in needs_of(transaction(operation, sequence=1))] == needs
+    assert [str(need) for need in requirements_of(transaction(operation, sequence=1))] == needs
 
 
 def test_preconditions_require_read_permission():
     conditions = [expect("k", Expectation.VERSION, 1, agent="secret")]
     ranges = [read_range("", agent="other")]
     created = transaction(write("k"), preconditions=conditions, ranges=ranges, sequence=1)
-    assert set(needs_of(created)) == {
-        Need("write", "default", "a"),
-        Need("read", "default", "secret"),
-        Need("read", "default", "other"),
+    assert set(requirements_of(created)) == {
+        Requirement("write", "default", "a"),
+        Requirement("read", "default", "secret"),
+        Requirement("read", "default", "other"),
     }
 
 
 def test_full_replay_requires_admin_because_it_includes_token_hashes():
     def verbs(**fields):
         request = state_pb2.ReplayRequest(**fields)
-        return [need.verb for need in NEEDS["/statehouse.v2.StateService/Replay"](request)]
+        return [need.verb for need in REQUIREMENTS["/statehouse.v2.StateService/Replay"](request)]
 
     assert verbs() == verbs(with_proof=True) == ["read", "admin"]
     assert verbs(namespace="ns") == verbs(proof_only=True) == ["read"]
@@ -80,7 +80,7 @@ def test_full_replay_requires_admin_because_it_includes_token_hashes():
 def test_read_without_keys_requires_permission_if_it_reveals_an_agent():
     def needs(**fields):
         request = state_pb2.GetManyRequest(namespace="ns", agent_id="a", **fields)
-        return [str(need) for need in NEEDS["/statehouse.v2.StateService/GetMany"](request)]
+        return [str(need) for need in REQUIREMENTS["/statehouse.v2.StateService/GetMany"](request)]
 
     assert needs() == needs(at={"commit_ts": 1}) == []
     # The error for a missing label lists the existing ones.

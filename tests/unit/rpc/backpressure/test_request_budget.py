@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from statehouse_server.core import limits
 from statehouse_server.rpc.backpressure import request_budget
-from statehouse_server.rpc.backpressure.request_budget import Inbox
+from statehouse_server.rpc.backpressure.request_budget import RequestBudget
 
 from tests.helpers.heap import allocated_bytes
 from tests.helpers.partial_call import PartialCall
@@ -37,7 +37,7 @@ class SlowCall:
 
 def test_large_requests_are_read_a_few_at_a_time():
     async def scenario():
-        box, calls = Inbox(dict, pytest.fail), [SlowCall() for _ in range(20)]
+        box, calls = RequestBudget(dict, pytest.fail), [SlowCall() for _ in range(20)]
         tasks = [
             asyncio.create_task(box.large_request(f"client {number}", call))
             for number, call in enumerate(calls)
@@ -57,7 +57,7 @@ def test_client_that_disconnects_mid_request_logs_no_error():
 
     async def scenario():
         call = SlowCall()
-        task = asyncio.create_task(Inbox(dict, pytest.fail).large_request("client", call))
+        task = asyncio.create_task(RequestBudget(dict, pytest.fail).large_request("client", call))
         while not call.is_read:
             await asyncio.sleep(0)
         task.cancel()
@@ -71,7 +71,7 @@ def test_requests_that_arrive_slowly_do_not_keep_others_waiting(monkeypatch):
     monkeypatch.setattr(request_budget, "_SLOW_S", 0.01)
 
     async def scenario():
-        box = Inbox(dict, pytest.fail)
+        box = RequestBudget(dict, pytest.fail)
         slow = [asyncio.create_task(box.large_request(name, SlowCall())) for name in "abcd"]
         quick = SlowCall()
         quick.end()
@@ -87,7 +87,7 @@ def test_client_with_many_idle_calls_blocks_no_other_client(monkeypatch):
     monkeypatch.setattr(request_budget, "_SLOW_S", 3600)
 
     async def scenario():
-        box = Inbox(dict, pytest.fail)
+        box = RequestBudget(dict, pytest.fail)
         idle = [asyncio.create_task(box.large_request("idle", SlowCall())) for _ in range(100)]
         await asyncio.sleep(0)
         quick = SlowCall()
@@ -104,8 +104,8 @@ def test_client_with_the_most_undelivered_bytes_is_disconnected(monkeypatch):
     monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 10_000)
     received = {"busy": 50_000, "greedy": 9_000, "modest": 3_000}
     disconnected = []
-    box = Inbox(lambda: received, disconnected.append)
-    box.took("busy", bytes(49_000))
+    box = RequestBudget(lambda: received, disconnected.append)
+    box.record_delivery("busy", bytes(49_000))
     box.sweep()
     assert disconnected == ["greedy"]
 
@@ -114,7 +114,7 @@ def test_pings_of_long_lived_connections_do_not_exhaust_the_budget(monkeypatch):
     now_s, received, disconnected = 0.0, {"idle": 0}, []
     monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 10_000)
     monkeypatch.setattr(request_budget, "time", SimpleNamespace(monotonic=lambda: now_s))
-    box = Inbox(lambda: received, disconnected.append)
+    box = RequestBudget(lambda: received, disconnected.append)
     for _ in range(1000):
         now_s += 5
         received["idle"] += 39  # a ping with TLS

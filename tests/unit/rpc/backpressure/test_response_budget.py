@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from statehouse_server.core import limits
 from statehouse_server.rpc.backpressure import response_budget
-from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 
 
 class Client:
@@ -53,7 +53,7 @@ def test_the_client_that_leaves_most_unread_is_disconnected_when_others_need_the
             for call in calls[name]:
                 call.cancel()
 
-        box = Outbox(disconnect)
+        box = ResponseBudget(disconnect)
         for name, messages in (("slow", 1), ("greedy", 3), ("another", 1)):
             client = Client(name, reads=False)
             calls[name] = [
@@ -62,7 +62,7 @@ def test_the_client_that_leaves_most_unread_is_disconnected_when_others_need_the
         await asyncio.sleep(0)
         assert box.unsent_bytes == 150
         async with asyncio.timeout(60):
-            await box.room()
+            await box.wait_for_capacity()
         assert disconnected == ["greedy"]
         assert box.unsent_bytes == 60
         for call in calls["slow"] + calls["another"]:
@@ -76,12 +76,12 @@ def test_waiters_share_one_search_for_the_client_to_disconnect():
 
     async def scenario():
         disconnected, calls = [], []
-        box = Outbox(disconnected.append)
+        box = ResponseBudget(disconnected.append)
         for name in ("greedy", "another"):
             client = Client(name, reads=False)
             calls.append(asyncio.create_task(send(box, client, b"x" * 150)))
         await asyncio.sleep(0.06)
-        tasks = [asyncio.create_task(box.room()) for _ in range(100)]
+        tasks = [asyncio.create_task(box.wait_for_capacity()) for _ in range(100)]
         await asyncio.sleep(0)
         assert len(disconnected) == 1
         for task in calls + tasks:
@@ -92,9 +92,9 @@ def test_waiters_share_one_search_for_the_client_to_disconnect():
 
 def test_reading_client_keeps_its_connection():
     async def scenario():
-        box, client = Outbox(pytest.fail), Client("quick", reads=True)
+        box, client = ResponseBudget(pytest.fail), Client("quick", reads=True)
         for _ in range(100):
-            await box.room()
+            await box.wait_for_capacity()
             assert await send(box, client, b"x" * 90)
         assert len(client.read) == 100
         assert box.unsent_bytes == 0
@@ -106,7 +106,7 @@ def test_call_of_a_client_that_never_reads_is_ended(monkeypatch):
     monkeypatch.setattr(response_budget, "_GIVE_UP_S", 0.05)
 
     async def scenario():
-        box = Outbox(pytest.fail)
+        box = ResponseBudget(pytest.fail)
         stalled = asyncio.create_task(send(box, Client("deaf", reads=False), b"x"))
         await asyncio.sleep(0)
         box.sweep()

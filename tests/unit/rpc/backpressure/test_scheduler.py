@@ -6,8 +6,13 @@ import asyncio
 
 import pytest
 from statehouse_server.rpc.backpressure import scheduler
-from statehouse_server.rpc.backpressure.response_budget import Outbox
-from statehouse_server.rpc.backpressure.scheduler import EQUAL_S, REST_FACTOR, REST_S_MAX, Pacer
+from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
+from statehouse_server.rpc.backpressure.scheduler import (
+    THROTTLE_AFTER_S,
+    THROTTLE_FACTOR,
+    THROTTLE_S_MAX,
+    Pacer,
+)
 
 
 class Clock:
@@ -41,16 +46,16 @@ def clock(monkeypatch):
 
 
 def pacer_of(clock, *, busy):
-    return Pacer(lambda: busy, Outbox(print), now_s=clock, processor_s=clock)
+    return Pacer(lambda: busy, ResponseBudget(print), now_s=clock, cpu_time_s=clock)
 
 
-async def read(pacer, clock, turns, worked_s):
+async def read(pacer, clock, turns, cpu_used_s):
     """Run a read for this long in each turn. Returns how often its turn was late."""
     long_read, waits = pacer.start(), 0
     for _ in range(turns):
         while not await long_read.resume():
             waits += 1
-        clock.now_s += worked_s
+        clock.now_s += cpu_used_s
         long_read.pause()
     return waits
 
@@ -58,26 +63,26 @@ async def read(pacer, clock, turns, worked_s):
 def test_read_that_fails_at_the_start_of_its_turn_releases_it(clock):
     async def scenario():
         pacer = pacer_of(clock, busy=False)
-        original = pacer.room
+        original = pacer.wait_for_capacity
 
         async def broken():
             raise OSError("too many open files")
 
-        pacer.room = broken
+        pacer.wait_for_capacity = broken
         with pytest.raises(OSError, match="too many"):
             await pacer.start().resume()
-        pacer.room = original
+        pacer.wait_for_capacity = original
         assert await pacer.start().resume()
 
     asyncio.run(scenario())
 
 
 def test_read_is_throttled_only_after_its_initial_allowance(clock):
-    worked_s = EQUAL_S / 4.9
-    asyncio.run(read(pacer_of(clock, busy=True), clock, 5, worked_s))
+    cpu_used_s = THROTTLE_AFTER_S / 4.9
+    asyncio.run(read(pacer_of(clock, busy=True), clock, 5, cpu_used_s))
     assert clock.pauses_s == []
-    asyncio.run(read(pacer_of(clock, busy=True), clock, 7, worked_s))
-    assert clock.pauses_s == pytest.approx([REST_FACTOR * worked_s] * 2)
+    asyncio.run(read(pacer_of(clock, busy=True), clock, 7, cpu_used_s))
+    assert clock.pauses_s == pytest.approx([THROTTLE_FACTOR * cpu_used_s] * 2)
 
 
 def test_between_turns_a_read_waits_for_commits_for_half_the_time_it_worked(clock):
@@ -87,21 +92,21 @@ def test_between_turns_a_read_waits_for_commits_for_half_the_time_it_worked(cloc
 
 
 def test_no_throttling_without_commits(clock):
-    asyncio.run(read(pacer_of(clock, busy=False), clock, 100, EQUAL_S))
+    asyncio.run(read(pacer_of(clock, busy=False), clock, 100, THROTTLE_AFTER_S))
     assert clock.slept_s == []
 
 
 def test_throttling_pauses_add_up_to_a_maximum(clock):
     async def scenario():
         pacer = pacer_of(clock, busy=True)
-        reads = [pacer.start(rests=True) for _ in range(50)]
+        reads = [pacer.start(throttled=True) for _ in range(50)]
         for item in reads:
             assert await item.resume()
             clock.now_s += 0.01
             item.pause()
-        pauses_s = [item._rest_until_s - clock.now_s for item in reads]
+        pauses_s = [item._throttle_until_s - clock.now_s for item in reads]
         assert pauses_s == sorted(pauses_s)
-        assert REST_S_MAX - 0.01 <= pauses_s[-1] <= REST_S_MAX
+        assert THROTTLE_S_MAX - 0.01 <= pauses_s[-1] <= THROTTLE_S_MAX
         return await read(pacer, clock, 1, 0)
 
     asyncio.run(scenario())
@@ -111,7 +116,7 @@ def test_waiting_read_times_out_so_that_it_can_send_a_keepalive(clock):
     pacer = pacer_of(clock, busy=True)
 
     async def scenario():
-        item = pacer.start(rests=True)
+        item = pacer.start(throttled=True)
         assert await item.resume()
         clock.now_s += 1
         item.pause()
@@ -140,7 +145,7 @@ def test_one_read_runs_per_event_loop_iteration():
                 turns.pause()
 
         counter = asyncio.create_task(count_rounds())
-        pacer = Pacer(lambda: False, Outbox(print))
+        pacer = Pacer(lambda: False, ResponseBudget(print))
         await asyncio.gather(*[work(pacer) for _ in range(10)])
         counter.cancel()
         assert len(set(work_rounds)) == len(work_rounds) == 200
@@ -167,7 +172,7 @@ def test_repeatedly_waiting_reads_keep_their_queue_positions(monkeypatch):
     monkeypatch.setattr(scheduler, "QUIET_S", 0.001)
 
     async def scenario():
-        pacer, order = Pacer(lambda: False, Outbox(print)), []
+        pacer, order = Pacer(lambda: False, ResponseBudget(print)), []
 
         async def work(name, turns):
             while not await turns.resume():
@@ -189,7 +194,7 @@ def test_repeatedly_waiting_reads_keep_their_queue_positions(monkeypatch):
 
 def test_a_cancelled_read_passes_its_turn_on():
     async def scenario():
-        pacer = Pacer(lambda: False, Outbox(print))
+        pacer = Pacer(lambda: False, ResponseBudget(print))
         first, second, third = [pacer.start() for _ in range(3)]
         assert await first.resume()
         tasks = [asyncio.create_task(item.resume()) for item in (second, third)]

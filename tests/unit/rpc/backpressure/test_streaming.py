@@ -9,9 +9,9 @@ import pytest
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits
 from statehouse_server.rpc.backpressure import streaming
-from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import TURN_S, Pacer
-from statehouse_server.rpc.backpressure.streaming import at_most, messages
+from statehouse_server.rpc.backpressure.streaming import limit_rows, messages
 
 
 def build(keys):
@@ -22,7 +22,7 @@ def sent(rows):
     """The keys of each message for so many rows."""
 
     async def gather():
-        pacer = Pacer(lambda: False, Outbox(print))
+        pacer = Pacer(lambda: False, ResponseBudget(print))
         stream = messages(pacer, rows, len, build)
         return [state_pb2.ListKeysResponse.FromString(message) async for message in stream]
 
@@ -65,7 +65,7 @@ def test_read_yields_by_time_regardless_of_row_count():
                 yield str(number)
 
         task = asyncio.create_task(other())
-        pacer = Pacer(lambda: False, Outbox(print), now_s=lambda: now_s)
+        pacer = Pacer(lambda: False, ResponseBudget(print), now_s=lambda: now_s)
         async for _ in messages(pacer, slow_rows(), len, build):
             pass
         task.cancel()
@@ -82,7 +82,7 @@ def test_oversized_row_is_encoded_in_a_thread():
         return build(keys)
 
     async def scenario():
-        pacer = Pacer(lambda: False, Outbox(print))
+        pacer = Pacer(lambda: False, ResponseBudget(print))
         rows = ["small", "x" * limits.CHUNK_BYTES_MAX, *["small"] * 10]
         return [item async for item in messages(pacer, rows, len, encode)]
 
@@ -98,9 +98,9 @@ def test_a_long_search_sends_what_it_has_found(monkeypatch):
 
 def test_at_most_ignores_none_and_zero_means_all():
     rows = [None, 1, None, 2, 3]
-    assert list(at_most(rows, 2)) == [None, 1, None, 2]
-    assert list(at_most(rows, 0)) == rows
-    assert list(at_most(rows, 9)) == rows
+    assert list(limit_rows(rows, 2)) == [None, 1, None, 2]
+    assert list(limit_rows(rows, 0)) == rows
+    assert list(limit_rows(rows, 9)) == rows
     iterator = iter(rows)
-    list(at_most(iterator, 1))
+    list(limit_rows(iterator, 1))
     assert next(iterator) is None

@@ -11,8 +11,8 @@ import pytest
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits
-from statehouse_server.rpc.backpressure.request_budget import Inbox
-from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.request_budget import RequestBudget
+from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.services import exchange as exchange_module
 from statehouse_server.rpc.services.exchange import Exchange
@@ -228,7 +228,9 @@ def test_reading_pauses_at_the_limit_of_calls_in_flight(tmp_path, monkeypatch):
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
             arrived = []
-            node.server._inbox.took = lambda client, payload, **_: arrived.append(payload)
+            node.server._request_budget.record_delivery = lambda client, payload, **_: (
+                arrived.append(payload)
+            )
             node.consensus.hold = True
             for number in range(1, 8):
                 await stream.send(commit(number))
@@ -250,16 +252,16 @@ def test_reading_pauses_while_replies_are_unread(tmp_path, monkeypatch):
 
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
-            reads, outbox = asyncio.Event(), node.server._outbox
-            original = outbox.write
+            reads, response_budget = asyncio.Event(), node.server._response_budget
+            original = response_budget.write
 
             async def write(*arguments):
                 await reads.wait()
                 await original(*arguments)
 
-            monkeypatch.setattr(outbox, "write", write)
+            monkeypatch.setattr(response_budget, "write", write)
             sent = 0
-            while outbox.unsent_bytes <= 100:
+            while response_budget.unsent_bytes <= 100:
                 sent += 1
                 await stream.send(commit(sent))
                 await asyncio.sleep(0.001)
@@ -269,7 +271,7 @@ def test_reading_pauses_while_replies_are_unread(tmp_path, monkeypatch):
             assert node.consensus.proposed <= sent + 1
             reads.set()
             assert set(await stream.replies(sent + 20)) == set(range(1, sent + 21))
-            while outbox.unsent_bytes:
+            while response_budget.unsent_bytes:
                 await asyncio.sleep(0.001)
 
     run(scenario)
@@ -397,7 +399,7 @@ def test_commits_that_fail_after_their_client_has_left_take_no_memory_from_other
                 await asyncio.sleep(0.001)
             node.consensus.release()
             assert (await node.commit(("a", "k", "1"), sequence=3)).commit_ts == 1
-            assert node.server._outbox.unsent_bytes == 0
+            assert node.server._response_budget.unsent_bytes == 0
 
     run(scenario)
 
@@ -422,11 +424,11 @@ def test_verified_reads_share_a_view_and_a_slow_one_blocks_no_other(tmp_path, mo
             await stream.round_trip(commit(1))
             may_end = asyncio.Event()
 
-            def prove(_view, _namespace, agent_id, *_):
+            def verify_agent(_view, _namespace, agent_id, *_):
                 while agent_id == "long" and not may_end.is_set():
                     yield None
 
-            monkeypatch.setattr(StateView, "prove", prove)
+            monkeypatch.setattr(StateView, "verify_agent", verify_agent)
             before = node.consensus.barriers
             long = get(2, agent_id="long", verified={})
             await stream.send(long, get(3, verified={}), get(4, verified={}))
@@ -441,7 +443,7 @@ def test_verified_reads_share_a_view_and_a_slow_one_blocks_no_other(tmp_path, mo
 
 
 def test_stream_ending_mid_message_completes_accepted_calls(tmp_path, monkeypatch):
-    monkeypatch.setattr(exchange_module, "_TAKE_S_MAX", 0.0)
+    monkeypatch.setattr(exchange_module, "_DECODE_S_MAX", 0.0)
 
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
@@ -515,7 +517,7 @@ def test_commit_replies_with_long_keys_are_split(tmp_path):
 
 
 def test_large_message_yields_to_the_event_loop(tmp_path, monkeypatch):
-    monkeypatch.setattr(exchange_module, "_TAKE_S_MAX", 0.0)
+    monkeypatch.setattr(exchange_module, "_DECODE_S_MAX", 0.0)
 
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
@@ -564,18 +566,18 @@ def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
 
     async def scenario():
         async with serving(tmp_path) as node:
-            context, outbox = Deaf(), Outbox(print)
-            reads = Reads(node.node, Pacer(lambda: False, outbox), lambda: 0)
+            context, response_budget = Deaf(), ResponseBudget(print)
+            reads = Reads(node.node, Pacer(lambda: False, response_budget), lambda: 0)
             serve = asyncio.create_task(
-                Exchange(reads, Inbox(dict, print), outbox)._serve(None, context)
+                Exchange(reads, RequestBudget(dict, print), response_budget)._serve(None, context)
             )
             while not serve.done():
-                outbox.sweep()
+                response_budget.sweep()
                 await asyncio.sleep(0)
             with pytest.raises(grpc.aio.AbortError):
                 await serve
             assert context.abort_code is grpc.StatusCode.DEADLINE_EXCEEDED
-            assert outbox.unsent_bytes == 0
+            assert response_budget.unsent_bytes == 0
 
     run(scenario)
 

@@ -7,7 +7,7 @@ import asyncio
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits
 from statehouse_server.core.model import Kind, Record
-from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.services import reads
 from statehouse_server.rpc.services.reads import Reads
@@ -41,7 +41,7 @@ def test_few_concurrent_large_reads_hold_memory(monkeypatch):
         responses.remove(response)
 
     async def scenario():
-        reader = Reads(None, Pacer(lambda: False, Outbox(print)), lambda: 0)
+        reader = Reads(None, Pacer(lambda: False, ResponseBudget(print)), lambda: 0)
         await asyncio.gather(*[read(reader) for _ in range(20)])
 
     asyncio.run(scenario())
@@ -65,7 +65,7 @@ def test_many_previews_of_large_values_do_not_block_the_loop(monkeypatch):
     async def scenario():
         request = state_pb2.GetManyRequest(namespace="ns", agent_id="a", keys=["k"] * 1000)
         response = state_pb2.GetManyResponse()
-        pacer = Pacer(lambda: False, Outbox(print))
+        pacer = Pacer(lambda: False, ResponseBudget(print))
         coroutine = Reads(None, pacer, lambda: 0).fill_get_many(response, View(), request)
         await asyncio.gather(coroutine, other())
         assert len(response.records) == 1000
@@ -81,7 +81,7 @@ def test_concurrent_verified_reads_share_one_verification():
     class View:
         is_proven = False
 
-        def prove(self, *_):
+        def verify_agent(self, *_):
             nonlocal steps
             for _ in () if self.is_proven else range(100):
                 steps += 1
@@ -90,10 +90,10 @@ def test_concurrent_verified_reads_share_one_verification():
 
     async def scenario():
         request = state_pb2.GetRequest(namespace="ns", agent_id="a", key="k", verified={})
-        reader = Reads(None, Pacer(lambda: False, Outbox(print)), lambda: 0)
-        first = asyncio.create_task(reader.prove(View(), request))
+        reader = Reads(None, Pacer(lambda: False, ResponseBudget(print)), lambda: 0)
+        first = asyncio.create_task(reader.verify_read(View(), request))
         await asyncio.sleep(0)
-        others = [asyncio.create_task(reader.prove(View(), request)) for _ in range(20)]
+        others = [asyncio.create_task(reader.verify_read(View(), request)) for _ in range(20)]
         await asyncio.sleep(0)
         first.cancel()  # Its client disconnected; another caller takes over.
         await asyncio.gather(*others)

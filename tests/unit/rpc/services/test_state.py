@@ -379,7 +379,7 @@ def test_leader_with_a_full_disk_transfers_leadership(tmp_path):
             status = node.consensus.status()
             own, other = status.members
             third = replace(other, member=replace(other.member, name="n3"), match_index=7)
-            members = (replace(own, has_room=False), other, third)
+            members = (replace(own, has_disk_space=False), other, third)
             node.consensus._status = replace(status, members=members)
             with pytest.raises(CallError, match="transferring leadership to n3") as error:
                 await node.commit(("a", "k", "1"))

@@ -10,7 +10,7 @@ import pytest
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits
 from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.rpc.backpressure.response_budget import Outbox
+from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.services import watch
 from statehouse_server.rpc.services.events import EventScope
@@ -145,7 +145,7 @@ def test_watchers_at_many_positions_use_bounded_memory():
 def test_watcher_gets_commits_made_while_it_read_the_past(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            pacer = Pacer(lambda: False, Outbox(print))
+            pacer = Pacer(lambda: False, ResponseBudget(print))
             served = watch.WatchHub(node.node, pacer)
             running = asyncio.create_task(served.run())
             for number in range(1, 4):
@@ -213,7 +213,9 @@ def test_watchers_are_throttled_by_cpu_time_and_bytes_under_write_load(tmp_path,
     async def scenario(size_bytes, has_rested):
         async with serving(tmp_path / str(size_bytes)) as node:
             # This clock advances a millisecond on each call.
-            pacer = Pacer(lambda: True, Outbox(print), processor_s=lambda: next(calls) / 1000)
+            pacer = Pacer(
+                lambda: True, ResponseBudget(print), cpu_time_s=lambda: next(calls) / 1000
+            )
             served = watch.WatchHub(node.node, pacer)
             running = asyncio.create_task(served.run())
             monkeypatch.setattr(asyncio, "sleep", spy)
@@ -227,7 +229,7 @@ def test_watchers_are_throttled_by_cpu_time_and_bytes_under_write_load(tmp_path,
                     await sleep(0.01)
             running.cancel()
 
-    run(scenario, 1, lambda: 0.001 * watch._REST_FACTOR in slept_s)
+    run(scenario, 1, lambda: 0.001 * watch._THROTTLE_FACTOR in slept_s)
     run(
         scenario,
         1_000_000,
@@ -238,18 +240,18 @@ def test_watchers_are_throttled_by_cpu_time_and_bytes_under_write_load(tmp_path,
 def test_watchers_pause_while_too_much_is_unread(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            outbox = Outbox(print)
-            served = watch.WatchHub(node.node, Pacer(lambda: False, outbox))
+            response_budget = ResponseBudget(print)
+            served = watch.WatchHub(node.node, Pacer(lambda: False, response_budget))
             running = asyncio.create_task(served.run())
             async with aclosing(
                 served.follow(EventScope("ns"), 0, applied=0, stale=False)
             ) as batches:
-                outbox.unsent_bytes = limits.UNSENT_BYTES_MAX + 1
+                response_budget.unsent_bytes = limits.UNSENT_BYTES_MAX + 1
                 await node.commit(("a", "k", "1"))
                 message = asyncio.create_task(anext(batches))
                 await asyncio.sleep(0.1)
                 assert not message.done()
-                outbox.unsent_bytes = 0
+                response_budget.unsent_bytes = 0
                 assert state_pb2.ReplayResponse.FromString(await message).served_at == 1
             running.cancel()
 

@@ -36,7 +36,7 @@ SEEDS = (*range(6), 125)
 """In the last seed, a removal deletes a value that has a TTL."""
 EXACT = (
     *(Table.EVENTS, Table.RECORDS, Table.LATEST, Table.AGENT_EVENTS, Table.TIMES, Table.AGENTS),
-    *(Table.NAMESPACES, Table.FORKS, Table.RUNS, Table.CAUSES, Table.LIVE, Table.LIVES),
+    *(Table.NAMESPACES, Table.FORKS, Table.RUNS, Table.CAUSES, Table.LIVE, Table.GENERATIONS),
 )
 
 
@@ -275,7 +275,7 @@ def visible(store):
         keys = [view.get("default", name, key) for name in "abc" for key in ("k", "l", "m/1")]
         faults = [row.fault for row in view.verify() if row and row.fault]
     tables = rows(store._database)
-    same = (Table.AGENTS, Table.LIVES, Table.FORKS, Table.LEASES, Table.EXPIRIES)
+    same = (Table.AGENTS, Table.GENERATIONS, Table.FORKS, Table.LEASES, Table.EXPIRIES)
     head = store.head.chain_hash, store.head.claims
     return state, keys, faults, head, {table: tables[table] for table in same}
 

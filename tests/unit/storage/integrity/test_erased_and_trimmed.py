@@ -71,7 +71,7 @@ class History:
                 actual += [row.fault for row in view.verify(**scope) if row and row.fault]
         for agent in ("a", "f"):
             with self.store.view() as view:
-                list(view.prove("default", agent, (), 0, b""))
+                list(view.verify_agent("default", agent, (), 0, b""))
                 list(view.scan("default", agent))
         return actual
 

@@ -35,7 +35,7 @@ def store(tmp_path):
 def read(store, agent="a", known=(0, b""), at=None):
     """Returns the keys and values of a verified read."""
     with store.view() as view:
-        for _ in view.prove("default", agent, (), *known):
+        for _ in view.verify_agent("default", agent, (), *known):
             pass
         actual = view.scan("default", agent, at=at)
         return {item.key: item.value for item in actual if item is not None}
@@ -169,7 +169,7 @@ def events_read(store, *keys):
         checked = []
         event = view._events.row
         view._events.row = lambda commit_ts: checked.append(commit_ts) or event(commit_ts)
-        assert not any(view.prove("default", "a", keys))
+        assert not any(view.verify_agent("default", "a", keys))
         return len(set(checked))
 
 
@@ -199,7 +199,7 @@ def test_name_reused_during_a_read_is_not_reported_as_tampering(store):
     with store.view() as view:
         store.commit(store.writer.submit(system_operation(Removal())))
         store.commit(store.writer.submit(write("once")))
-        assert not any(view.prove("default", "a"))
+        assert not any(view.verify_agent("default", "a"))
         assert [item.value for item in view.scan("default", "a") if item] == [b"4", b"2"]
 
 
@@ -207,7 +207,7 @@ def test_name_reused_during_a_read_is_not_reported_as_tampering(store):
 def test_history_read_verifies_each_version(store, newest_first):
     def values():
         with store.view() as view:
-            for _ in view.prove("default", "a"):
+            for _ in view.verify_agent("default", "a"):
                 pass
             rows = view.versions("default", "a", "k", 1, view.commit_ts, newest_first)
             return {row.record.value for row in rows}
@@ -231,7 +231,7 @@ def test_write_during_a_history_read_is_not_reported_as_tampering(store, monkeyp
         return actual
 
     with store.view() as view:
-        list(view.prove("default", "a", (), 0, b""))
+        list(view.verify_agent("default", "a", (), 0, b""))
         monkeypatch.setattr(type(store.rows), "last", last_before_a_commit)
         assert len(list(view.versions("default", "a", "k"))) == 4
     assert read(store)["k"] == b"9"

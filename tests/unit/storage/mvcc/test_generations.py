@@ -378,7 +378,7 @@ def test_events_versions_and_explanations_match_the_state_across_generations():
                 ]
                 until = [event for event in view.events("default", agent, end_ts=at) if event]
                 assert list(view.activity.counts("default", agent, [at])) == [len(until)]
-                assert view.activity.ends("default", agent, at)[1] == until[-1].commit_ts
+                assert view.activity.commit_range("default", agent, at)[1] == until[-1].commit_ts
                 now = states[-1].get(agent, {})
                 assert state_from(later, view, dict(states[at][agent])) == now, (seed, at, agent)
                 for key, value in states[at][agent].items():

@@ -193,18 +193,18 @@ class Pins:
             return False
         if not is_merge_label(names(label)[-1]):
             return False
-        ends_us = []
+        end_times_us = []
         newer = self._rows.last(Table.RECORDS, record_key(label, commit_ts + 1, 0))
         if newer is not None and newer[0].startswith(label):
-            ends_us.append(decode_record_header(newer[1])[1])
+            end_times_us.append(decode_record_header(newer[1])[1])
         removed_at_us = self._removed_at_us(agent, commit_ts)
         if removed_at_us is not None:
-            ends_us.append(removed_at_us)
-        return min(ends_us, default=since_us) >= since_us
+            end_times_us.append(removed_at_us)
+        return min(end_times_us, default=since_us) >= since_us
 
     def _removed_at_us(self, agent: bytes, commit_ts: int) -> int | None:
         """Returns the time of the agent's first stored removal after a commit, or None."""
-        removal = self._rows.first(Table.LIVES, agent + u64(commit_ts + 1))
+        removal = self._rows.first(Table.GENERATIONS, agent + u64(commit_ts + 1))
         if removal is None or not removal[0].startswith(agent):
             return None
         return decode_event(self._commits.event_row(number_of(removal[0]))).committed_at_us

@@ -24,14 +24,14 @@ from statehouse_server.core.view import StoredRows
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
 
 
-class Replaced(NamedTuple):
+class Replacement(NamedTuple):
     """The commit that superseded a version which can be trimmed."""
 
     commit_ts: int
     at_us: int
-    by: bytes
+    record_key: bytes
     """The key of the replacing record; empty if the agent was removed."""
-    is_bare: bool = False
+    is_trimmed_with_event: bool = False
     """Whether the replacing record was trimmed together with its event."""
 
 
@@ -57,7 +57,7 @@ class RetentionPolicy:
         self._cursors: dict[str, dict[bytes, int]] = {}
         """By namespace, the lowest cursor position of each agent; b"" is for all agents."""
 
-    def end_of(self, row: EventOperationRow, commit_ts: int) -> Replaced | None:
+    def replacement_of(self, row: EventOperationRow, commit_ts: int) -> Replacement | None:
         """Returns what superseded an operation's version, or None if it must be kept."""
         since_us = self._kept_since(row)
         if since_us is None:
@@ -111,23 +111,23 @@ class RetentionPolicy:
         agent = agent_key(row.namespace, row.agent_id)
         return commit_ts > min(through.get(agent, commit_ts), through.get(b"", commit_ts))
 
-    def _replaced(self, key: bytes, commit_ts: int, version: int) -> Replaced | None:
+    def _replaced(self, key: bytes, commit_ts: int, version: int) -> Replacement | None:
         newer = self._rows.last(Table.RECORDS, record_key(key, commit_ts, version + 1))
         if newer is None or not newer[0].startswith(key):
             return None
         newer_ts, _ = decode_record_suffix(newer[0])
         _, at_us = codec.decode_record_header(newer[1])
-        return Replaced(newer_ts, at_us, newer[0], watermarks.is_bare(newer[1]))
+        return Replacement(newer_ts, at_us, newer[0], watermarks.is_trimmed_with_event(newer[1]))
 
-    def _removed(self, agent: bytes, commit_ts: int) -> Replaced | None:
+    def _removed(self, agent: bytes, commit_ts: int) -> Replacement | None:
         """Returns the removal that ended the generation that a commit belongs to."""
         if not self._commits.removals:
             return None
-        removal = self._rows.first(Table.LIVES, agent + u64(commit_ts + 1))
+        removal = self._rows.first(Table.GENERATIONS, agent + u64(commit_ts + 1))
         if removal is None or not removal[0].startswith(agent):
             return None
         event = codec.decode_event(self._commits.event_row(number_of(removal[0])))
-        return Replaced(event.commit_ts, event.committed_at_us, b"")
+        return Replacement(event.commit_ts, event.committed_at_us, b"")
 
     def _rule(self, row: EventOperationRow) -> Rule | None:
         namespace = row.namespace

@@ -19,7 +19,7 @@ from msgspec import structs
 from statehouse_server.core import codec, limits, system_records
 from statehouse_server.core.apply.commits import Commits
 from statehouse_server.core.apply.retention import watermarks
-from statehouse_server.core.apply.retention.policy import Replaced, RetentionPolicy
+from statehouse_server.core.apply.retention.policy import Replacement, RetentionPolicy
 from statehouse_server.core.apply.retention.watermarks import (
     CompactedRange,
     LastTrimmed,
@@ -94,9 +94,9 @@ class Trimming:
 
     def run(self) -> None:
         """Examines the next events, leaving the result in `puts`, `deletes` and `sweep`."""
-        left = limits.TRIMMED_OPERATIONS_MAX
+        budget = limits.TRIMMED_OPERATIONS_MAX
         self._resume()
-        while left > 0:
+        while budget > 0:
             entry = self._rows.first(Table.EVENTS, u64(self.sweep.through + 1))
             commit_ts = 0 if entry is None else number_of(entry[0])
             if entry is None or commit_ts >= self._commits.commit_ts:
@@ -104,7 +104,7 @@ class Trimming:
                 break
             if watermarks.is_compacted_range(entry[1]):
                 self._join(watermarks.decode_compacted_range(*entry))
-                left -= 1
+                budget -= 1
             else:
                 event = codec.decode_event(entry[1])
                 if event.committed_at_us >= self._horizon_us:
@@ -112,7 +112,7 @@ class Trimming:
                         self._end()
                     break
                 self._examine(event, entry[1][:HASH_BYTES])
-                left -= len(event.operations) or 1
+                budget -= len(event.operations) or 1
         self._write_compacted()
         self.trimmed.pinned = self._policy.pinned
         for key, last in self._last.items():
@@ -147,24 +147,30 @@ class Trimming:
 
     def _examine(self, event: EventBody, row_hash: bytes) -> None:
         commit_ts = event.commit_ts
-        ends = [self._policy.end_of(row, commit_ts) for row in event.operations]
+        replacements = [self._policy.replacement_of(row, commit_ts) for row in event.operations]
         kept = self.sweep.kept
-        if any(ends) and any(self._policy.is_unread(row, commit_ts) for row in event.operations):
+        if any(replacements) and any(
+            self._policy.is_unread(row, commit_ts) for row in event.operations
+        ):
             self.trimmed.unread += 1
-            ends = [None]
+            replacements = [None]
         # Some events contain only skipped creates.
         skipped = [action.skipped for action in event.actions if action.skipped]
         at_us, is_skip_needed = event.committed_at_us, self._policy.is_skip_needed
-        is_needed = any(is_skip_needed(row, at_us) for row in skipped) if not ends else None in ends
+        is_needed = (
+            any(is_skip_needed(row, at_us) for row in skipped)
+            if not replacements
+            else None in replacements
+        )
         # The first event is kept because it records when history began.
         if is_needed or commit_ts == 1:
             self._write_compacted()
-            for row, end in zip(event.operations, ends, strict=False):
+            for row, end in zip(event.operations, replacements, strict=False):
                 if end is not None:
                     self._trim_value(row, commit_ts, end)
             kept += 1
         else:
-            for row, end in zip(event.operations, ends, strict=True):
+            for row, end in zip(event.operations, replacements, strict=True):
                 if end is not None:
                     self._remove(row, commit_ts, end)
             self._extend(watermarks.EVERYTHING, commit_ts, 0)
@@ -213,7 +219,7 @@ class Trimming:
 
     # -- One version
 
-    def _trim_value(self, row: EventOperationRow, commit_ts: int, end: Replaced) -> None:
+    def _trim_value(self, row: EventOperationRow, commit_ts: int, end: Replacement) -> None:
         """Removes the value of a version whose event stays."""
         if row.kind == _TOMBSTONE or system_records.is_system_record(row.agent_id, row.key):
             return
@@ -227,7 +233,7 @@ class Trimming:
         self.trimmed.size_bytes += len(record)
         self._account(row, agent, key, commit_ts, end)
 
-    def _remove(self, row: EventOperationRow, commit_ts: int, end: Replaced) -> None:
+    def _remove(self, row: EventOperationRow, commit_ts: int, end: Replacement) -> None:
         """Removes a version together with its event."""
         agent = agent_key(row.namespace, row.agent_id)
         key = agent + terminated(row.key)
@@ -241,12 +247,12 @@ class Trimming:
         self._account(row, agent, key, commit_ts, end)
 
     def _account(
-        self, row: EventOperationRow, agent: bytes, key: bytes, commit_ts: int, end: Replaced
+        self, row: EventOperationRow, agent: bytes, key: bytes, commit_ts: int, end: Replacement
     ) -> None:
         self._last[key] = LastTrimmed(row.version, commit_ts)
         self.trimmed.versions += 1
-        if end.is_bare:
-            self.deletes[Table.RECORDS, end.by] = None
+        if end.is_trimmed_with_event:
+            self.deletes[Table.RECORDS, end.record_key] = None
         for scope in (agent, namespace_key(row.namespace), watermarks.EVERYTHING):
             self._extend(scope, commit_ts, end.commit_ts)
 
@@ -274,7 +280,7 @@ class Trimming:
             before_ts, _ = decode_record_suffix(older[0])
         if not self._commits.removals:
             return True
-        removed = self._rows.last(Table.LIVES, agent + u64(commit_ts))
+        removed = self._rows.last(Table.GENERATIONS, agent + u64(commit_ts))
         if removed is None or not removed[0].startswith(agent):
             return True
         return number_of(removed[0]) < before_ts

@@ -93,7 +93,7 @@ def is_trimmed(row: bytes) -> bool:
     return bool(row[0] & TRIMMED)
 
 
-def is_bare(row: bytes) -> bool:
+def is_trimmed_with_event(row: bytes) -> bool:
     """Whether the version was trimmed together with its event."""
     return bool(row[0] & TRIMMED) and len(row) == RECORD_HEADER_BYTES
 

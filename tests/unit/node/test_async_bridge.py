@@ -6,8 +6,13 @@ import threading
 import pytest
 from statehouse_cluster.interfaces import NotLeaderError, Outcome
 from statehouse_server.core import limits
+from statehouse_server.node.async_bridge import (
+    Barriers,
+    CommitsInFlight,
+    Notifier,
+    NotifyingMachine,
+)
 from statehouse_server.node.monitoring.counters import Counts, Histogram
-from statehouse_server.node.waiting import Barriers, CommitsInFlight, Notifier, NotifyingMachine
 
 
 def test_a_waiter_whose_condition_holds_does_not_wait():

@@ -31,31 +31,31 @@ def state_at(point: common_pb2.Point, view: StateView, now_us: NowUs, scope: Lab
     Fails with FUTURE_POINT if the view has not reached it, with BEFORE_BEGINNING for a time before
     the first commit.
     """
-    which = point.WhichOneof("point")
-    if which == "time_us":
+    point_kind = point.WhichOneof("point")
+    if point_kind == "time_us":
         _check_past(_time_us(point), view, now_us)
         return _at_time(point.time_us, view)
-    if which == "label":
+    if point_kind == "label":
         return _at_label(point.label, view, scope)
     return _at_commit(_commit_ts(point), view)
 
 
 def range_start(point: common_pb2.Point, view: StateView, scope: LabelScope) -> int:
     """The first commit_ts of a range that starts at `point`, inclusive."""
-    which = point.WhichOneof("point")
-    if which == "time_us":
+    point_kind = point.WhichOneof("point")
+    if point_kind == "time_us":
         return view.resolve_time(_time_us(point) - 1, first=True) + 1
-    if which == "label":
+    if point_kind == "label":
         return max(_at_label(point.label, view, scope), 1)
     return max(_commit_ts(point), 1)
 
 
 def range_end(point: common_pb2.Point, view: StateView, scope: LabelScope) -> int:
     """The last commit_ts of a range that ends at `point`, inclusive; at most the view's own."""
-    which = point.WhichOneof("point")
-    if which == "time_us":
+    point_kind = point.WhichOneof("point")
+    if point_kind == "time_us":
         return view.resolve_time(_time_us(point))
-    if which == "label":
+    if point_kind == "label":
         return _at_label(point.label, view, scope)
     return min(_commit_ts(point), view.commit_ts)
 
@@ -104,12 +104,12 @@ def _at_time(time_us: int, view: StateView) -> int:
     first_us = view.first_committed_at_us
     if first_us is not None and time_us >= first_us:
         return view.resolve_time(time_us)
-    begins = "nothing is committed yet"
+    history_start = "nothing is committed yet"
     if first_us is not None:
-        begins = f"history begins at {_format_time(first_us)}, with commit_ts 1"
+        history_start = f"history begins at {_format_time(first_us)}, with commit_ts 1"
     raise RequestError(
         Reason.BEFORE_BEGINNING,
-        f"the time {_format_time(time_us)} is before the first commit: {begins}; "
+        f"the time {_format_time(time_us)} is before the first commit: {history_start}; "
         "commit_ts 0 is the empty initial state",
     )
 

@@ -20,7 +20,7 @@ from statehouse_cluster.interfaces import Outcome
 from statehouse_cluster.settings import Bounds, ClusterSettings
 from statehouse_server.node.disk import NodeFiles
 
-from scripts.growth import writing
+from scripts.growth import workload
 from tests.helpers.waiting import eventually
 
 _PROPOSED_AHEAD = 8
@@ -32,15 +32,15 @@ def grow(
     events: int,
     *,
     group: int = 200,
-    value_bytes: int = writing.VALUE_BYTES,
-    writer: writing.Writer | None = None,
+    value_bytes: int = workload.VALUE_BYTES,
+    writer: workload.Writer | None = None,
 ) -> float:
     """Bootstrap a single-node cluster and commit `events` events; return the seconds taken.
 
     Afterwards `node` can be started, and other nodes can join it.
     """
     node.directory.mkdir(parents=True, exist_ok=True)
-    began = time.monotonic()
+    started_s = time.monotonic()
     settings = {
         "name": node.name,
         "peer_listen": node.peer_address,
@@ -49,8 +49,8 @@ def grow(
         "bounds": Bounds(group_commands_max=group),
     }
     with _consensus(node.data, settings, seconds=events // group + 1) as in_process_node:
-        in_process_node.write(events, group, writer or writing.Writer(value_bytes=value_bytes))
-    return time.monotonic() - began
+        in_process_node.write(events, group, writer or workload.Writer(value_bytes=value_bytes))
+    return time.monotonic() - started_s
 
 
 @contextmanager
@@ -89,14 +89,14 @@ class InProcessNode:
     def __init__(self, consensus: Consensus, limiter: _InFlightLimiter) -> None:
         self._consensus = consensus
         self._limiter = limiter
-        self._writer = writing.Writer()
+        self._writer = workload.Writer()
 
     @property
     def journal(self) -> Journal:
         """The Raft log. Inspect it only while nothing is being written."""
         return self._consensus._require_parts().journal
 
-    def write(self, commits: int, batch_size: int, writer: writing.Writer | None = None) -> None:
+    def write(self, commits: int, batch_size: int, writer: workload.Writer | None = None) -> None:
         """Propose `commits` commits in batches of `batch_size` and wait until all are applied."""
         for written in range(0, commits, batch_size):
             count = min(batch_size, commits - written)

@@ -13,17 +13,17 @@ from statehouse_server.core import validation
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.query_results import ActiveAgent, ActiveRun, NextPage
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
-from statehouse_server.rpc.auth.filtering import hide_author
+from statehouse_server.rpc.auth.filtering import redact_author
 from statehouse_server.rpc.backend import StateView
-from statehouse_server.rpc.services import points
-from statehouse_server.rpc.services.points import LabelScope
+from statehouse_server.rpc.services import point_resolution
+from statehouse_server.rpc.services.point_resolution import LabelScope
 from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.rpc.wire import state
 
 _LIMIT_DEFAULT = 50
 _LIMIT_MAX = 1000
 _COLUMNS_MAX = 1000
-_COUNTED_AT_ONCE = 64
+_COUNT_BATCH_SIZE = 64
 
 
 class RecentActivity:
@@ -49,7 +49,7 @@ class RecentActivity:
                 if index:
                     response.counts.append(count - before)
                 before = response.events = count
-                if index % _COUNTED_AT_ONCE == 0:
+                if index % _COUNT_BATCH_SIZE == 0:
                     await asyncio.sleep(0)
             return response
 
@@ -95,11 +95,11 @@ class RecentActivity:
 
             before, limit = _page(request.before, request.limit, view)
             names = request.namespace, request.agent_id, request.prefix
-            if request.agent_id or caller.sees(request.namespace, ""):
+            if request.agent_id or caller.may_read(request.namespace, ""):
                 rows = view.activity.runs(*names, before, limit)
             else:
                 runs = view.activity.runs(*names, before, _LIMIT_MAX)
-                rows = _visible_runs(runs, partial(caller.sees, request.namespace), limit)
+                rows = _visible_runs(runs, partial(caller.may_read, request.namespace), limit)
             async for message in self._reads.stream(rows, _run_bytes, build):
                 yield message
 
@@ -112,12 +112,12 @@ def _columns(
     scope = LabelScope(*names)
     last = view.commit_ts
     if request.HasField("end"):
-        last = points.range_end(request.end, view, scope)
-    first, latest = view.activity.ends(*names, last)
+        last = point_resolution.range_end(request.end, view, scope)
+    first, latest = view.activity.commit_range(*names, last)
     if not latest:
         return []
     if request.HasField("start"):
-        first = points.range_start(request.start, view, scope)
+        first = point_resolution.range_start(request.start, view, scope)
     if not request.HasField("end"):
         last = latest
     begin, end = view.event(min(first, view.commit_ts)), view.event(max(last, 1))
@@ -138,13 +138,13 @@ def _page(before: int, limit: int, view: StateView) -> tuple[int, int]:
 
 
 def _visible_runs(
-    runs: Iterator[ActiveRun | NextPage | None], sees: Callable[[str], bool], limit: int
+    runs: Iterator[ActiveRun | NextPage | None], may_read: Callable[[str], bool], limit: int
 ) -> Iterator[ActiveRun | NextPage | None]:
     """The first `limit` runs that wrote to an agent that the caller may read."""
     for row in runs:
         if row is None or isinstance(row, NextPage):
             yield row
-        elif not any(map(sees, row.agents)):
+        elif not any(map(may_read, row.agents)):
             yield None
         else:
             yield row
@@ -168,11 +168,11 @@ def _fill_run(
     for target, event in ((message.first, row.first), (message.last, row.last)):
         state.fill_event(target, event)
         if not any(
-            caller.sees(operation.namespace, operation.agent_id)
+            caller.may_read(operation.namespace, operation.agent_id)
             for operation in event.body.operations
         ):
-            hide_author(target)
-    message.agents.extend([agent for agent in row.agents if caller.sees(namespace, agent)])
+            redact_author(target)
+    message.agents.extend([agent for agent in row.agents if caller.may_read(namespace, agent)])
 
 
 def _agent_bytes(row: Any) -> int:

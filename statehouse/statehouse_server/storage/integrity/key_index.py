@@ -20,7 +20,7 @@ _TOMBSTONE = Kind.TOMBSTONE.value
 _END = b"\xff"
 
 
-class Listing:
+class KeyIndexCheck:
     """Checks the indexes under one prefix, scanned in step with the records."""
 
     def __init__(self, rows: Rows, prefix: bytes, last: int, *, is_dense: bool) -> None:

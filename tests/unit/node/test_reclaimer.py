@@ -10,7 +10,7 @@ from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core import limits
 from statehouse_server.core.apply.retention.watermarks import TRIM
 from statehouse_server.core.system_records import Rule
-from statehouse_server.node.reclaiming import SpaceReclaimer, is_due
+from statehouse_server.node.reclaimer import SpaceReclaimer, is_due
 from statehouse_server.storage.compaction import CompactionError
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.state_store import StateStore
@@ -22,7 +22,7 @@ MORE_THAN_ANY_DISK = 2**62
 
 
 @pytest.mark.parametrize(
-    ("trimmed_mib", "database_mib", "is_short", "due"),
+    ("trimmed_mib", "database_mib", "is_low_on_space", "due"),
     [
         (300, 1000, False, True),
         (200, 1000, False, False),
@@ -32,8 +32,8 @@ MORE_THAN_ANY_DISK = 2**62
         (1, 100_000, True, False),
     ],
 )
-def test_compaction_is_due_by_bytes(trimmed_mib, database_mib, is_short, due):
-    assert is_due(trimmed_mib * MIB, database_mib * MIB, is_short=is_short) == due
+def test_compaction_is_due_by_bytes(trimmed_mib, database_mib, is_low_on_space, due):
+    assert is_due(trimmed_mib * MIB, database_mib * MIB, is_low_on_space=is_low_on_space) == due
 
 
 def trimmed_store(directory):

@@ -45,7 +45,7 @@ def open_directory(directory: Path, files: Files, report: Callable[[str], None])
         vote = load_vote(files, directory)
         generation = max(parsed[0] for parsed in on_disk.values())
         bases = sorted(
-            base for its_generation, base in on_disk.values() if its_generation == generation
+            base for file_generation, base in on_disk.values() if file_generation == generation
         )
         segments = _load(directory, generation, bases, files, report)
     else:

@@ -14,8 +14,8 @@ from typing import Final
 from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server.logs import Log
+from statehouse_server.node.async_bridge import call_in_thread
 from statehouse_server.node.checkpoint import list_copies, remove_copies_that_use_space
-from statehouse_server.node.waiting import call_in_thread
 from statehouse_server.storage.compaction import CompactionError
 from statehouse_server.storage.state_store import StateStore
 
@@ -24,14 +24,14 @@ _log = Log("retention")
 _MIB: Final = 1024 * 1024
 _POLL_S: Final = 1.0
 _WARN_S: Final = 60.0
-_WORTHWHILE_BYTES: Final = 16 * _MIB
+_TRIMMED_BYTES_MIN: Final = 16 * _MIB
 
 
-def is_due(trimmed_bytes: int, database_bytes: int, *, is_short: bool) -> bool:
+def is_due(trimmed_bytes: int, database_bytes: int, *, is_low_on_space: bool) -> bool:
     """Whether enough was trimmed to justify a compaction, which may rewrite the whole database."""
-    if is_short:
-        return trimmed_bytes > min(_WORTHWHILE_BYTES, database_bytes // 100)
-    return trimmed_bytes > max(_WORTHWHILE_BYTES, database_bytes // 4)
+    if is_low_on_space:
+        return trimmed_bytes > min(_TRIMMED_BYTES_MIN, database_bytes // 100)
+    return trimmed_bytes > max(_TRIMMED_BYTES_MIN, database_bytes // 4)
 
 
 class SpaceReclaimer:
@@ -69,12 +69,12 @@ class SpaceReclaimer:
     def _advance(self) -> None:
         """Make as much progress as is possible now. Blocks."""
         free_bytes, reserve_bytes = self._free_bytes(), self._settings.bounds.disk_reserve_bytes
-        is_short = free_bytes < reserve_bytes
-        if is_short:
+        is_low_on_space = free_bytes < reserve_bytes
+        if is_low_on_space:
             self._store.purge_obsolete_files()
         if free_bytes < reserve_bytes // 2:
             remove_copies_that_use_space(self._settings)
-        if self._is_due(is_short=is_short):
+        if self._is_due(is_low_on_space=is_low_on_space):
             self._compact()
         if self._replaced is not None and not self._store.still_on_disk(self._replaced):
             self._replaced = None
@@ -85,19 +85,21 @@ class SpaceReclaimer:
                 free_mib=self._free_bytes() // _MIB,
             )
 
-    def _is_due(self, *, is_short: bool) -> bool:
+    def _is_due(self, *, is_low_on_space: bool) -> bool:
         store = self._store
         if not store.head.trimmed:
             return False
-        if is_short and self._compacted != store.database_path:
+        if is_low_on_space and self._compacted != store.database_path:
             return True
         trimmed_bytes = store.trimmed_bytes - self._reclaimed_bytes
-        if not trimmed_bytes or not is_due(trimmed_bytes, store.size_bytes(), is_short=is_short):
+        if not trimmed_bytes or not is_due(
+            trimmed_bytes, store.size_bytes(), is_low_on_space=is_low_on_space
+        ):
             return False
         with store.view() as view:
             is_trimming = bool(view.sweep.through)
         # A backup or snapshot pins the old files, so compacting now would use more space.
-        return is_short or not (is_trimming or list_copies(self._settings))
+        return is_low_on_space or not (is_trimming or list_copies(self._settings))
 
     def _compact(self) -> None:
         store = self._store

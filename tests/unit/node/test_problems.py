@@ -39,7 +39,7 @@ def test_outdated_advertised_address_is_logged(logged):
 
 def test_ineffective_peer_settings_are_logged(logged):
     def give_peers(served):
-        monitor = served.node._faults
+        monitor = served.node._problems
         monitor._settings = replace(monitor._settings, peer_listen="127.0.0.1:9")
         served.consensus.me = replace(served.consensus.me, peer_address="")
 

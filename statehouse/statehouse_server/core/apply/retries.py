@@ -24,7 +24,7 @@ _APPEND_SUFFIX_LENGTH = len("0000000000000000-0000")
 _NO_ACTION = ActionRow(0, Action.WRITE.value)
 
 
-def repeated_answer(
+def original_result(
     event: EventBody, transaction: Transaction, user: str, records: Records
 ) -> Committed | None:
     """Returns the original result, or None if `transaction` differs from the event's."""

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Run a command while periodically freezing it, to imitate stalls of a busy or virtual machine.
 
-    sudo scripts/faults/standstill.py [--seed S] [--every-s 5] [--longest-s 2.5] COMMAND...
+    sudo scripts/faults/freeze.py [--seed S] [--every-s 5] [--longest-s 2.5] COMMAND...
 
 The cgroup freezer pauses and resumes all of the command's processes together, while clocks keep
 running. A test that fails under it depends on timing. Exits with the command's status.
@@ -25,7 +25,7 @@ def _hierarchy() -> Path:
         _, mount_point, kind, *_ = mount.split()
         if kind == "cgroup2":
             return Path(mount_point)
-    sys.exit("standstill: cgroup v2 is not mounted")
+    sys.exit("freeze: cgroup v2 is not mounted")
 
 
 def _run(group: Path, arguments: argparse.Namespace) -> int:
@@ -37,7 +37,7 @@ def _run(group: Path, arguments: argparse.Namespace) -> int:
         while True:
             with suppress(subprocess.TimeoutExpired):
                 code = process.wait(rng.uniform(0.5, 1.5) * arguments.every_s)
-                print(f"standstill: froze the command {count} times", file=sys.stderr)
+                print(f"freeze: froze the command {count} times", file=sys.stderr)
                 return code
             _write(freezer, "1")
             time.sleep(rng.uniform(0.5, 1.0) * arguments.longest_s)
@@ -62,11 +62,11 @@ def main() -> int:
     arguments = parser.parse_args()
     if not arguments.command:
         parser.error("a command is required")
-    group = _hierarchy() / f"standstill-{os.getpid()}"
+    group = _hierarchy() / f"freeze-{os.getpid()}"
     try:
         group.mkdir()
     except OSError as error:
-        sys.exit(f"standstill: {error}: run it as root")
+        sys.exit(f"freeze: {error}: run it as root")
     try:
         return _run(group, arguments)
     finally:

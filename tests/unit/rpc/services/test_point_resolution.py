@@ -6,8 +6,8 @@ import pytest
 from statehouse_proto.v2 import common_pb2
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.query_results import LabelRow
-from statehouse_server.rpc.services import points
-from statehouse_server.rpc.services.points import LabelScope
+from statehouse_server.rpc.services import point_resolution
+from statehouse_server.rpc.services.point_resolution import LabelScope
 
 SCOPE = LabelScope("ns", "a")
 NO_SCOPE = LabelScope("", "")
@@ -40,7 +40,7 @@ def point(**fields):
 
 
 def state_at(scope=SCOPE, view=None, **fields):
-    return points.state_at(point(**fields), view or FakeView(), lambda: NOW_US, scope)
+    return point_resolution.state_at(point(**fields), view or FakeView(), lambda: NOW_US, scope)
 
 
 def rejection(**fields):
@@ -97,12 +97,12 @@ def test_invalid_point_is_rejected(fields):
 def test_ranges_are_clipped_by_commit_and_by_time_and_exact_by_label():
     view = FakeView()
     starts = [
-        points.range_start(point(**fields), view, SCOPE)
+        point_resolution.range_start(point(**fields), view, SCOPE)
         for fields in ({"commit_ts": 0}, {"commit_ts": 9}, {"time_us": 1001}, {"label": "before"})
     ]
     assert starts == [1, 9, 2, 2]
     upper_bounds = [
-        points.range_end(point(**fields), view, SCOPE)
+        point_resolution.range_end(point(**fields), view, SCOPE)
         for fields in ({"commit_ts": 0}, {"commit_ts": 9}, {"time_us": 2999}, {"label": "before"})
     ]
     assert upper_bounds == [0, 3, 2, 2]

@@ -29,7 +29,7 @@ from statehouse_server.storage.table_rows import Rows, YieldPoint
 
 EVENTS_MAX: Final = 5_000
 NAMES_MAX: Final = 20_000
-FOLDER_AGENTS_MAX: Final = 1_000
+GROUP_AGENTS_MAX: Final = 1_000
 """The most agents examined per folder. A larger folder may appear on two pages."""
 
 RUN_EVENTS_MAX: Final = 1_000
@@ -40,7 +40,7 @@ _AGENTS_PER_YIELD: Final = 64
 _LAST = b"\xff" * 8
 
 
-class Active(NamedTuple):
+class ActiveName(NamedTuple):
     """An agent, a folder of agents or a run, and its last commit_ts."""
 
     name: str
@@ -53,7 +53,7 @@ class Names(Protocol):
     def of_event(self, body: EventBody) -> Iterator[str]:
         """Yields the names that an event concerns."""
 
-    def others(self, seen: set[str]) -> Iterator[Active | None]:
+    def remaining(self, seen: set[str]) -> Iterator[ActiveName | None]:
         """Yields all other names, in any order, perhaps more than once."""
 
     def last_of(self, name: str) -> Generator[None, None, int]:
@@ -62,7 +62,7 @@ class Names(Protocol):
 
 def latest_first(
     names: Names, events: Iterator[bytes], before: int, limit: int
-) -> Iterator[Active | NextPage | None]:
+) -> Iterator[ActiveName | NextPage | None]:
     """Yields up to `limit` names whose last commit is before `before`, the latest first.
 
     It exceeds the limit rather than split the names of one commit. `events` holds the event rows
@@ -80,7 +80,7 @@ def latest_first(
                 # A later commit belongs to an earlier page; 0 means that the name was removed.
                 if 0 < (yield from names.last_of(name)) < before:
                     count += 1
-                    yield Active(name, low)
+                    yield ActiveName(name, low)
         if count >= limit:
             yield NextPage(low)
             return
@@ -92,10 +92,10 @@ def latest_first(
 
 def _older(
     names: Names, seen: set[str], before: int, limit: int
-) -> Iterator[Active | NextPage | None]:
+) -> Iterator[ActiveName | NextPage | None]:
     latest: dict[str, int] = {}
     count = 0
-    for other in names.others(seen):
+    for other in names.remaining(seen):
         if other is None:
             yield None
             continue
@@ -105,7 +105,7 @@ def _older(
             return
         latest[other.name] = max(other.commit_ts, latest.get(other.name, 0))
     older = sorted(
-        [Active(name, commit_ts) for name, commit_ts in latest.items() if commit_ts < before],
+        [ActiveName(name, commit_ts) for name, commit_ts in latest.items() if commit_ts < before],
         key=lambda other: (-other.commit_ts, other.name),
     )
     for index, active in enumerate(older):
@@ -139,25 +139,25 @@ class AgentNames:
             ):
                 yield self._grouped(agent_id)
 
-    def others(self, seen: set[str]) -> Iterator[Active | None]:
-        start, folder, in_folder = b"", "", 0
+    def remaining(self, seen: set[str]) -> Iterator[ActiveName | None]:
+        start, group, group_size = b"", "", 0
         yield_point = YieldPoint()
         while (agent := self._first(self._prefix, start)) is not None:
             start = agent + b"\x00"
             name = self._grouped(last_name(agent, len(self._scope)))
-            if self.is_folder(name):
-                in_folder = in_folder + 1 if name == folder else 1
-                folder = name
-                if name in seen or in_folder == FOLDER_AGENTS_MAX:
+            if self.is_group(name):
+                group_size = group_size + 1 if name == group else 1
+                group = name
+                if name in seen or group_size == GROUP_AGENTS_MAX:
                     start = self._scope + escaped(name) + b"\xff"
             commit_ts = 0 if name in seen else self._last_event(agent)
             if commit_ts:
-                yield Active(name, commit_ts)
+                yield ActiveName(name, commit_ts)
             if yield_point.due():
                 yield None
 
     def last_of(self, name: str) -> Generator[None, None, int]:
-        if not self.is_folder(name):
+        if not self.is_group(name):
             return self._last_event(agent_key(self._namespace, name))
         latest = 0
         for index, agent in enumerate(self._agents(name), 1):
@@ -166,7 +166,7 @@ class AgentNames:
                 yield None
         return latest
 
-    def is_folder(self, name: str) -> bool:
+    def is_group(self, name: str) -> bool:
         """Whether this is a name prefix shared by agents, not an agent."""
         longer = len(name) > len(self._prefix)
         return bool(self._delimiter) and longer and name.endswith(self._delimiter)
@@ -180,10 +180,10 @@ class AgentNames:
                 yield None
         return count
 
-    def _agents(self, folder: str) -> Iterator[bytes]:
+    def _agents(self, group: str) -> Iterator[bytes]:
         """Yields the keys of the first agents of a folder, including removed ones."""
-        walk = PrefixScan(folder).walk(self._rows, Table.AGENTS, self._scope)
-        return (key for key, _ in islice(walk, FOLDER_AGENTS_MAX))
+        walk = PrefixScan(group).walk(self._rows, Table.AGENTS, self._scope)
+        return (key for key, _ in islice(walk, GROUP_AGENTS_MAX))
 
     def _first(self, prefix: str, start: bytes) -> bytes | None:
         """Returns the key of the first agent from `start` on, or from the beginning if empty."""
@@ -218,7 +218,7 @@ class RunNames:
         if run_id and run_id.startswith(self._prefix) and self._is_in_scope(body.commit_ts):
             yield run_id
 
-    def others(self, seen: set[str]) -> Iterator[Active | None]:
+    def remaining(self, seen: set[str]) -> Iterator[ActiveName | None]:
         begin = self._scope + escaped(self._prefix)
         row = self._rows.first(Table.RUNS, begin)
         yield_point = YieldPoint()
@@ -227,7 +227,7 @@ class RunNames:
             name = last_name(run, len(self._scope))
             commit_ts = 0 if name in seen else self._last_of(name)
             if commit_ts:
-                yield Active(name, commit_ts)
+                yield ActiveName(name, commit_ts)
             if yield_point.due():
                 yield None
             row = self._rows.first(Table.RUNS, run + _LAST)

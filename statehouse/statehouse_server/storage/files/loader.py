@@ -52,23 +52,23 @@ def make_database(directory: StoreDirectory) -> None:
 
 
 def open_database(
-    path: Path, least_index: int, reserve_bytes: int = DISK_RESERVE_BYTES_MIN
+    path: Path, min_index: int, reserve_bytes: int = DISK_RESERVE_BYTES_MIN
 ) -> tuple[Database, State, bytes]:
     """Opens a database and reads its position and configuration. Raises StoreOpenError.
 
-    A database whose applied index is below `least_index` has lost data. See `Database` for
+    A database whose applied index is below `min_index` has lost data. See `Database` for
     `reserve_bytes`.
     """
-    check_files(path, least_index)
+    check_files(path, min_index)
     database = Database(path, reserve_bytes=reserve_bytes)
     try:
-        return database, *_read(database, least_index)
+        return database, *_read(database, min_index)
     except StoreOpenError:
         database.release()
         raise
 
 
-def check_files(path: Path, least_index: int) -> None:
+def check_files(path: Path, min_index: int) -> None:
     """Rejects a database whose MANIFEST has lost files that contain data. Read-only.
 
     If the end of the MANIFEST is torn or corrupt, opening for writing would make RocksDB delete the
@@ -78,7 +78,7 @@ def check_files(path: Path, least_index: int) -> None:
         return
     database = Database(path, read_only=True)
     try:
-        state, _ = _read(database, least_index)
+        state, _ = _read(database, min_index)
         _check_dense(database, state.head)
     finally:
         database.release()
@@ -93,7 +93,7 @@ def read_state(path: Path) -> tuple[State, bytes]:
         database.release()
 
 
-def _read(database: Database, least_index: int) -> tuple[State, bytes]:
+def _read(database: Database, min_index: int) -> tuple[State, bytes]:
     """Reads the position and configuration; StoreOpenError if unsupported or corrupt."""
     try:
         version = database.get(Table.META, META_FORMAT)
@@ -108,10 +108,10 @@ def _read(database: Database, least_index: int) -> tuple[State, bytes]:
         if row is None or configuration is None:
             raise StoreOpenError(f"the database in {database.path} has lost its metadata")
         state = codec.decode_state(row)
-        if state.index < least_index:
+        if state.index < min_index:
             raise StoreOpenError(
                 f"the database in {database.path} is at log index {state.index}, but index "
-                f"{least_index} was durable before: {REPLACE_MEMBER}"
+                f"{min_index} was durable before: {REPLACE_MEMBER}"
             )
         if state.head.level > feature_levels.FEATURE_LEVEL:
             raise StoreOpenError(f"{database.path}: {feature_levels.outdated(state.head.level)}")

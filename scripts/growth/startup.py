@@ -10,7 +10,7 @@ from statehouse.testing import LocalCluster
 from scripts.growth.processes import memory_mib
 from tests.helpers.waiting import eventually
 
-_SETTLED_S = 1.0
+_SETTLE_S = 1.0
 
 
 class Start(NamedTuple):
@@ -24,13 +24,13 @@ def start(cluster: LocalCluster) -> Start:
     """Start the cluster's first node and leave it running."""
     node = cluster.node(1)
     node.log.unlink(missing_ok=True)
-    began = time.monotonic()
+    started_s = time.monotonic()
     pid = cluster.spawn(1)
     eventually(
         lambda: node.log.exists() and b"now=serving" in node.log.read_bytes(),
         timeout_s=60,
         description="the node to start serving",
     )
-    seconds = time.monotonic() - began
-    time.sleep(_SETTLED_S)
+    seconds = time.monotonic() - started_s
+    time.sleep(_SETTLE_S)
     return Start(seconds, memory_mib(pid))

@@ -18,7 +18,7 @@ _REPEAT_INTERVAL_S: Final = 3600.0
 _log = Log("node")
 
 
-class FaultLog:
+class ProblemLog:
     """Rate-limited warnings about a node's problems.
 
     Args:
@@ -32,15 +32,15 @@ class FaultLog:
         self._clocks_ahead_s = clocks_ahead_s
         self._logged_s: dict[str, float] = {}
 
-    def note(self, status: Status) -> None:
+    def record(self, status: Status) -> None:
         """Log the problems in `status`, unless they were logged recently."""
         now_s = time.monotonic()
-        for fault, fields in self._faults(status):
+        for fault, fields in self._problems(status):
             if now_s >= self._logged_s.get(fault, -math.inf) + _REPEAT_INTERVAL_S:
                 self._logged_s[fault] = now_s
                 _log.warning(fault, **fields)
 
-    def _faults(self, status: Status) -> Iterator[tuple[str, Mapping[str, object]]]:
+    def _problems(self, status: Status) -> Iterator[tuple[str, Mapping[str, object]]]:
         known, actual = known_self(status), self._settings.client_address
         if known and (address := known.client_address) != actual:
             yield "Advertised client address is out of date", {"known": address, "actual": actual}
@@ -49,7 +49,7 @@ class FaultLog:
         if not status.ready:
             return
         voters = [peer for peer in status.members if peer.voter]
-        if full := [peer.name for peer in voters if not peer.has_room]:
+        if full := [peer.name for peer in voters if not peer.has_disk_space]:
             yield f"Low disk space on {', '.join(full)}", {}
         clocks = self._clocks_ahead_s().items()
         if skewed := {name: f"{s:+.0f} s" for name, s in clocks if abs(s) > CLOCK_DIFFERENCE_S_MAX}:
