@@ -57,7 +57,7 @@ async def _read_concurrently(address: str, secrets: dict[str, str], count: int) 
     method = methods(STATE_SERVICE)["Get"]
     credentials = grpc.ssl_channel_credentials(secrets["ca"].encode())
     bearer = (("authorization", f"Bearer {secrets['token']}"),)
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     channels = [
         grpc.aio.secure_channel(address, credentials, options=OWN_CONNECTION) for _ in range(count)
     ]
@@ -71,7 +71,7 @@ async def _read_concurrently(address: str, secrets: dict[str, str], count: int) 
 
     try:
         await asyncio.gather(*map(read, channels))
-        return time.monotonic() - began_s
+        return time.monotonic() - started_s
     finally:
         await asyncio.gather(*[channel.close() for channel in channels])
 

@@ -21,7 +21,7 @@ from statehouse.testing.processes import (
     PEER_PORT_OFFSET,
     Process,
     free_base_port,
-    listens,
+    is_listening,
 )
 
 from statehouse import Statehouse, StatehouseError
@@ -78,7 +78,7 @@ class Node:
             )
 
     def status(self) -> NodeStatus | None:
-        if not listens(self.client_address):
+        if not is_listening(self.client_address):
             return None
         with (
             contextlib.suppress(StatehouseError),
@@ -151,7 +151,7 @@ class Site:
     def wait_acknowledged(self, node: Node) -> None:
         """Wait until a restarted member has acknowledged a new entry to the leader.
 
-        Until then, rolling back its disk loses nothing that was promised.
+        Until then, rolling back its disk loses nothing that it acknowledged.
         """
         started = eventually(
             node.status, timeout_s=SETTLE_TIMEOUT_S, description=f"the status of {node.name}"
@@ -173,13 +173,13 @@ class Site:
 
     def settle(self) -> None:
         """Wait until all running members serve, agree on the membership and have caught up."""
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         goal = 0
         while True:
             problem, goal = self._problem(goal)
             if not problem:
                 return
-            if time.monotonic() > began_s + SETTLE_TIMEOUT_S:
+            if time.monotonic() > started_s + SETTLE_TIMEOUT_S:
                 raise AssertionError(
                     f"{problem}, {SETTLE_TIMEOUT_S:g} s later; see {self.directory}"
                 )

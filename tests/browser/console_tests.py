@@ -393,9 +393,9 @@ def test_console_survives_failover_and_quorum_loss(open_console, fresh_cluster):
         for name, path in paths("walker").items():
             started_s = time.monotonic()
             response = page.goto(path)
-            took_s = time.monotonic() - started_s
+            elapsed_s = time.monotonic() - started_s
             # A page that waited for a leader would take the full 30 s timeout.
-            assert (name, response.status, took_s < 10) == (name, 200, True), took_s
+            assert (name, response.status, elapsed_s < 10) == (name, 200, True), elapsed_s
         assert page.context.request.get("/merge?source=a&target=b", timeout=10_000).status == 503
         page.goto("/key?id=walker&key=tally")
         page.get_by_role("link", name="Write…").click()

@@ -85,7 +85,7 @@ class StaleDataDirectory(Operation):
     def _wait_until_acknowledged(self, cluster: Cluster, node: Node) -> None:
         """Wait until the restarted node has acknowledged an entry that the copy lacks.
 
-        Until then, the rollback loses nothing that was promised and need not be detected.
+        Until then, the rollback loses nothing that it acknowledged and need not be detected.
         """
         last_indexes: list[int] = []
         """The node's last log index at each poll; the first covers its previous run."""

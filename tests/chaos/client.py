@@ -171,7 +171,7 @@ class Client:
                 history.Scan(
                     prefix=_flat(agent, prefix),
                     served_at=results[0].served_at,
-                    rows=tuple(_row(_flat(agent, item.key), item) for item in results),
+                    rows=tuple(_row(_flat(agent, record.key), record) for record in results),
                     **self._times(called_at_ns, history.OK),
                 )
             )
@@ -189,7 +189,7 @@ class Client:
                     after=after,
                     stale=True,
                     served_at=results[-1].commit_ts,
-                    events=tuple(event_of(item) for item in results),
+                    events=tuple(event_of(result) for result in results),
                     **self._times(called_at_ns, history.OK),
                 )
             )
@@ -258,7 +258,7 @@ class Client:
         times = self._times(called_at_ns, history.FAILED if results is None else history.OK)
         fields: dict[str, Any] = {"keys": tuple(keys), "at": at, "stale": stale}
         if results is not None:
-            rows = tuple(_row(key, item) for key, item in zip(keys, results, strict=True))
+            rows = tuple(_row(key, record) for key, record in zip(keys, results, strict=True))
             fields |= {"served_at": results[0].served_at, "rows": rows}
             if not stale:
                 self._seen_ts = max(self._seen_ts, results[0].served_at)
@@ -319,9 +319,9 @@ def event_of(event: ReplayEvent) -> history.Event:
 
 
 def _written(operations: Iterable[Any]) -> Iterable[history.Written]:
-    for item in operations:
-        value = None if item.deleted else text_of(item.value)
-        yield history.Written(_flat(item.agent_id, item.key), item.version, value)
+    for operation in operations:
+        value = None if operation.deleted else text_of(operation.value)
+        yield history.Written(_flat(operation.agent_id, operation.key), operation.version, value)
 
 
 def _us(event: ReplayEvent) -> int:

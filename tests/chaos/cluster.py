@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from statehouse.models.cluster import NodeStatus
-from statehouse.testing.processes import listens
+from statehouse.testing.processes import is_listening
 
 from statehouse import Statehouse, StatehouseError
 from tests.chaos.network import CLIENT_PORT, PEER_PORT, Network, address, namespace_command
@@ -240,7 +240,7 @@ class Cluster:
 
     def status(self, node: Node) -> NodeStatus | None:
         """Return the node's status, or None if it does not respond."""
-        if not node.runs or node.paused or not listens(node.client_address):
+        if not node.runs or node.paused or not is_listening(node.client_address):
             return None
         with Statehouse(node.client_address, timeout=STATUS_TIMEOUT_S) as client:
             try:

@@ -80,9 +80,9 @@ class Nemesis:
         On a slow machine the run may take up to twice as long. Raises StateNotReachedError if the
         cluster does not recover from a fault.
         """
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         for fault in schedule(self._seed, self._kinds):
-            elapsed_s = time.monotonic() - began_s
+            elapsed_s = time.monotonic() - started_s
             done = self._progress.refresh().operations
             enough = len(self.injected) >= faults_min and done >= operations_min
             if elapsed_s > lasts_s * (1 if enough else TIME_EXTENSION_FACTOR):
@@ -104,9 +104,9 @@ class Nemesis:
 
     def wait_recovered(self) -> float:
         """Wait until a write succeeds and all nodes serve; return the seconds until the write."""
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         self._cluster.wait_until(self._write, "no write succeeded", WRITES_AGAIN_WITHIN_S)
-        writes_again_s = time.monotonic() - began_s
+        writes_again_s = time.monotonic() - started_s
         self._cluster.wait_until(
             self._cluster.serving, "not every node served", SERVES_AGAIN_WITHIN_S
         )
@@ -114,7 +114,7 @@ class Nemesis:
 
     def _inject(self, fault: Fault) -> None:
         cluster = self._cluster
-        began_ns, from_s = now_ns(), self._now_s()
+        started_ns, from_s = now_ns(), self._now_s()
         self._log_event(fault.kind, "injecting")
         target = fault.inject(cluster)
         if not target:
@@ -131,7 +131,9 @@ class Nemesis:
         time.sleep(QUIET_S)
         self.wait_busy(verdict.ACKNOWLEDGED_BETWEEN_FAULTS_MIN)
         self.injected.append(
-            InjectedFault(fault.kind, target, from_s, healed_s, writes_again_s, began_ns, now_ns())
+            InjectedFault(
+                fault.kind, target, from_s, healed_s, writes_again_s, started_ns, now_ns()
+            )
         )
 
     def _write(self) -> bool:

@@ -34,10 +34,12 @@ class Network:
         """Create a node's namespace and attach it to the bridge. Idempotent."""
         if number in self._nodes:
             return
-        name, plug = namespace(number), f"plug{number}"
+        name, interface = namespace(number), f"plug{number}"
         command("ip", "netns", "add", name)
-        command("ip", "link", "add", plug, "type", "veth", "peer", "name", "eth0", "netns", name)
-        command("ip", "link", "set", plug, "master", _BRIDGE, "up")
+        command(
+            "ip", "link", "add", interface, "type", "veth", "peer", "name", "eth0", "netns", name
+        )
+        command("ip", "link", "set", interface, "master", _BRIDGE, "up")
         command("ip", "-n", name, "address", "add", f"{address(number)}/24", "dev", "eth0")
         for device in ("lo", "eth0"):
             command("ip", "-n", name, "link", "set", device, "up")

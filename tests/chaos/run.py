@@ -69,7 +69,7 @@ def run(arguments: argparse.Namespace) -> verdict.Verdict:
     nemesis = Nemesis(cluster, arguments.seed, tuple(arguments.only), directory)
     problems: list[str] = []
     logs: verdict.Logs = {}
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     try:
         for node in cluster.members:
             cluster.start(node)
@@ -88,7 +88,7 @@ def run(arguments: argparse.Namespace) -> verdict.Verdict:
     finally:
         cluster.end()
         nemesis.close()
-    lasted_s = time.monotonic() - began_s
+    lasted_s = time.monotonic() - started_s
     problems += cluster.violations
     return verdict.evaluate(directory, nemesis.injected, logs, problems, lasted_s)
 

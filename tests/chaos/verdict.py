@@ -61,17 +61,17 @@ def evaluate(
 ) -> Verdict:
     """Check the recorded histories and the nodes' logs."""
     operations = history.read_history(sorted(directory.glob("history-*.jsonl")))
-    operations.sort(key=lambda item: item.called_at_ns)
+    operations.sort(key=lambda operation: operation.called_at_ns)
     events = next(iter(logs.values()), [])
     violations = [*problems, *_client_errors(directory)]
     verdict = Verdict(
         operations=len(operations),
         faults=len(injected),
-        faults_by_kind=dict(Counter(item.kind for item in injected)),
+        faults_by_kind=dict(Counter(fault.kind for fault in injected)),
         events=len(events),
         lasted_s=round(lasted_s, 1),
         longest_silence_s=_longest_silence_s(operations),
-        writes_again_s=sorted(round(item.writes_again_s, 2) for item in injected),
+        writes_again_s=sorted(round(fault.writes_again_s, 2) for fault in injected),
         violations=violations,
     )
     if logs:
@@ -79,7 +79,7 @@ def evaluate(
         verdict.operations_by_kind = dict(report.counts)
         violations += _first_of_each_rule(report.violations)
         violations += [f"undecided: key {key}" for key in report.undecided]
-        violations += [str(item) for item in check.check_replicas(logs)]
+        violations += [str(violation) for violation in check.check_replicas(logs)]
     violations += _insufficient_coverage(operations, injected)
     return verdict
 
@@ -93,10 +93,10 @@ def read_log(address: str) -> list[history.Event]:
 def _first_of_each_rule(violations: Sequence[Violation]) -> Iterator[str]:
     """Limit the output, because a broken rule is usually violated many times."""
     reported: Counter[str] = Counter()
-    for item in violations:
-        reported[item.rule] += 1
-        if reported[item.rule] <= VIOLATIONS_SHOWN_PER_RULE:
-            yield str(item)
+    for violation in violations:
+        reported[violation.rule] += 1
+        if reported[violation.rule] <= VIOLATIONS_SHOWN_PER_RULE:
+            yield str(violation)
 
 
 def broken_chain(name: str, data: Path) -> list[str]:
@@ -110,9 +110,9 @@ def broken_chain(name: str, data: Path) -> list[str]:
 
 def _longest_silence_s(operations: Sequence[history.Operation]) -> float:
     acknowledged = sorted(
-        item.returned_at_ns or 0
-        for item in operations
-        if isinstance(item, history.Commit) and item.outcome == history.OK
+        operation.returned_at_ns or 0
+        for operation in operations
+        if isinstance(operation, history.Commit) and operation.outcome == history.OK
     )
     gaps = (later - earlier for earlier, later in pairwise(acknowledged))
     return round(max(gaps, default=0) / 1e9, 2)
@@ -130,7 +130,9 @@ def _insufficient_coverage(
     if not injected:
         yield "insufficient coverage: no fault"
         return
-    returned = sorted(item.returned_at_ns or 0 for item in operations if item.outcome == history.OK)
+    returned = sorted(
+        operation.returned_at_ns or 0 for operation in operations if operation.outcome == history.OK
+    )
     for item in injected:
         count = sum(item.began_ns <= at_ns <= item.ended_ns for at_ns in returned)
         if count < ACKNOWLEDGED_BETWEEN_FAULTS_MIN:

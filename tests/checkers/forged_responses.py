@@ -126,7 +126,7 @@ def wrong_commit_ts_of_row(rng: random.Random, run: RecordedRun) -> RecordedRun 
 
 
 def _with_row(op: Get, row: Row) -> Get:
-    rows = tuple(row if item.key == row.key else item for item in op.rows)
+    rows = tuple(row if other.key == row.key else other for other in op.rows)
     return replace(op, rows=rows)
 
 
@@ -167,7 +167,7 @@ def torn_transaction(rng: random.Random, run: RecordedRun) -> RecordedRun | None
     candidates = []
     for op in gets_of(run):
         for row in op.rows:
-            others = [item for item in op.rows if item.commit_ts == row.commit_ts]
+            others = [other for other in op.rows if other.commit_ts == row.commit_ts]
             if row.commit_ts and len(others) > 1:
                 candidates.append((op, store.get(row.key, row.commit_ts - 1)))
     choice = pick(rng, candidates)
@@ -235,7 +235,9 @@ def _shifted_versions(run: RecordedRun, key: str, commit_ts: int) -> RecordedRun
     def of_event(event: Event) -> Event:
         if event.commit_ts < commit_ts:
             return event
-        writes = (replace(item, version=item.version + (item.key == key)) for item in event.writes)
+        writes = (
+            replace(write, version=write.version + (write.key == key)) for write in event.writes
+        )
         return replace(event, writes=tuple(writes))
 
     def of_operation(op: Operation) -> Operation:
@@ -283,7 +285,7 @@ def clock_goes_back(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     events = list(run.events)
     events[index] = replace(events[index], committed_at_us=us)
     history = [
-        replace(op, events=tuple(replace(item, committed_at_us=0) for item in op.events))
+        replace(op, events=tuple(replace(event, committed_at_us=0) for event in op.events))
         if isinstance(op, Replay)
         else op
         for op in run.history

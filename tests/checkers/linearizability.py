@@ -251,11 +251,11 @@ def search(steps: Sequence[Step], configurations_max: int, deadline_s: float) ->
     visited = {start}
     stack = [start]
     furthest: Step | None = None
-    for tried in itertools.count():
+    for iteration in itertools.count():
         if not stack:
             break
         if len(visited) > configurations_max or (
-            tried % 256 == 0 and time.monotonic() > deadline_s
+            iteration % 256 == 0 and time.monotonic() > deadline_s
         ):
             raise Undecided
         configuration = stack.pop()

@@ -28,7 +28,7 @@ def forged(name, count):
             runs.append((seed, bad))
             if len(runs) == count:
                 return runs
-    raise AssertionError(f"{len(runs)} of {count} runs offered {name} a victim")
+    raise AssertionError(f"{len(runs)} of {count} runs had a victim for {name}")
 
 
 def test_good_histories_are_accepted_by_both():
@@ -51,7 +51,7 @@ def test_the_order_checker_rejects_every_kind(name):
     assert ORDER in FORGERIES[name].seen_by
     for seed, bad in forged(name, -(-BAD // len(FORGERIES))):
         validate(bad.history)
-        assert order.check(*bad), f"{name}, seed {seed}: not seen"
+        assert order.check(*bad), f"{name}, seed {seed}: not detected"
 
 
 @pytest.mark.parametrize("name", VISIBLE_TO_BOTH)
@@ -59,7 +59,7 @@ def test_linearizability_checker_rejects_client_visible_anomalies(name):
     for seed, (history, events) in forged(name, -(-BAD // len(VISIBLE_TO_BOTH))):
         resolved = linearizability.resolve(history, events)
         result = linearizability.check(resolved)
-        assert result.violations, f"{name}, seed {seed}: not seen"
+        assert result.violations, f"{name}, seed {seed}: not detected"
         assert not result.undecided
 
 

@@ -188,12 +188,12 @@ def test_rejection_requires_a_conflict_during_the_call():
 
 
 def test_scan_also_observes_the_keys_it_omits():
-    two = [put(0, 1, "a/x=1"), put(0, 1, "b/x=1")]
-    assert is_linearizable(*two, scan(2, 3, "a/", Row("a/x", 1, "1")))
-    assert is_linearizable(*two, scan(2, 3, "", Row("a/x", 1, "1"), Row("b/x", 1, "1")))
-    assert not is_linearizable(*two, scan(2, 3, "a/"))
-    assert not is_linearizable(*two, scan(2, 3, "", Row("a/x", 1, "1")))
-    assert is_linearizable(*two, put(2, 3, "a/x"), scan(4, 5, "a/"))
+    commits = [put(0, 1, "a/x=1"), put(0, 1, "b/x=1")]
+    assert is_linearizable(*commits, scan(2, 3, "a/", Row("a/x", 1, "1")))
+    assert is_linearizable(*commits, scan(2, 3, "", Row("a/x", 1, "1"), Row("b/x", 1, "1")))
+    assert not is_linearizable(*commits, scan(2, 3, "a/"))
+    assert not is_linearizable(*commits, scan(2, 3, "", Row("a/x", 1, "1")))
+    assert is_linearizable(*commits, put(2, 3, "a/x"), scan(4, 5, "a/"))
 
 
 def test_stale_historical_and_failed_reads_are_ignored():
@@ -231,19 +231,21 @@ def test_search_finds_the_shortest_non_linearizable_prefix():
         if failed is None:
             continue
         violations += 1
-        cut = failed.returned_at_ns
-        assert not by_brute_force(until(steps, cut, inclusive=True)), f"seed {seed}"
-        assert by_brute_force(until(steps, cut, inclusive=False)), f"seed {seed}"
+        cutoff_ns = failed.returned_at_ns
+        assert not by_brute_force(until(steps, cutoff_ns, inclusive=True)), f"seed {seed}"
+        assert by_brute_force(until(steps, cutoff_ns, inclusive=False)), f"seed {seed}"
     assert violations >= 50
 
 
-def until(steps, cut, *, inclusive):
-    """Return the steps called up to `cut`; writes that return later become unknown."""
+def until(steps, cutoff_ns, *, inclusive):
+    """Return the steps called up to `cutoff_ns`; writes that return later become unknown."""
     prefix = []
     for step in steps:
-        if step.called_at_ns <= cut:
-            ended = step.returned_at_ns <= cut if inclusive else step.returned_at_ns < cut
-            if ended:
+        if step.called_at_ns <= cutoff_ns:
+            has_returned = (
+                step.returned_at_ns <= cutoff_ns if inclusive else step.returned_at_ns < cutoff_ns
+            )
+            if has_returned:
                 prefix.append(step)
             elif step.written:
                 prefix.append(step._replace(returned_at_ns=NEVER))

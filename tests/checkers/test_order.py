@@ -49,7 +49,7 @@ def test_each_rule_detects_something_that_no_other_does(rule):
             violations = order.check(*bad)
             assert {violation.rule for violation in violations} == {rule.__name__}
             return
-    raise AssertionError(f"without {rule.__name__} every {FORGERY_BY_RULE[rule]} is still seen")
+    raise AssertionError(f"without {rule.__name__} every {FORGERY_BY_RULE[rule]} is still detected")
 
 
 # -- Handwritten histories
@@ -231,10 +231,12 @@ def test_unrecorded_versions_are_not_checked():
 
 def test_stale_read_does_not_reset_the_sessions_position():
     second = replace(COMMITS[1], returned_at_ns=20)
-    behind = replace(get(20, 20, 1, Row("a/x", 1, "1", 1), stale=True), client="c1")
+    stale_read = replace(get(20, 20, 1, Row("a/x", 1, "1", 1), stale=True), client="c1")
     last = replace(get(20, 20, 1, Row("a/x", 1, "1", 1)), client="c1")
-    assert violated_rules(history=[COMMITS[0], second, behind, COMMITS[2]]) == []
-    assert violated_rules(history=[COMMITS[0], second, behind, last, COMMITS[2]]) == ["sessions"]
+    assert violated_rules(history=[COMMITS[0], second, stale_read, COMMITS[2]]) == []
+    assert violated_rules(history=[COMMITS[0], second, stale_read, last, COMMITS[2]]) == [
+        "sessions"
+    ]
 
 
 def test_lost_commit_is_reported():

@@ -367,8 +367,8 @@ def replay_returns_every_transaction_in_order(node):
     assert [event.commit_ts for event in events] == [first, second]
     assert len({event.txn_id for event in events}) == 2
     assert all(event.txn_id for event in events)
-    output = [[(op.key, op.value, op.version) for op in event.operations] for event in events]
-    assert output == [[("b", {"n": 1}, 1), ("a", {"n": 2}, 1), ("b", {}, 2)], [("a", None, 2)]]
+    operations = [[(op.key, op.value, op.version) for op in event.operations] for event in events]
+    assert operations == [[("b", {"n": 1}, 1), ("a", {"n": 2}, 1), ("b", {}, 2)], [("a", None, 2)]]
 
 
 @check

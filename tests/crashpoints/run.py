@@ -59,8 +59,8 @@ def run(directory: Path, seed: int, points: int | None) -> Outcome:
 
 
 def _shares(points: int) -> tuple[int, int, int]:
-    repeated_share = three_share = points * 3 // 10
-    return points - repeated_share - three_share, repeated_share, three_share
+    repeated_share = three_node_share = points * 3 // 10
+    return points - repeated_share - three_node_share, repeated_share, three_node_share
 
 
 def _add(outcome: Outcome, role: str, results: SeriesResult) -> None:

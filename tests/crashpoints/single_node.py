@@ -13,7 +13,7 @@ import sys
 import time
 from pathlib import Path
 
-from statehouse.testing.processes import free_base_port, listens
+from statehouse.testing.processes import free_base_port, is_listening
 
 from statehouse import Statehouse, StatehouseError
 from tests.crashpoints.points import Point, SeriesResult, count_calls, count_options, kill_options
@@ -21,8 +21,8 @@ from tests.crashpoints.workload import Workload, check_disk
 
 TRANSACTIONS = 40
 FIRST_CRASH = Point("sendmsg", 20)
-END_TIMEOUT_S = 90.0
-LEAD_TIMEOUT_S = 90.0
+EXIT_TIMEOUT_S = 90.0
+ELECTION_TIMEOUT_S = 90.0
 STATUS_TIMEOUT_S = 3.0
 POLL_INTERVAL_S = 0.02
 
@@ -46,7 +46,7 @@ class SingleNode:
                 self.workload.run(self._address, TRANSACTIONS, lambda: process.poll() is None)
             if process.poll() is None:
                 process.send_signal(signal.SIGTERM)
-            code = process.wait(END_TIMEOUT_S)
+            code = process.wait(EXIT_TIMEOUT_S)
         if code not in (0, -signal.SIGKILL):
             raise RuntimeError(f"the node exited with code {code}: see {self._directory / 'log'}")
         return code == 0
@@ -60,19 +60,19 @@ class SingleNode:
 
     def recover_and_check(self) -> tuple[float, list[str]]:
         """Restart the node after a crash; return its recovery time and any violations."""
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         with self._start([]) as process:
             if not self._wait_for_leadership(process):
                 process.kill()
                 return 0.0, [f"the node did not recover: see {self._directory / 'log'}"]
-            reopened_s = time.monotonic() - began_s
+            reopened_s = time.monotonic() - started_s
             # A new commit settles the unknown ones: it must be ordered after all of them.
             self.workload.run(self._address, 1, lambda: True)
             violations = self.workload.evaluate(self._address)
             process.send_signal(signal.SIGTERM)
-            if process.wait(END_TIMEOUT_S) != 0:
+            if process.wait(EXIT_TIMEOUT_S) != 0:
                 violations.append(f"the reopened node did not stop: see {self._directory / 'log'}")
-        last = max(getattr(item, "commit_ts", 0) for item in self.workload.history)
+        last = max(getattr(operation, "commit_ts", 0) for operation in self.workload.history)
         return reopened_s, violations + check_disk(self._data, last)
 
     def _start(self, wrapper: list[str]) -> subprocess.Popen[bytes]:
@@ -87,9 +87,9 @@ class SingleNode:
 
     def _wait_for_leadership(self, process: subprocess.Popen[bytes]) -> bool:
         """Wait until the node is the leader; return False if it exits or times out."""
-        deadline = time.monotonic() + LEAD_TIMEOUT_S
+        deadline = time.monotonic() + ELECTION_TIMEOUT_S
         while process.poll() is None and time.monotonic() < deadline:
-            if listens(self._address):
+            if is_listening(self._address):
                 with (
                     contextlib.suppress(StatehouseError),
                     Statehouse(self._address, timeout=STATUS_TIMEOUT_S) as client,
@@ -108,7 +108,7 @@ def crash_fresh_node(directory: Path, points: list[Point]) -> SeriesResult:
         _crash_at(node, point, results)
         reopened_s, violations = node.recover_and_check()
         results.reopened_s.append(reopened_s)
-        results.violations += [f"fresh node, {point}: {item}" for item in violations]
+        results.violations += [f"fresh node, {point}: {violation}" for violation in violations]
     return results
 
 
@@ -123,7 +123,7 @@ def crash_repeatedly(directory: Path, points: list[Point]) -> SeriesResult:
             reopened_s, violations = node.recover_and_check()
             results.reopened_s.append(reopened_s)
             results.violations += [
-                f"repeated crashes, {point} or before: {item}" for item in violations
+                f"repeated crashes, {point} or before: {violation}" for violation in violations
             ]
     return results
 

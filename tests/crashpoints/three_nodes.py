@@ -15,7 +15,7 @@ from tests.helpers.waiting import eventually
 
 TRANSACTIONS = 30
 COMMIT_TIMEOUT_S = 8.0
-SERVES_TIMEOUT_S = 60.0
+SERVING_TIMEOUT_S = 60.0
 
 SERVING_CALLS = {"fdatasync": 12, "pwrite64": 12, "write": 30, "sendmsg": 20}
 """The calls that a serving node makes, with a lower bound on their count per workload run."""
@@ -33,9 +33,11 @@ def crash_one_of_three(directory: Path, points: Sequence[Point]) -> SeriesResult
         results.violations += _check_nodes(cluster, workload)
     finally:
         cluster.stop()
-    last = max(getattr(item, "commit_ts", 0) for item in workload.history)
+    last = max(getattr(operation, "commit_ts", 0) for operation in workload.history)
     for node in cluster.nodes:
-        results.violations += [f"{node.name}: {item}" for item in check_disk(node.data, last)]
+        results.violations += [
+            f"{node.name}: {violation}" for violation in check_disk(node.data, last)
+        ]
     return results
 
 
@@ -47,7 +49,7 @@ def _crash(
     *,
     at_leader: bool,
 ) -> None:
-    leader = eventually(cluster.leader, timeout_s=SERVES_TIMEOUT_S, description="a leader") or 0
+    leader = eventually(cluster.leader, timeout_s=SERVING_TIMEOUT_S, description="a leader") or 0
     number = leader if at_leader else leader % cluster.size + 1
     node = cluster.node(number)
     tracer = _attach(node.pid(), point)
@@ -59,12 +61,14 @@ def _crash(
         results.missed.append(description)
         cluster.kill(number)
     tracer.wait()
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     # The remaining two nodes must keep committing.
     workload.run(cluster.endpoints, 3, lambda: True)
     cluster.spawn(number)
-    cluster.wait(lambda reports: all(item.serving for item in reports), timeout=SERVES_TIMEOUT_S)
-    results.reopened_s.append(time.monotonic() - began_s)
+    cluster.wait(
+        lambda reports: all(report.serving for report in reports), timeout=SERVING_TIMEOUT_S
+    )
+    results.reopened_s.append(time.monotonic() - started_s)
 
 
 def _check_nodes(cluster: LocalCluster, workload: Workload) -> list[str]:
@@ -72,17 +76,19 @@ def _check_nodes(cluster: LocalCluster, workload: Workload) -> list[str]:
 
     def heads() -> set[object]:
         statuses = [report.status for report in cluster.reports()]
-        return {None if item is None else (item.commit_ts, item.chain_head) for item in statuses}
+        return {
+            None if status is None else (status.commit_ts, status.chain_head) for status in statuses
+        }
 
     eventually(
         lambda: len(heads()) == 1 and None not in heads(),
-        timeout_s=SERVES_TIMEOUT_S,
+        timeout_s=SERVING_TIMEOUT_S,
         description="one chain head on all nodes",
     )
     return [
-        f"{node.name}: {item}"
+        f"{node.name}: {violation}"
         for node in cluster.nodes
-        for item in workload.evaluate(node.client_address)
+        for violation in workload.evaluate(node.client_address)
     ]
 
 

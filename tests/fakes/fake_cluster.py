@@ -209,7 +209,7 @@ class FakeNode:
         if leader is None:
             raise Rejection(common.REASON_NO_LEADER, "no leader is known")
         hint = common.LeaderHint(name=leader.name, address=leader.address, term=self.owner.term)
-        raise Rejection(common.REASON_NOT_LEADER, f"{self.name} does not lead", leader=hint)
+        raise Rejection(common.REASON_NOT_LEADER, f"{self.name} is not the leader", leader=hint)
 
     def _point(self, request):
         at = self.owner.state.point(request)
@@ -239,7 +239,7 @@ class FakeNode:
         toy = self.owner.state
         if len(request.keys) > self.owner.get_many_keys_max:
             limit = common.LimitExceeded(name="message_bytes_max", maximum=1, actual=2)
-            raise Rejection(common.REASON_TOO_LARGE, "ask for fewer", limit=limit)
+            raise Rejection(common.REASON_TOO_LARGE, "request fewer keys", limit=limit)
         at = self._point(request)
         records = [toy.record(request.namespace, request.agent_id, key, at) for key in request.keys]
         return state.GetManyResponse(records=records, served_at=at)

@@ -125,7 +125,9 @@ class Pydantic(Driver):
 
     async def read(self):
         conversation = await self.store().load("c")
-        return [item.parts[0].content for item in conversation.messages] if conversation else []
+        return (
+            [message.parts[0].content for message in conversation.messages] if conversation else []
+        )
 
     async def delete(self):
         await self.store().delete("c")

@@ -244,7 +244,7 @@ def test_interrupted_import_resumes(statehouse, tmp_path, monkeypatch):
     def breaking(*arguments):
         calls.append(arguments)
         if len(calls) > 5:
-            raise UnavailableError("no node answers")
+            raise UnavailableError("no node responds")
         return put(*arguments)
 
     with monkeypatch.context() as patch:
@@ -327,7 +327,7 @@ def test_openai_sessions_are_imported_unless_they_conflict(statehouse, tmp_path)
     assert run(file) == (0, "300 items imported, 1203 already present\n")
     assert asyncio.run(in_statehouse("ada")) == items
     assert asyncio.run(in_statehouse("bob")) == [*items[:3], items[7]]
-    asyncio.run(write("bob", items[4:5]))  # And in Statehouse.
+    asyncio.run(write("bob", items[4:5]))  # Continues in Statehouse.
     code, output = run(file)
     assert code == 1
     assert "session bob: Statehouse already has different items" in output

@@ -35,7 +35,7 @@ def saver(url, namespace):
 
 
 class Steps:
-    """Puts one checkpoint after the other."""
+    """Writes checkpoints in sequence."""
 
     def __init__(self, saver):
         self.saver = saver

@@ -210,7 +210,7 @@ class Thread(MemoryAdapter):
                 _, key, row = states[record.seq]
                 rows.write([(key, row[: codec.RECORD_HEADER_BYTES] + value)])
                 return
-            # After all others, as part of the last commit.
+            # Insert it after all others, as part of the last commit.
             (commit_ts, number), _, row = states[-1]
             (_, before), _, newest = rows.versions(NEWEST)[-1]
             header, salt_end = row[: codec.RECORD_HEADER_BYTES], newest.index(b'"', VALUE_AT)

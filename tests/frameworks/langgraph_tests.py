@@ -176,10 +176,10 @@ def test_retention_trims_only_old_checkpoints(tmp_path, monkeypatch):
             while (await client.preview_retention(versions=1)).versions:
                 await asyncio.sleep(0.05)
             assert (await app.aget_state(THREAD)).values["log"] == log
-            left = [state async for state in app.aget_state_history(THREAD)]
-            assert 0 < len(left) < len(before)
-            assert [state.values["log"] for state in left] == [
-                state.values["log"] for state in before[: len(left)]
+            remaining = [state async for state in app.aget_state_history(THREAD)]
+            assert 0 < len(remaining) < len(before)
+            assert [state.values["log"] for state in remaining] == [
+                state.values["log"] for state in before[: len(remaining)]
             ]
             with pytest.raises(LostValueError, match="erased or trimmed"):
                 await app.aget_state(before[-1].config)
@@ -308,7 +308,7 @@ def history(app):
 
 
 def test_transcripts_match_the_in_memory_saver(saver):
-    """Turns, edits, removals and branches from older checkpoints; the whole history is equal."""
+    """Both savers have the same history after messages, edits, removals and branches."""
     ours, theirs = chat(saver), chat(InMemorySaver())
     chance = random.Random(7)
     for step in range(15):

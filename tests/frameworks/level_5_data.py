@@ -76,7 +76,7 @@ class LangGraphSaver(Integration):
 
     async def read(self):
         async with self.graph() as graph:
-            checkpoints = [item.config async for item in graph.checkpointer.alist(None)]
+            checkpoints = [checkpoint.config async for checkpoint in graph.checkpointer.alist(None)]
             return {"listed": sorted(c["configurable"]["thread_id"] for c in checkpoints)} | {
                 name: [
                     {

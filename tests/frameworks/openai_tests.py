@@ -117,20 +117,23 @@ class Compactor:
     async def compact(self, **_):
         if self._before_response:
             await self._before_response()
-        output = [{"role": "user", "content": text} for text in ("before", "now")]
-        return SimpleNamespace(output=output, usage=None)
+        items = [{"role": "user", "content": text} for text in ("before", "now")]
+        return SimpleNamespace(output=items, usage=None)
 
 
 async def compacted(session, client, *, by_hand):
     """Have the SDK compact the session, manually or after a run, and return its items."""
-    around = OpenAIResponsesCompactionSession(
+    compacting = OpenAIResponsesCompactionSession(
         session.session_id, session, client=client, should_trigger_compaction=lambda _: True
     )
     if by_hand:
-        await around.run_compaction({"force": True, "compaction_mode": "input"})
+        await compacting.run_compaction({"force": True, "compaction_mode": "input"})
     else:
-        scout, quietly = Agent(name="Scout", model=OpenAIModel()), RunConfig(tracing_disabled=True)
-        await Runner.run(scout, "How far?", session=around, run_config=quietly)
+        scout, run_config = (
+            Agent(name="Scout", model=OpenAIModel()),
+            RunConfig(tracing_disabled=True),
+        )
+        await Runner.run(scout, "How far?", session=compacting, run_config=run_config)
     return [item["content"] for item in await session.get_items()]
 
 

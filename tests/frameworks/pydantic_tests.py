@@ -140,8 +140,8 @@ def stored_questions(statehouse):
     return [number for number in range(5) if f"question {number}" in stored]
 
 
-@pytest.mark.parametrize(("first", "left"), [("a", [0, 3]), ("b", [0, 1, 2])])
-async def test_erase_on_delete_keeps_exactly_the_shared_messages(statehouse, first, left):
+@pytest.mark.parametrize(("first", "remaining"), [("a", [0, 3]), ("b", [0, 1, 2])])
+async def test_erase_on_delete_keeps_exactly_the_shared_messages(statehouse, first, remaining):
     async with AsyncStatehouse() as client:
         store = StatehouseConversationStore(client, erase_on_delete=True)
         await store.save(Conversation(conversation_id="a", messages=[*turn(0), *turn(1)]))
@@ -151,7 +151,7 @@ async def test_erase_on_delete_keeps_exactly_the_shared_messages(statehouse, fir
         other = "b" if first == "a" else "a"
         messages = (await store.load(other)).messages
         await store.delete(first)
-        assert stored_questions(statehouse) == left
+        assert stored_questions(statehouse) == remaining
         assert (await store.load(other)).messages == messages
         await store.delete(other)
         assert stored_questions(statehouse) == []

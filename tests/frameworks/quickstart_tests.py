@@ -25,7 +25,7 @@ def test_agent_resumes_after_sigkill_at_any_step(name, start, expected_replies, 
 
 
 @pytest.mark.parametrize("name", QUICKSTARTS)
-def test_an_agent_does_not_notice_a_killed_leader(name, start, expected_replies, cluster):
+def test_an_agent_is_unaffected_by_a_killed_leader(name, start, expected_replies, cluster):
     for step in range(1, STEPS_MIN + 1):
         result = start(name, cluster.endpoints, f"test-{uuid4()}", step, cluster.directory)
         assert result == (0, expected_replies[name]), step

@@ -349,7 +349,7 @@ def test_a_tool_is_not_called_again_for_another_context(statehouse):
     @langchain_core.tools.tool
     @tool
     def pay(sum: int, runtime: ToolRuntime, config: RunnableConfig) -> str:
-        """Pays."""
+        """Pay an amount."""
         called.append(runtime.tool_call_id)
         return f"paid {sum}"
 
@@ -415,7 +415,7 @@ def reader(statehouse_server, tmp_path, monkeypatch):
     return read
 
 
-def listens(port):
+def is_listening(port):
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
@@ -434,7 +434,7 @@ def test_the_tutorial_works_as_shown(reader, tmp_path):
     (tmp_path / "model_here.py").write_text(files["model.py"].replace("8123", port))
     with subprocess.Popen([sys.executable, "model_here.py"], cwd=tmp_path) as model:
         try:
-            eventually(lambda: listens(int(port)))
+            eventually(lambda: is_listening(int(port)))
             assert reader(page, f"http://127.0.0.1:{port}") == 5
         finally:
             model.kill()

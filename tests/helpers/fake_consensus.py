@@ -110,7 +110,7 @@ class FakeConsensus:
 
     def add_member(self, peer_address, progress):
         if peer_address.endswith(":9"):
-            raise MembershipRejectedError(f"no node answers at {peer_address}")
+            raise MembershipRejectedError(f"no node responds at {peer_address}")
         for phase in ("preparing", "snapshot", "catching up", "voting"):
             progress(AddProgress(phase, 1, 2, 3, self.other))
         return self.other

@@ -101,8 +101,8 @@ def run(
         if not snippet.runs or snippet.not_run:
             continue
         code = snippet.code
-        for placeholder, actual in replacements.items():
-            code = code.replace(placeholder, actual)
+        for placeholder, replacement in replacements.items():
+            code = code.replace(placeholder, replacement)
         if snippet.language == "python":
             _run_python(snippet, code, namespace)
         elif snippet.language == "console":

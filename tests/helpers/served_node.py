@@ -125,7 +125,7 @@ class ServedNode:
             "Commit",
             op_id={"client_id": CLIENT, "sequence": sequence},
             operations=[
-                item if isinstance(item, dict) else operation(*item) for item in operations
+                spec if isinstance(spec, dict) else operation(*spec) for spec in operations
             ],
             **fields,
         )

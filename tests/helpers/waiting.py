@@ -24,11 +24,11 @@ def eventually(
     A failed assertion or an UnavailableError inside `condition` means "not yet". Any other
     exception propagates.
     """
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     while True:
         # Read the clock first, so that the last attempt starts after the deadline even if this
         # process stalls.
-        waited_s = time.monotonic() - began_s
+        waited_s = time.monotonic() - started_s
         last: object
         try:
             value = condition()

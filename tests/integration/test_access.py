@@ -1,4 +1,4 @@
-"""Role-based access control is enforced on every node, and changes take effect when promised."""
+"""Role-based access control is enforced on every node, and changes take effect as documented."""
 
 from __future__ import annotations
 
@@ -149,9 +149,9 @@ def test_data_of_other_users_is_hidden(secure):
         assert clerk.list_namespaces() == ["default"]
         (event,) = clerk.replay("bill-2", with_reads=True)
         assert event.reads == ()
-        explained = str(clerk.explain("bill-2", "from").to_dict())
-        assert "bob" not in explained
-        assert "'hidden'" in explained
+        text = str(clerk.explain("bill-2", "from").to_dict())
+        assert "bob" not in text
+        assert "'hidden'" in text
 
 
 def test_merge_carries_over_only_existing_merge_labels(secure):
@@ -220,9 +220,9 @@ def commit_latencies_s(client, count):
     """Return the latency of each of `count` commits."""
     latencies_s = []
     for number in range(count):
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         client.put("bill-9", "k", number)
-        latencies_s.append(time.monotonic() - began_s)
+        latencies_s.append(time.monotonic() - started_s)
     return latencies_s
 
 
@@ -249,8 +249,8 @@ def test_quota_throttles_only_its_user(secure):
             assert 0 < error.retry_after_s <= 0.6
 
             def rejected_watcher():
-                with closing(throttled.replay("bill-9", follow=True)) as followed:
-                    next(followed)
+                with closing(throttled.replay("bill-9", follow=True)) as stream:
+                    next(stream)
                     try:
                         next(short_timeout.replay("bill-9", follow=True))
                     except OverloadedError as error:
@@ -304,7 +304,7 @@ def test_all_authentication_failures_look_the_same(secure):
 
 
 @pytest.mark.parametrize("name", ["Commit", "Scan"])
-def test_nobody_waits_for_the_request_of_a_outsider(secure, name):
+def test_unauthenticated_request_is_rejected_before_its_body_arrives(secure, name):
     stop = threading.Event()
     credentials = grpc.ssl_channel_credentials(secure.credentials()["ca"].encode())
     with grpc.secure_channel(secure.nodes[0].client_address, credentials) as channel:
@@ -469,7 +469,7 @@ def test_restoring_an_old_backup_revives_revoked_tokens_and_shows_their_age(
     token_id = secure.create_user("leaver", roles=["reader"]).split("_")[1]
     with secure.client() as admin, secure.client("leaver") as revoked:
         since = next(
-            item for item in admin.auth.describe().users if item.name == "leaver"
+            user for user in admin.auth.describe().users if user.name == "leaver"
         ).committed_at
         nodes = ",".join(node.client_address for node in secure.nodes)
         assert run(["--url", nodes, "backup", str(tmp_path / "old")]) == 0
@@ -520,7 +520,9 @@ def test_console_shows_only_what_the_user_may_read(secure):
         for path in ("/", "/agent?id=bill-9", "/run?run=monday"):
             assert "hushed" not in browser.wait_for_text("summed up", path)
         assert "moonlight" not in browser.wait_for_text("monday", "/runs")
-        locations = [browser.get(f"/find?q={item}").headers["location"] for item in (ours, theirs)]
+        locations = [
+            browser.get(f"/find?q={query}").headers["location"] for query in (ours, theirs)
+        ]
         assert locations == [f"/agent?id=bill-9&at={ours}", f"/?prefix={theirs}"]
         board = browser.wait_for_text(
             "summed up", "/board?agent=bob&key=secret&agent=bill-9&key=total"

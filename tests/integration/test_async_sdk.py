@@ -64,12 +64,12 @@ def test_each_task_gets_its_own_responses(cluster: LocalCluster, agent_id: str) 
     async def scenario(client: AsyncStatehouse) -> None:
         async def work(number: int) -> list[int]:
             seen = []
-            for turn in range(5):
-                at = await put(client, agent_id, f"k{number}", [number, turn])
+            for iteration in range(5):
+                at = await put(client, agent_id, f"k{number}", [number, iteration])
                 record = await client.get_state(agent_id, f"k{number}")
                 assert (record.value, record.version, record.commit_ts) == (
-                    [number, turn],
-                    turn + 1,
+                    [number, iteration],
+                    iteration + 1,
                     at,
                 )
                 assert record.served_at >= at

@@ -66,8 +66,8 @@ def test_history_blame_and_explain_trace_a_value_to_its_sources(ctl, agent_id, c
         commit_timestamps[0],
         commit_timestamps[1],
     )
-    explained = _json(ctl, "explain", agent_id, "step")["commits"]
-    assert [commit["commit_ts"] for commit in explained] == [
+    commits = _json(ctl, "explain", agent_id, "step")["commits"]
+    assert [commit["commit_ts"] for commit in commits] == [
         commit_timestamps[2],
         commit_timestamps[1],
         commit_timestamps[0],

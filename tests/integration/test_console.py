@@ -84,8 +84,8 @@ def test_names_with_special_characters_are_escaped(browser, client, name):
 
 def test_unknown_agents_and_points_are_explained(browser):
     assert "has no commits" in browser.get("/agent?id=nobody-here").text
-    ahead = browser.get("/agent?id=x&at=999999999")
-    assert (ahead.status, "does not exist yet" in ahead.text) == (400, True)
+    future_page = browser.get("/agent?id=x&at=999999999")
+    assert (future_page.status, "does not exist yet" in future_page.text) == (400, True)
     assert browser.get(f"/find?q={'9' * 5000}").status == 400
 
 

@@ -127,10 +127,10 @@ def startup_error(*arguments, env=None, code=1):
         env={**os.environ, **(env or {})},
     )
     assert result.returncode == code, result.stderr
-    output = [line for line in result.stderr.splitlines() if line.startswith("statehoused: ")]
-    assert len(output) == 1, result.stderr
+    lines = [line for line in result.stderr.splitlines() if line.startswith("statehoused: ")]
+    assert len(lines) == 1, result.stderr
     assert "Traceback" not in result.stderr
-    return output[0]
+    return lines[0]
 
 
 @pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])

@@ -20,10 +20,10 @@ BLOCKING_CLASSES = [name.removeprefix("Async") for name in ASYNC_CLASSES]
 def examples(class_names):
     results = []
     for cls in (getattr(statehouse, name) for name in class_names):
-        methods = {name: item for name, item in vars(cls).items() if inspect.isfunction(item)}
-        for item in {cls, *methods.values()}:
-            blocks = re.findall(r"```python\n(.*?) *```", item.__doc__ or "", re.DOTALL)
-            results += [(item.__qualname__, textwrap.dedent(block)) for block in blocks]
+        methods = {name: member for name, member in vars(cls).items() if inspect.isfunction(member)}
+        for member in {cls, *methods.values()}:
+            blocks = re.findall(r"```python\n(.*?) *```", member.__doc__ or "", re.DOTALL)
+            results += [(member.__qualname__, textwrap.dedent(block)) for block in blocks]
     assert results
     return [pytest.param(code, id=name) for name, code in sorted(results)]
 

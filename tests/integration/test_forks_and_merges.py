@@ -48,11 +48,14 @@ class TestForksAndMerges:
     def test_fork_and_parent_diverge_independently(self, client, agent_id, forked):
         assert values_of(client, agent_id)["both"] == ["base", "ours"]
         assert values_of(client, forked)["ours"] == ["base"]
-        assert [item.version for item in client.history(forked, "both")] == [1, 2]
-        assert [item.agent_id for item in client.history(forked, "both")] == [agent_id, forked]
+        assert [version.version for version in client.history(forked, "both")] == [1, 2]
+        assert [version.agent_id for version in client.history(forked, "both")] == [
+            agent_id,
+            forked,
+        ]
         assert client.lineage(forked).ancestry[0].parent_id == agent_id
-        assert [item.agent_id for item in client.lineage(agent_id).forks] == [forked]
-        assert {item.key for item in client.diff(agent_id, other=forked).keys} == {
+        assert [fork.agent_id for fork in client.lineage(agent_id).forks] == [forked]
+        assert {change.key for change in client.diff(agent_id, other=forked).keys} == {
             "ours",
             "theirs",
             "both",
@@ -122,7 +125,7 @@ class TestForksAndMerges:
         client.merge(forked, agent_id, strategy="source")
         put(client, agent_id, "ours", ["newer"])
         reverse_merge = client.merge(agent_id, forked)
-        assert {item.key for item in reverse_merge.written} == {"ours"}
+        assert {change.key for change in reverse_merge.written} == {"ours"}
         assert values_of(client, forked) == values_of(client, agent_id)
         assert not client.diff(agent_id, other=forked)
 

@@ -203,12 +203,12 @@ def test_watcher_on_any_node_receives_every_event_once_and_in_order(client, agen
 
 def test_stalled_reader_blocks_no_commit_and_misses_nothing(client, agent_id):
     agent = {"namespace": "default", "agent_id": agent_id, "consistency": STALE}
-    stuck = client.stream(client.leader, STATE["Replay"], **agent, follow=True)
-    next(stuck)
+    stalled = client.stream(client.leader, STATE["Replay"], **agent, follow=True)
+    next(stalled)
     value = b'"%s"' % (b"x" * 200_000)
     committed = [client.commit(write(agent_id, "k", value)).commit_ts for _ in range(60)]
     seen = []
     while len(seen) < len(committed):
-        seen += [event.commit_ts for event in next(stuck).events]
+        seen += [event.commit_ts for event in next(stalled).events]
     assert seen == committed
-    stuck.cancel()
+    stalled.cancel()

@@ -194,8 +194,8 @@ def test_history_records_claims_and_expirations(client):
     events = list(client.replay("a", with_proof=True))
     (expired,) = [event for event in events if event.txn_id == "expired"]
     assert expired.operations[0].deleted
-    acquired, _, ended = [str(event) for event in events if event is not expired]
-    assert ["claim acquired by owner" in acquired, "claim ended" in ended] == [True, True]
+    acquired, _, released = [str(event) for event in events if event is not expired]
+    assert ["claim acquired by owner" in acquired, "claim ended" in released] == [True, True]
     assert [version.exists for version in client.history("a", "k")] == [True, False]
     assert client.explain("a", "k").root.txn_id == "expired"
     assert [*client.verify()][-1].ok

@@ -44,10 +44,10 @@ def test_random_kills_lose_and_duplicate_nothing(fresh_cluster: StartCluster, se
         writers = Writers(client, 8)
         writers.start()
         kills = 0
-        began_s = time.monotonic()
+        started_s = time.monotonic()
 
         def is_finished() -> bool:
-            elapsed_s = time.monotonic() - began_s
+            elapsed_s = time.monotonic() - started_s
             reached = kills >= KILLS_MIN and writers.acknowledged_count >= ACKNOWLEDGED_MIN
             return elapsed_s >= (DURATION_S if reached else DURATION_S_MAX)
 

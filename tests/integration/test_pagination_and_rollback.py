@@ -54,7 +54,7 @@ def test_revert_undoes_a_commit_unless_its_keys_changed_since(client, agent_id):
         mistake.write(agent_id, "new", 2)
         mistake.delete(agent_id, "gone")
     undone = client.revert(agent_id, mistake.commit_ts, reason="")
-    assert {key: item.value for key, item in client.snapshot(agent_id).records.items()} == {
+    assert {key: record.value for key, record in client.snapshot(agent_id).records.items()} == {
         "kept": 1,
         "gone": 1,
     }
@@ -63,7 +63,7 @@ def test_revert_undoes_a_commit_unless_its_keys_changed_since(client, agent_id):
     assert metadata.reason == f"revert of commit {mistake.commit_ts}"
     with pytest.raises(ConflictError) as raised:
         client.revert(agent_id, mistake.commit_ts)
-    assert {item.key for item in raised.value.conflicts} == {"kept", "new", "gone"}
+    assert {conflict.key for conflict in raised.value.conflicts} == {"kept", "new", "gone"}
     assert client.revert(agent_id, undone) > undone
     with pytest.raises(InvalidRequestError, match="wrote no key"):
         client.revert(f"{agent_id}-other", undone)

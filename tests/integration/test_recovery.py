@@ -77,9 +77,9 @@ def test_survivor_becomes_a_new_cluster_that_can_grow(lost_cluster, tmp_path):
     assert "cannot advertise 127.0.0.1:0" in rejected.stderr
     assert not new.exists()
     node += ["--listen", cluster.node(5).client_address]
-    created = recover("--from", source, "--new-cluster", *node)
-    assert created.returncode == 0, created.stderr
-    assert f"up to commit {COMMITS} of " in created.stdout
+    output = recover("--from", source, "--new-cluster", *node)
+    assert output.returncode == 0, output.stderr
+    assert f"up to commit {COMMITS} of " in output.stdout
     assert fingerprint(source) == before
 
     page = recover("--from", source, "--new-cluster", *node)

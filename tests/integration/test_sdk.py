@@ -169,9 +169,9 @@ class TestConcurrency:
     ):
         clients = [Statehouse(node.client_address) for node in cluster.nodes]
         try:
-            for turn in range(30):
-                put(clients[turn % 3], agent_id, "k", turn)
-                assert clients[(turn + 1) % 3].get_state(agent_id, "k").value == turn
+            for iteration in range(30):
+                put(clients[iteration % 3], agent_id, "k", iteration)
+                assert clients[(iteration + 1) % 3].get_state(agent_id, "k").value == iteration
         finally:
             for client in clients:
                 client.close()

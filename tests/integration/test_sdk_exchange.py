@@ -48,12 +48,12 @@ def test_each_thread_gets_its_own_responses(cluster: LocalCluster, agent_id: str
 
         def work(number: int) -> list[int]:
             seen = []
-            for turn in range(10):
-                at = put(client, agent_id, f"k{number}", [number, turn])
+            for iteration in range(10):
+                at = put(client, agent_id, f"k{number}", [number, iteration])
                 record = client.get_state(agent_id, f"k{number}")
                 assert (record.value, record.version, record.commit_ts) == (
-                    [number, turn],
-                    turn + 1,
+                    [number, iteration],
+                    iteration + 1,
                     at,
                 )
                 assert record.served_at >= at

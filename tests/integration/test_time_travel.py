@@ -43,17 +43,17 @@ class TestAsOf:
         view = client.as_of(point)
         assert view.commit_ts == point
         assert view.get_state(agent_id, "a/1").value == 1
-        assert [item.exists for item in view.get_many(agent_id, ["a/2", "b"]).values()] == [
+        assert [record.exists for record in view.get_many(agent_id, ["a/2", "b"]).values()] == [
             True,
             False,
         ]
         assert view.list_keys(agent_id) == ["a/1", "a/2"]
-        assert [item.value for item in view.scan_prefix(agent_id, "a/")] == [1, 2]
+        assert [record.value for record in view.scan_prefix(agent_id, "a/")] == [1, 2]
         assert list(view.snapshot(agent_id).records) == ["a/1", "a/2"]
-        assert [item.version for item in view.history(agent_id, "a/1")] == [1]
-        assert [item.key for item in view.blame(agent_id)] == ["a/1", "a/2"]
+        assert [version.version for version in view.history(agent_id, "a/1")] == [1]
+        assert [change.key for change in view.blame(agent_id)] == ["a/1", "a/2"]
         assert view.explain(agent_id, "a/1").root.operations[0].value == 1
-        assert [item.key for item in view.diff(agent_id).keys] == ["a/1", "a/2", "b"]
+        assert [change.key for change in view.diff(agent_id).keys] == ["a/1", "a/2", "b"]
         assert [event.commit_ts for event in view.replay(agent_id)][-1] == point
         assert client.as_of(view.committed_at).commit_ts == point
 
@@ -68,7 +68,10 @@ class TestAsOf:
         assert client.scan_prefix(agent_id, "", at="then")[0].value == 1
         assert client.as_of("then", agent_id).commit_ts == point
         assert [event.commit_ts for event in client.replay(agent_id, end_ts="then")] == [point]
-        assert [item.version for item in client.history(agent_id, "k", start_ts="then")] == [1, 2]
+        assert [version.version for version in client.history(agent_id, "k", start_ts="then")] == [
+            1,
+            2,
+        ]
         assert client.diff(agent_id, "then").changed[0].after.value == 2
 
     def test_labels_are_moved_listed_deleted_and_audited(self, client, agent_id):
@@ -136,19 +139,19 @@ class TestKeyHistory:
         remove(client, agent_id, "k")
         put(client, agent_id, "k", b"\x00", run_id="r")
         versions = list(client.history(agent_id, "k"))
-        assert [(item.version, item.exists, item.value) for item in versions] == [
+        assert [(version.version, version.exists, version.value) for version in versions] == [
             (1, True, {"a": 1}),
             (2, False, None),
             (3, True, b"\x00"),
         ]
         assert (versions[0].metadata.actor, versions[2].metadata.run_id) == ("x", "r")
-        assert {(item.agent_id, item.key) for item in versions} == {(agent_id, "k")}
+        assert {(version.agent_id, version.key) for version in versions} == {(agent_id, "k")}
         newest = client.history(agent_id, "k", reverse=True, limit=2)
-        assert [item.version for item in newest] == [3, 2]
+        assert [version.version for version in newest] == [3, 2]
         bounded = client.history(
             agent_id, "k", start_ts=versions[1].commit_ts, end_ts=versions[1].committed_at
         )
-        assert [item.version for item in bounded] == [2]
+        assert [version.version for version in bounded] == [2]
         assert list(client.history(agent_id, "never")) == []
 
     def test_versions_written_during_iteration_are_excluded(self, client, agent_id):
@@ -159,7 +162,7 @@ class TestKeyHistory:
         versions = [next(iterator)]
         put(client, agent_id, "k", "late")
         versions += iterator
-        assert [item.value for item in versions] == list(range(1000))
+        assert [version.value for version in versions] == list(range(1000))
 
     def test_blame_attributes_each_field(self, client, agent_id):
         first = put(client, agent_id, "k", {"a": 1, "b": [1]}, actor="x")
@@ -185,11 +188,11 @@ class TestProvenance:
             tx.write(agent_id, "secret", "not asked about")
         explanation = client.explain(agent_id, "plan")
         assert explanation.root.commit_ts == tx.commit_ts
-        assert {item.key: item.value for item in explanation.root.operations} == {
+        assert {operation.key: operation.value for operation in explanation.root.operations} == {
             "plan": "south",
             "secret": None,
         }
-        assert [item.commit_ts for item in explanation.causes_of(explanation.root)] == [question]
+        assert [cause.commit_ts for cause in explanation.causes_of(explanation.root)] == [question]
         reads = [
             (read.key, read.version, connection)
             for read, connection in explanation.reads_of(explanation.root)
@@ -231,19 +234,19 @@ class TestDiff:
         b = put(client, agent_id, "new", None)
         diff = client.diff(agent_id, a, b)
         assert (diff.a, diff.b) == (a, b)
-        assert [item.key for item in diff.added] == ["new"]
-        assert [item.key for item in diff.removed] == ["old"]
+        assert [change.key for change in diff.added] == ["new"]
+        assert [change.key for change in diff.removed] == ["old"]
         (changed,) = diff.changed
-        assert [(item.path, item.kind) for item in changed.fields] == [
+        assert [(change.path, change.kind) for change in changed.fields] == [
             ("steps[0].name", "changed"),
             ("steps[1]", "added"),
         ]
         assert not client.diff(agent_id, b)
-        assert [item.key for item in client.diff(agent_id, a, b, prefix="n").keys] == ["new"]
+        assert [change.key for change in client.diff(agent_id, a, b, prefix="n").keys] == ["new"]
         other = f"{agent_id}-other"
         put(client, other, "kept", 1)
         between = client.diff(agent_id, other=other)
-        assert {item.key: item.kind for item in between.keys} == {
+        assert {change.key: change.kind for change in between.keys} == {
             "plan": "removed",
             "new": "removed",
         }

@@ -216,9 +216,9 @@ class Scenario:
         eventually(lambda: admin.cluster.status().erased_through >= last_erasure)
         erased = set(TEXT.findall(repr(model.written))) - texts_of(model.versions)
         live = texts_of(chain.from_iterable(map(model.records, AGENTS)))
-        actual = texts_in_files(self.node.directory / self.node.data, erased | live)
-        check("erased values in the node's files", actual - live, set())
-        check("live values that the search does not find", live - actual, set())
+        present = texts_in_files(self.node.directory / self.node.data, erased | live)
+        check("erased values in the node's files", present - live, set())
+        check("live values that the search does not find", live - present, set())
         self.steps.counts["erased values searched for"] += len(erased)
 
 

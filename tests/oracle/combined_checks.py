@@ -168,13 +168,13 @@ def check_replay(client, model, agent, prefix):
 def check_blame(client, model, agent):
     last = model.commit_ts
     expected = model_history.blame(model, NAMESPACE, agent, "", last, last)
-    actual = client.blame(agent)
+    entries = client.blame(agent)
     check(
         f"blame of {agent!r}",
-        [(blamed.key, blamed.last.commit_ts) for blamed in actual],
+        [(blamed.key, blamed.last.commit_ts) for blamed in entries],
         [(record.key, record.commit_ts) for record, _ in expected],
     )
-    for blamed, (_, fields) in zip(actual, expected, strict=True):
+    for blamed, (_, fields) in zip(entries, expected, strict=True):
         versions = model.of((NAMESPACE, agent, blamed.key), last)
         if all(identity(version) not in model.trimmable for version in versions):
             check(
@@ -258,13 +258,13 @@ def texts_in_files(directory, texts):
 
     Compression keeps the first occurrence of a random text, except perhaps for its ends.
     """
-    actual = set()
+    present = set()
     for path in directory.rglob("*"):
         try:
             data = path.read_bytes().rstrip(b"\0")
         except (FileNotFoundError, IsADirectoryError):
             continue
-        for text in texts - actual:
+        for text in texts - present:
             if any(text[start : start + 12].encode() in data for start in (0, 6, 12)):
-                actual.add(text)
-    return actual
+                present.add(text)
+    return present

@@ -600,8 +600,8 @@ class Steps:
         def is_record(version):
             return version.name[2] == f"effects/run/{name}"
 
-        own = [version for version in model.versions if version.name[1] == agent]
-        history = list(filter(is_record, own + model.generation(agent).versions))
+        own_versions = [version for version in model.versions if version.name[1] == agent]
+        history = list(filter(is_record, own_versions + model.generation(agent).versions))
         records = [value_of(version) for version in history if version.kind]
         results = [record["result"] for record in records if record["state"] == "done"]
         # A removed fork's inherited records belong to its parent, but may still be found.
@@ -664,7 +664,7 @@ class Steps:
 
     def attempt_forbidden_access(self):
         """The limited user neither reads nor changes any other agent, not even through a fork."""
-        user, own = self.limited, self.random.choice(PERMITTED)
+        user, own_agent = self.limited, self.random.choice(PERMITTED)
         other = self.random.choice([agent for agent in AGENTS if agent not in PERMITTED])
         at = self.point(other)
         calls = {
@@ -672,17 +672,17 @@ class Steps:
             "history": lambda: list(user.history(other, "k")),
             "replay": lambda: list(user.replay(other)),
             "replay all": lambda: list(user.replay()),
-            "diff": lambda: user.diff(own, other=other),
+            "diff": lambda: user.diff(own_agent, other=other),
             "put": lambda: user.put(other, "k", 1),
-            "fork from": lambda: user.fork(other, own, at),
-            "fork to": lambda: user.fork(own, other),
-            "merge": lambda: user.merge(other, own),
+            "fork from": lambda: user.fork(other, own_agent, at),
+            "fork to": lambda: user.fork(own_agent, other),
+            "merge": lambda: user.merge(other, own_agent),
             "remove": lambda: user.remove_agent(other),
             "erase": lambda: user.erase(other, everything=True),
             "dry run": lambda: user.erase(other, everything=True, dry_run=True),
         }
         for name in self.random.sample(list(calls), 3):
-            self.log("as the limited user:", name, other, own)
+            self.log("as the limited user:", name, other, own_agent)
             self.attempt(calls[name], [sdk.PermissionDeniedError])
 
 

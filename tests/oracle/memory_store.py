@@ -53,8 +53,8 @@ class MemoryRows:
 
     def _while_prefix(self, table, keys, prefix):
         # Like a RocksDB iterator, a scan sees the rows as of its start.
-        actual = takewhile(lambda key: key.startswith(prefix), keys)
-        return iter([(key, self.tables[table][key]) for key in actual])
+        matching = takewhile(lambda key: key.startswith(prefix), keys)
+        return iter([(key, self.tables[table][key]) for key in matching])
 
 
 class MemoryStore:

@@ -42,7 +42,7 @@ class Agent:
 
 
 def newer(source, target):
-    """Returns the cell that has seen the other; None if neither has, or each only the value."""
+    """Returns the cell whose history includes the other, or None if they are concurrent."""
     if source.change in target.seen:
         return target
     if target.change in source.seen:

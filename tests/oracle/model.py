@@ -32,7 +32,7 @@ class Version:
         self.kind, self.value = self.in_event = operation.kind, operation.value
         self.version, self.commit_ts, self.time_us = version, commit_ts, time_us
         self.erased = False
-        self.read_through = ()  # its generations: the writer's, then the forks'
+        self.read_through = ()  # generations that can read it: the writer's, then the forks'
 
     def inherited_by(self, generation):
         """A fork's own copy: erasing it leaves the original."""
@@ -58,10 +58,13 @@ class Generation:
     """An agent between two removals; the first generation starts empty."""
 
     def __init__(self, after=0, version=0):
-        self.after, self.version = after, version  # the removal before, and the versions by then
+        self.after, self.version = (
+            after,
+            version,
+        )  # the previous removal, and the versions at that point
         self.begun = 0  # the commit_ts of the first write, or of the fork
         self.fork = None  # (parent, point)
-        self.versions = []  # its own, and copied by a fork
+        self.versions = []  # written by the agent, or inherited
 
 
 class Model:
@@ -76,7 +79,7 @@ class Model:
         self.gone = {}  # client -> (acknowledged, expired), while it has a session
         self.floor = 0
         self.erased = {}  # (namespace, agent) -> the commit_ts of its last erasure
-        self.erasures = []  # (its record's version, generations reached, (key, prefix, before))
+        self.erasures = []  # (record version, affected generations, (key, prefix, before))
 
     @property
     def commit_ts(self):
@@ -98,41 +101,41 @@ class Model:
             self.groups.pop()
         return results
 
-    def _attempt(self, created, born_at, acknowledged, time_us):
-        op_id = (created.client_id, created.sequence)
-        if created.client_id not in self.gone:
+    def _attempt(self, txn, born_at, acknowledged, time_us):
+        op_id = (txn.client_id, txn.sequence)
+        if txn.client_id not in self.gone:
             if born_at < self.floor:
                 return Reason.OP_ID_EXPIRED
         else:
-            released, expired = self.gone[created.client_id]
-            if created.sequence <= released:
+            released, expired = self.gone[txn.client_id]
+            if txn.sequence <= released:
                 return Reason.OP_ID_EXPIRED
             if op_id in self.receipts:
                 content, result = self.receipts[op_id]
                 results = result.results if isinstance(result, Committed) else ()
-                same = same_request(content, created, results)
+                same = same_request(content, txn, results)
                 return result if same else Reason.OP_ID_REUSED
-            if created.sequence <= expired:
+            if txn.sequence <= expired:
                 return Reason.OP_ID_EXPIRED
-        result = rejection(self, created) or self._commit(created, time_us)
-        self.receipts[op_id] = (created, result)
+        result = rejection(self, txn) or self._commit(txn, time_us)
+        self.receipts[op_id] = (txn, result)
         self.groups[-1][2].append(op_id)
-        released, expired = self.gone.get(created.client_id, (0, 0))
-        self.gone[created.client_id] = (max(released, acknowledged), expired)
+        released, expired = self.gone.get(txn.client_id, (0, 0))
+        self.gone[txn.client_id] = (max(released, acknowledged), expired)
         for client, sequence in list(self.receipts):
-            if client == created.client_id and sequence <= acknowledged:
+            if client == txn.client_id and sequence <= acknowledged:
                 del self.receipts[client, sequence]
         return result
 
-    def _commit(self, created, time_us):
+    def _commit(self, txn, time_us):
         commit_ts = self.commit_ts + 1
-        written = outcomes(self, created)
+        written = outcomes(self, txn)
         if isinstance(written, Reason):
             return written
         numbers = []
         for index, (operation, _) in enumerate(written):
             if operation is None:
-                skipped = created.operations[index]
+                skipped = txn.operations[index]
                 numbers.append(self.get(name_of(skipped), commit_ts).version)
                 continue
             name = (operation.namespace, operation.agent_id, operation.key)
@@ -146,10 +149,14 @@ class Model:
                 inherited = self.agent(name[0], parent, point, self.commit_ts)
                 generation.versions = [version.inherited_by(generation) for version in inherited]
             # An erasure between two generations belongs to neither.
-            before = [item for item in self.versions if item.name == name]
-            before = [item.version for item in before if item.commit_ts > generations[-1].after]
+            before = [version for version in self.versions if version.name == name]
+            before = [
+                version.version for version in before if version.commit_ts > generations[-1].after
+            ]
             if not operation.key.startswith(system_records.LEASE):  # Forks inherit no leases.
-                before += [item.version for item in generation.versions if item.name[2] == name[2]]
+                before += [
+                    version.version for version in generation.versions if version.name[2] == name[2]
+                ]
             if operation.key == system_records.ERASED:
                 before = [self._last_erasure(*name[:2], commit_ts)]
             numbers.append(max([generations[-1].version, *before]) + 1)
@@ -157,11 +164,11 @@ class Model:
             self.versions[-1].read_through = (generation,)
             generation.versions.append(self.versions[-1])
             if operation.key == system_records.ERASED:
-                removes = created.operations[-1].key == system_records.REMOVED
+                removes = txn.operations[-1].key == system_records.REMOVED
                 self._erase(name[:2], generation, *json.loads(operation.value), removes=removes)
             if operation.key == system_records.REMOVED:
                 generations.append(Generation(commit_ts, self.highest_version() + 1))
-        self.commits.append((commit_ts, time_us, created))
+        self.commits.append((commit_ts, time_us, txn))
         results = tuple([result for _, result in written if result is not None])
         return Committed(commit_ts, time_us, tuple(numbers), results)
 
@@ -217,7 +224,9 @@ class Model:
                     self.gone[client] = (released, max(expired, sequence))
                 self.receipts.pop((client, sequence), None)
             for client in {client for client, _ in op_ids}:
-                if not any(client == item for group in self.groups for item, _ in group[2]):
+                if not any(
+                    client == client_id for group in self.groups for client_id, _ in group[2]
+                ):
                     del self.gone[client]
                     self.floor = max(self.floor, commit_ts + 1)
 
@@ -228,7 +237,7 @@ class Model:
     def generation_at(self, namespace, agent_id, at):
         """The generation that contains a commit_ts, even if it had not started by then."""
         generations = self.generations_by_agent.get((namespace, agent_id), [Generation()])
-        return [item for item in generations if item.after <= at][-1]
+        return [generation for generation in generations if generation.after <= at][-1]
 
     def current_generations(self, namespace, agent_id):
         return self.generation_at(namespace, agent_id, self.commit_ts).begun > 0
@@ -260,13 +269,19 @@ class Model:
 
     def history(self, name, at, last):
         """A key's history at a commit_ts: across all generations, unless the agent is a fork."""
-        created = self.last_versions(*name[:2], at, last)
+        versions = self.last_versions(*name[:2], at, last)
         if not self._last_generation(*name[:2], at, last).fork:
-            created = [item for item in self.versions if item.commit_ts <= at and item.name == name]
-        return [item for item in created if item.name[2] == name[2]]
+            versions = [
+                version
+                for version in self.versions
+                if version.commit_ts <= at and version.name == name
+            ]
+        return [version for version in versions if version.name[2] == name[2]]
 
     def of(self, name, at, last=None):
-        return [item for item in self.agent(*name[:2], at, last) if item.name[2] == name[2]]
+        return [
+            version for version in self.agent(*name[:2], at, last) if version.name[2] == name[2]
+        ]
 
     def get(self, name, at, last=None):
         versions = self.of(name, at, last)
@@ -281,34 +296,40 @@ class Model:
         )
 
     def get_version(self, name, version, at):
-        actual = [item.record() for item in self.history(name, at, at) if item.version == version]
-        return actual[0] if actual else None
+        records = [
+            candidate.record()
+            for candidate in self.history(name, at, at)
+            if candidate.version == version
+        ]
+        return records[0] if records else None
 
     def scan(self, namespace, agent_id, prefix, at, last=None):
-        keys = {item.name[2] for item in self.agent(namespace, agent_id, at, last)}
+        keys = {version.name[2] for version in self.agent(namespace, agent_id, at, last)}
         keys = {key for key in keys if key.startswith(prefix or key) and key[:1] != "\x00"}
         return self._live(namespace, agent_id, keys, at, last)
 
     def _live(self, namespace, agent_id, keys, at, last):
         records = [self.get((namespace, agent_id, key), at, last) for key in keys]
-        live = [item for item in records if item is not None and item.kind != Kind.TOMBSTONE]
+        live = [
+            record for record in records if record is not None and record.kind != Kind.TOMBSTONE
+        ]
         return sorted(live, key=lambda record: record.key.encode())
 
     def agents(self, namespace, at):
-        actual = {
+        agent_ids = {
             agent: self.generation_at(agent_namespace, agent, at).begun
             for agent_namespace, agent in self.generations_by_agent
             if agent_namespace == namespace and agent[:1] != "\x00"
         }
         return [
-            AgentRow(item, actual[item])
-            for item in sorted(actual, key=str.encode)
-            if 0 < actual[item] <= at
+            AgentRow(name, agent_ids[name])
+            for name in sorted(agent_ids, key=str.encode)
+            if 0 < agent_ids[name] <= at
         ]
 
     def namespaces(self, at):
-        actual = {version.name[0] for version in self.versions if version.commit_ts <= at}
-        return sorted(actual, key=str.encode)
+        namespaces = {version.name[0] for version in self.versions if version.commit_ts <= at}
+        return sorted(namespaces, key=str.encode)
 
     def resolve_time(self, time_us, at):
         return len([commit for commit in self.commits[:at] if commit[1] <= time_us])
@@ -316,8 +337,8 @@ class Model:
     # -- System records
 
     def labels(self, namespace, agent_id, last):
-        keys = {item.name[2] for item in self.agent(namespace, agent_id, last)}
-        actual = self._live(
+        keys = {version.name[2] for version in self.agent(namespace, agent_id, last)}
+        records = self._live(
             namespace,
             agent_id,
             {key for key in keys if key.startswith(system_records.LABEL)},
@@ -326,21 +347,21 @@ class Model:
         )
         return [
             LabelRow(
-                item.key.removeprefix(system_records.LABEL),
-                json.loads(item.value),
-                item.version,
-                item.commit_ts,
-                item.committed_at_us,
+                record.key.removeprefix(system_records.LABEL),
+                json.loads(record.value),
+                record.version,
+                record.commit_ts,
+                record.committed_at_us,
             )
-            for item in actual
+            for record in records
         ]
 
     def cursors(self, namespace, last):
-        keys = {item.name[2] for item in self.agent(namespace, system_records.CURSORS, last)}
-        actual = self._live(namespace, system_records.CURSORS, keys, last, last)
+        keys = {version.name[2] for version in self.agent(namespace, system_records.CURSORS, last)}
+        records = self._live(namespace, system_records.CURSORS, keys, last, last)
         return [
-            CursorRow(item.key, *json.loads(item.value), item.version, item.commit_ts, True)
-            for item in actual
+            CursorRow(record.key, *json.loads(record.value), record.version, record.commit_ts, True)
+            for record in records
         ]
 
     def lineage(self, namespace, agent_id, last, at=None):
@@ -361,7 +382,7 @@ class Model:
             for agent_namespace, agent in self.generations_by_agent
             if agent_namespace == namespace
         }
-        actual = [
+        forks = [
             ForkRow(agent, *generation.fork, generation.begun)
             for agent, generation in generations.items()
             if generation.fork
@@ -370,4 +391,4 @@ class Model:
             # Other generations of this name have their own forks.
             and self.generation_at(namespace, agent_id, generation.fork[1]) is parent
         ]
-        return tuple(sorted(actual, key=lambda fork: fork.forked_at))
+        return tuple(sorted(forks, key=lambda fork: fork.forked_at))

@@ -10,12 +10,12 @@ from statehouse_server.core.errors import Reason
 from statehouse_server.core.model import Action, Kind, OperationResult
 
 
-def outcomes(model, created):
+def outcomes(model, txn):
     """(operation as written or None if skipped, its result or None) of each, or a Reason."""
-    actual = []
-    for position, operation in enumerate(created.operations):
+    applied = []
+    for position, operation in enumerate(txn.operations):
         name = (operation.namespace, operation.agent_id, operation.key)
-        earlier = [written for written, _ in actual if written is not None]
+        earlier = [written for written, _ in applied if written is not None]
         outcome = operation, None
         if operation.action == Action.APPEND:
             suffixes = range(position, 99)
@@ -39,30 +39,30 @@ def outcomes(model, created):
                 return Reason.NOT_A_NUMBER
             written = structs.replace(operation, kind=Kind.JSON.value, value=b"%d" % total)
             outcome = written, OperationResult(position, number=total)
-        actual.append(outcome)
-    return actual
+        applied.append(outcome)
+    return applied
 
 
-def same_request(created, retry, results):
+def same_request(txn, retry, results):
     """Whether a retry matches the original; skipped creates are compared by name only."""
     skipped = {result.index for result in results if result.skipped}
 
     def comparable(transaction):
         operations = [
-            structs.replace(result, kind=0, value=b"") if position in skipped else result
-            for position, result in enumerate(transaction.operations)
+            structs.replace(operation, kind=0, value=b"") if position in skipped else operation
+            for position, operation in enumerate(transaction.operations)
         ]
         return structs.replace(transaction, operations=tuple(operations))
 
-    return comparable(created) == comparable(retry)
+    return comparable(txn) == comparable(retry)
 
 
 def _current_record(model, name, earlier):
     last = model.get(name, model.commit_ts)
     kind, value = (Kind.TOMBSTONE, b"") if last is None else (last.kind, last.value)
-    for item in earlier:
-        if (item.namespace, item.agent_id, item.key) == name:
-            kind, value = item.kind, item.value
+    for operation in earlier:
+        if (operation.namespace, operation.agent_id, operation.key) == name:
+            kind, value = operation.kind, operation.value
     return kind, value
 
 

@@ -15,24 +15,24 @@ def events(model, last, namespace=None, agent_id=None, start_ts=1, end_ts=None, 
 
     `filters` may filter by prefix, run_id or caused_by.
     """
-    actual = []
+    matching = []
     prefix = filters.get("prefix", "")
     until = last if end_ts is None else min(end_ts, last)
-    for commit_ts, time_us, created in model.commits[:last]:
+    for commit_ts, time_us, txn in model.commits[:last]:
         if not start_ts <= commit_ts <= (last if end_ts is None else end_ts):
             continue
         if filters.get("run_id") and not _of_run(model, commit_ts, namespace, filters["run_id"]):
             continue
-        if filters.get("caused_by") and filters["caused_by"] not in created.metadata.caused_by:
+        if filters.get("caused_by") and filters["caused_by"] not in txn.metadata.caused_by:
             continue
         operations = [
-            (item.name, item.version, *item.in_event)
-            for item in _in_scope(model, commit_ts, until, last, namespace, agent_id, prefix)
-            if not prefix or _affects(item, prefix)
+            (scoped.name, scoped.version, *scoped.in_event)
+            for scoped in _in_scope(model, commit_ts, until, last, namespace, agent_id, prefix)
+            if not prefix or _affects(scoped, prefix)
         ]
         if operations or (namespace is None and not prefix):
-            actual.append((commit_ts, time_us, created.txn_id, operations))
-    return actual
+            matching.append((commit_ts, time_us, txn.txn_id, operations))
+    return matching
 
 
 def _of_run(model, commit_ts, namespace, run_id):
@@ -84,24 +84,24 @@ def _in_scope(model, commit_ts, until, last, namespace, agent_id, prefix):
 
 def versions(model, name, start_ts, end_ts, last):
     """(record, writer, txn id, metadata) of each version in the range, the oldest first."""
-    actual = []
-    for item in model.history(name, min(end_ts, last), last):
-        if item.commit_ts >= start_ts:
-            created = model.commits[item.commit_ts - 1][2]
-            actual.append((item.record(), item.name[1], created.txn_id, created.metadata))
-    return actual
+    rows = []
+    for version in model.history(name, min(end_ts, last), last):
+        if version.commit_ts >= start_ts:
+            txn = model.commits[version.commit_ts - 1][2]
+            rows.append((version.record(), version.name[1], txn.txn_id, txn.metadata))
+    return rows
 
 
 def blame(model, namespace, agent_id, prefix, at, last):
-    """Of each live key: its last version and that of each field, as (field, version, writer)."""
+    """The last version of each live key and of each field, as (field, version, writer)."""
     observed = []
     for record in model.scan(namespace, agent_id, prefix, at, last):
         set_by, fields = {}, {}
-        for item in model.of((namespace, agent_id, record.key), at, last):
-            before, fields = fields, _fields(item)
+        for version in model.of((namespace, agent_id, record.key), at, last):
+            before, fields = fields, _fields(version)
             for field in fields:
                 if field not in before or before[field] != fields[field]:
-                    set_by[field] = (item.version, item.name[1])
+                    set_by[field] = (version.version, version.name[1])
         observed.append((record, [(field, *set_by[field]) for field in fields]))
     return observed
 
@@ -116,42 +116,42 @@ def _fields(version):
 def explain(model, name, at, last):
     """{commit_ts: (distance, reads)} of all causes of the key, found by brute force."""
     start = model.get(name, at, last)
-    actual = {}
+    causes = {}
     frontier, distance = {start.commit_ts} if start else set(), 0
     while frontier:
-        beyond = set()
+        next_frontier = set()
         for commit_ts in frontier:
             reads = _reads(model, commit_ts)
-            actual[commit_ts] = (distance, reads)
-            beyond |= {read[4] for read in reads} | set(
+            causes[commit_ts] = (distance, reads)
+            next_frontier |= {read[4] for read in reads} | set(
                 model.commits[commit_ts - 1][2].metadata.caused_by
             )
-        frontier, distance = beyond - set(actual) - {0}, distance + 1
-    return actual
+        frontier, distance = next_frontier - set(causes) - {0}, distance + 1
+    return causes
 
 
 def _reads(model, commit_ts):
-    actual = []
-    for request in model.commits[commit_ts - 1][2].preconditions:
-        name = (request.namespace, request.agent_id, request.key)
-        if request.expectation != Expectation.VERSION or "\x00" in (name[1][:1], name[2][:1]):
+    reads = []
+    for precondition in model.commits[commit_ts - 1][2].preconditions:
+        name = (precondition.namespace, precondition.agent_id, precondition.key)
+        if precondition.expectation != Expectation.VERSION or "\x00" in (name[1][:1], name[2][:1]):
             continue
-        created = model.get(name, commit_ts - 1) if request.number else None
-        actual.append((*name, request.number, created.commit_ts if created else 0))
-    for item in model.commits[commit_ts - 1][2].ranges:
-        agent = (item.namespace, item.agent_id)
-        records = model.scan(*agent, item.prefix, item.commit_ts)
-        actual += [
+        previous = model.get(name, commit_ts - 1) if precondition.number else None
+        reads.append((*name, precondition.number, previous.commit_ts if previous else 0))
+    for read_range in model.commits[commit_ts - 1][2].ranges:
+        agent = (read_range.namespace, read_range.agent_id)
+        records = model.scan(*agent, read_range.prefix, read_range.commit_ts)
+        reads += [
             (*agent, record.key, record.version, record.commit_ts)
-            for record in (reversed(records) if item.reverse else records)
-            if is_read(item, record.key)
+            for record in (reversed(records) if read_range.reverse else records)
+            if is_read(read_range, record.key)
         ]
-    return actual
+    return reads
 
 
-def diff(model, namespace, item, a, other, b, prefix, last):
+def diff(model, namespace, agent, a, other, b, prefix, last):
     """(key, record or None, record or None) of each key whose value differs."""
-    left = {record.key: record for record in model.scan(namespace, item, prefix, a, last)}
+    left = {record.key: record for record in model.scan(namespace, agent, prefix, a, last)}
     right = {record.key: record for record in model.scan(namespace, other, prefix, b, last)}
     return [
         (key, left.get(key), right.get(key))

@@ -15,63 +15,62 @@ def name_of(operation):
     return operation.namespace, operation.agent_id, operation.key
 
 
-def rejection(model, created):
+def rejection(model, txn):
     """Returns the conflicts or a Reason; a falsy value if the transaction may commit."""
-    return (
-        _conflicts(model, created)
-        or _check_range(model, created)
-        or _check_system_record(model, created)
-    )
+    return _conflicts(model, txn) or _check_range(model, txn) or _check_system_record(model, txn)
 
 
-def _conflicts(model, created):
-    actual = []
-    for request in created.preconditions:
-        last = model.get((request.namespace, request.agent_id, request.key), model.commit_ts)
+def _conflicts(model, txn):
+    conflicts = []
+    for precondition in txn.preconditions:
+        last = model.get(
+            (precondition.namespace, precondition.agent_id, precondition.key), model.commit_ts
+        )
         version = last.version if last else 0
         commit_ts = last.commit_ts if last else 0
         exists = last is not None and last.kind != Kind.TOMBSTONE
-        if request.expectation == Expectation.UNCHANGED_SINCE:
+        if precondition.expectation == Expectation.UNCHANGED_SINCE:
             # A removal changes every key, whatever a fork of that name inherits later.
             removal = model.generation_at(
-                request.namespace, request.agent_id, model.commit_ts
+                precondition.namespace, precondition.agent_id, model.commit_ts
             ).after
             commit_ts = max(commit_ts, removal)
         holds = {
-            Expectation.VERSION: version == request.number,
+            Expectation.VERSION: version == precondition.number,
             Expectation.ABSENT: not exists,
-            Expectation.UNCHANGED_SINCE: commit_ts <= request.number,
+            Expectation.UNCHANGED_SINCE: commit_ts <= precondition.number,
         }
-        if not holds[request.expectation]:
-            actual.append(Conflict(request, version, commit_ts, exists))
-    return tuple(actual)
+        if not holds[precondition.expectation]:
+            conflicts.append(Conflict(precondition, version, commit_ts, exists))
+    return tuple(conflicts)
 
 
-def _check_range(model, created):
+def _check_range(model, txn):
     """A range is valid if rereading it gives the same versions; any write is a change.
 
     A fork, a removal or an erasure changes all keys of the agent.
     """
-    for item in created.ranges:
-        if item.commit_ts > model.commit_ts:
+    for read_range in txn.ranges:
+        if read_range.commit_ts > model.commit_ts:
             return Reason.FUTURE_POINT
-        agent = (item.namespace, item.agent_id)
+        agent = (read_range.namespace, read_range.agent_id)
         inherited = [fork.parent_id for fork in model.lineage(*agent, model.commit_ts)]
         if any(
-            model.erased.get((agent[0], ancestor), 0) > item.commit_ts for ancestor in inherited
+            model.erased.get((agent[0], ancestor), 0) > read_range.commit_ts
+            for ancestor in inherited
         ):
             return Reason.CONFLICT
         later = [
             version
             for version in model.versions
             if version.name[:2] == agent
-            and version.commit_ts > item.commit_ts
-            and (version.name[2] in _AGENT_WIDE_RECORDS or is_read(item, version.name[2]))
+            and version.commit_ts > read_range.commit_ts
+            and (version.name[2] in _AGENT_WIDE_RECORDS or is_read(read_range, version.name[2]))
         ]
         affects_all_keys = any(version.name[2] in _AGENT_WIDE_RECORDS for version in later)
         current, before = (
-            _reread(model, item, model.commit_ts),
-            _reread(model, item, item.commit_ts),
+            _reread(model, read_range, model.commit_ts),
+            _reread(model, read_range, read_range.commit_ts),
         )
         assert bool(later) == (affects_all_keys or current != before)
         if later:
@@ -79,32 +78,34 @@ def _check_range(model, created):
             key = min(version.name[2] for version in later)
             first = [version for version in later if version.name[2] == key][-1]
             unchanged = Expectation.UNCHANGED_SINCE.value
-            request = Precondition(*first.name, unchanged, item.commit_ts)
+            precondition = Precondition(*first.name, unchanged, read_range.commit_ts)
             exists = first.kind != Kind.TOMBSTONE
-            return (Conflict(request, first.version, first.commit_ts, exists),)
+            return (Conflict(precondition, first.version, first.commit_ts, exists),)
     return None
 
 
-def _reread(model, item, at):
-    versions = model.agent(item.namespace, item.agent_id, at)
+def _reread(model, read_range, at):
+    versions = model.agent(read_range.namespace, read_range.agent_id, at)
     return {
-        version.name[2]: version.version for version in versions if is_read(item, version.name[2])
+        version.name[2]: version.version
+        for version in versions
+        if is_read(read_range, version.name[2])
     }
 
 
-def is_read(item, key):
-    if not key.startswith(item.prefix) or key[:1] == "\x00":
+def is_read(read_range, key):
+    if not key.startswith(read_range.prefix) or key[:1] == "\x00":
         return False
-    if item.reverse:
-        return key >= item.last and (not item.after or key < item.after)
-    return key > item.after and (not item.last or key <= item.last)
+    if read_range.reverse:
+        return key >= read_range.last and (not read_range.after or key < read_range.after)
+    return key > read_range.after and (not read_range.last or key <= read_range.last)
 
 
-def _check_system_record(model, created):
-    if max(created.metadata.caused_by, default=0) > model.commit_ts:
+def _check_system_record(model, txn):
+    if max(txn.metadata.caused_by, default=0) > model.commit_ts:
         return Reason.FUTURE_POINT
     label_exists = {}
-    for operation in created.operations:
+    for operation in txn.operations:
         name = name_of(operation)
         if not system_records.is_system_record(*name[1:]):
             continue
@@ -126,9 +127,7 @@ def _check_system_record(model, created):
                 return Reason.LABEL_NOT_FOUND
             if not deletes and model.commit_ts < observed < system_records.OWN_COMMIT:
                 return Reason.FUTURE_POINT
-            written = {
-                item[:2] for item in map(name_of, created.operations) if item[2][:1] != "\x00"
-            }
+            written = {name[:2] for name in map(name_of, txn.operations) if name[2][:1] != "\x00"}
             if not deletes and name[:2] not in written and not model.current_generations(*name[:2]):
                 return Reason.AGENT_NOT_FOUND
             label_exists[name] = not deletes

@@ -7,8 +7,8 @@ from itertools import islice
 
 def in_pages(read, *, reverse, size=2):
     """Collects all names or records from `read(after=, reverse=)`, one page at a time."""
-    actual, after = [], ""
-    while page := list(islice((item for item in read(after=after, reverse=reverse) if item), size)):
-        actual += page
+    collected, after = [], ""
+    while page := list(islice((row for row in read(after=after, reverse=reverse) if row), size)):
+        collected += page
         after = getattr(page[-1], "key", page[-1])
-    return actual
+    return collected

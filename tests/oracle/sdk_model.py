@@ -22,7 +22,7 @@ def value_of(record):
 
 
 def identity(version):
-    """Is the same for a version and for the copies that forks inherit."""
+    """An identifier shared by a version and the copies that forks inherit."""
     return (*version.name[1:], version.commit_ts, version.version)
 
 
@@ -183,29 +183,29 @@ class SdkModel(Model):
         return sorted(rules, key=lambda rule: (-len(rule.agent_prefix), -len(rule.key_prefix)))
 
     def allow_trimming(self):
-        """Notes the versions that the rules need not keep, now that `horizon` is a day ago."""
+        """Records the versions that retention may trim; `horizon` is the commit_ts of a day ago."""
         rules = self.rules()
         for (namespace, agent), generations in self.generations_by_agent.items():
             if namespace != NAMESPACE or agent == system_records.RULES:
                 continue
             for generation, successor in zip(generations, [*generations[1:], None], strict=True):
                 removed_at = successor.after if successor else 0
-                own = [
+                own_versions = [
                     version
                     for version in generation.versions
                     if version.commit_ts >= generation.begun
                 ]
-                for version in own:
+                for version in own_versions:
                     rule = next((rule for rule in rules if rule.holds(*version.name[1:])), None)
                     if (
                         rule
                         and not rule.keeps_all
                         and version.name[2] not in system_records.NEVER_TRIMMED
                     ):
-                        self._allow_trimming(version, own, rule, removed_at)
+                        self._allow_trimming(version, own_versions, rule, removed_at)
 
-    def _allow_trimming(self, version, own, rule, removed_at):
-        later = [v for v in own if v.name == version.name and v.version > version.version]
+    def _allow_trimming(self, version, own_versions, rule, removed_at):
+        later = [v for v in own_versions if v.name == version.name and v.version > version.version]
         ended_at = later[0].commit_ts if later else removed_at
         if 0 < ended_at <= self.horizon and (removed_at or len(later) >= rule.versions):
             self.trimmable[identity(version)] = ended_at
@@ -215,9 +215,10 @@ class SdkModel(Model):
         generation = self.generation(agent, at)
         labels = self.labels(NAMESPACE, agent, self.commit_ts)
         # The label of a merge names a point of its source.
-        own = [label for label in labels if not label.name.startswith("merged")]
+        own_labels = [label for label in labels if not label.name.startswith("merged")]
         if any(
-            label.commit_ts == at and label.set_at >= self.generation(agent).begun for label in own
+            label.commit_ts == at and label.set_at >= self.generation(agent).begun
+            for label in own_labels
         ):
             return False
         # The engine knows up to where it has trimmed a name, but not which keys.
@@ -246,13 +247,13 @@ class SdkModel(Model):
 
     def contained(self, agent):
         """The generations whose changes may have reached the agent, by forks and merges."""
-        actual, pending = set(), [self.generation(agent)]
+        reached, pending = set(), [self.generation(agent)]
         while pending:
-            if (generation := pending.pop()) not in actual:
-                actual.add(generation)
+            if (generation := pending.pop()) not in reached:
+                reached.add(generation)
                 pending += self.ancestry(generation)
                 pending += [source for source, target in self.merges if target is generation]
-        return actual
+        return reached
 
     def note_merge(self, source, target, prefix):
         """The last commit was a merge: the target has now seen what the source had."""

@@ -167,12 +167,17 @@ class Histories(RuleBasedStateMachine):
 
     @rule(groups=st.lists(st.tuples(st.lists(attempts, max_size=4), steps_us), max_size=3))
     def commit(self, groups):
-        self._apply([([self._sent_now(*item) for item in tried], step) for tried, step in groups])
+        self._apply(
+            [
+                ([self._sent_now(*attempt) for attempt in attempts], step)
+                for attempts, step in groups
+            ]
+        )
 
-    def _sent_now(self, created, acknowledged):
-        number, born_at = self.clients[int.from_bytes(created.client_id, "big")]
-        created = structs.replace(created, client_id=client_id(number))
-        self.sent.append((created, born_at, acknowledged))
+    def _sent_now(self, txn, acknowledged):
+        number, born_at = self.clients[int.from_bytes(txn.client_id, "big")]
+        txn = structs.replace(txn, client_id=client_id(number))
+        self.sent.append((txn, born_at, acknowledged))
         return self.sent[-1]
 
     @rule(data=st.data(), step_us=steps_us)
@@ -183,21 +188,23 @@ class Histories(RuleBasedStateMachine):
 
     def _apply(self, groups):
         entries, memory_groups, expected = [], [], []
-        for tried, step_us in groups:
+        for attempts, step_us in groups:
             self.clock_us += step_us
             encoded = [
-                submission(created, born_at=born_at, acknowledged=done)
-                for created, born_at, done in tried
+                submission(txn, born_at=born_at, acknowledged=done)
+                for txn, born_at, done in attempts
             ]
-            expected.append(self.model.apply(tried, self.clock_us))
+            expected.append(self.model.apply(attempts, self.clock_us))
             self.index += 1
             memory_groups.append(group(*encoded, at_us=self.clock_us))
             entries.append(Entry(self.index, 1, codec.encode_group(memory_groups[-1])))
         results = self.store.apply(entries, Position(self.index, 1), None)
         # The same log in different batches must produce the same rows.
-        unbatched = [self.memory.apply(item)[0] for item in memory_groups]
+        unbatched = [self.memory.apply(entry)[0] for entry in memory_groups]
         assert results == unbatched
-        assert [[_observed(result) for result in item] for item in results] == expected
+        assert [
+            [_observed(result) for result in group_results] for group_results in results
+        ] == expected
         assert self.store.head == self.memory.head
         self._renew_clients()
 

@@ -108,10 +108,10 @@ class History:
         self.merges += 1
         self.conflicts += bool(reported)
 
-    def is_left_as_it_was(self, item, other):
+    def is_left_as_it_was(self, cell, other):
         """Whether a side created a key and deleted it again, which is no change."""
-        common = max(item.seen & other.seen)
-        return common in self.deletions and DELETED in (item.value, other.value)
+        common = max(cell.seen & other.seen)
+        return common in self.deletions and DELETED in (cell.value, other.value)
 
     async def check(self):
         for name, agent in self.agents.items():
@@ -201,7 +201,7 @@ def test_branch_with_a_reused_name_reverts_nothing(tmp_path):
             await client.put("branch", "later", 2)
             await client.merge("branch", "main")
             held = (await client.snapshot("main")).records
-            assert {key: item.value for key, item in held.items()} == {
+            assert {key: record.value for key, record in held.items()} == {
                 "k": "new",
                 "merged": 1,
                 "later": 2,
@@ -237,7 +237,7 @@ def test_key_merged_through_a_third_agent_stays_deleted_after_name_reuse(tmp_pat
                 await client.set_retention(versions=1)
                 await clock.trim(served, client)
             merge = await client.merge("source", "target")
-            assert [item.key for item in merge.written] == ["later"]
+            assert [change.key for change in merge.written] == ["later"]
 
     run(scenario)
 

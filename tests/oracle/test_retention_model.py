@@ -41,8 +41,8 @@ class StorePair:
         self.groups = []
 
     def commit(self, *operations):
-        item = group(self.writer.submit(*operations), at_us=self.now_us)
-        (result,), (reference,) = self.apply(item), self.untrimmed.apply(item)[0]
+        entry = group(self.writer.submit(*operations), at_us=self.now_us)
+        (result,), (reference,) = self.apply(entry), self.untrimmed.apply(entry)[0]
         assert result == reference
         assert isinstance(result, Committed), result
         self.times.append(self.now_us)
@@ -117,13 +117,15 @@ class StorePair:
         engine = Engine(EngineView(self.store.rows, self.store.store.head))
         (result,) = engine.apply(group(probe, at_us=self.now_us), 10**9)
         agent = operation.agent_id
-        item = system_records.decode_system_record(
+        system_record = system_records.decode_system_record(
             agent, operation.key, operation.kind, operation.value
         )
-        target = item.parent_id if isinstance(item, Fork) else agent
+        target = system_record.parent_id if isinstance(system_record, Fork) else agent
         with self.store.view() as view:
             held = (
-                [read(view, target, key, item.commit_ts) for key in KEYS] if item.commit_ts else []
+                [read(view, target, key, system_record.commit_ts) for key in KEYS]
+                if system_record.commit_ts
+                else []
             )
         if isinstance(result, Committed):
             assert TRIMMED not in held
@@ -153,9 +155,9 @@ class StorePair:
             self.apply(group(at_us=self.now_us, trims=True))
             self.untrimmed.apply(group(at_us=self.now_us))
 
-    def apply(self, item):
-        self.groups.append(item)
-        return self.store.apply(item)[0]
+    def apply(self, entry):
+        self.groups.append(entry)
+        return self.store.apply(entry)[0]
 
     # -- Invariants
 
@@ -191,12 +193,12 @@ class StorePair:
                     expected,
                     TRIMMED,
                 )
-            left = [row for row in view.versions("default", agent, key) if row]
+            remaining = [row for row in view.versions("default", agent, key) if row]
             all_of = [row for row in reference.versions("default", agent, key) if row]
-            assert [row for row in left if not row.record.trimmed] == [
-                row for row in all_of if row in left
+            assert [row for row in remaining if not row.record.trimmed] == [
+                row for row in all_of if row in remaining
             ]
-            assert len(left) == len(all_of) or any(row.record.trimmed for row in left)
+            assert len(remaining) == len(all_of) or any(row.record.trimmed for row in remaining)
         for at in range(1, last + 1):
             expected = list(reference.keys("default", agent, at=at))
             assert attempt(lambda at=at: list(view.keys("default", agent, at=at))) in (
@@ -207,20 +209,24 @@ class StorePair:
     def check_events(self, view, reference):
         last = view.commit_ts
         for scope in [(), ("default",), *[("default", agent) for agent in self.agents]]:
-            every = {event.commit_ts: event for event in reference.events(*scope) if event}
+            all_events = {event.commit_ts: event for event in reference.events(*scope) if event}
             for first in [1, last // 2, last - 3]:
-                request = [item for ts, item in every.items() if ts >= first]
+                required = [event for ts, event in all_events.items() if ts >= first]
                 names = scope if len(scope) == 2 else (*scope, *[None] * (2 - len(scope)))
                 actual = attempt(
                     lambda names=names, first=first: [
-                        item for item in view.events(*names, max(first, 1), complete=True) if item
+                        event
+                        for event in view.events(*names, max(first, 1), complete=True)
+                        if event
                     ]
                 )
-                assert actual in (request, TRIMMED)
-            backward = [item.commit_ts for item in view.events(*names, newest_first=True) if item]
-            left = [item.commit_ts for item in view.events(*names, read_ahead=5) if item]
-            assert left == backward[::-1]
-            assert set(left) <= set(every)
+                assert actual in (required, TRIMMED)
+            backward = [
+                event.commit_ts for event in view.events(*names, newest_first=True) if event
+            ]
+            remaining = [event.commit_ts for event in view.events(*names, read_ahead=5) if event]
+            assert remaining == backward[::-1]
+            assert set(remaining) <= set(all_events)
         through, previous = 0, bytes(32)
         for link in view.links():
             assert (link.trimmed_from or link.commit_ts, link.previous_hash) == (

@@ -93,14 +93,14 @@ class Model:
             for key, ttl_us in writes
         ]
         claim = self.held.get((agent, ""))
-        request = []
+        preconditions = []
         if proof != "no proof":
             token = (claim.commit_ts if claim else 0) + (proof == "old proof")
-            request = [expect(system_records.LEASE, Expectation.HELD, token, agent=agent)]
+            preconditions = [expect(system_records.LEASE, Expectation.HELD, token, agent=agent)]
         is_free = all(key.startswith("inbox/") for key, _ in writes)
-        if proof == "old proof" or (claim is None if request else claim and not is_free):
-            return self._rejected(Reason.STALE_OWNER, *operations, preconditions=request)
-        result = self._committed(*operations, preconditions=request)
+        if proof == "old proof" or (claim is None if preconditions else claim and not is_free):
+            return self._rejected(Reason.STALE_OWNER, *operations, preconditions=preconditions)
+        result = self._committed(*operations, preconditions=preconditions)
         self.begun.add(agent)
         for key, ttl_us in writes:
             self.values.pop((agent, key), None)
@@ -150,16 +150,16 @@ class Model:
         return self.writer.submit(renewal), None
 
     def _expire(self, selection):
-        request = [
+        preconditions = [
             self.expirations,
             self.expirations[-1:],
             self.expirations[::2],
             self.expirations[-2:] * 2,
         ][selection]
-        if not request:
+        if not preconditions:
             return self._committed()
         before = len(self.values) + len(self.held)
-        for expiration in request:
+        for expiration in preconditions:
             (_, agent, name), number = names(expiration.key), expiration.number
             if name.startswith(system_records.LEASE):
                 held = self.held.get((agent, name.removeprefix(system_records.LEASE)))
@@ -170,7 +170,7 @@ class Model:
                 if value is not None and value.due_us == number <= self.time_us:
                     del self.values[agent, name]
         self.commit_ts += len(self.values) + len(self.held) < before
-        return codec.encode_submission(Submission(0, 0, b"", "", tuple(request))), None
+        return codec.encode_submission(Submission(0, 0, b"", "", tuple(preconditions))), None
 
     def _fork(self, parent):
         name = AGENTS[parent == AGENTS[0]]
@@ -183,7 +183,7 @@ class Model:
             return self._rejected(Reason.AGENT_NOT_FOUND, fork)
         copied = {key: value for (agent, key), value in self.values.items() if agent == parent}
         self.values.update(
-            {(name, key): Value(item.commit_ts, None) for key, item in copied.items()}
+            {(name, key): Value(record.commit_ts, None) for key, record in copied.items()}
         )
         self.begun.add(name)
         return self._committed(fork)
@@ -198,10 +198,12 @@ class Model:
         for entries in (self.values, self.held):
             for name in [name for name in entries if name[0] == agent]:
                 del entries[name]
-        request = []
+        preconditions = []
         if claim:
-            request = [expect(system_records.LEASE, Expectation.HELD, claim.commit_ts, agent=agent)]
-        return self._committed(removal, preconditions=request)
+            preconditions = [
+                expect(system_records.LEASE, Expectation.HELD, claim.commit_ts, agent=agent)
+            ]
+        return self._committed(removal, preconditions=preconditions)
 
     def _begin(self, lease, commit_ts=None):
         self.held[lease] = HeldLease(commit_ts or self.commit_ts, self.index)
@@ -228,23 +230,23 @@ def _lost(lease):
 )
 def test_expirations_match_the_model(history):
     model, store, clock_us, groups = Model(), MemoryStore(), START_US, []
-    for tried, step_us in history:
+    for attempts, step_us in history:
         clock_us += step_us
         model.expirations += _expirations(store)
         model.begin_group(clock_us)
         submissions, expected = [], []
-        for item in tried:
-            submission, reason = model.step(*item)
+        for attempt in attempts:
+            submission, reason = model.step(*attempt)
             submissions.append(submission)
             expected.append(reason)
         groups.append(group(*submissions, at_us=clock_us))
         (results,) = store.apply(groups[-1])
         assert [_reason(result) for result in results] == expected
         _compare(model, store)
-    at_once = MemoryStore()
-    at_once.apply(*groups)
-    assert at_once.rows.tables == store.rows.tables
-    assert at_once.head == store.head
+    batched = MemoryStore()
+    batched.apply(*groups)
+    assert batched.rows.tables == store.rows.tables
+    assert batched.head == store.head
 
 
 def _expirations(store):

@@ -117,16 +117,16 @@ class LogGenerator:
 
     def _group(self):
         self.clock_us += 1000
-        created, results = [], []
+        transactions, results = [], []
         self.erases = False
         for _ in self._random_range(6):
             if self.erases:
                 break
-            created.append(self._transaction())
-            # Each one is generated from the state after the previous ones.
-            results += self.model.apply([(created[-1], 0, 0)], self.clock_us)
-            self.erases = created[-1].operations[0].key == ERASED
-        return self.clock_us, created, results
+            transactions.append(self._transaction())
+            # Each transaction is generated from the state after the previous ones.
+            results += self.model.apply([(transactions[-1], 0, 0)], self.clock_us)
+            self.erases = transactions[-1].operations[0].key == ERASED
+        return self.clock_us, transactions, results
 
     def _random_range(self, maximum):
         return range(self.random.randint(1, maximum))
@@ -141,8 +141,8 @@ class LogGenerator:
 
     def _agents(self, namespace):
         return [
-            item
-            for agent_namespace, item in self.model.generations_by_agent
+            generation
+            for agent_namespace, generation in self.model.generations_by_agent
             if agent_namespace == namespace
         ]
 
@@ -151,17 +151,17 @@ class LogGenerator:
         namespace = self._pick("default", *NAMESPACES)
         agent = self._pick("a", *AGENTS, *self._agents(namespace) * 3)
         agent = "a" if agent == CURSORS else agent
-        request = []
+        preconditions = []
         if self._pick(True, False):
             key = self._pick(*KEYS)
             last = self.model.get((namespace, agent, key), self.model.commit_ts)
             number = self._pick(0, *[0 if last is None else last.version] * 5)
-            request = [version_is(key, number, namespace=namespace, agent=agent)]
+            preconditions = [version_is(key, number, namespace=namespace, agent=agent)]
         causes = {self._near() for _ in range(self._pick(0, 0, 1, 2)) if self.model.commit_ts}
         return transaction(
             *self._operations(namespace, agent),
             sequence=self.sequence,
-            preconditions=request,
+            preconditions=preconditions,
             ranges=self._ranges(namespace, agent),
             metadata=Metadata(run_id=self._pick("", "r", "r\x00"), caused_by=tuple(causes)),
             txn_id=f"t{self.sequence}",
@@ -185,8 +185,8 @@ class LogGenerator:
             *["write"] * 5, "label", "cursor", "raw", "remove", "erase", *["fork"] * 4
         )
         if subject == "fork" and self.model.commit_ts:
-            agents = [item for item in self._agents(namespace) if item != CURSORS]
-            new = self._pick(*[item for item in AGENTS if item not in agents] * 4, agent)
+            agents = [name for name in self._agents(namespace) if name != CURSORS]
+            new = self._pick(*[name for name in AGENTS if name not in agents] * 4, agent)
             parent = self._pick(*agents * 3, *agents[-1:] * 12, "nobody")
             return [system_operation(Fork(parent, self._near()), namespace=namespace, agent=new)]
         if subject == "remove":
@@ -217,12 +217,12 @@ def compare_log(seed, store):
     generator, unbatched, views = LogGenerator(seed), MemoryStore(), []
     for batch in generator.batches():
         groups = [
-            group(*[submission(item) for item in created], at_us=at_us)
-            for at_us, created, _ in batch
+            group(*[submission(txn) for txn in transactions], at_us=at_us)
+            for at_us, transactions, _ in batch
         ]
         results = store.apply(*groups)
-        assert results == [unbatched.apply(item)[0] for item in groups]
-        assert [[_observed(result) for result in item] for item in results] == [
+        assert results == [unbatched.apply(entry)[0] for entry in groups]
+        assert [[_observed(result) for result in group_results] for group_results in results] == [
             expected for _, _, expected in batch
         ]
         while unbatched.head.erasures:
@@ -283,10 +283,10 @@ def compare_namespace(view, model, last, namespace):
         assert actual is None or actual.exists == (actual in cursors)
         versions = model.of((namespace, CURSORS, name), last)
         assert (0 if actual is None else actual.version) == len(versions)
-    for (item, other), prefix in itertools.product(itertools.product(AGENTS, AGENTS), ("", "k")):
+    for (agent, other), prefix in itertools.product(itertools.product(AGENTS, AGENTS), ("", "k")):
         for a, b in ((last, last), (last // 2, last), (last, 0)):
-            rows = view.diff(namespace, item, a, other, b, prefix)
-            expected = model_history.diff(model, namespace, item, a, other, b, prefix, last)
+            rows = view.diff(namespace, agent, a, other, b, prefix)
+            expected = model_history.diff(model, namespace, agent, a, other, b, prefix, last)
             assert [(row.key, row.a, row.b) for row in rows] == expected
 
 
@@ -301,14 +301,14 @@ def compare_agent_history(view, model, last, namespace, agent):
                 assert versions == (expected[::-1] if newest_first else expected)
         for at in (last, last // 2):
             expected = model_history.explain(model, name, at, last)
-            actual = list(view.explain(*name, at))
+            causes = list(view.explain(*name, at))
             assert {
                 row.event.commit_ts: (row.distance, [_read(read) for read in row.reads])
-                for row in actual
+                for row in causes
             } == expected
-            order = [(row.distance, -row.event.commit_ts) for row in actual]
+            order = [(row.distance, -row.event.commit_ts) for row in causes]
             assert order == sorted(order)
-            assert list(view.explain(*name, at, limit=2)) == actual[:2]
+            assert list(view.explain(*name, at, limit=2)) == causes[:2]
     for at, prefix in itertools.product((last, last // 2), ("", "k")):
         expected = model_history.blame(model, namespace, agent, prefix, at, last)
         observed = list(view.blame(namespace, agent, prefix, at, fields=True))
@@ -376,9 +376,10 @@ def test_generated_logs_cover_the_interesting_cases():
         for batch in generator.batches():
             results = [result for _, _, results in batch for result in results]
             coverage.update(
-                item if isinstance(item, Reason) else type(item).__name__ for item in results
+                outcome if isinstance(outcome, Reason) else type(outcome).__name__
+                for outcome in results
             )
-            step = [item.commit_ts for item in results if isinstance(item, Committed)]
+            step = [outcome.commit_ts for outcome in results if isinstance(outcome, Committed)]
             for generation in itertools.chain(*generator.model.generations_by_agent.values()):
                 is_new = generation.begun in step and generation.fork and generation.fork[1] in step
                 coverage["fork of what the same step wrote"] += bool(is_new)
@@ -389,7 +390,7 @@ def test_generated_logs_cover_the_interesting_cases():
             coverage[len(generator.model.lineage(namespace, agent, last)), "deep"] += 1
     assert coverage["Committed"] > 300, coverage
     rare = "fork of what the same step wrote", "name reused", "erased", (2, "deep"), (3, "deep")
-    assert min(coverage[item] for item in rare) > 5, coverage
+    assert min(coverage[case] for case in rare) > 5, coverage
     reasons = (Reason.FUTURE_POINT, Reason.LABEL_NOT_FOUND, Reason.AGENT_EXISTS)
     for reason in (*reasons, Reason.AGENT_NOT_FOUND, "tuple"):
         assert coverage[reason] > 3, coverage

@@ -62,8 +62,8 @@ def read_range(
     return KeyRange(namespace, agent, prefix, after, last, reverse, commit_ts)
 
 
-def system_operation(item, *, namespace="default", agent="a"):
-    return system_records.operation_of(namespace, agent, item)
+def system_operation(record, *, namespace="default", agent="a"):
+    return system_records.operation_of(namespace, agent, record)
 
 
 def transaction(
@@ -80,10 +80,8 @@ def transaction(
     )
 
 
-def submission(created, *, born_at=0, acknowledged=0):
-    return codec.encode_submission(
-        Submission(born_at, acknowledged, codec.encode_transaction(created))
-    )
+def submission(txn, *, born_at=0, acknowledged=0):
+    return codec.encode_submission(Submission(born_at, acknowledged, codec.encode_transaction(txn)))
 
 
 def group(*submissions, at_us=START_US, erases=False, trims=False):
@@ -91,7 +89,7 @@ def group(*submissions, at_us=START_US, erases=False, trims=False):
 
 
 class Writer:
-    """Counts the sequences of one client."""
+    """Assigns the sequence numbers of one client."""
 
     def __init__(self, client=1):
         self.client = client

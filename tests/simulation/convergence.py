@@ -78,8 +78,10 @@ class Convergence:
         world.run_until(world.now + _USERS_S, lambda: not self._users.busy)
         self._check_users_succeed()
         if not world.run_until(world.now + _SETTLE_S, self._has_converged):
-            left = Counter(request.kind for request in self._clients.open)
-            raise Violation(f"requests got no response: {dict(left)}; {self._describe_nodes()}")
+            remaining = Counter(request.kind for request in self._clients.open)
+            raise Violation(
+                f"requests got no response: {dict(remaining)}; {self._describe_nodes()}"
+            )
         self._check_final_state()
         self._check_cleanup()
 

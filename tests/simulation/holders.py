@@ -163,7 +163,7 @@ class LeaseChecker:
                 self._renewed_s[operation.agent_id, operation.key] = now_s
 
     def _check_event(self, event: EventBody, now_s: float) -> None:
-        ended = {action.index for action in event.actions if action.action == Action.EXPIRE}
+        is_expired = {action.index for action in event.actions if action.action == Action.EXPIRE}
         ttls_us = {action.index: action.ttl_us for action in event.actions}
         fenced = set()
         for required in event.preconditions:
@@ -174,9 +174,9 @@ class LeaseChecker:
         for index, row in enumerate(event.operations):
             name = row.agent_id, row.key
             if row.key.startswith(system_records.LEASE):
-                self._check_lease(name, event, index in ended, row.kind, now_s)
+                self._check_lease(name, event, index in is_expired, row.kind, now_s)
                 continue
-            if index in ended:
+            if index in is_expired:
                 if self._due_us.pop(name, 2**63) > event.committed_at_us:
                     raise Violation(f"{name} expired too early")
                 self._world.cover("value expired")
@@ -191,7 +191,7 @@ class LeaseChecker:
                 self._due_us[name] = event.committed_at_us + ttls_us[index]
 
     def _check_lease(
-        self, name: tuple[str, str], event: EventBody, ended: bool, kind: int, now_s: float
+        self, name: tuple[str, str], event: EventBody, is_expired: bool, kind: int, now_s: float
     ) -> None:
         if kind != Kind.TOMBSTONE:
             if name in self._held:
@@ -199,7 +199,7 @@ class LeaseChecker:
             self._held[name], self._renewed_s[name] = event.commit_ts, now_s
             return
         del self._held[name]
-        if ended:
+        if is_expired:
             self._world.cover("lease expired")
             if now_s < self._renewed_s[name] + TTL_US / 1e6:
                 raise Violation(

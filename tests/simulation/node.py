@@ -422,9 +422,9 @@ class SimulatedNode:
     def _schedule_next_tick(self, raft: RaftNode) -> None:
         """Account for the duration of the tick, and schedule the next one."""
         now, random = self._world.now, self._world.random
-        took_s = self.lag_s + random.uniform(5e-4, 0.004)
+        elapsed_s = self.lag_s + random.uniform(5e-4, 0.004)
         self.lag_s = 0.0
-        self._busy_until = max(self._busy_until, now + took_s)
+        self._busy_until = max(self._busy_until, now + elapsed_s)
         if self.inbox.events or self.requests or self.reads or raft.has_work():
             self.wake(now)
         else:

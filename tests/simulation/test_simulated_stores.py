@@ -73,12 +73,12 @@ def apply(store, entry):
 def stores(tmp_path):
     clock = iter(range(1_700_000_000_000_000, 1_800_000_000_000_000, 1_000))
     files = SimulatedFiles(DISK)
-    created = (
+    store_pair = (
         MemoryStore(files, lambda: next(clock)),
         RocksStore(tmp_path / "s", files, lambda: 0),
     )
-    yield created
-    for store in created:
+    yield store_pair
+    for store in store_pair:
         store.kill()
 
 

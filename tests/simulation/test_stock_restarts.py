@@ -55,7 +55,7 @@ def restart_after_adding_members(cluster):
 
 
 @LEAKS
-def test_stock_lets_two_of_five_commit_alone(make_cluster, tmp_path):
+def test_stock_commits_without_a_quorum(make_cluster, tmp_path):
     cluster = make_cluster(StockCluster, "ABC", directory=tmp_path)
     for node in cluster.nodes.values():
         # Everything happens within the second between two writes of the commit index.

@@ -20,7 +20,7 @@ AMOUNT = 7
 
 
 @pytest.fixture
-def desk(cluster, agent_id, monkeypatch):
+def approver(cluster, agent_id, monkeypatch):
     """A client of this test's namespace, which the workers also use."""
     monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", agent_id)
@@ -48,32 +48,32 @@ def _approve(client, number):
     return 1
 
 
-def test_racing_workers_pay_each_refund_once(desk, tmp_path):
+def test_racing_workers_pay_each_refund_once(approver, tmp_path):
     markdown.save(markdown.snippets(PAGE.name, PAGE.read_text("utf-8")), tmp_path)
-    with desk.begin_transaction() as tx:
+    with approver.begin_transaction() as tx:
         tx.write("bank", "balance", 1000)
         for number in range(REFUNDS):
             tx.write("desk", f"refund/{number}", {"customer": "Ada", "amount": AMOUNT})
     workers = [_start(tmp_path, name) for name in ("anna", "ben", "carol")]
     with ThreadPoolExecutor(2) as humans:
-        approved = sum(humans.map(lambda n: _approve(desk, n % REFUNDS), range(2 * REFUNDS)))
+        approved = sum(humans.map(lambda n: _approve(approver, n % REFUNDS), range(2 * REFUNDS)))
     assert approved == REFUNDS
     eventually(
-        lambda: len(desk.list_keys("bank", prefix="payment/")) >= 3,
+        lambda: len(approver.list_keys("bank", prefix="payment/")) >= 3,
         description="the first payments",
     )
     workers[0].kill()
-    with desk.begin_transaction() as tx:
+    with approver.begin_transaction() as tx:
         tx.write("desk", "closed", True)
     lines = [line for worker in workers for line in worker.communicate(timeout=120)[0].splitlines()]
 
     assert [worker.returncode for worker in workers] == [-9, 0, 0]
-    paid = desk.scan_prefix("bank", "payment/")
+    paid = approver.scan_prefix("bank", "payment/")
     assert len(paid) == REFUNDS
     assert {record.version for record in paid} == {1}
-    assert desk.get_state("bank", "balance").value == 1000 - REFUNDS * AMOUNT
+    assert approver.get_state("bank", "balance").value == 1000 - REFUNDS * AMOUNT
     assert len(lines) == len(set(lines)) <= REFUNDS, "two workers reported the same payment"
-    events = list(desk.replay("bank"))
+    events = list(approver.replay("bank"))
     payments = [op for event in events for op in event.operations if op.key != "balance"]
     assert len(payments) == REFUNDS
     assert all(len(event.metadata.caused_by) == 1 for event in events[1:])

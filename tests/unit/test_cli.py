@@ -11,12 +11,12 @@ from statehouse import config as sdk_config
 
 
 def test_new_cluster_reports_whether_members_can_be_added(tmp_path):
-    for flags, result in (
+    for flags, expected in (
         ({}, "to allow that, create it again with --peer-listen"),
         ({"peer_listen": "127.0.0.1:51051"}, "then add members"),
     ):
         settings = config.load(flags, {}, None).config
-        assert result in cli._described(settings, NewCluster("new", Head(), 1))
+        assert expected in cli._described(settings, NewCluster("new", Head(), 1))
 
 
 def test_self_generated_certificates_match_cert_init_and_are_reused(tmp_path):

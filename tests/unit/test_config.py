@@ -212,7 +212,8 @@ def test_docs_list_every_setting_with_its_flag_variable_and_default():
     page = PAGE.read_text("utf-8")
     rows = [line for line in page.splitlines() if line.startswith("| `")]
     defaults = {
-        item.name: getattr(NodeConfig(), item.name) for item in dataclasses.fields(NodeConfig)
+        setting.name: getattr(NodeConfig(), setting.name)
+        for setting in dataclasses.fields(NodeConfig)
     }
     for row, setting in zip(rows, dataclasses.fields(NodeConfig), strict=True):
         info, default = setting.metadata, cli.as_toml(defaults[setting.name])

@@ -94,7 +94,7 @@ def test_clients_beyond_the_connection_limit_are_disconnected():
         await server._server.start()
         streams = [await asyncio.open_connection("127.0.0.1", port) for _ in range(6)]
         async with asyncio.timeout(60):
-            # The server speaks first: the settings of HTTP/2, or the end of the connection.
+            # The server either sends its HTTP/2 settings or closes the connection.
             first_bytes = [await reader.read(1) for reader, _ in streams]
         for _, writer in streams:
             writer.close()

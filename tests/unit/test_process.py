@@ -29,7 +29,7 @@ print(server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pem])),
 server.start()
 sys.stdin.read()
 """
-"""As a node, but with any certificate."""
+"""Configured like a node, but accepts any certificate."""
 
 
 @pytest.mark.parametrize("kind", ["rsa", "ec"])

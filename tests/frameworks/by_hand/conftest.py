@@ -13,7 +13,7 @@ import pytest
 def postgres():
     """The URL of a temporary PostgreSQL server, from Debian's `postgresql` package."""
     bin_directories = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
-    assert bin_directories, "there is no PostgreSQL: apt-get install postgresql"
+    assert bin_directories, "PostgreSQL is not installed: apt-get install postgresql"
     with tempfile.TemporaryDirectory(prefix="postgres-") as directory:
         run_as = []
         if os.getuid() == 0:  # PostgreSQL refuses to run as root.

@@ -55,9 +55,9 @@ def _responds(address):
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_the_server_speaks_the_protocol(server_url, scenario, tmp_path, on_page):
+def test_server_conforms_to_the_protocol(server_url, scenario, tmp_path, on_page):
     npx = shutil.which("npx")
-    assert npx, "there is no npx: install Node.js 22 or later"
+    assert npx, "npx was not found: install Node.js 22 or later"
     command = [npx, "--yes", SUITE, "server", "--url", server_url, "--scenario", scenario]
     done = subprocess.run(
         [*command, "--output-dir", str(tmp_path)],

@@ -10,7 +10,7 @@ from tests.frameworks.quickstarts import QUICKSTARTS
 
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("name", QUICKSTARTS)
-def test_an_agent_does_not_notice_a_leader_killed_at_any_step(
+def test_an_agent_is_unaffected_by_a_leader_killed_at_any_step(
     name, start, expected_replies, cluster
 ):
     for step in count(1):

@@ -39,7 +39,7 @@ def test_revoking_a_credentials_file_revokes_the_user_certificate_not_the_ca(ctl
     assert set(client.auth.describe().revoked_serials) == before
 
 
-def test_a_token_that_stays_valid_is_pointed_out(ctl, client, tmp_path):
+def test_warns_about_a_token_that_stays_valid(ctl, client, tmp_path):
     def write(token):
         certificate = issue("user/ada").certificate.decode()
         file.write_text(f'token = "{token}"\ncertificate = """\n{certificate}"""\n')

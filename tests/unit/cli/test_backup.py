@@ -51,14 +51,16 @@ def faults(client, server, monkeypatch):
     def status(self, name="n1"):
         if name in faults.unreachable:
             raise UnavailableError("connection refused")
-        real = real_status(self)
-        members = [replace(real.members[0], name=n, client_address=n) for n in ("n1", "n2", "n3")]
+        original = real_status(self)
+        members = [
+            replace(original.members[0], name=n, client_address=n) for n in ("n1", "n2", "n3")
+        ]
         return replace(
-            real,
+            original,
             **dict.fromkeys(("name", "address", "node_uuid"), name),
             role="leader" if name == "n1" else "follower",
             members=tuple(members),
-            commit_ts=real.commit_ts - faults.lag.get(name, 0) * faults.lag_in_status,
+            commit_ts=original.commit_ts - faults.lag.get(name, 0) * faults.lag_in_status,
         )
 
     def stream_backup(self, name, known):

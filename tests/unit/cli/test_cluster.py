@@ -23,12 +23,12 @@ MEMBERS = (member(1), member(2), member(3))
 def status(client, render):
     """Render the status of a healthy three-node cluster, with fields overridden by node name.
 
-    `n2=None` makes n2 unreachable, and `every` overrides fields on all nodes.
+    `n2=None` makes n2 unreachable, and `all_nodes` overrides fields on all nodes.
     """
     common = {"cluster_id": "c-1", "leader_name": "n1", "members": MEMBERS, "level": 2}
     real = replace(client.cluster.status(), commit_ts=0, **common)
 
-    def status(output="table", every=(), **overrides):
+    def status(output="table", all_nodes=(), **overrides):
         nodes = {}
         for peer in MEMBERS:
             fields = {
@@ -38,7 +38,7 @@ def status(client, render):
             }
             fields["role"] = "leader" if peer.name == "n1" else "follower"
             nodes[peer.name] = replace(
-                real, **fields | dict(every) | (overrides.get(peer.name) or {})
+                real, **fields | dict(all_nodes) | (overrides.get(peer.name) or {})
             )
         first = nodes["n1"]
         down = [name for name, fields in overrides.items() if fields is None]
@@ -64,7 +64,7 @@ def test_status_lists_every_member(status):
 
 
 def test_status_names_members_that_hold_back_the_feature_level(status):
-    lines = status(every={"members": (member(1, level=4), member(2, level=0), member(3))}).lines
+    lines = status(all_nodes={"members": (member(1, level=4), member(2, level=0), member(3))}).lines
     assert lines[2] == "Feature level: 2, held back by n2, n3: upgrade them for level 4"
 
 
@@ -85,11 +85,11 @@ def test_endpoint_of_another_cluster_fails_the_status(ctl, server):
 
 
 def test_cluster_without_a_leader_fails_the_status(status):
-    every = {"leader_name": "", "role": "follower"}
-    result = status(every=every)
+    all_nodes = {"leader_name": "", "role": "follower"}
+    result = status(all_nodes=all_nodes)
     assert (result.code, "Leader: none" in result.out) == (1, True)
     assert "n1 has no leader" in result.err
-    assert json.loads(status("json", every=every).out)["leaders"] == []
+    assert json.loads(status("json", all_nodes=all_nodes).out)["leaders"] == []
 
 
 @pytest.mark.parametrize(

@@ -242,9 +242,9 @@ def test_options_take_precedence_over_the_environment(ctl, monkeypatch):
 
 def test_version_command_shows_the_server_and_version_option_the_client(ctl, client):
     assert ctl("version").out == "Version: {}\nGit SHA: {}\n".format(*client.version())
-    own = ctl("--version")
-    assert own.code == 0
-    assert own.out.startswith("statehousectl ")
+    client_version = ctl("--version")
+    assert client_version.code == 0
+    assert client_version.out.startswith("statehousectl ")
 
 
 def test_health_as_text_and_json(ctl):
@@ -258,10 +258,10 @@ def test_output_has_no_color_without_a_terminal(ctl):
 
 def test_stored_control_characters_are_escaped(ctl):
     """JSON output is escaped too, and still decodes to the same value."""
-    evil = "\x1b[2J \x9b2J \u202egnp.exe \u2066x \x7f"
+    malicious = "\x1b[2J \x9b2J \u202egnp.exe \u2066x \x7f"
     key = "k\u202e\u2066"  # The server rejects control characters in keys.
-    assert ctl("put", "a", key, json.dumps({evil: evil}), "--reason", evil).code == 0
-    ctl("put", "a", "plain", json.dumps(evil, ensure_ascii=False))
+    assert ctl("put", "a", key, json.dumps({malicious: malicious}), "--reason", malicious).code == 0
+    ctl("put", "a", "plain", json.dumps(malicious, ensure_ascii=False))
     for command in (
         *("keys a", "replay a", "replay a --verbose", "tail a", "inspect a"),
         "watch a --after 0 --limit 2",
@@ -275,7 +275,7 @@ def test_stored_control_characters_are_escaped(ctl):
             result = ctl(*options, *command.split())
             assert result.code == 0, command
             assert not re.search("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202e\u2066]", result.out), command
-    assert json.loads(ctl("get", "a", "plain", "-o", "json").out)["value"] == evil
+    assert json.loads(ctl("get", "a", "plain", "-o", "json").out)["value"] == malicious
 
 
 def test_control_characters_in_errors_are_escaped(ctl, fail):

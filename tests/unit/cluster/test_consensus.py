@@ -34,10 +34,10 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    created = Cluster(tmp_path, 3)
-    created.stabilize_leader()
-    yield created
-    created.close()
+    cluster = Cluster(tmp_path, 3)
+    cluster.stabilize_leader()
+    yield cluster
+    cluster.close()
 
 
 def test_all_nodes_apply_commands_in_the_same_order(cluster: Cluster) -> None:
@@ -286,20 +286,20 @@ def test_node_whose_addition_was_not_committed_can_be_added_again(cluster: Clust
 
 def test_new_member_forms_a_quorum_with_a_member_that_missed_its_addition(cluster: Cluster) -> None:
     leader = cluster.leader()
-    behind, removed_name = sorted({"n1", "n2", "n3"} - {leader.name})
+    lagging, removed_name = sorted({"n1", "n2", "n3"} - {leader.name})
     leader.consensus.remove_member(removed_name)
     newcomer = cluster.join("n4")
     eventually(lambda: newcomer.consensus._parts, description="n4 started")
 
     def on_progress(step: AddProgress) -> None:
         if step.phase == "catching up":
-            leader.consensus._parts.links.is_full = behind.__eq__
+            leader.consensus._parts.links.is_full = lagging.__eq__
 
     leader.consensus.add_member(newcomer.peer_address, on_progress)
     cluster.kill(leader.name)
     cluster.kill(removed_name)
-    known = {status.member.name for status in cluster.nodes[behind].consensus.status().members}
-    assert known == {behind, leader.name}
+    known = {status.member.name for status in cluster.nodes[lagging].consensus.status().members}
+    assert known == {lagging, leader.name}
     # No remaining node can confirm that n4 is a member.
     cluster.commit("on")
     assert cluster.leader() is newcomer

@@ -48,7 +48,7 @@ def test_level_rises_only_when_all_members_support_it(cluster: Cluster) -> None:
 
     eventually(
         lambda: levels() == {"n1": NEWEST, "n2": NEWEST, "n3": OLD},
-        description="the leader knows of all",
+        description="the leader knows all levels",
     )
 
     # A downgrade is still possible, because nothing was written at the higher level.

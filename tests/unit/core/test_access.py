@@ -42,8 +42,8 @@ class Cluster:
 
     def __init__(self, *begin):
         self.store, self.writer = MemoryStore(), Writer()
-        for item in begin:
-            assert isinstance(self.set(item), Committed)
+        for record in begin:
+            assert isinstance(self.set(record), Committed)
 
     def set(self, *records):
         return self.store.apply(group(self.writer.submit(*map(system_operation, records))))[0][0]
@@ -160,8 +160,8 @@ def test_role_must_exist_before_it_is_assigned():
     cluster.set(Role("billing", (Grant(("read",), "default"),)))
     cluster.set(User("ada", ("billing",)))
     with cluster.store.view() as view:
-        actual = [item.name for item, _ in view.access_records()]
-        assert actual == ["billing", "ada", "root"]
+        names = [record.name for record, _ in view.access_records()]
+        assert names == ["billing", "ada", "root"]
         assert not list(view.namespaces())
 
 
@@ -172,8 +172,16 @@ def test_assigned_role_cannot_be_removed():
     submit = cluster.writer.submit
     # All in one group: the check must see its changes, not only stored rows.
     changes = User("zoe", ("billing",)), User("ada", deleted=True), deletion, User("zoe"), deletion
-    results = cluster.store.apply(group(*[submit(system_operation(item)) for item in changes]))[0]
-    assert [isinstance(item, Committed) for item in results] == [True, True, False, True, True]
+    results = cluster.store.apply(group(*[submit(system_operation(record)) for record in changes]))[
+        0
+    ]
+    assert [isinstance(outcome, Committed) for outcome in results] == [
+        True,
+        True,
+        False,
+        True,
+        True,
+    ]
     assert "is assigned to zoe; unassign" in results[2].message
     assert "no role 'billing'" in cluster.rejection(User("ada", ("billing",)))
 
@@ -182,9 +190,9 @@ def test_assigned_role_can_be_removed_at_an_earlier_level():
     billing, deletion = Role("billing", (Grant(("read",)),)), Role("billing", deleted=True)
     cluster = Cluster()
     changes = ADMIN, billing, User("ada", ("billing",)), deletion
-    early = group(*[cluster.writer.submit(system_operation(item)) for item in changes])
+    early = group(*[cluster.writer.submit(system_operation(record)) for record in changes])
     (results,) = cluster.store.apply(structs.replace(early, level=4))
-    assert all(isinstance(item, Committed) for item in results)
+    assert all(isinstance(outcome, Committed) for outcome in results)
 
 
 def test_users_are_rejected_at_an_earlier_level():

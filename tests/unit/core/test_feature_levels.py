@@ -39,13 +39,13 @@ def test_transaction_needs_the_level_of_its_newest_action(actions, level):
 
 
 def test_users_and_roles_need_a_level_of_their_own():
-    created = transaction(0)
+    txn = transaction(0)
     operation = access.operation_of(access.User("ada", ("admin",)))
-    created = structs.replace(created, operations=(operation,))
-    assert feature_levels.needed_by(created) == feature_levels.ACCESS_LEVEL == 3
+    txn = structs.replace(txn, operations=(operation,))
+    assert feature_levels.needed_by(txn) == feature_levels.ACCESS_LEVEL == 3
     for later in (access.Role("r", quota=access.Quota(1)), access.Revocation(owner="user/ada")):
-        created = structs.replace(created, operations=(access.operation_of(later),))
-        assert feature_levels.needed_by(created) == feature_levels.QUOTA_LEVEL == 4
+        txn = structs.replace(txn, operations=(access.operation_of(later),))
+        assert feature_levels.needed_by(txn) == feature_levels.QUOTA_LEVEL == 4
 
 
 def test_every_action_of_a_request_has_a_level():

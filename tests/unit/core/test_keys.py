@@ -69,8 +69,8 @@ def test_record_key_suffix_round_trips(name, commit_ts, version):
 @given(names, numbers, numbers, numbers, numbers)
 def test_the_newest_record_comes_first(name, commit_ts, version, other_ts, other_version):
     prefix = keys.latest_key(*name)
-    item, other = (commit_ts, version), (other_ts, other_version)
-    assert (keys.record_key(prefix, *item) < keys.record_key(prefix, *other)) == (item > other)
+    first, other = (commit_ts, version), (other_ts, other_version)
+    assert (keys.record_key(prefix, *first) < keys.record_key(prefix, *other)) == (first > other)
 
 
 @given(names, numbers, numbers)

@@ -49,8 +49,11 @@ def test_system_record_round_trips(change):
 
 
 def test_deleted_record_is_a_tombstone():
-    for item in (Label("l", 0), Cursor("c", 5, "a", "p", deleted=True)):
-        assert (system_operation(item).kind, system_operation(item).value) == (Kind.TOMBSTONE, b"")
+    for record in (Label("l", 0), Cursor("c", 5, "a", "p", deleted=True)):
+        assert (system_operation(record).kind, system_operation(record).value) == (
+            Kind.TOMBSTONE,
+            b"",
+        )
 
 
 def test_a_cursor_belongs_to_the_namespace():
@@ -110,8 +113,8 @@ def test_fork_must_be_the_only_operation():
 
 
 def test_display_names_have_no_control_characters():
-    for item, words in ((Label("l", 1), "label l"), (Fork("p", 1), "fork")):
-        assert system_records.display_name("a", system_operation(item).key) == words
+    for record, words in ((Label("l", 1), "label l"), (Fork("p", 1), "fork")):
+        assert system_records.display_name("a", system_operation(record).key) == words
     assert system_records.display_name(CURSORS, "c") == "cursor c"
     assert system_records.display_name("a", "k") == "k"
 
@@ -353,10 +356,12 @@ class TestForks:
             writer.submit(system_operation(Fork("a", 3), agent="f")),
             writer.submit(write("k")),
         )
-        request = [version_is("k", 2, agent="f"), version_is("gone", 2, agent="f")]
+        preconditions = [version_is("k", 2, agent="f"), version_is("gone", 2, agent="f")]
         (result,) = apply(
             store,
-            writer.submit(write("k", agent="f"), write("gone", agent="f"), preconditions=request),
+            writer.submit(
+                write("k", agent="f"), write("gone", agent="f"), preconditions=preconditions
+            ),
         )
         assert result.versions == (3, 3)
 
@@ -371,8 +376,10 @@ def test_rejection_is_deduplicated_like_a_conflict(store, writer):
 
 
 def test_conflicts_are_checked_first(store, writer):
-    request = [version_is("k", 5)]
-    result = rejected(store, writer.submit(system_operation(Label("l", 9)), preconditions=request))
+    preconditions = [version_is("k", 5)]
+    result = rejected(
+        store, writer.submit(system_operation(Label("l", 9)), preconditions=preconditions)
+    )
     assert result[0] is Reason.CONFLICT
 
 
@@ -404,6 +411,6 @@ def test_preconditions_see_what_a_fork_inherits(store, writer):
         (Expectation.UNCHANGED_SINCE, 0, False),
         (Expectation.UNCHANGED_SINCE, 1, True),
     ):
-        request = [expect("k", expectation, number, agent="f")]
-        (result,) = apply(store, writer.submit(preconditions=request))
+        preconditions = [expect("k", expectation, number, agent="f")]
+        (result,) = apply(store, writer.submit(preconditions=preconditions))
         assert isinstance(result, Committed) == holds

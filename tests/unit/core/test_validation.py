@@ -118,9 +118,9 @@ def test_json_that_nests_deeper_names_the_limit(depth):
     [b"[" * 600 + b'"' + b'\\"' * 500_000, b"[" * 600 + b'"' * 500_000, b"[" * 600 + b'"\\' * 9999],
 )
 def test_hostile_text_is_checked_in_linear_time(value):
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     rejection(validation.check_value, Kind.JSON, value)
-    assert time.monotonic() - began_s < 20
+    assert time.monotonic() - started_s < 20
 
 
 def test_values_have_a_kind_and_a_size():
@@ -151,11 +151,11 @@ SYSTEM_RECORDS = [
 
 @pytest.mark.parametrize("operation", SYSTEM_RECORDS, ids=repr)
 def test_only_declared_operations_may_set_system_records(operation):
-    request = [
+    preconditions = [
         version_is(operation.key, 0, namespace=operation.namespace, agent=operation.agent_id),
         version_is("k", 0),
     ]
-    txn = transaction(operation, sequence=1, preconditions=request)
+    txn = transaction(operation, sequence=1, preconditions=preconditions)
     validation.check_transaction(txn, frozenset({0}))
     assert validation.shape_error(Submission(0, 0, b""), txn, has_system=True) is None
 
@@ -165,9 +165,11 @@ def test_client_key_that_looks_like_a_system_record_is_rejected(operation):
     txn = transaction(write("k"), operation, sequence=1)
     assert "control character" in rejection(validation.check_transaction, txn).message
     assert "control character" in rejection(validation.check_operation, operation).message
-    request = version_is(operation.key, 0, namespace=operation.namespace, agent=operation.agent_id)
+    precondition = version_is(
+        operation.key, 0, namespace=operation.namespace, agent=operation.agent_id
+    )
     label_only = transaction(
-        system_operation(Label("other", 1)), sequence=1, preconditions=[request]
+        system_operation(Label("other", 1)), sequence=1, preconditions=[precondition]
     )
     failure = rejection(validation.check_transaction, label_only, frozenset({0}))
     assert failure.message.startswith("preconditions[0].")
@@ -203,8 +205,8 @@ def test_invalid_system_record_is_rejected_with_its_field(record, expected):
 
 def test_system_record_name_may_have_the_maximum_length():
     longest = "x" * limits.NAME_BYTES_MAX
-    for item in (Label(longest, 1), Fork(longest, 1), Cursor(longest, 1, longest, longest)):
-        txn = transaction(system_operation(item, agent=longest), sequence=1)
+    for record in (Label(longest, 1), Fork(longest, 1), Cursor(longest, 1, longest, longest)):
+        txn = transaction(system_operation(record, agent=longest), sequence=1)
         validation.check_transaction(txn, frozenset({0}))
     longer = transaction(system_operation(Label(longest + "x", 1)), sequence=1)
     failure = rejection(validation.check_transaction, longer, frozenset({0}))

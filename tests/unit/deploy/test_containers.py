@@ -95,9 +95,9 @@ def test_documented_command_creates_the_node_certificates(
         commands.certificates(replace(settings, certs_dir=str(directory / settings.name)))
     volumes = {volume["name"]: volume for volume in stateful_set["template"]["spec"]["volumes"]}
     mounted = {
-        item["path"]
+        entry["path"]
         for source in volumes["certs"]["projected"]["sources"]
-        for item in source["secret"].get("items", ())
+        for entry in source["secret"].get("items", ())
     }
     files = ("ca.crt", "node.crt", "node.key")
     assert mounted == {f"statehouse-{number}/{file}" for number in range(3) for file in files}

@@ -165,7 +165,7 @@ def test_cancelled_reader_does_not_affect_the_others():
 
 
 def ignore(_outcome):
-    """Takes the outcome of a commit."""
+    """Receives the outcome of a commit."""
 
 
 def test_commits_are_bounded_by_number_and_by_bytes_but_one_always_fits(monkeypatch):

@@ -26,11 +26,13 @@ from tests.oracle.writing import START_US, Writer, system_operation, write
 
 def test_snapshot_installed_during_a_purge_is_purged_too(tmp_path):
     writer, store = Writer(), StateStore(tmp_path / "state", now_us=lambda: START_US)
-    for index, item in enumerate((write("k"), system_operation(Erasure("k")), write("l")), 1):
-        store.apply([Entry(index, 1, store.group([writer.submit(item)]))], Position(index, 1), None)
+    for index, operation in enumerate((write("k"), system_operation(Erasure("k")), write("l")), 1):
+        store.apply(
+            [Entry(index, 1, store.group([writer.submit(operation)]))], Position(index, 1), None
+        )
     store.copy(tmp_path / "copy")
-    cleared = asyncio.run(_clear_while_a_copy_arrives(store, tmp_path / "copy"))
-    assert cleared == ["db-1", "db-2"]
+    purged = asyncio.run(_clear_while_a_copy_arrives(store, tmp_path / "copy"))
+    assert purged == ["db-1", "db-2"]
     store.close()
 
 
@@ -232,7 +234,7 @@ def _settings(node_dir):
 
 async def _clear_while_a_copy_arrives(store, copy):
     """Return the databases that were purged before the node confirmed the erasure."""
-    cleared, responses = [], [TimeoutError, store.install]
+    purged, responses = [], [TimeoutError, store.install]
 
     def erase_log(_index):
         # The raft thread is busy with its disk at first, then it installs a snapshot.
@@ -242,14 +244,14 @@ async def _clear_while_a_copy_arrives(store, copy):
             response(copy)
 
     def compact_erased(after, compact=store.compact_erased):
-        cleared.append(store.database_path.name)
+        purged.append(store.database_path.name)
         return compact(after)
 
     store.compact_erased = compact_erased
     worker, faults = _start_erasure_worker(store, copy.parent, erase_log)
     await _until_clear(store, faults)
     worker.cancel()
-    return cleared
+    return purged
 
 
 def _start_erasure_worker(store, node_dir, erase_log):

@@ -104,24 +104,28 @@ def acquire(agent, name, ttl_s):
     return {"namespace": "ns", "agent_id": agent, "mark": {"lease": lease}}
 
 
-async def seconds_until_expired(served, exists, began_s=None):
+async def seconds_until_expired(served, exists, started_s=None):
     """The seconds until something disappears, measured from now by default."""
-    began_s = time.monotonic() if began_s is None else began_s
+    started_s = time.monotonic() if started_s is None else started_s
     while True:
         with served.node._store.view() as view:
             if not exists(view):
-                return time.monotonic() - began_s
+                return time.monotonic() - started_s
         await asyncio.sleep(0.01)
 
 
 def test_leader_expires_values_and_leases_on_time(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
-            began_s = time.monotonic()
+            started_s = time.monotonic()
             await served.commit(operation("a", "k", "1") | {"ttl_us": 1_000_000})
             await served.commit(acquire("a", "lock", 1))
-            value = seconds_until_expired(served, lambda view: list(view.keys("ns", "a")), began_s)
-            lease = seconds_until_expired(served, lambda view: list(view.timers.leases()), began_s)
+            value = seconds_until_expired(
+                served, lambda view: list(view.keys("ns", "a")), started_s
+            )
+            lease = seconds_until_expired(
+                served, lambda view: list(view.timers.leases()), started_s
+            )
             for seconds in await asyncio.gather(value, lease):
                 assert seconds > 0.9
 

@@ -32,7 +32,7 @@ def monitor_of(served, build=("1.2.3", "abc")):
 
 
 def samples(monitor):
-    """Each sample's number, by its name and labels."""
+    """Each sample's value, by its name and labels."""
     lines = monitor._metrics().text.splitlines()
     pairs = [line.rsplit(" ", 1) for line in lines if not line.startswith("#")]
     assert all(SAMPLE.fullmatch(" ".join(pair)) for pair in pairs)
@@ -165,7 +165,7 @@ def test_scrape_has_every_metric_and_no_user_data(tmp_path):
             served.node.counts.confirm_history()
             text = monitor_of(served)._metrics().text
             # This node has no certificate.
-            names = [item.name for item in METRICS if "_certificate_" not in item.name]
+            names = [metric.name for metric in METRICS if "_certificate_" not in metric.name]
             assert re.findall(r"^# HELP (\S+)", text, re.M) == names
             assert "secret" not in text
 

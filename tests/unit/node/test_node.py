@@ -121,8 +121,8 @@ def test_a_change_of_the_leader_is_logged_once(tmp_path, caplog):
                 await asyncio.sleep(0)
 
     run(scenario)
-    result = [record.fields for record in caplog.records if record.message == "Leader changed"]
-    assert result == [{"leader": "none", "term": 2}, {"leader": "n1", "term": 4}]
+    logged = [record.fields for record in caplog.records if record.message == "Leader changed"]
+    assert logged == [{"leader": "none", "term": 2}, {"leader": "n1", "term": 4}]
 
 
 @pytest.mark.parametrize(
@@ -214,14 +214,14 @@ def test_transfer_to_an_unconfirmed_leader_fails(tmp_path):
 def test_add_member_continues_after_its_caller_disconnects(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
-            ended = []
+            finished = []
             add = served.consensus.add_member
 
             def watched(address, progress):
                 try:
                     return add(address, progress)
                 finally:
-                    ended.append(address)
+                    finished.append(address)
 
             served.consensus.add_member = watched
             steps = served.node.add_member("127.0.0.1:9")
@@ -230,7 +230,7 @@ def test_add_member_continues_after_its_caller_disconnects(tmp_path):
             steps = served.node.add_member("127.0.0.1:7")
             await anext(steps)
             await steps.aclose()
-            while len(ended) < 2:
+            while len(finished) < 2:
                 await asyncio.sleep(0.001)
 
     run(scenario)
@@ -289,11 +289,11 @@ def test_drain_waits_for_commits_in_flight_with_a_timeout(tmp_path, monkeypatch)
 def test_a_fault_fails_the_node_and_ends_the_process(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
-            result = []
-            served.node._on_fatal = result.append
+            faults = []
+            served.node._on_fatal = faults.append
             error = OSError("disk")
             served.consensus.on_fatal(error)
-            assert result == [error]
+            assert faults == [error]
             assert served.node.status().phase is Phase.FAILED
 
     run(scenario)
@@ -328,7 +328,7 @@ def test_read_at_a_time_waits_for_commits_that_may_get_that_timestamp(tmp_path):
             now = asyncio.create_task(served.node.view(stale=False, through_us=now_us))
             for _ in range(10):
                 await asyncio.sleep(0)
-            # Only the read of the past goes on.
+            # Only the historical read proceeds.
             assert consensus.barriers == barriers + 1
             consensus.release()
             for view in await asyncio.gather(past, now):

@@ -28,9 +28,9 @@ DAY_US = 24 * 60 * 60 * 1_000_000
         (Sweep(kept=100, ended_through=500), 551, 0, True),
         (Sweep(kept=100, ended_through=500, ended_at_us=1), 500, DAY_US + 2, True),
     ],
-    ids=["in progress", "too little is new", "enough is new", "a day later"],
+    ids=["in progress", "too few new commits", "enough new commits", "a day later"],
 )
-def test_when_a_pass_is_due(sweep, reachable, now_us, due):
+def test_conditions_that_trigger_a_retention_pass(sweep, reachable, now_us, due):
     assert retention.is_due(sweep, reachable, now_us) == due
 
 
@@ -88,18 +88,18 @@ def test_trimming_is_throttled_to_an_eighth_under_write_load():
 
 
 async def _trim_during_commits():
-    loop, began_s = asyncio.get_running_loop(), []
+    loop, started_s = asyncio.get_running_loop(), []
     store = SimpleNamespace(head=SimpleNamespace(commit_ts=0), trimming_s=0.01)
     store.view = lambda: nullcontext(SimpleNamespace(sweep=Sweep()))
 
     async def commit(_submission):
-        began_s.append(loop.time())
+        started_s.append(loop.time())
         store.head.commit_ts += 1  # Another client's commit.
 
     trimming = retention.RetentionWorker(SimpleNamespace(commit=commit), store, None)
     for _ in range(4):
         await trimming._step()
-    assert began_s[-1] - began_s[0] >= 3 * 8 * store.trimming_s
+    assert started_s[-1] - started_s[0] >= 3 * 8 * store.trimming_s
 
 
 def test_leader_with_clock_skew_trims_nothing(tmp_path, monkeypatch):
@@ -174,15 +174,15 @@ async def _free_space_on_a_full_disk(tmp_path):
         operations = [write("k"), system_operation(Rule("a", versions=2)), write("k")]
         served.node.submit(
             [
-                (codec.decode_submission(writer.submit(item)), responses.put_nowait)
-                for item in operations
+                (codec.decode_submission(writer.submit(operation)), responses.put_nowait)
+                for operation in operations
             ]
         )
-        result = [await responses.get() for _ in operations]
-        assert [item.commit_ts for item in result if isinstance(item, Committed)] == [3]
+        outcomes = [await responses.get() for _ in operations]
+        assert [outcome.commit_ts for outcome in outcomes if isinstance(outcome, Committed)] == [3]
 
 
-def test_a_full_disk_accepts_deleting_what_holds_up_retention(tmp_path):
+def test_full_disk_accepts_deletes_that_unblock_retention(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             await served.commit(("a", "k", "1"))

@@ -51,14 +51,14 @@ def test_partial_response_is_not_reused_on_resume(error):
     assert recorder.error.startswith(type(error).__name__)
 
 
-@pytest.mark.parametrize(("chunk", "left"), [(b"data: {}", True), (b"data: [DONE]", False)])
-def test_response_that_is_not_fully_read(chunk, left):
+@pytest.mark.parametrize(("chunk", "abandoned"), [(b"data: {}", True), (b"data: [DONE]", False)])
+def test_response_that_is_not_fully_read(chunk, abandoned):
     recorder = Recorder()
     reply = _ResponseBuffer(recorder)
     reply.begin(Response())
     for _ in _Stream(Response(chunk=chunk), reply):
         break
-    assert (recorder.error, recorder.recorded.get("left", False)) == ("", left)
+    assert (recorder.error, recorder.recorded.get("left", False)) == ("", abandoned)
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,7 @@ def test_stream_fragments_are_joined_before_redaction():
     assert stored["text"].endswith("data: [DONE]\n\n")
 
 
-def test_a_stream_with_nothing_to_hide_reads_the_same():
+def test_stream_without_secrets_is_unchanged():
     response = events((0, "a "), (0, "well"))
     assert providers.response_preview(Redaction(hide).of(response)) == "a well"
 

@@ -40,7 +40,8 @@ def test_interleaved_conversations_are_each_delta_encoded():
     conversations, rows = Conversations(), []
     for number in range(1, 9):
         messages = [
-            {"content": f"{'odd' if number % 2 else 'even'} {turn}"} for turn in range(number)
+            {"content": f"{'odd' if number % 2 else 'even'} {iteration}"}
+            for iteration in range(number)
         ]
         rows.append(conversations.shorten(number, {"body": {"messages": messages}}))
     assert [row["base"]["call"] for row in rows[2:]] == [1, 2, 3, 4, 5, 6]

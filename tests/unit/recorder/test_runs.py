@@ -57,13 +57,13 @@ class TravelAgent:
 
 
 @pytest.fixture
-def desk():
+def travel_agent():
     return TravelAgent()
 
 
-def test_replay_does_not_call_tools(client, agent_id, desk, tmp_path):
+def test_replay_does_not_call_tools(client, agent_id, travel_agent, tmp_path):
     def application():
-        return now(), random_numbers().random(), desk.work("Rome", "Paris")
+        return now(), random_numbers().random(), travel_agent.work("Rome", "Paris")
 
     with record(agent_id, "trip", client=client):
         first = application()
@@ -72,7 +72,7 @@ def test_replay_does_not_call_tools(client, agent_id, desk, tmp_path):
     with replay(run):
         assert application() == first
     assert replay(tmp_path / "trip.json")(application)() == first
-    assert desk.calls == ["Rome", "Paris"]
+    assert travel_agent.calls == ["Rome", "Paris"]
     assert [(call.kind, call.info["state"]) for call in run.calls] == [
         ("clock", "done"),
         ("random", "done"),
@@ -83,74 +83,74 @@ def test_replay_does_not_call_tools(client, agent_id, desk, tmp_path):
     assert {"run begins", "run done"} < {event.metadata.reason for event in events}
 
 
-def test_replay_stops_at_the_first_divergence(client, agent_id, desk):
+def test_replay_stops_at_the_first_divergence(client, agent_id, travel_agent):
     with record(agent_id, "trip", client=client):
-        desk.work("Rome", "Paris")
+        travel_agent.work("Rome", "Paris")
     run = Run.load(agent_id, "trip", client)
 
     def stubborn():
         try:
-            desk.work("Rome", "Oslo")
+            travel_agent.work("Rome", "Oslo")
         except Exception:
-            desk.work("Bern")
+            travel_agent.work("Bern")
 
     with pytest.raises(DivergenceError, match=r'recorded "Paris"\n.*actual   "Oslo"'), replay(run):
         stubborn()
     with pytest.raises(DivergenceError, match="actual   no more calls"), replay(run):
-        desk.work("Rome")
-    assert desk.calls == ["Rome", "Paris"]
+        travel_agent.work("Rome")
+    assert travel_agent.calls == ["Rome", "Paris"]
 
 
-def test_tools_can_be_executed_and_compared(client, agent_id, desk):
+def test_tools_can_be_executed_and_compared(client, agent_id, travel_agent):
     with record(agent_id, "trip", client=client):
         time = now()
-        desk.work("Rome")
+        travel_agent.work("Rome")
     run = Run.load(agent_id, "trip", client)
     with replay(run, serve=["model"]):
         assert now() == time
-        desk.work("Rome")
-    assert desk.calls == ["Rome", "Rome"]
+        travel_agent.work("Rome")
+    assert travel_agent.calls == ["Rome", "Rome"]
     with pytest.raises(InvalidRequestError, match="it takes"):
         replay(run, serve=["models"])
-    other = replay(run, serve=False)(lambda: (now(), desk.work("Oslo")))
+    other = replay(run, serve=False)(lambda: (now(), travel_agent.work("Oslo")))
     with pytest.raises(DivergenceError, match="Oslo"):
         other()
 
 
-def test_replay_applies_the_same_redaction(client, agent_id, desk):
+def test_replay_applies_the_same_redaction(client, agent_id, travel_agent):
     def hide(text):
         return text.replace("Rome", "<city>")
 
     with record(agent_id, "trip", client=client, redact=hide):
-        desk.work("Rome")
+        travel_agent.work("Rome")
     assert "Rome" not in str(list(client.replay(agent_id)))
     with replay(Run.load(agent_id, "trip", client), redact=hide):
-        desk.work("Rome")
-    assert desk.calls == ["Rome"]
+        travel_agent.work("Rome")
+    assert travel_agent.calls == ["Rome"]
 
 
-def test_failed_run_resumes_and_complete_run_does_not(client, agent_id, desk):
-    desk.fails_at = "Paris"
+def test_failed_run_resumes_and_complete_run_does_not(client, agent_id, travel_agent):
+    travel_agent.fails_at = "Paris"
     with pytest.raises(KeyError), record(agent_id, "trip", client=client):
-        desk.work("Rome", "Paris", "Oslo")
+        travel_agent.work("Rome", "Paris", "Oslo")
     failed = Run.load(agent_id, "trip", client)
     assert (failed.info["state"], failed.info["error"]) == ("failed", "KeyError: 'Paris'")
     with pytest.raises(KeyError, match="Paris"), replay(failed):
-        desk.work("Rome", "Paris", "Oslo")
+        travel_agent.work("Rome", "Paris", "Oslo")
 
-    desk.fails_at = ""
+    travel_agent.fails_at = ""
     with record(agent_id, "trip", client=client):
-        assert desk.work("Rome", "Paris", "Oslo") == [4, 5, 4]
-    assert desk.calls == ["Rome", "Paris", "Paris", "Oslo"]
+        assert travel_agent.work("Rome", "Paris", "Oslo") == [4, 5, 4]
+    assert travel_agent.calls == ["Rome", "Paris", "Paris", "Oslo"]
     complete = Run.load(agent_id, "trip", client)
     assert "error" not in complete.info
     with replay(complete):
-        assert desk.work("Rome", "Paris", "Oslo") == [4, 5, 4]
+        assert travel_agent.work("Rome", "Paris", "Oslo") == [4, 5, 4]
     with fork(complete, 4, f"{agent_id}-b", client=client):
-        assert desk.work("Rome", "Paris", "Bern") == [4, 5, 4]
-    assert desk.calls[4:] == ["Bern"]
+        assert travel_agent.work("Rome", "Paris", "Bern") == [4, 5, 4]
+    assert travel_agent.calls[4:] == ["Bern"]
     with replay(Run.load(f"{agent_id}-b", "trip", client)):
-        assert desk.work("Rome", "Paris", "Bern") == [4, 5, 4]
+        assert travel_agent.work("Rome", "Paris", "Bern") == [4, 5, 4]
     with (
         pytest.raises(InvalidRequestError, match="complete"),
         record(agent_id, "trip", client=client),
@@ -158,18 +158,18 @@ def test_failed_run_resumes_and_complete_run_does_not(client, agent_id, desk):
         pass
 
 
-def test_id_of_a_deleted_run_can_be_reused(client, agent_id, desk):
+def test_id_of_a_deleted_run_can_be_reused(client, agent_id, travel_agent):
     for erase in (lambda: client.erase(agent_id, prefix="runs/trip"), lambda: None):
         with record(agent_id, "trip", client=client):
-            desk.work("Rome")
+            travel_agent.work("Rome")
         erase()
     assert len(Run.load(agent_id, "trip", client).calls) == 1
 
 
-def test_fork_continues_from_a_call(client, agent_id, desk):
+def test_fork_continues_from_a_call(client, agent_id, travel_agent):
     def application(agent):
         for city in ("Rome", "Paris", "Oslo"):
-            desk.work(city)
+            travel_agent.work(city)
             client.append(agent, "seen/", city)
 
     with record(agent_id, "trip", client=client):
@@ -181,8 +181,8 @@ def test_fork_continues_from_a_call(client, agent_id, desk):
             "Rome",
             "Paris",
         ]
-        desk.work("Oslo", "Bern")
-    assert desk.calls == ["Rome", "Paris", "Oslo", "Oslo", "Bern"]
+        travel_agent.work("Oslo", "Bern")
+    assert travel_agent.calls == ["Rome", "Paris", "Oslo", "Oslo", "Bern"]
     reloaded = Run.load(f"{agent_id}-b", "trip", client)
     assert [call.request["arguments"]["city"] for call in reloaded.calls] == [
         "Rome",
@@ -193,8 +193,8 @@ def test_fork_continues_from_a_call(client, agent_id, desk):
     assert reloaded.info["forked_from"] == {"agent_id": agent_id, "run_id": "trip", "call": 3}
     assert reloaded.info["calls"] == {"tool": 4}
     with fork(reloaded, 2, f"{agent_id}-c", client=client):
-        desk.work("Rome", "Bonn")
-    assert desk.calls[5:] == ["Bonn"]
+        travel_agent.work("Rome", "Bonn")
+    assert travel_agent.calls[5:] == ["Bonn"]
     with pytest.raises(InvalidRequestError, match="no call 9"), fork(run, 9, "x", client=client):
         pass
 
@@ -260,17 +260,17 @@ def test_async_functions_can_be_decorated(client, agent_id):
     assert asyncio.run(application()) == asyncio.run(application()) == 1
 
 
-def test_claim_holder_can_record(client, agent_id, desk):
+def test_claim_holder_can_record(client, agent_id, travel_agent):
     with client.claim(agent_id) as claim, record(agent_id, "trip", client=client, claim=claim):
-        desk.work("Rome")
+        travel_agent.work("Rome")
     assert len(Run.load(agent_id, "trip", client).calls) == 1
 
 
-def test_concurrent_runs_are_separate(client, agent_id, desk):
+def test_concurrent_runs_are_separate(client, agent_id, travel_agent):
     async def run_agent(name):
         async with record(agent_id, name, client=client):
             await slow(len(name))
-            await asyncio.to_thread(desk.work, name)
+            await asyncio.to_thread(travel_agent.work, name)
 
     async def main():
         await asyncio.gather(*map(run_agent, ("a", "bb", "ccc")))
@@ -284,7 +284,7 @@ def test_concurrent_runs_are_separate(client, agent_id, desk):
         ]
 
 
-def test_thread_patch_is_compatible_with_sentry(monkeypatch, desk):
+def test_thread_patch_is_compatible_with_sentry(monkeypatch, travel_agent):
     start = Thread.start
 
     def start_watched(thread):
@@ -296,17 +296,17 @@ def test_thread_patch_is_compatible_with_sentry(monkeypatch, desk):
     monkeypatch.setattr(ThreadPoolExecutor, "submit", ThreadPoolExecutor.submit)
     sessions._patch_threads.__wrapped__()
     monkeypatch.setattr(sessions, "_here", ContextVar("here", default="a run"))
-    thread = Thread(target=desk.calls.append, args=["Rome"])
+    thread = Thread(target=travel_agent.calls.append, args=["Rome"])
     thread.start()
     thread.join()
-    assert desk.calls == ["Rome"]
+    assert travel_agent.calls == ["Rome"]
 
 
-def test_run_records_only_the_threads_that_it_starts(client, agent_id, desk):
+def test_run_records_only_the_threads_that_it_starts(client, agent_id, travel_agent):
     @tool(ignore=["pool"])
     def research(pool):
-        in_pool = pool.submit(desk.work, "Rome")
-        thread = Thread(target=desk.work, args=["Paris"])
+        in_pool = pool.submit(travel_agent.work, "Rome")
+        thread = Thread(target=travel_agent.work, args=["Paris"])
         thread.start()
         thread.join()
         return in_pool.result()
@@ -315,7 +315,7 @@ def test_run_records_only_the_threads_that_it_starts(client, agent_id, desk):
         with record(agent_id, "trip", client=client):
             research(pool)
             # The same pool also serves an unrelated request.
-            Context().run(pool.submit, desk.work, "Oslo").result()
+            Context().run(pool.submit, travel_agent.work, "Oslo").result()
         run = Run.load(agent_id, "trip", client)
         assert sorted(call.info["asked"] for call in run.calls[1:]) == [
             '{"city": "Paris"}',
@@ -324,14 +324,14 @@ def test_run_records_only_the_threads_that_it_starts(client, agent_id, desk):
         assert [call.info.get("within") for call in run.calls] == [None, 1, 1]
         with replay(run, serve=["model"]):
             research(pool)
-        pool.submit(desk.work, "Bern").result()
+        pool.submit(travel_agent.work, "Bern").result()
     assert len(Run.load(agent_id, "trip", client).calls) == 3
 
 
-def test_self_recording_application_can_be_replayed_and_forked(client, agent_id, desk):
+def test_self_recording_application_can_be_replayed_and_forked(client, agent_id, travel_agent):
     def application(*cities):
         with record(agent_id, "trip", client=client) as recorder:
-            desk.work(*cities)
+            travel_agent.work(*cities)
             return recorder.agent_id
 
     assert application("Rome", "Paris") == agent_id
@@ -340,7 +340,7 @@ def test_self_recording_application_can_be_replayed_and_forked(client, agent_id,
     assert (
         fork(run, 2, f"{agent_id}-b", client=client)(application)("Rome", "Oslo") == f"{agent_id}-b"
     )
-    assert desk.calls == ["Rome", "Paris", "Oslo"]
+    assert travel_agent.calls == ["Rome", "Paris", "Oslo"]
     assert Run.load(agent_id, "trip", client) == run
 
 
@@ -398,20 +398,20 @@ def test_cancelled_call_is_cancelled_in_the_replay(client, agent_id):
     asyncio.run(main())
 
 
-def test_tool_with_nested_calls_is_served_as_one(client, agent_id, desk):
+def test_tool_with_nested_calls_is_served_as_one(client, agent_id, travel_agent):
     @tool
     def research(cities):
-        return sum(desk.work(*cities))
+        return sum(travel_agent.work(*cities))
 
     with record(agent_id, "trip", client=client):
         total = research(["Rome", "Paris"])
-        desk.work("Oslo")
+        travel_agent.work("Oslo")
     run = Run.load(agent_id, "trip", client)
     for served, called in ((True, 3), (["model"], 6)):
         with replay(run, serve=served):
             assert research(["Rome", "Paris"]) == total
-            desk.work("Oslo")
-        assert len(desk.calls) == called
+            travel_agent.work("Oslo")
+        assert len(travel_agent.calls) == called
 
 
 @dataclass
@@ -443,10 +443,10 @@ class Table:
 
 
 def test_unencodable_values_do_not_break_the_application(client, agent_id):
-    table, endless = Table(), []
-    endless.append(endless)
+    table, cyclic = Table(), []
+    cyclic.append(cyclic)
     with record(agent_id, "trip", client=client):
-        assert tool(lambda argument: table)(endless) is table
+        assert tool(lambda argument: table)(cyclic) is table
     (call,) = Run.load(agent_id, "trip", client).calls
     assert (call.request, call.response) == (
         {"arguments": {"given": "<list>"}, "opaque": {"arguments.given": "list"}},
@@ -477,32 +477,36 @@ def test_a_large_result_is_stored_in_parts(client, agent_id):
         assert read() == text
 
 
-def test_two_processes_cannot_record_one_run(client, agent_id, desk, caplog, monkeypatch, tmp_path):
+def test_two_processes_cannot_record_one_run(
+    client, agent_id, travel_agent, caplog, monkeypatch, tmp_path
+):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr(writer.tempfile, "tempdir", None)
     with record(agent_id, "trip", client=client):
-        desk.work("Rome")
-        Context().run(record(agent_id, "trip", client=client)(desk.work), "Rome", "Paris")
-        desk.work("Oslo")
+        travel_agent.work("Rome")
+        Context().run(record(agent_id, "trip", client=client)(travel_agent.work), "Rome", "Paris")
+        travel_agent.work("Oslo")
     assert "no longer recorded" in caplog.text
     assert [call.info["asked"] for call in Run.load(agent_id, "trip", client).calls] == [
         '{"city": "Rome"}',
         '{"city": "Paris"}',
     ]
-    (left,) = tmp_path.glob("statehouse-run-*.json")
-    assert "Oslo" in left.read_text()
+    (leftover,) = tmp_path.glob("statehouse-run-*.json")
+    assert "Oslo" in leftover.read_text()
 
 
-def test_no_response_is_lost_during_an_outage(fresh_cluster, caplog, monkeypatch, desk, tmp_path):
+def test_no_response_is_lost_during_an_outage(
+    fresh_cluster, caplog, monkeypatch, travel_agent, tmp_path
+):
     monkeypatch.setattr(writer, "WAIT_TIMEOUT_S", 0.2)
     monkeypatch.setattr(writer, "RETRY_S", 0.05)
     caplog.set_level(logging.WARNING)
     cluster = fresh_cluster(nodes=1)
     with cluster.client(timeout=3) as client:
         with record("scout", "trip", client=client):
-            desk.work("Rome")
+            travel_agent.work("Rome")
             cluster.kill(1)
-            assert desk.work("Paris", "Oslo") == [5, 4]
+            assert travel_agent.work("Paris", "Oslo") == [5, 4]
             assert "buffered in memory" in caplog.text
             cluster.restart(1)
         assert "recording has caught up" in caplog.text
@@ -512,17 +516,17 @@ def test_no_response_is_lost_during_an_outage(fresh_cluster, caplog, monkeypatch
         monkeypatch.setattr(writer.tempfile, "tempdir", str(tmp_path))
         with record("scout", "other", client=client):
             cluster.kill(1)
-            desk.work("Bern")
-        (left,) = tmp_path.glob("statehouse-run-*.json")
-        assert str(left) in caplog.text
+            travel_agent.work("Bern")
+        (leftover,) = tmp_path.glob("statehouse-run-*.json")
+        assert str(leftover) in caplog.text
         cluster.restart(1)
-        recover(left, client)
-        assert not left.exists()
+        recover(leftover, client)
+        assert not leftover.exists()
         assert Run.load("scout", "other", client).info["state"] == "done"
 
 
 def test_a_client_closed_during_a_commit_is_not_waited_for(
-    fresh_cluster, caplog, monkeypatch, desk, tmp_path
+    fresh_cluster, caplog, monkeypatch, travel_agent, tmp_path
 ):
     monkeypatch.setattr(writer, "WAIT_TIMEOUT_S", 0.2)
     monkeypatch.setattr(writer, "END_TIMEOUT_S", 15)
@@ -530,18 +534,18 @@ def test_a_client_closed_during_a_commit_is_not_waited_for(
     cluster = fresh_cluster(nodes=1)
     with cluster.client() as client, record("scout", "trip", client=client):
         cluster.node(1).signal(signal.SIGSTOP)
-        desk.work("Rome")
+        travel_agent.work("Rome")
         client.close()
     cluster.node(1).signal(signal.SIGCONT)
     # The writer thread logs this, unless it was abandoned.
     assert "no longer recorded" in caplog.text
-    (left,) = tmp_path.glob("statehouse-run-*.json")
+    (leftover,) = tmp_path.glob("statehouse-run-*.json")
     with cluster.client() as client:
-        recover(left, client)
+        recover(leftover, client)
         assert len(Run.load("scout", "trip", client).calls) == 1
 
 
-def test_task_that_outlives_its_block(client, agent_id, desk):
+def test_task_that_outlives_its_block(client, agent_id, travel_agent):
     """After a recording it runs normally; after a replay it is stopped."""
 
     async def main():
@@ -549,7 +553,7 @@ def test_task_that_outlives_its_block(client, agent_id, desk):
 
         async def background():
             await finished.wait()
-            return desk.work("Oslo")
+            return travel_agent.work("Oslo")
 
         async with record(agent_id, "trip", client=client):
             late = asyncio.create_task(background())
@@ -561,16 +565,16 @@ def test_task_that_outlives_its_block(client, agent_id, desk):
         assert type(too_late.exception()).__name__ == "Stop"
 
     asyncio.run(main())
-    assert desk.calls == ["Oslo"]
+    assert travel_agent.calls == ["Oslo"]
 
 
-def test_a_block_may_end_in_another_context(client, agent_id, desk):
+def test_a_block_may_end_in_another_context(client, agent_id, travel_agent):
     session = record(agent_id, "trip", client=client)
     context = copy_context()
     context.run(session.__enter__)
-    context.run(desk.work, "Rome")
+    context.run(travel_agent.work, "Rome")
     session.__exit__(None, None, None)
-    context.run(desk.work, "Oslo")
+    context.run(travel_agent.work, "Oslo")
     assert len(Run.load(agent_id, "trip", client).calls) == 1
 
 
@@ -600,18 +604,18 @@ def test_missing_run_and_newer_format_are_rejected(client, agent_id, tmp_path):
         Run.read(tmp_path / "later.json")
 
 
-def test_redacted_arguments_are_distinguished(client, agent_id, desk):
+def test_redacted_arguments_are_distinguished(client, agent_id, travel_agent):
     options = {"redact": lambda text: "<city>" if text in ("Rome", "Paris") else text}
     with pytest.raises(ZeroDivisionError), record(agent_id, "trip", client=client, **options):
-        desk.work("Rome")[0] / 0
+        travel_agent.work("Rome")[0] / 0
     run = Run.load(agent_id, "trip", client)
     with pytest.raises(DivergenceError, match=r"redacted\.arguments\.city"), replay(run, **options):
-        desk.work("Paris")
+        travel_agent.work("Paris")
     with replay(run, **options):
-        assert desk.work("<city>") == [4]  # As a recorded response would have passed it on.
+        assert travel_agent.work("<city>") == [4]  # As if it had come from a recorded response.
     with record(agent_id, "trip", client=client, **options):
-        assert desk.work("Paris", "Rome") == [5, 4]
-    assert desk.calls == ["Rome", "Paris"]
+        assert travel_agent.work("Paris", "Rome") == [5, 4]
+    assert travel_agent.calls == ["Rome", "Paris"]
 
 
 def test_resumed_run_does_not_serve_a_result_that_was_not_stored(client, agent_id):
@@ -622,10 +626,10 @@ def test_resumed_run_does_not_serve_a_result_that_was_not_stored(client, agent_i
         assert isinstance(connect(), TravelAgent)
 
 
-def test_merge_revert_and_partial_rollback_are_rejected(client, agent_id, desk):
+def test_merge_revert_and_partial_rollback_are_rejected(client, agent_id, travel_agent):
     start = client.put(agent_id, "runs/mine", 1)
     with record(agent_id, "trip", client=client):
-        desk.work("Rome", "Paris")
+        travel_agent.work("Rome", "Paris")
     run = Run.load(agent_id, "trip", client)
     # This fork changes no call, only the totals.
     with fork(run, 2, f"{agent_id}-b", client=client):
@@ -642,15 +646,15 @@ def test_merge_revert_and_partial_rollback_are_rejected(client, agent_id, desk):
     client.revert(agent_id, start)
 
 
-def test_rollback_restores_the_run_and_forks_use_the_new_calls(client, agent_id, desk):
+def test_rollback_restores_the_run_and_forks_use_the_new_calls(client, agent_id, travel_agent):
     start = client.put(agent_id, "plan", "first")
     with record(agent_id, "trip", client=client):
-        desk.work("Rome")
+        travel_agent.work("Rome")
     first = Run.load(agent_id, "trip", client)
     client.rollback(agent_id, start)
     client.put(agent_id, "plan", "second")
     with record(agent_id, "trip", client=client):
-        desk.work("Oslo", "Bern")
+        travel_agent.work("Oslo", "Bern")
     with fork(Run.load(agent_id, "trip", client), 1, f"{agent_id}-b", client=client) as forked:
         assert client.get(forked.agent_id, "plan") == "second"
     client.rollback(agent_id, first.commit_ts)
@@ -658,19 +662,19 @@ def test_rollback_restores_the_run_and_forks_use_the_new_calls(client, agent_id,
     assert (restored.info, restored.calls) == (first.info, first.calls)
 
 
-def test_new_run_does_not_adopt_the_calls_of_a_half_erased_one(client, agent_id, desk):
+def test_new_run_does_not_adopt_the_calls_of_a_half_erased_one(client, agent_id, travel_agent):
     with record(agent_id, "trip", client=client):
-        desk.work("Rome")
+        travel_agent.work("Rome")
     client.erase(agent_id, key="runs/trip", timeout=0)
     with pytest.raises(NotFoundError, match="erase the prefix"):
         record(agent_id, "trip", client=client).__enter__()
 
 
-def test_erasure_of_a_run_names_or_reaches_its_forks(client, agent_id, desk):
+def test_erasure_of_a_run_names_or_reaches_its_forks(client, agent_id, travel_agent):
     with record(agent_id, "trip", client=client):
-        desk.work("Rome", "Paris")
+        travel_agent.work("Rome", "Paris")
     with fork(Run.load(agent_id, "trip", client), 2, f"{agent_id}-b", client=client):
-        desk.work("Rome", "Paris")
+        travel_agent.work("Rome", "Paris")
     erased = client.erase(agent_id, prefix="runs/trip/", timeout=0)
     assert [copy.agent for copy in erased.remaining] == [f"{agent_id}-b"]
     client.erase(agent_id, prefix="runs/trip/", forks=True, timeout=0)

@@ -12,7 +12,7 @@ from statehouse import InvalidRequestError, OutcomeUnknownError, Transaction, Un
 
 
 def test_thousands_of_clock_reads_are_recorded(statehouse):
-    """These readings wait for the next call, to share its commit."""
+    """Clock reads are buffered and committed with the next call."""
     with record("scout", "trip", client=statehouse):
         times = [now().isoformat() for _ in range(2100)]
     run = Run.load("scout", "trip", statehouse)
@@ -81,5 +81,5 @@ def test_recording_continues_after_a_permanently_unknown_outcome(statehouse, mon
 
 
 def test_generated_run_ids_are_unique():
-    began_at = now()
-    assert len({new_run_id(began_at) for _ in range(5000)}) == 5000
+    started_at = now()
+    assert len({new_run_id(started_at) for _ in range(5000)}) == 5000

@@ -72,7 +72,7 @@ def make_member(directory, removed="n1"):
 
 
 def seen(directory):
-    """Every file, when it was changed and what it holds."""
+    """The modification time and content of every file."""
     files = sorted(path for path in directory.rglob("*") if path.is_file())
     return [(path, path.stat().st_mtime_ns, sha256(path.read_bytes()).digest()) for path in files]
 
@@ -151,7 +151,7 @@ def test_unreadable_response_does_not_count_as_quorum_loss(monkeypatch):
     monkeypatch.setattr(force_new_cluster, "_PROBE_S", 0.2)
     identity = SimpleNamespace(cluster_id="old", name="n1")
     with socket.create_server(("127.0.0.1", 0)) as n2, socket.create_server(("127.0.0.1", 0)) as n3:
-        addresses = [f"127.0.0.1:{item.getsockname()[1]}" for item in (n2, n3)]
+        addresses = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in (n2, n3)]
         members = [
             Member(name, name, at, "")
             for name, at in zip("abc", (UNREACHABLE, *addresses), strict=True)

@@ -169,7 +169,7 @@ def test_leftovers_of_a_killed_restore_are_reused_but_other_files_are_not(backup
     assert restore(backup, new, **NODE_OPTIONS).head.commit_ts == 4
 
 
-def test_a_restore_that_fails_removes_only_what_it_made(backup, tmp_path, monkeypatch):
+def test_failed_restore_removes_only_the_files_it_created(backup, tmp_path, monkeypatch):
     new = tmp_path / "new"
 
     def fail(*_):
@@ -255,7 +255,7 @@ def test_invalid_erasure_list_is_rejected(tmp_path, text, fault):
         read_list(tmp_path / "erased")
 
 
-def test_a_result_of_the_sdk_is_repeated_with_its_forks_and_its_removal(tmp_path):
+def test_sdk_erasure_result_is_reapplied_with_its_forks_and_removal(tmp_path):
     commits = (
         write("k"),
         system_operation(system_records.Fork("a", 1), agent="f"),

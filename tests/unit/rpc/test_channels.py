@@ -16,8 +16,8 @@ STATUS = methods(CLUSTER_SERVICE)["Status"]
 
 def test_new_ca_is_trusted_without_a_restart(tmp_path):
     cas = [CertificateAuthority(tmp_path / name) for name in ("old", "new")]
-    created = [(item.pair.certificate, item.make("node/n1")) for item in cas]
-    pems = [(ca, pair.certificate, pair.key) for ca, pair in created]
+    issued = [(ca.pair.certificate, ca.make("node/n1")) for ca in cas]
+    pems = [(ca, pair.certificate, pair.key) for ca, pair in issued]
     used, clients = pems[0], []
 
     async def status(_, context):

@@ -121,12 +121,12 @@ def test_nodes_are_compared_at_their_last_common_commit():
     assert node.confirmations == 1
 
 
-@pytest.mark.parametrize("ahead", [5, 10, 15])
-def test_diverged_node_stops_and_reports_the_commit(ahead):
+@pytest.mark.parametrize("peer_commit_ts", [5, 10, 15])
+def test_diverged_node_stops_and_reports_the_commit(peer_commit_ts):
     node = FakeNode(member(2), member(3))
-    after(node, FakeChannels(n2=(ahead, BAD), n3=(ahead, BAD)))
+    after(node, FakeChannels(n2=(peer_commit_ts, BAD), n3=(peer_commit_ts, BAD)))
     (fault,) = node.faults
-    assert f"commit_ts {min(ahead, 10)}" in fault
+    assert f"commit_ts {min(peer_commit_ts, 10)}" in fault
     assert not node.confirmations
 
 
@@ -138,7 +138,7 @@ def test_confirmed_node_continues_and_logs_the_diverged_peer_once(caplog):
     assert [record.getMessage() for record in caplog.records] == ["A member's history has diverged"]
 
 
-def test_repeated_doubtful_rounds_stop_the_node():
+def test_repeated_inconclusive_rounds_stop_the_node():
     node = FakeNode(member(2), member(3))
     channels = FakeChannels(n3=(10, BAD))
     assert after(node, channels, rounds=INCONCLUSIVE_ROUNDS_MAX - 1) == [False] * (
@@ -149,7 +149,7 @@ def test_repeated_doubtful_rounds_stop_the_node():
     assert len(node.faults) == 1
 
 
-def test_conclusive_round_resets_the_doubt_count():
+def test_conclusive_round_resets_the_inconclusive_count():
     node, channels = FakeNode(member(2), member(3)), FakeChannels(n3=(10, BAD))
     comparison = DivergenceCheck(node, channels, 10)
 
@@ -178,7 +178,7 @@ def test_silent_non_voting_and_foreign_nodes_are_ignored():
 
 
 @pytest.mark.parametrize("phase", [phase for phase in Phase if phase is not Phase.SERVING])
-def test_a_node_that_does_not_serve_compares_nothing(phase):
+def test_node_that_is_not_serving_skips_the_check(phase):
     channels = FakeChannels(n2=(10, BAD), n3=(10, BAD))
     assert after(FakeNode(member(2), member(3), phase=phase), channels) == [False]
     assert not channels.requests
@@ -208,10 +208,10 @@ def differs(name="n3", commit_ts=10):
         (3, [], Verdict.CONSISTENT),
         (3, [agrees()], Verdict.CONSISTENT),
         (3, [agrees(), agrees("n3")], Verdict.CONSISTENT),
-        # One of the three is wrong: it alone has no quorum.
+        # One of the three has diverged, and only it lacks a quorum.
         (3, [agrees(), differs()], Verdict.CONFIRMED),
         (3, [differs("n2"), differs()], Verdict.DIVERGED),
-        # The third is silent and could confirm either.
+        # The third does not respond, and could confirm either.
         (3, [differs()], Verdict.INCONCLUSIVE),
         # With two nodes it is unknown which is right, so neither may continue.
         (2, [differs()], Verdict.DIVERGED),
@@ -230,19 +230,19 @@ def test_peer_lagging_behind_the_difference_confirms_nothing():
     assert evaluate(3, [agrees(commit_ts=9), differs(commit_ts=10)]) is Verdict.INCONCLUSIVE
     assert evaluate(3, [agrees(commit_ts=10), differs(commit_ts=10)]) is Verdict.CONFIRMED
     # It agrees at the first difference, but the second is at a later commit.
-    result = [agrees(commit_ts=20), differs("n3", 10), differs("n4", 30), agrees("n5", 20)]
-    assert evaluate(5, result) is Verdict.INCONCLUSIVE
+    comparisons = [agrees(commit_ts=20), differs("n3", 10), differs("n4", 30), agrees("n5", 20)]
+    assert evaluate(5, comparisons) is Verdict.INCONCLUSIVE
 
 
 def test_healthy_quorum_never_stops_and_a_diverged_node_always_does():
-    """Every way to be silent or lag: right ones are 3 of 5, so they never come to WRONG."""
+    """However peers lag or fail, 3 of 5 nodes are correct, so their verdict is never WRONG."""
     for behaviors in product(("silent", "lags", "reported"), repeat=4):
         right = [
             differs(f"n{number}")
             if number > 3
-            else agrees(f"n{number}", 10 if item == "reported" else 5)
-            for number, item in enumerate(behaviors, 2)
-            if item != "silent" and (number <= 3 or item == "reported")
+            else agrees(f"n{number}", 10 if behavior == "reported" else 5)
+            for number, behavior in enumerate(behaviors, 2)
+            if behavior != "silent" and (number <= 3 or behavior == "reported")
         ]
         assert evaluate(5, right) is not Verdict.DIVERGED
     all_peers = [differs(f"n{number}") for number in range(2, 5)] + [agrees("n5")]

@@ -15,11 +15,11 @@ from statehouse_server.rpc.handlers import Handlers
 def test_quota_error_is_delayed_until_the_quota_refills():
     async def scenario():
         handlers, now_s = Handlers(None, None, None), asyncio.get_running_loop().time
-        began_s = now_s()
+        started_s = now_s()
         error = [RequestError(Reason.OVERLOADED, "", retry_after_ms=50) for _ in range(3)]
         await asyncio.gather(*map(handlers._delay, error))
         # Each waits longer than the one before it.
-        assert now_s() - began_s >= 0.15
+        assert now_s() - started_s >= 0.15
         assert {failure.retry_after_ms for failure in error} == {1}
         # Others do not wait at all.
         with pytest.raises(StopIteration):
@@ -30,17 +30,17 @@ def test_quota_error_is_delayed_until_the_quota_refills():
 
 def test_quota_error_of_a_stream_is_delayed_too():
     async def scenario():
-        beyond = RequestError(Reason.OVERLOADED, "", retry_after_ms=50)
-        controller = Mock(caller=AsyncMock(), authorize=Mock(side_effect=beyond))
+        overloaded = RequestError(Reason.OVERLOADED, "", retry_after_ms=50)
+        controller = Mock(caller=AsyncMock(), authorize=Mock(side_effect=overloaded))
         handlers = Handlers(Mock(), Mock(), Counts(), controller)
         aborted = AsyncMock(side_effect=ConnectionAbortedError)
         context = Mock(abort=aborted, read=AsyncMock(return_value=b""))
         context.time_remaining.return_value = None
         now_s = asyncio.get_running_loop().time
-        began_s = now_s()
+        started_s = now_s()
         with pytest.raises(ConnectionAbortedError):
             await handlers.read(methods(STATE_SERVICE)["Scan"], Mock()).stream_stream(None, context)
-        assert now_s() - began_s >= 0.05
+        assert now_s() - started_s >= 0.05
 
     asyncio.run(scenario())
 

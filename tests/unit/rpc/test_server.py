@@ -22,7 +22,7 @@ def test_burst_of_pending_calls_is_served(tmp_path):
             # gRPC itself would cancel some of more than a thousand.
             calls = [node.call("cluster", "Status", timeout=50) for _ in range(2000)]
             responses = await asyncio.gather(*calls, return_exceptions=True)
-            assert [item for item in responses if isinstance(item, Exception)] == []
+            assert [response for response in responses if isinstance(response, Exception)] == []
 
     run(scenario)
 
@@ -37,8 +37,8 @@ def test_clients_with_many_open_calls_do_not_lock_out_others(tmp_path, monkeypat
         async with serving(tmp_path) as node, AsyncExitStack() as channels:
             idle = []
             for count in (15, 4, 4):
-                own = [("grpc.use_local_subchannel_pool", 1)]
-                channel = grpc.aio.insecure_channel(node.address, options=own)
+                channel_options = [("grpc.use_local_subchannel_pool", 1)]
+                channel = grpc.aio.insecure_channel(node.address, options=channel_options)
                 await channels.enter_async_context(channel)
                 idle.append([channel.stream_stream(path)() for _ in range(count)])
             while not any(call.done() for calls in idle for call in calls):

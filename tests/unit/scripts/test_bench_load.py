@@ -104,9 +104,9 @@ def test_cpu_time_of_a_process_is_read_from_the_kernel():
     usage.read()
     # Wait on both clocks: the kernel's counts in ticks and may run ahead.
     counts = (time.process_time, lambda: processes.cpu_s([os.getpid()]))
-    begun_s = [count() for count in counts]
+    started_s = [count() for count in counts]
     deadline_s = time.monotonic() + 10.0
-    while min(count() - start_s for count, start_s in zip(counts, begun_s, strict=True)) < 0.03:
+    while min(count() - start_s for count, start_s in zip(counts, started_s, strict=True)) < 0.03:
         assert time.monotonic() < deadline_s
         sum(range(10_000))
     usage.read()

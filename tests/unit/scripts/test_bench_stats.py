@@ -52,7 +52,7 @@ def test_spread_has_median_minimum_and_maximum():
     assert spread_of([3.0, 1.0, 2.0]) == Spread(2.0, 1.0, 3.0)
 
 
-def test_a_ratio_is_taken_within_each_round_and_not_of_the_medians():
+def test_ratio_is_computed_per_round_and_not_from_the_medians():
     # The second round was slow for both systems, which must not affect the ratio.
     run = results(
         statehouse=[sample(COMMITS, 300), sample(COMMITS, 30), sample(COMMITS, 330)],

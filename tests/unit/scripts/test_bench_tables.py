@@ -138,7 +138,7 @@ def test_plots_are_reproducible(results, tmp_path, plots):
     assert "Durable commits per second" in drawn[0].read_text()
 
 
-def test_a_replay_alone_draws_nothing(tmp_path, plots):
+def test_replay_only_results_have_no_plots(tmp_path, plots):
     replay = sample_of(Workload(REPLAY), [], 1.0, CPU_USAGE, count=10)
     assert plots.draw(Results({}, {}, samples={"etcd": [replay]}), tmp_path) == []
 

@@ -35,7 +35,7 @@ class Wire:
         self.messages.put_nowait(message)
         await self.taken.acquire()
         if not self.open:
-            raise asyncio.InvalidStateError("the stream is over")
+            raise asyncio.InvalidStateError("the stream has ended")
 
     async def __aiter__(self):
         while (message := await self._replies.get()) is not _END:
@@ -73,7 +73,7 @@ class Wire:
 
 
 class Stream:
-    """A stream under test, and its wire."""
+    """A stream under test, and its fake channel."""
 
     def __init__(self):
         self.wire = Wire()

@@ -97,12 +97,12 @@ class TestConcurrency:
         await put(client)
         fake.nodes[0].script("Get", Stall())
         with mock.patch.object(RetryState, "_attempt_timeout_s", 30.0):
-            stuck = asyncio.create_task(client.get_state("a", "k"))
+            stalled = asyncio.create_task(client.get_state("a", "k"))
             await until(lambda: fake.nodes[0].count("Get") == 1)
             assert await put(client, "j") == 2
-        assert not stuck.done()
-        stuck.cancel()
-        await asyncio.wait([stuck])
+        assert not stalled.done()
+        stalled.cancel()
+        await asyncio.wait([stalled])
 
     @with_client
     async def test_results_match_the_blocking_client(self, client, fake):

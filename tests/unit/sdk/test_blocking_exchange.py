@@ -158,19 +158,19 @@ class TestOneStream:
         assert len(wire.take()) == 2
         monkeypatch.setattr(exchange_module, "HOLD_S", 20.0)
         callers.append(Caller(exchange))
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         assert len(wire.take()) == 1
-        assert time.monotonic() - began_s < 10
+        assert time.monotonic() - started_s < 10
         wire.reply(*[4, 5, 6])
         for caller in callers:
             caller.end()
 
     def test_single_caller_is_not_delayed(self, wire, exchange, monkeypatch):
         monkeypatch.setattr(exchange_module, "HOLD_S", 20.0)
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         for _ in range(3):
             reply_in_one_batch(wire, exchange, 1)
-        assert time.monotonic() - began_s < 10
+        assert time.monotonic() - started_s < 10
 
     def test_replies_may_arrive_in_any_order_and_grouping(self, wire, exchange):
         callers = [Caller(exchange) for _ in range(4)]
@@ -288,11 +288,11 @@ class TestThroughTheClient:
         wrong = []
 
         def work(number):
-            for turn in range(10):
-                put(client, f"k{number}", [number, turn])
+            for iteration in range(10):
+                put(client, f"k{number}", [number, iteration])
                 record = client.get_state("a", f"k{number}")
-                if (record.value, record.version) != ([number, turn], turn + 1):
-                    wrong.append((number, turn, record))
+                if (record.value, record.version) != ([number, iteration], iteration + 1):
+                    wrong.append((number, iteration, record))
 
         threads = [threading.Thread(target=work, args=(number,)) for number in range(16)]
         for thread in threads:
@@ -325,15 +325,15 @@ class TestThroughTheClient:
         monkeypatch.setattr(RetryState, "_attempt_timeout_s", 30.0)
         put(client)
         fake.nodes[0].script("Get", Stall())
-        stuck = threading.Thread(target=client.get_state, args=("a", "k"))
-        stuck.start()
+        stalled = threading.Thread(target=client.get_state, args=("a", "k"))
+        stalled.start()
         while fake.nodes[0].count("Get") == 0:
             time.sleep(0.001)
         put(client, "j")
-        assert stuck.is_alive()
+        assert stalled.is_alive()
         fake.elect(fake.nodes[1])
         fake.nodes[0].stop()
-        stuck.join()
+        stalled.join()
 
     def test_idle_stream_is_reopened(self, client, fake, monkeypatch):
         monkeypatch.setattr(exchange_module.framing, "IDLE_S", 0.02)

@@ -45,7 +45,7 @@ def apply(changes, value):
         if change.kind == "removed":
             del container[last]
         elif change.kind == "added" and isinstance(container, list):
-            assert last == len(container), "what is added to a list goes to its end"
+            assert last == len(container), "additions to a list must be at its end"
             container.append(copy.deepcopy(change.after))
         else:
             container[last] = copy.deepcopy(change.after)

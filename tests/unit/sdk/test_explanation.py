@@ -78,8 +78,8 @@ def test_only_the_explained_key_is_shown_as_null():
 
 
 def test_omitted_commits_are_reported():
-    cut = explained(commit(9, caused_by=(8,)), truncated=True)
-    assert cut.tree()[1:] == [
+    truncated = explained(commit(9, caused_by=(8,)), truncated=True)
+    assert truncated.tree()[1:] == [
         "└─ caused by 8 (omitted)",
         "... and earlier commits: set a higher limit to see them",
     ]

@@ -449,9 +449,9 @@ class TestManyThreads:
         outcomes = {}
 
         def work(client, number):
-            for turn in range(12):
+            for iteration in range(12):
                 tx = client.begin_transaction()
-                tx.write("a", f"{number}/{turn}", turn)
+                tx.write("a", f"{number}/{iteration}", iteration)
                 try:
                     outcomes[tx.txn_id] = tx.commit()
                 except OutcomeUnknownError:

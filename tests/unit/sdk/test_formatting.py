@@ -1,4 +1,4 @@
-"""Values, keys and times in one line."""
+"""Single-line formatting of values, keys and times."""
 
 from __future__ import annotations
 

@@ -57,8 +57,8 @@ def test_late_acquisition_is_renewed_before_it_is_returned(clock):
 
 
 def test_lease_that_expired_before_the_response_is_acquired_again(clock):
-    ended = rejected(LeaseLostError("has ended"))
-    session = SlowSession(clock, 3, 0.1, 0.1, Commit=[done(7), ended, done(9)])
+    expired = rejected(LeaseLostError("has ended"))
+    session = SlowSession(clock, 3, 0.1, 0.1, Commit=[done(7), expired, done(9)])
     lease = lease_of(2)
     session.run(leases.acquire(session, lease, 30))
     lease.check()
@@ -82,9 +82,9 @@ def test_interrupted_acquisition_is_released(clock):
     )
     with pytest.raises(KeyboardInterrupt):
         session.run(leases.acquire(session, lease, 30))
-    sent, retry, ended = session.requests["Commit"]
+    sent, retry, release = session.requests["Commit"]
     assert sent == retry
-    assert (ended.operations[0].mark.lease.ttl_us, ended.preconditions[0].lease) == (0, 7)
+    assert (release.operations[0].mark.lease.ttl_us, release.preconditions[0].lease) == (0, 7)
     with pytest.raises(LeaseLostError, match="not held"):
         lease.check()
 

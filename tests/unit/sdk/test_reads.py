@@ -58,11 +58,11 @@ def test_batch_read_across_agents_uses_one_commit(with_node):
             await earlier.get_state("b", "episode/2"),
         ]
         await client.label("b", "half", at=3)
-        now, at_first, half = await client.read(
+        now, initial, half = await client.read(
             Get("b", "episode/3"), Get("a", "goal", at=1), Scan("b", at="half")
         )
-        assert (now.value, at_first.value, half) == (3, "water", early)
-        assert (now.served_at, at_first.served_at) == (7, 1)
+        assert (now.value, initial.value, half) == (3, "water", early)
+        assert (now.served_at, initial.served_at) == (7, 1)
         assert await client.read() == []
         with pytest.raises(InvalidRequestError, match="belongs to an agent"):
             await client.read(Get("a", "goal"), at="a label")
@@ -98,7 +98,7 @@ def test_long_values_are_truncated_and_report_their_size(with_node):
         await client.put("a", "text", text)
         await client.put("a", "short", [1])
         size_bytes = len(json.dumps(text, ensure_ascii=False).encode())
-        cut = {"preview_bytes": 10}
+        preview = {"preview_bytes": 10}
 
         def check(values):
             raw, short, long = values
@@ -109,18 +109,18 @@ def test_long_values_are_truncated_and_report_their_size(with_node):
             assert short == [1]
 
         keys = ["raw", "short", "text"]
-        check([(await client.get_state("a", key, **cut)).value for key in keys])
-        check([record.value for record in (await client.get_many("a", keys, **cut)).values()])
-        scanned = await client.scan_prefix("a", "", **cut)
+        check([(await client.get_state("a", key, **preview)).value for key in keys])
+        check([record.value for record in (await client.get_many("a", keys, **preview)).values()])
+        scanned = await client.scan_prefix("a", "", **preview)
         check([record.value for record in scanned])
         assert scanned[0].to_dict()["size_bytes"] == 1000
-        check([record.value for record in (await client.read(Scan("a"), **cut))[0]])
-        events = [event async for event in client.replay("a", **cut)]
+        check([record.value for record in (await client.read(Scan("a"), **preview))[0]])
+        events = [event async for event in client.replay("a", **preview)]
         check([events[index].operations[0].value for index in (0, 2, 1)])
         assert str(size_bytes) in str(events[1])
-        versions = [record for key in keys async for record in client.history("a", key, **cut)]
+        versions = [record for key in keys async for record in client.history("a", key, **preview)]
         check([record.value for record in versions])
-        changes = (await client.diff("a", 0, **cut)).added
+        changes = (await client.diff("a", 0, **preview)).added
         check([change.after.value for change in changes])
         sizes = await client.scan_prefix("a", "", preview_bytes=0)
         assert [record.value.size_bytes for record in sizes] == [1000, 3, size_bytes]

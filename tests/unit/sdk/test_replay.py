@@ -126,11 +126,11 @@ class TestFailures:
     def test_the_timeout_bounds_a_scan(self, ten_commits, fake):
         ten_commits._session.timeout_s = 0.5
         fake.nodes[0].script("Scan", Stall())
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         with pytest.raises(DeadlineExceededError):
             ten_commits.scan_prefix("a", "k")
         # The node would never respond.
-        assert time.monotonic() - began_s > 0.4
+        assert time.monotonic() - started_s > 0.4
 
     def test_stalled_replay_moves_to_another_node(self, ten_commits, fake, monkeypatch):
         monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.3)

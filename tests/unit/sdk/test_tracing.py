@@ -41,9 +41,9 @@ def spans(exporter):
     """A function that returns the spans finished since its last call."""
 
     def drain():
-        ended = exporter.get_finished_spans()
+        finished = exporter.get_finished_spans()
         exporter.clear()
-        return list(ended)
+        return list(finished)
 
     drain()
     return drain
@@ -83,14 +83,14 @@ def test_each_call_is_a_client_span_with_names_and_no_value(traced, spans):
     with traced.begin_transaction() as tx:
         tx.delete("scout", "goal")
         tx.delete("crew", "goal")
-    read, scanned, get_many, deleted = ended = spans()
-    assert [span.name for span in ended] == ["search_memory"] * 3 + ["delete_memory"]
+    read, scanned, get_many, deleted = finished = spans()
+    assert [span.name for span in finished] == ["search_memory"] * 3 + ["delete_memory"]
     assert read.attributes["gen_ai.memory.record.id"] == "goal"
     assert read.attributes["statehouse.commit_ts"] == commit_ts
     assert scanned.attributes["gen_ai.memory.record.count"] == 1
     assert get_many.attributes["gen_ai.memory.record.count"] == 2
     assert "gen_ai.memory.store.id" not in deleted.attributes
-    assert not [span for span in [commit, *ended] if SECRET in span.to_json()]
+    assert not [span for span in [commit, *finished] if SECRET in span.to_json()]
 
 
 def test_failed_attempts_are_events_of_one_span(traced, fake, spans):
@@ -143,12 +143,12 @@ def test_event_links_to_the_span_of_its_commit(traced, spans):
         span.context.trace_id,
         span.context.span_id,
     )
-    own = "00-" + "a" * 32 + "-" + "b" * 16 + "-01"
-    traced.put("scout", "goal", 2, extra={"traceparent": own})
+    traceparent = "00-" + "a" * 32 + "-" + "b" * 16 + "-01"
+    traced.put("scout", "goal", 2, extra={"traceparent": traceparent})
     traced.put("scout", "goal", 3, extra={"long": "x" * 16_370})
-    _, explicit, crowded = traced.replay("scout")
-    assert explicit.metadata.extra["traceparent"] == own
-    assert set(crowded.metadata.extra) == {"long"}
+    _, explicit, oversized = traced.replay("scout")
+    assert explicit.metadata.extra["traceparent"] == traceparent
+    assert set(oversized.metadata.extra) == {"long"}
 
 
 def test_retried_commit_is_identical(connect, fake, spans, no_retries):

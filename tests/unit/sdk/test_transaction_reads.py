@@ -182,8 +182,12 @@ def test_read_validates_each_query(run_with_client):
             tx = client.begin_transaction()
             tx.write("room", "own", 2)
             tx.delete("room", "b3")
-            a, page, own = (await tx.read(*queries, Scan("room", limit=0)))[:3]
-            assert (a.value, own.value, [record.key for record in page]) == (1, 2, ["b2", "b1"])
+            a, page, own_write = (await tx.read(*queries, Scan("room", limit=0)))[:3]
+            assert (a.value, own_write.value, [record.key for record in page]) == (
+                1,
+                2,
+                ["b2", "b1"],
+            )
             await put(client, **{key: 1})
             if key in ("a", "b1", "b2"):
                 with pytest.raises(ConflictError):

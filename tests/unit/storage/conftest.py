@@ -12,8 +12,8 @@ from tests.oracle.writing import Writer
 
 @pytest.fixture(params=[Dictionaries, OnRocksDB])
 def store(request, tmp_path):
-    with closing(request.param(tmp_path)) as created:
-        yield created
+    with closing(request.param(tmp_path)) as store:
+        yield store
 
 
 @pytest.fixture

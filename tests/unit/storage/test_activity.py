@@ -34,14 +34,14 @@ def pages(read, limit):
     """Returns all rows of a paginated list."""
     rows, before = [], 10**6
     while before:
-        actual = [row for row in read(before, limit) if row is not None]
-        before = actual.pop().before if actual and isinstance(actual[-1], NextPage) else 0
-        rows += actual
+        page = [row for row in read(before, limit) if row is not None]
+        before = page.pop().before if page and isinstance(page[-1], NextPage) else 0
+        rows += page
     return rows
 
 
 @pytest.mark.parametrize("events_max", [3, 10_000])
-def test_agents_and_folders_appear_once_ordered_by_last_commit(
+def test_agents_and_groups_appear_once_ordered_by_last_commit(
     store, writer, monkeypatch, events_max
 ):
     monkeypatch.setattr(recent_activity, "EVENTS_MAX", events_max)
@@ -54,8 +54,8 @@ def test_agents_and_folders_appear_once_ordered_by_last_commit(
             del last["default", names[0]]
             continue
         namespace = random.choice(("default", "default", "n"))
-        commit(store, writer, *[write("k", agent=item, namespace=namespace) for item in names])
-        last |= {(namespace, item): commit_ts for item in names}
+        commit(store, writer, *[write("k", agent=name, namespace=namespace) for name in names])
+        last |= {(namespace, name): commit_ts for name in names}
     for prefix in ("", "chat/", "t", "none"):
         for delimiter in ("", "/"):
             expected = {}
@@ -63,8 +63,8 @@ def test_agents_and_folders_appear_once_ordered_by_last_commit(
                 if namespace != "default" or not agent.startswith(prefix):
                     continue
                 rest = agent[len(prefix) :]
-                head, actual, _ = rest.partition(delimiter) if delimiter else (rest, "", "")
-                name = prefix + head + actual
+                head, separator, _ = rest.partition(delimiter) if delimiter else (rest, "", "")
+                name = prefix + head + separator
                 expected[name] = max(commit_ts, expected.get(name, 0))
             for limit in (1, 3, 100):
                 with store.view() as view:
@@ -76,13 +76,13 @@ def test_agents_and_folders_appear_once_ordered_by_last_commit(
                         ),
                         limit,
                     )
-                actual = [(row.agent_id, row.last.commit_ts) for row in rows]
-                assert dict(actual) == expected
-                assert len(actual) == len(expected)
-                assert [ts for _, ts in actual] == sorted(expected.values(), reverse=True)
+                separator = [(row.agent_id, row.last.commit_ts) for row in rows]
+                assert dict(separator) == expected
+                assert len(separator) == len(expected)
+                assert [ts for _, ts in separator] == sorted(expected.values(), reverse=True)
 
 
-def test_agent_has_its_details_and_folder_its_size(store, writer):
+def test_agent_has_its_details_and_group_its_size(store, writer):
     commit(store, writer, write("k", agent="chat/1"), write("k", agent="a"))
     commit(store, writer, system_operation(Fork("a", 1), agent="chat/2"))
     commit(store, writer, delete("k", agent="a"))

@@ -1,4 +1,4 @@
-"""Compaction removes old values from the files in bounded pieces, or reports that it did not."""
+"""Compaction removes old values from the files in bounded steps, or reports that it did not."""
 
 from __future__ import annotations
 
@@ -87,7 +87,9 @@ def test_overwritten_values_are_removed_from_all_levels(database, seed):
     assert file_numbers(database) == compacted
 
 
-def test_a_piece_starts_only_if_it_fits_and_needs_less_than_the_table(database, monkeypatch):
+def test_compaction_step_starts_only_if_it_fits_and_needs_less_space_than_the_table(
+    database, monkeypatch
+):
     values, disk = fill(database), SimpleNamespace(free=100 * KIB)
     write(database, dict.fromkeys(range(0, 200, 2), b"erased"))
     before = file_numbers(database)

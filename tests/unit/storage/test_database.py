@@ -19,17 +19,17 @@ from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenErro
 
 @pytest.fixture
 def database(tmp_path):
-    created = Database(tmp_path / "db", create=True)
-    yield created
-    if created._users:
-        created.release()
+    database = Database(tmp_path / "db", create=True)
+    yield database
+    if database._users:
+        database.release()
 
 
 @pytest.fixture(scope="module")
 def database_once(tmp_path_factory):
-    created = Database(tmp_path_factory.mktemp("once") / "db", create=True)
-    yield created
-    created.release()
+    database = Database(tmp_path_factory.mktemp("once") / "db", create=True)
+    yield database
+    database.release()
 
 
 def put(database, *keys, table=Table.EVENTS):
@@ -161,30 +161,30 @@ def test_open_scan_keeps_the_files_readable(database):
 
 
 def test_corrupt_row_fails_a_scan_instead_of_ending_it(tmp_path):
-    with closing(_Released(Database(tmp_path / "db", create=True))) as created:
+    with closing(_Released(Database(tmp_path / "db", create=True))) as database:
         for number in range(2000):
-            put(created.database, b"%06d" % number)
-        created.database._tables[Table.EVENTS].flush()
+            put(database.database, b"%06d" % number)
+        database.database._tables[Table.EVENTS].flush()
     for table in (tmp_path / "db").glob("*.sst"):
         content = bytearray(table.read_bytes())
         if len(content) > 10_000:
             content[len(content) // 3] ^= 0xFF
             table.write_bytes(content)
-    with closing(_Released(Database(tmp_path / "db", create=False))) as created:
+    with closing(_Released(Database(tmp_path / "db", create=False))) as database:
         with pytest.raises(StoreFailedError, match="cannot read"):
-            list(created.database.forward(Table.EVENTS, b"", b""))
+            list(database.database.forward(Table.EVENTS, b"", b""))
         with pytest.raises(StoreFailedError, match="cannot read"):
-            list(created.database.batches(Table.EVENTS, b"", b""))
+            list(database.database.batches(Table.EVENTS, b"", b""))
         observed = []
-        created.database.on_failure(observed.append)
+        database.database.on_failure(observed.append)
         with pytest.raises(StoreFailedError, match="cannot read") as raised:
-            list(created.database.backward(Table.EVENTS, b"\xff", b""))
+            list(database.database.backward(Table.EVENTS, b"\xff", b""))
         assert observed == [raised.value]
         for backward in (False, True):
             keys = [b"%06d" % number for number in range(2000)]
             with pytest.raises(StoreFailedError, match="cannot read"):
                 list(
-                    created.database.get_many(
+                    database.database.get_many(
                         Table.EVENTS, keys[:: -1 if backward else 1], backward
                     )
                 )

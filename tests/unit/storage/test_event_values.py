@@ -25,7 +25,7 @@ operations = st.builds(
 
 def store_of(*commits):
     store, writer = MemoryStore(), Writer()
-    store.apply(group(*[writer.submit(*created) for created in commits]))
+    store.apply(group(*[writer.submit(*operations) for operations in commits]))
     return store
 
 
@@ -49,11 +49,11 @@ def test_read_ahead_size_does_not_affect_events(
                 newest_first=newest_first,
                 prefix=prefix,
                 with_proof=with_proof,
-                read_ahead=ahead,
+                read_ahead=read_ahead_size,
             )
             if event is not None
         ]
-        for ahead in (1, read_ahead)
+        for read_ahead_size in (1, read_ahead)
     ]
     assert batched == unbatched
 
@@ -110,7 +110,7 @@ def test_read_ahead_is_bounded():
         assert rows.read_bytes - read_bytes <= READ_AHEAD_BYTES_MAX + 2 * large
 
 
-def test_no_more_is_read_than_needed():
+def test_reads_only_what_is_needed():
     store = store_of(*[[write(f"k{number:03}", b"x" * 20)] for number in range(100)])
     store.rows = rows = CountingRows(store.rows)
     events = filter(None, store.view().events("default", "a", read_ahead=10))
@@ -133,5 +133,5 @@ def test_events_with_many_values_yield_to_other_calls():
 
     rows.batches = batches
     for _ in store.view().events(read_ahead=512):
-        assert len(events_read) <= 1, "values of several events since others could run"
+        assert len(events_read) <= 1, "several events were read without yielding"
         events_read.clear()

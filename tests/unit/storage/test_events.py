@@ -37,10 +37,10 @@ mixed = st.lists(
 ).map(lambda parts: "".join((pattern * count)[:count] for pattern, count in parts))
 
 
-@given(agents=mixed, first=st.integers(1, 50), cut=st.integers(0, 50))
-def test_each_event_appears_once_in_dense_and_sparse_ranges(agents, first, cut):
+@given(agents=mixed, first=st.integers(1, 50), skipped=st.integers(0, 50))
+def test_each_event_appears_once_in_dense_and_sparse_ranges(agents, first, skipped):
     view = store_of(agents).view()
-    last = len(agents) - cut
+    last = len(agents) - skipped
     expected = [n for n, agent in enumerate(agents, 1) if agent == "a" and first <= n <= last]
     assert commits_of(view, "default", "a", first, last) == expected
     assert commits_of(view, "default", "a", first, last, newest_first=True) == expected[::-1]
@@ -66,17 +66,19 @@ def test_forward_scan_is_the_reverse_of_the_backward_scan(
             store.apply(group(writer.submit(fork)))
         for time in range(times):
             writes = [
-                write(f"k{time % 2}", agent="g" if item == "f" and number > forked_after else item)
-                for item in agents
+                write(
+                    f"k{time % 2}", agent="g" if agent == "f" and number > forked_after else agent
+                )
+                for agent in agents
             ]
             store.apply(group(writer.submit(*writes)))
     view = store.view()
-    request = {"prefix": prefix, "with_proof": True, "read_ahead": read_ahead}
+    options = {"prefix": prefix, "with_proof": True, "read_ahead": read_ahead}
     for name in (agent, "g"):
         forwards, backwards = [
             [
                 event
-                for event in view.events("default", name, newest_first=newest, **request)
+                for event in view.events("default", name, newest_first=newest, **options)
                 if event
             ]
             for newest in (False, True)
@@ -120,9 +122,9 @@ def test_an_empty_range_has_no_events(first, last):
 
 @pytest.fixture
 def database(tmp_path):
-    created = Database(tmp_path / "db", create=True)
-    yield created
-    created.release()
+    database = Database(tmp_path / "db", create=True)
+    yield database
+    database.release()
 
 
 def events_in(database, rows):

@@ -33,13 +33,13 @@ class TestVersions:
             assert rows[-1].record.committed_at_us == START_US + 9
 
     def test_both_orders_and_any_range(self, versioned):
-        every = [(1, 1, b"1"), (2, 2, b"2"), (2, 3, b"3"), (4, 4, b"")]
+        all_versions = [(1, 1, b"1"), (2, 2, b"2"), (2, 3, b"3"), (4, 4, b"")]
         with versioned.view() as view:
-            assert self.shown(view) == every
-            assert self.shown(view, newest_first=True) == every[::-1]
-            assert self.shown(view, 2, 3) == every[1:3]
-            assert self.shown(view, 2, 3, newest_first=True) == every[2:0:-1]
-            assert self.shown(view, -7, 99) == every
+            assert self.shown(view) == all_versions
+            assert self.shown(view, newest_first=True) == all_versions[::-1]
+            assert self.shown(view, 2, 3) == all_versions[1:3]
+            assert self.shown(view, 2, 3, newest_first=True) == all_versions[2:0:-1]
+            assert self.shown(view, -7, 99) == all_versions
             assert self.shown(view, 3, 2) == self.shown(view, 5) == []
 
     def test_an_earlier_view_has_no_later_version(self, versioned, writer):
@@ -71,8 +71,8 @@ class TestBlame:
 
     def test_each_field_has_the_commit_that_set_it(self, store, writer):
         for number, value in enumerate((b'{"x":1,"y":1}', b'{"x":1,"y":2}', b'{"z":[],"x":1}')):
-            created = writer.submit(write("k", value), metadata=Metadata(f"{number}"), txn_id="t")
-            store.commit(created, at_us=START_US + number)
+            submitted = writer.submit(write("k", value), metadata=Metadata(f"{number}"), txn_id="t")
+            store.commit(submitted, at_us=START_US + number)
         with store.view() as view:
             (row,) = view.blame("default", "a", fields=True)
             actual = [
@@ -99,10 +99,10 @@ class TestBlame:
         store.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
         store.commit(writer.submit(write("k", b'{"x":1,"y":2}', agent="f")))
         with store.view() as view:
-            inherited, own = view.blame("default", "f", fields=True)
+            inherited, own_key = view.blame("default", "f", fields=True)
             assert (inherited.last.record.key, inherited.last.agent_id) == ("j", "a")
-            assert own.last.agent_id == "f"
-            assert [(field.field, field.agent_id) for field in own.fields] == [
+            assert own_key.last.agent_id == "f"
+            assert [(field.field, field.agent_id) for field in own_key.fields] == [
                 ("x", "a"),
                 ("y", "f"),
             ]
@@ -114,30 +114,30 @@ class TestExplain:
         return [(row.event.commit_ts, row.distance) for row in rows]
 
     @pytest.fixture
-    def explained(self, store, writer):
-        """5 wrote k, having read j (2) and nothing at n; caused by 4, which 1 and 3 led to."""
+    def causal_store(self, store, writer):
+        """5 wrote k after reading j (2) and the missing n. Its cause is 4, caused by 1 and 3."""
         store.commit(writer.submit(write("root")), writer.submit(write("j")))
         store.commit(writer.submit(write("x"), write("y")))
         causes = Metadata(caused_by=(1, 3))
         store.commit(writer.submit(write("cause"), metadata=causes))
-        request = [
+        preconditions = [
             version_is("j", 1),
             version_is("n", 0),
             expect("x", Expectation.ABSENT, agent="q"),
         ]
-        request.append(expect("y", Expectation.UNCHANGED_SINCE, 3))
-        created = writer.submit(
+        preconditions.append(expect("y", Expectation.UNCHANGED_SINCE, 3))
+        submitted = writer.submit(
             write("k", b"5"),
             write("beside", b"5"),
-            preconditions=request,
+            preconditions=preconditions,
             metadata=Metadata(caused_by=(4,)),
         )
-        store.commit(created)
+        store.commit(submitted)
         store.commit(writer.submit(write("j")), writer.submit(write("k")))
         return store
 
-    def test_explanation_reaches_the_root_causes(self, explained):
-        with explained.view() as view:
+    def test_explanation_reaches_the_root_causes(self, causal_store):
+        with causal_store.view() as view:
             assert self.shown(view, at=5) == [(5, 0), (4, 1), (2, 1), (3, 2), (1, 2)]
             assert self.shown(view, version=1) == self.shown(view, at=6)
             assert self.shown(view) == [(7, 0)]
@@ -145,16 +145,16 @@ class TestExplain:
             assert self.shown(view, "none") == self.shown(view, at=4) == []
             assert self.shown(view, version=3) == []
 
-    def test_reads_have_the_commits_that_wrote_them(self, explained):
-        with explained.view() as view:
+    def test_reads_have_the_commits_that_wrote_them(self, causal_store):
+        with causal_store.view() as view:
             first = next(view.explain("default", "a", "k", 5))
             assert first.reads == (
                 ReadRow("default", "a", "j", 1, 2),
                 ReadRow("default", "a", "n", 0, 0),
             )
 
-    def test_values_are_included_for_the_key_and_its_causes(self, explained):
-        with explained.view() as view:
+    def test_values_are_included_for_the_key_and_its_causes(self, causal_store):
+        with causal_store.view() as view:
             rows = list(view.explain("default", "a", "k", 5))
             first, cause, read, *_ = [
                 [(operation.key, operation.value) for operation in row.event.operations]
@@ -164,11 +164,11 @@ class TestExplain:
             assert (cause, read) == ([("cause", b"1")], [("j", b"1")])
             assert rows[0].event.hash == view.chain_hash_at(5)
 
-    def test_fork_explains_inherited_values(self, explained, writer):
-        explained.commit(writer.submit(system_operation(Fork("a", 5), agent="f")))
-        request = [version_is("k", 1, agent="f")]
-        explained.commit(writer.submit(write("own", agent="f"), preconditions=request))
-        with explained.view() as view:
+    def test_fork_explains_inherited_values(self, causal_store, writer):
+        causal_store.commit(writer.submit(system_operation(Fork("a", 5), agent="f")))
+        preconditions = [version_is("k", 1, agent="f")]
+        causal_store.commit(writer.submit(write("own", agent="f"), preconditions=preconditions))
+        with causal_store.view() as view:
             assert self.shown(view, agent="f") == self.shown(view, at=5)
             rows = list(view.explain("default", "f", "own"))
             assert rows[0].reads == (ReadRow("default", "f", "k", 1, 5),)
@@ -203,8 +203,8 @@ class TestExplain:
     def test_system_records_have_values_and_are_not_reads(self, store, writer):
         store.commit(writer.submit(write("k")))
         label, cursor = system_operation(Label("l", 1)), system_operation(Cursor("c", 1))
-        request = [version_is(label.key, 0), version_is("c", 0, agent=cursor.agent_id)]
-        store.commit(writer.submit(write("k", b"2"), label, cursor, preconditions=request))
+        preconditions = [version_is(label.key, 0), version_is("c", 0, agent=cursor.agent_id)]
+        store.commit(writer.submit(write("k", b"2"), label, cursor, preconditions=preconditions))
         with store.view() as view:
             (row,) = view.explain("default", "a", "k")
             assert row.reads == ()

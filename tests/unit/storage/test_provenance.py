@@ -45,8 +45,8 @@ def test_equivalent_json_texts_are_the_same(first, other):
 def test_different_values_differ():
     texts = [b"1", b"1.0", b"true", b'"1"', b"null", b"0", b"-0.0", b"0.0", b"false", b"[]", b"{}"]
     texts += [b"[1]", b"[1.0]", b"[true]", b"9007199254740993", b"9007199254740992", b'"true"']
-    for number, item in enumerate(texts):
-        assert [other for other in texts if same(item, other)] == [texts[number]]
+    for number, text in enumerate(texts):
+        assert [other for other in texts if same(text, other)] == [texts[number]]
 
 
 def test_invalid_json_differs_unless_identical():

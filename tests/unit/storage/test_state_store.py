@@ -48,8 +48,8 @@ def opened(path, now_us=lambda: START_US):
 
 @pytest.fixture
 def store(tmp_path):
-    with closing(opened(tmp_path)) as created:
-        yield created
+    with closing(opened(tmp_path)) as store:
+        yield store
 
 
 def test_new_store_is_at_position_zero(store):
@@ -184,7 +184,7 @@ class TestDurable:
 
     def test_recovery_rewrites_the_wal_into_new_files(self, tmp_path):
         # After a failed fsync the log may be only in memory: Linux marks its pages as clean.
-        crashed, cut = tmp_path / "crashed", tmp_path / "cut"
+        crashed, truncated = tmp_path / "crashed", tmp_path / "cut"
         with closing(opened(tmp_path)) as store:
             Log(store).commit(write("k", b"1"))
             shutil.copytree(tmp_path / "state", crashed / "state")
@@ -192,10 +192,10 @@ class TestDurable:
         assert log.stat().st_size > 0
         with closing(opened(crashed)) as store:
             assert store.position().index == 1
-            shutil.copytree(crashed / "state", cut / "state")
-        for log in wal_of(cut / "state"):
+            shutil.copytree(crashed / "state", truncated / "state")
+        for log in wal_of(truncated / "state"):
             log.write_bytes(b"")
-        with closing(opened(cut)) as store:
+        with closing(opened(truncated)) as store:
             assert store.position().index == 1
 
     def test_missing_database_is_rejected_and_not_recreated(self, tmp_path):
@@ -410,12 +410,12 @@ class TestCrashDuringInstall:
     def _finishes(self, tmp_path, monkeypatch, step):
         """Whether an install completes before the step at which it would crash."""
         old = StateStore(tmp_path / "other", now_us=lambda: 1)
-        left = [step]
+        remaining = [step]
 
         def crashing(call):
             def stepping(*arguments, **options):
-                left[0] -= 1
-                if left[0] == 0:
+                remaining[0] -= 1
+                if remaining[0] == 0:
                     raise self.Crash
                 return call(*arguments, **options)
 
@@ -431,10 +431,10 @@ class TestCrashDuringInstall:
             except self.Crash:
                 finished = False
         del old
-        with closing(StateStore(tmp_path / "other", now_us=lambda: 1)) as actual:
-            assert actual.head.commit_ts in ([1] if finished else [0, 1])
+        with closing(StateStore(tmp_path / "other", now_us=lambda: 1)) as other:
+            assert other.head.commit_ts in ([1] if finished else [0, 1])
             assert len(list((tmp_path / "other").glob("db-*"))) == 1
-            assert Log(actual).commit(write("k"))
+            assert Log(other).commit(write("k"))
         return finished
 
 

@@ -99,8 +99,8 @@ def test_reading_trimmed_history_reports_the_earliest_complete_commit(history):
         assert caught.value.earliest == 6
         assert [event.commit_ts for event in view.events("default", "a") if event] == [6]
         assert view.get("default", "a", "k", at=6).value == b"4"
-        left = [row.record for row in view.versions("default", "a", "k")]
-        assert [(item.version, item.trimmed) for item in left] == [(1, True), (5, False)]
+        remaining = [row.record for row in view.versions("default", "a", "k")]
+        assert [(record.version, record.trimmed) for record in remaining] == [(1, True), (5, False)]
         page = history_pb2.VersionsRequest(
             namespace="default", agent_id="a", key="k", after_version=1
         )
@@ -142,7 +142,7 @@ def test_event_needed_by_another_key_is_kept_without_the_trimmed_value(history):
     assert not any(b"secret" in row for row in rows)
     with history.view() as view:
         check_chain(view)
-        (event,) = [item for item in view.events(start_ts=commit_ts, end_ts=commit_ts) if item]
+        (event,) = [event for event in view.events(start_ts=commit_ts, end_ts=commit_ts) if event]
         assert [len(event.rows), event.values[1]] == [2, b'"stays"']
 
 
@@ -167,8 +167,8 @@ def test_needed_history_is_kept_until_it_is_no_longer_needed(history, need):
         if need.startswith("fork"):
             assert view.get("default", "f" if need == "fork" else "g", "k").value == b"2"
         if need == "cursor":
-            followed = view.events("default", "a", 4, complete=True)
-            assert [item.values for item in followed if item] == [[b"2"], [b"3"], [b"4"], [b"5"]]
+            events = view.events("default", "a", 4, complete=True)
+            assert [event.values for event in events if event] == [[b"2"], [b"3"], [b"4"], [b"5"]]
     if need == "label":
         history.commit(system_operation(Label("pin/x", 0)))
     elif need == "cursor":
@@ -285,8 +285,8 @@ def test_label_or_fork_at_a_trimmed_point_is_rejected(history):
         history.commit(write("k", str(number).encode()))
     history.commit(system_operation(Label("kept", 4)))
     history.trim()
-    for item, agent in [(Label("l", 3), "a"), (Fork("a", 3), "f")]:
-        result = history.rejected(system_operation(item, agent=agent))
+    for record, agent in [(Label("l", 3), "a"), (Fork("a", 3), "f")]:
+        result = history.rejected(system_operation(record, agent=agent))
         assert (result.reason, result.earliest) == (Reason.TRIMMED, 6)
     history.commit(system_operation(Label("l", 4)))
     history.commit(system_operation(Fork("a", 4), agent="f"))
@@ -336,8 +336,11 @@ def test_explanations_report_trimmed_commits(history):
     history.commit(write("result"), metadata=Metadata(caused_by=(cause,)))
     history.trim()
     with history.view() as view:
-        actual = [item.event for item in view.explain("default", "a", "result") if item]
-        assert [(item.commit_ts, item.trimmed_from) for item in actual] == [(5, 0), (cause, cause)]
+        events = [event.event for event in view.explain("default", "a", "result") if event]
+        assert [(event.commit_ts, event.trimmed_from) for event in events] == [
+            (5, 0),
+            (cause, cause),
+        ]
 
 
 def test_deleted_key_stays_deleted_and_its_versions_continue(history):
@@ -429,8 +432,8 @@ def test_verification_passes_when_a_rule_is_set_concurrently(history, monkeypatc
 def test_trimmed_value_without_a_rule_fails_verification(history):
     history.commit(write("k"))
     ((key, row),) = history.store.tables()[Table.RECORDS].items()
-    cut = trimmed_record(row, with_digest=True)
-    history.store.rows.write([(Table.RECORDS, key, cut)], [])
+    trimmed = trimmed_record(row, with_digest=True)
+    history.store.rows.write([(Table.RECORDS, key, trimmed)], [])
     with history.view() as view:
         last = [row for row in view.verify() if row][-1]
         assert "no retention rule" in last.fault

@@ -70,8 +70,8 @@ def store_of(keys, versions):
     for number in range(versions):
         names = [f"k{key:05}" for key in range(keys)]
         for start in range(0, keys, 100):
-            created = [write(name, b"%d" % number) for name in names[start : start + 100]]
-            store.apply(group(writer.submit(*created)))
+            writes = [write(name, b"%d" % number) for name in names[start : start + 100]]
+            store.apply(group(writer.submit(*writes)))
     return store, writer
 
 
@@ -207,10 +207,10 @@ def test_blame_does_not_retain_the_values_of_old_versions():
 
 def test_cursor_owner_is_read_without_decoding_operations():
     store, others = MemoryStore(), [write(f"k{number}") for number in range(1000)]
-    created = codec.encode_transaction(
+    encoded = codec.encode_transaction(
         transaction(system_operation(Cursor("c", 0)), *others, sequence=1)
     )
-    store.apply(group(codec.encode_submission(Submission(0, 0, created, "ada"))))
+    store.apply(group(codec.encode_submission(Submission(0, 0, encoded, "ada"))))
     view = store.view()
     assert view.cursor_owner("default", "none") == ""
     tracemalloc.start()

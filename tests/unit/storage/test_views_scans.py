@@ -99,16 +99,16 @@ class TestProofs:
 
 
 def test_a_single_event_comes_without_its_values(store, writer):
-    request, metadata = version_is("j", 0), Metadata("me", caused_by=(1,))
+    precondition, metadata = version_is("j", 0), Metadata("me", caused_by=(1,))
     store.commit(writer.submit())
-    created = writer.submit(
-        write("k", b"7"), delete("j"), preconditions=[request], metadata=metadata
+    submitted = writer.submit(
+        write("k", b"7"), delete("j"), preconditions=[precondition], metadata=metadata
     )
-    store.commit(created)
+    store.commit(submitted)
     with store.view() as view:
         event = view.event(2)
         assert (event.commit_ts, event.txn_id, event.metadata) == (2, "t", metadata)
-        assert event.body.preconditions == (request,)
+        assert event.body.preconditions == (precondition,)
         assert [
             (operation.key, operation.version, operation.kind, operation.value)
             for operation in event.operations
@@ -133,8 +133,8 @@ class TestYields:
 
     def yields(self, rows):
         """Returns how often a scan yielded None, and how many rows."""
-        actual = list(rows)
-        return actual.count(None), len(actual) - actual.count(None)
+        rows_read = list(rows)
+        return rows_read.count(None), len(rows_read) - rows_read.count(None)
 
     def test_over_keys_that_were_deleted(self, sparse_view):
         assert self.yields(sparse_view.keys("default", "f", "k")) == (2, 1)
@@ -170,8 +170,8 @@ class TestYields:
 
     def test_over_many_reads(self, writer):
         store = MemoryStore()
-        request = [version_is(f"k{number}", 0) for number in range(self.ROWS)]
-        store.apply(group(writer.submit(write("k"), preconditions=request)))
+        preconditions = [version_is(f"k{number}", 0) for number in range(self.ROWS)]
+        store.apply(group(writer.submit(write("k"), preconditions=preconditions)))
         rows = list(store.view().explain("default", "a", "k"))
         assert [row is None for row in rows] == [True, True, True, False]
         assert len(rows[-1].reads) == self.ROWS
@@ -185,8 +185,8 @@ class TestYields:
         view = store.view()
         assert self.yields(view.blame("default", "a", fields=True)) == (1, 1)
         for name in ("l", "m", "n"):
-            created = write(name, large), write(name, large, agent="b")
-            store.apply(group(writer.submit(*created)))
+            writes = write(name, large), write(name, large, agent="b")
+            store.apply(group(writer.submit(*writes)))
         last = store.head.commit_ts
         assert self.yields(store.view().diff("default", "a", last, "b", last)) == (2, 0)
 

@@ -34,8 +34,8 @@ class Node:
         self.stored = tuple(seen)
         self.detector = RollbackDetector(seen, self.send_probe, self.remember)
 
-    def send_probe(self, address, request, done):
-        self.probes.append((address, request, done))
+    def send_probe(self, address, probe_hello, done):
+        self.probes.append((address, probe_hello, done))
 
     def remember(self, peers):
         self.stored = peers
@@ -55,9 +55,9 @@ class Node:
 def test_member_is_accepted_after_its_address_confirms_boot_id():
     node = Node()
     assert node.code(hello("a")) == "unconfirmed"
-    address, request, _ = node.probes[0]
-    assert (address, request.purpose, request.boot_to_verify) == ("n1:1", "probe", "a")
-    assert request.boots == BootHistory(), "a probe must not reveal boot IDs"
+    address, probe_hello, _ = node.probes[0]
+    assert (address, probe_hello.purpose, probe_hello.boot_to_verify) == ("n1:1", "probe", "a")
+    assert probe_hello.boots == BootHistory(), "a probe must not reveal boot IDs"
     node.reply(reply(owns_boot=True))
     assert node.code(hello("a")) == ""
     assert node.probes == []
@@ -154,15 +154,15 @@ def test_number_of_tracked_peers_is_bounded():
     assert len(node.stored) == PEERS_MAX
 
 
-def test_own_rollback_is_believed_only_with_known_boot_id():
+def test_own_rollback_is_accepted_only_with_known_boot_id():
     node = Node()
     node.verify(hello("a", "b"))
     node.detector.report_last_seen(N1, ME)
-    address, request, _ = node.probes.pop()
-    assert (address, request.purpose, request.boots) == ("n1:1", "probe", BootHistory())
-    assert "is an older copy" in check_own_rollback(hello("a", "c"), request.seen)
-    assert check_own_rollback(hello("a", "b", "c"), request.seen) == ""
-    forged = msgspec.structs.replace(request.seen, first_boot="guess")
+    address, probe_hello, _ = node.probes.pop()
+    assert (address, probe_hello.purpose, probe_hello.boots) == ("n1:1", "probe", BootHistory())
+    assert "is an older copy" in check_own_rollback(hello("a", "c"), probe_hello.seen)
+    assert check_own_rollback(hello("a", "b", "c"), probe_hello.seen) == ""
+    forged = msgspec.structs.replace(probe_hello.seen, first_boot="guess")
     assert check_own_rollback(hello("a", "c"), forged) == ""
     assert (
         check_own_rollback(hello("a"), msgspec.structs.replace(forged, first=9, first_boot=""))

@@ -87,8 +87,8 @@ def advance_clock(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
         offsets.append(1.5)
 
     offsets: list[float] = []
-    real = certificates.time.monotonic
-    monkeypatch.setattr(certificates.time, "monotonic", lambda: real() + sum(offsets))
+    original = certificates.time.monotonic
+    monkeypatch.setattr(certificates.time, "monotonic", lambda: original() + sum(offsets))
     return forward
 
 

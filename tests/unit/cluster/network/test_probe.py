@@ -17,7 +17,7 @@ from tests.helpers.waiting import eventually
 
 
 @pytest.fixture
-def outsider():
+def non_member():
     peer = Peer("z", cluster_id="")
     yield peer.hello()
     peer.close()
@@ -62,15 +62,15 @@ def replying_listener(data, *, then_close=True):
         thread.join()
 
 
-def test_non_member_can_probe(served, outsider):
-    reply = probe(served.address, outsider, 5.0)
+def test_non_member_can_probe(served, non_member):
+    reply = probe(served.address, non_member, 5.0)
     assert (reply.ok, reply.name, reply.uuid, reply.cluster_id) == (True, "a", "uuid-a", "c1")
     assert [member.name for member in reply.members] == ["a", "b", "c"]
     assert served.links._incoming._links.keys() == frozenset()
 
 
-def test_probe_for_wrong_name_is_rejected(served, outsider):
-    reply = probe(served.address, msgspec.structs.replace(outsider, target_name="b"), 5.0)
+def test_probe_for_wrong_name_is_rejected(served, non_member):
+    reply = probe(served.address, msgspec.structs.replace(non_member, target_name="b"), 5.0)
     assert (reply.ok, reply.code) == (False, "wrong-name")
 
 
@@ -86,17 +86,17 @@ def test_stream_carries_bytes_after_handshake(served):
     member.close()
 
 
-def test_refused_connection_raises_probe_error(outsider):
+def test_refused_connection_raises_probe_error(non_member):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     with pytest.raises(ProbeError, match=f"127.0.0.1:{port}"):
-        probe(f"127.0.0.1:{port}", outsider, 1.0)
+        probe(f"127.0.0.1:{port}", non_member, 1.0)
 
 
 @pytest.mark.parametrize("address", ["nonsense", "host.invalid:5"])
-def test_unusable_address_raises_probe_error(address, outsider):
+def test_unusable_address_raises_probe_error(address, non_member):
     with pytest.raises(ProbeError, match=address):
-        probe(address, outsider, 1.0)
+        probe(address, non_member, 1.0)
 
 
 @pytest.mark.parametrize(
@@ -109,32 +109,32 @@ def test_unusable_address_raises_probe_error(address, outsider):
         (frame(b"SHPP\x02" + struct.pack("!H", 7)), "version 7"),
     ],
 )
-def test_invalid_reply_raises_probe_error(data, message, outsider):
+def test_invalid_reply_raises_probe_error(data, message, non_member):
     with replying_listener(data) as address, pytest.raises(ProbeError, match=message):
-        probe(address, outsider, 5.0)
+        probe(address, non_member, 5.0)
 
 
-def test_data_after_reply_raises_probe_error(outsider):
+def test_data_after_reply_raises_probe_error(non_member):
     peer = Peer("a")
-    reply = frame(encode_reply(peer.admit(outsider)))
+    reply = frame(encode_reply(peer.admit(non_member)))
     peer.close()
-    for extra in (b"\0", frame(encode_hello(outsider))):
+    for extra in (b"\0", frame(encode_hello(non_member))):
         with (
             replying_listener(reply + extra) as address,
             pytest.raises(ProbeError, match="unexpected"),
         ):
-            probe(address, outsider, 5.0)
+            probe(address, non_member, 5.0)
 
 
-def test_timeout_raises_probe_error(outsider):
+def test_timeout_raises_probe_error(non_member):
     with (
         replying_listener(b"", then_close=False) as address,
         pytest.raises(ProbeError, match="timed out"),
     ):
-        probe(address, outsider, 0.2)
+        probe(address, non_member, 0.2)
 
 
-def test_thread_exhaustion_is_reported_through_callback(outsider, monkeypatch):
+def test_thread_exhaustion_is_reported_through_callback(non_member, monkeypatch):
     poller, errors = Poller(), []
     jobs = BackgroundJobs(poller)
 
@@ -143,7 +143,7 @@ def test_thread_exhaustion_is_reported_through_callback(outsider, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", start)
-        BackgroundProber(jobs, None).submit("host:1", outsider, errors.append)
+        BackgroundProber(jobs, None).submit("host:1", non_member, errors.append)
         Resolver(jobs).resolve(parse("host:1"), lambda endpoints, error: errors.append(error))
     assert errors == []
     poller.poll(0)

@@ -31,9 +31,9 @@ def make(ca: CertificateAuthority) -> Iterator[Callable[..., Peer]]:
     with contextlib.ExitStack() as stack:
 
         def peer(name: str, certificate: str = "") -> Peer:
-            created = Peer(name, certificates=ca.node(certificate or name))
-            stack.callback(created.close)
-            return created
+            peer = Peer(name, certificates=ca.node(certificate or name))
+            stack.callback(peer.close)
+            return peer
 
         yield peer
 
@@ -65,7 +65,7 @@ def test_snapshot_stream_is_encrypted(make: Callable[..., Peer], ca: Certificate
     a = make("a")
     hello = a.hello(purpose="snapshot", name="b", uuid="uuid-b", target_name="a")
     fetched = in_thread(lambda: open_stream(a.address, hello, 5, ca.node("b")))
-    until(fetched.done, a, description="an answer to the hello")
+    until(fetched.done, a, description="a reply to the hello")
     follower, reply = fetched.result()
     leader, _ = a.fetchers[0]
     assert reply.ok

@@ -168,6 +168,6 @@ def test_change_that_would_lose_quorum_is_rejected():
 
 
 def test_unreachable_member_of_two_can_be_removed_but_not_the_last_member():
-    two = cluster("n1", "n2")
-    assert error_of(Change.REMOVE, "n2", connected=("n1",), configuration=two) == ""
+    two_members = cluster("n1", "n2")
+    assert error_of(Change.REMOVE, "n2", connected=("n1",), configuration=two_members) == ""
     assert "transfer" in error_of(Change.REMOVE, "n1", configuration=cluster("n1"))

@@ -136,7 +136,7 @@ def test_hint_is_clamped_between_match_index_and_log_end(hint, match, expected):
     assert rules.clamp_hint(hint, match, 9) == expected
 
 
-def test_an_acknowledgement_counts_in_its_own_term_only():
+def test_acknowledgement_is_valid_only_in_its_own_term():
     assert rules.is_valid_ack(4, 4, is_leader=True, from_follower=True)
     assert not rules.is_valid_ack(3, 4, is_leader=True, from_follower=True)
     assert not rules.is_valid_ack(4, 4, is_leader=False, from_follower=True)
@@ -175,7 +175,7 @@ def test_prevote_needs_a_quorum_including_the_candidate():
     assert poll.has_quorum(7, FIVE, "a")
 
 
-def test_a_prevote_counts_once_and_only_for_the_term_that_was_asked():
+def test_a_prevote_counts_once_and_only_for_the_requested_term():
     poll = poll_for(7)
     for term, voter in [(7, "b"), (7, "b"), (6, "c"), (8, "d"), (7, "a"), (7, "unknown")]:
         poll.grant(term, voter)

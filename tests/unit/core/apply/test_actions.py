@@ -22,7 +22,7 @@ from tests.oracle.writing import (
     version_is,
     write,
 )
-from tests.unit.core.apply.test_agents import cuts
+from tests.unit.core.apply.test_agents import splits
 
 INT64_MAX = 2**63 - 1
 
@@ -51,7 +51,9 @@ def history():
 
 def results(result):
     """The key, sum or True (skipped) of each operation that has a result."""
-    return [item.key or item.number if not item.skipped else True for item in result.results]
+    return [
+        action.key or action.number if not action.skipped else True for action in result.results
+    ]
 
 
 class TestAppends:
@@ -64,7 +66,7 @@ class TestAppends:
         assert [history.value(key) for key in history.names()] == [b"1", b"2", b"3"]
         assert first.versions == (1, 1)
 
-    def test_taken_key_is_skipped_and_order_is_preserved(self, history):
+    def test_occupied_key_is_skipped_and_order_is_preserved(self, history):
         history.commit(write("l/0000000000000003-0000"), write("l/0000000000000003-0002"))
         history.commit(delete("l/0000000000000003-0002"))
         result = history.commit(append("l/", b"1"), append("l/", b"2"), append("l/", b"3"))
@@ -310,7 +312,7 @@ def test_batching_does_not_affect_results_across_fork_generations():
         return [group(writer.submit(*operations)) for operations in transactions]
 
     expected = None
-    for steps in cuts(7):
+    for steps in splits(7):
         store = MemoryStore()
         outcomes = [result for start, end in steps for (result,) in store.apply(*log()[start:end])]
         assert results(outcomes[3]) == [True, 6]

@@ -19,7 +19,7 @@ from tests.oracle.writing import Writer, group, system_operation, write
 FIRST = agent_key("default", "a")
 
 
-def cuts(length):
+def splits(length):
     """Every way to split a list of this length into batches."""
     for chosen in itertools.product([False, True], repeat=length - 1):
         boundaries = [0, *[at for at, cut in enumerate(chosen, 1) if cut], length]
@@ -39,12 +39,12 @@ def log():
         [write("k", agent="g"), write("j", agent="g"), write("k", agent="f")],
         [system_operation(Fork("g", 4), agent="h")],
     ]
-    return [group(writer.submit(*created)) for created in operations]
+    return [group(writer.submit(*batch)) for batch in operations]
 
 
 def test_batching_does_not_affect_the_rows():
     expected = None
-    for steps in cuts(8):
+    for steps in splits(8):
         store = MemoryStore()
         results = [result for start, end in steps for (result,) in store.apply(*log()[start:end])]
         versions = [result.versions for result in results]
@@ -97,18 +97,18 @@ def test_a_malformed_agent_row_is_an_error(row):
 def test_plain_agent_needs_no_extra_reads():
     store, writer = MemoryStore(), Writer()
     store.apply(group(writer.submit(write("k"))))
-    request = []
+    tables = []
     get = store.rows.get
 
     def counting_get(table, key):
-        request.append(table)
+        tables.append(table)
         return get(table, key)
 
     store.rows.get = counting_get
     ((result, _),) = store.apply(group(writer.submit(write("k")), writer.submit(write("new"))))
     assert isinstance(result, Committed)
     # Two keys, and the number of the agent's events.
-    assert sorted(request) == [*[Table.LATEST] * 3, Table.SESSIONS, Table.AGENTS]
+    assert sorted(tables) == [*[Table.LATEST] * 3, Table.SESSIONS, Table.AGENTS]
 
 
 def test_key_is_indexed_as_live_under_its_writer_only():
@@ -117,5 +117,5 @@ def test_key_is_indexed_as_live_under_its_writer_only():
     store.apply(group(writer.submit(system_operation(Fork("a", 1), agent="f"))))
     store.apply(group(writer.submit(write("k", agent="f"))))
     live = {names(key) for key in store.rows.tables[Table.LIVE]}
-    own = {("default", "a", "j"), ("default", "a", "k"), ("default", "f", "k")}
-    assert {name for name in live if name[2] in "jk"} == own
+    own_keys = {("default", "a", "j"), ("default", "a", "k"), ("default", "f", "k")}
+    assert {name for name in live if name[2] in "jk"} == own_keys

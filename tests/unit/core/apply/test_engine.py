@@ -102,14 +102,14 @@ def test_empty_transaction_creates_an_event(store, writer):
 
 def test_event_contains_the_whole_transaction(store):
     metadata = Metadata("me", "why", "run", "call", (1,), (("a", "b"),))
-    request = version_is("k", 0)
+    precondition = version_is("k", 0)
     txn = transaction(
-        write("k", b"7"), sequence=9, preconditions=[request], metadata=metadata, txn_id="name"
+        write("k", b"7"), sequence=9, preconditions=[precondition], metadata=metadata, txn_id="name"
     )
     apply(store, Writer(2).submit(), submission(txn))
     body = codec.decode_event(store.rows.get(Table.EVENTS, (2).to_bytes(8, "big")))
     assert (body.txn_id, body.client_id, body.sequence) == ("name", txn.client_id, 9)
-    assert (body.metadata, body.preconditions) == (metadata, (request,))
+    assert (body.metadata, body.preconditions) == (metadata, (precondition,))
     _, event = store.view().events()
     assert (event.txn_id, event.metadata, event.operations[0].value) == ("name", metadata, b"7")
 
@@ -124,13 +124,13 @@ def test_commit_time_never_decreases(store, writer):
 
 def test_a_value_is_stored_once(store, writer):
     apply(store, writer.submit(write("k", b'"needle"')))
-    actual = [
+    tables = [
         table
         for table, rows in store.rows.tables.items()
         for row in rows.values()
         if b"needle" in row
     ]
-    assert actual == [Table.RECORDS]
+    assert tables == [Table.RECORDS]
 
 
 class TestPreconditions:
@@ -146,9 +146,12 @@ class TestPreconditions:
 
     def test_every_failing_precondition_is_reported(self, store, writer):
         apply(store, writer.submit(write("k")))
-        request = [version_is("k", 5), version_is("x", 0), expect("k", Expectation.ABSENT)]
-        (result,) = apply(store, writer.submit(preconditions=request))
-        assert [conflict.precondition for conflict in result.conflicts] == [request[0], request[2]]
+        preconditions = [version_is("k", 5), version_is("x", 0), expect("k", Expectation.ABSENT)]
+        (result,) = apply(store, writer.submit(preconditions=preconditions))
+        assert [conflict.precondition for conflict in result.conflicts] == [
+            preconditions[0],
+            preconditions[2],
+        ]
         assert "and 1 more" in result.message
 
     def test_all_are_checked_before_any_operation(self, store, writer):
@@ -157,7 +160,7 @@ class TestPreconditions:
         )
         assert result.versions == (1, 2)
 
-    def test_they_see_earlier_commits_of_the_same_group(self, store, writer):
+    def test_preconditions_see_earlier_commits_of_the_same_group(self, store, writer):
         results = apply(
             store,
             writer.submit(write("k"), preconditions=[version_is("k", 0)]),
@@ -230,11 +233,11 @@ def test_batching_does_not_affect_the_rows():
         )
         for n in range(30)
     ]
-    at_once, unbatched = MemoryStore(), MemoryStore()
-    results = at_once.apply(*groups)
-    assert results == [unbatched.apply(item)[0] for item in groups]
-    assert at_once.head == unbatched.head
-    assert at_once.rows.tables == unbatched.rows.tables
+    batched, unbatched = MemoryStore(), MemoryStore()
+    results = batched.apply(*groups)
+    assert results == [unbatched.apply(entry)[0] for entry in groups]
+    assert batched.head == unbatched.head
+    assert batched.rows.tables == unbatched.rows.tables
 
 
 def test_chain_verifies_and_breaks_on_any_change(store, writer):
@@ -302,10 +305,10 @@ VERSION, ABSENT, UNCHANGED = Expectation.VERSION, Expectation.ABSENT, Expectatio
     ],
 )
 def test_precondition_holds_or_reports_the_actual_state(expectation, number, latest, holds):
-    request = Precondition("n", "a", "k", expectation.value, number)
-    conflict = conflict_of(request, latest)
+    precondition = Precondition("n", "a", "k", expectation.value, number)
+    conflict = conflict_of(precondition, latest)
     if holds:
         assert conflict is None
     else:
         version, commit_ts, kind, _ = latest or (0, 0, 0, 0)
-        assert conflict == Conflict(request, version, commit_ts, kind != 0)
+        assert conflict == Conflict(precondition, version, commit_ts, kind != 0)

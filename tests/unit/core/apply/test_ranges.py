@@ -260,7 +260,9 @@ def test_log_entry_budget_rejects_only_the_transactions_that_exceed_it(store, wr
         apply(store, *[writer.submit(write("a", agent=agent)) for _ in range(8)])
     b, c = (read_range("job/", agent=agent) for agent in ("b", "c"))
     recent = read_range("job/", agent="c", commit_ts=15)
-    submissions = [writer.submit(write("out"), ranges=[item]) for item in (b, b, c, recent)]
+    submissions = [
+        writer.submit(write("out"), ranges=[key_range]) for key_range in (b, b, c, recent)
+    ]
     results = apply(store, *submissions)
     assert [isinstance(result, Committed) for result in results] == [True, True, False, True]
     assert commits(store, writer, c)
@@ -284,13 +286,13 @@ def test_commits_if_and_only_if_the_range_is_unchanged():
         reverse = random.random() < 0.5
         if reverse:
             after, last = last, after
-        item = read_range("job/", after=after, last=last, reverse=reverse, commit_ts=at)
+        key_range = read_range("job/", after=after, last=last, reverse=reverse, commit_ts=at)
         low, high = (last, after) if reverse else (after, last)
         touched = any(
             agent == "a" and key.startswith("job/") and key != after and low <= key <= high
             for names in writes[at:]
             for agent, key in names
         )
-        assert commits(store, writer, item) is not touched, (writes, item)
+        assert commits(store, writer, key_range) is not touched, (writes, key_range)
         outcomes[touched] += 1
     assert min(outcomes.values()) > 50

@@ -33,8 +33,8 @@ def store():
     return MemoryStore()
 
 
-def send(store, created, *, at_us=START_US, born_at=0, acknowledged=0):
-    encoded = submission(created, born_at=born_at, acknowledged=acknowledged)
+def send(store, txn, *, at_us=START_US, born_at=0, acknowledged=0):
+    encoded = submission(txn, born_at=born_at, acknowledged=acknowledged)
     return store.apply(group(encoded, at_us=at_us))[0][0]
 
 
@@ -232,13 +232,13 @@ class Client:
 
     def begin(self, random):
         self.sequence += 1
-        request = [version_is("k", random.randrange(20))] if random.random() < 0.3 else []
-        created = once(self.sequence, client=self.number, preconditions=request)
-        self.open[self.sequence] = structs.replace(created, txn_id=f"{self.number}.{self.sequence}")
+        preconditions = [version_is("k", random.randrange(20))] if random.random() < 0.3 else []
+        txn = once(self.sequence, client=self.number, preconditions=preconditions)
+        self.open[self.sequence] = structs.replace(txn, txn_id=f"{self.number}.{self.sequence}")
 
     def attempt(self, random):
-        created = self.open[random.choice(sorted(self.open))]
-        return created, self.born_at, min(self.open) - 1
+        txn = self.open[random.choice(sorted(self.open))]
+        return txn, self.born_at, min(self.open) - 1
 
 
 def test_no_op_id_is_decided_twice_under_network_and_clock_faults(monkeypatch):
@@ -261,23 +261,23 @@ def _decide_once(random):
         in_flight += [client.attempt(random)] * random.choice([1, 1, 2])
         clock_us += random.choice([0, 1, 10, 50, -20, 150])
         arriving = [random.choice(in_flight) for _ in range(random.randrange(4))]
-        encoded = [submission(created, born_at=b, acknowledged=a) for created, b, a in arriving]
+        encoded = [submission(txn, born_at=b, acknowledged=a) for txn, b, a in arriving]
         results = store.apply(group(*encoded, at_us=clock_us))[0]
-        for (created, _, _), result in zip(arriving, results, strict=True):
-            _note(clients, observed, created, result)
+        for (txn, _, _), result in zip(arriving, results, strict=True):
+            _note(clients, observed, txn, result)
     names = [event.txn_id for event in store.view().events()]
     assert len(names) == len(set(names)), "a transaction was applied twice"
     assert sorted(names) == sorted(
         f"{number}.{sequence}"
         for (number, sequence), result in observed.items()
         if isinstance(result, Committed)
-    ), "an answer was false"
+    ), "a result was wrong"
     check_chain(store.view())
 
 
-def _note(clients, observed, created, result):
-    number = int.from_bytes(created.client_id, "big")
-    op_id = (number, created.sequence)
+def _note(clients, observed, txn, result):
+    number = int.from_bytes(txn.client_id, "big")
+    op_id = (number, txn.sequence)
     (client,) = [client for client in clients if client.number == number]
     if not isinstance(result, Committed) and result.reason == Reason.OP_ID_EXPIRED:
         observed.setdefault(op_id, "no result")
@@ -286,4 +286,4 @@ def _note(clients, observed, created, result):
         # Rejected as too old before, so it must not be decided now.
         raise AssertionError(f"{op_id} was rejected as too old, and then decided")
     assert observed.setdefault(op_id, result) == result
-    client.open.pop(created.sequence, None)
+    client.open.pop(txn.sequence, None)

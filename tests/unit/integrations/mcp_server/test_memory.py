@@ -90,7 +90,7 @@ def test_erased_fact_is_removed_from_history(with_memory):
     with_memory(use)
 
 
-def test_forgetting_an_unknown_fact_fails(with_memory):
+def test_forget_rejects_an_unknown_fact(with_memory):
     async def use(memory):
         for erase in (False, True):
             with pytest.raises(NotFoundError, match="user/shoes"):

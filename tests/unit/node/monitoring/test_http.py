@@ -125,14 +125,14 @@ def test_a_client_that_stalls_is_disconnected(monkeypatch, request_text):
 def test_probe_succeeds_at_the_connection_limit():
     async def scenario():
         async with serving() as (server, port):
-            stuck = [
+            stalled = [
                 await asyncio.open_connection("127.0.0.1", port)
                 for _ in range(3 * http.CONNECTIONS_MAX)
             ]
             response = await exchange(port, b"GET /livez HTTP/1.1\r\n\r\n")
             assert response.endswith(b"alive\n")
             assert len(server._writers) <= http.CONNECTIONS_MAX
-            for _, writer in stuck:
+            for _, writer in stalled:
                 writer.close()
 
     asyncio.run(scenario())
@@ -177,12 +177,12 @@ def test_clients_that_never_complete_a_handshake_are_evicted(tmp_path):
 
     async def scenario():
         async with serving(node.web_context) as (_, port):
-            stuck = [
+            stalled = [
                 await asyncio.open_connection("127.0.0.1", port)
                 for _ in range(http.CONNECTIONS_MAX + 1)
             ]
-            assert await asyncio.wait_for(stuck[0][0].read(), http.REQUEST_TIME_S_MAX / 2) == b""
-            for _, writer in stuck:
+            assert await asyncio.wait_for(stalled[0][0].read(), http.REQUEST_TIME_S_MAX / 2) == b""
+            for _, writer in stalled:
                 writer.close()
 
     asyncio.run(scenario())

@@ -15,19 +15,19 @@ SELECTOR = re.compile(r"\b((?:statehouse|process)_[a-z_]+)\{([^}]*)\}")
 
 
 def series():
-    """The labels of each series that a node shows, by name."""
-    output = {}
+    """The labels of each series that a node exports, by name."""
+    series = {}
     for metric in METRICS:
         if metric.kind == "histogram":
-            output |= {f"{metric.name}_{part}": set(metric.labels) for part in ("sum", "count")}
-            output[f"{metric.name}_bucket"] = {"le", *metric.labels}
+            series |= {f"{metric.name}_{part}": set(metric.labels) for part in ("sum", "count")}
+            series[f"{metric.name}_bucket"] = {"le", *metric.labels}
         else:
-            output[metric.name] = set(metric.labels)
-    return output
+            series[metric.name] = set(metric.labels)
+    return series
 
 
 def queries(file):
-    """The file's text; of a dashboard only its queries."""
+    """The file's text, or only the queries if it is a dashboard."""
     text = file.read_text("utf-8")
     if file.suffix != ".json":
         return text

@@ -108,8 +108,8 @@ def caller(node, token, now_us=0):
     return authenticate(controller_for(node, now_us=now_us), token)
 
 
-def authenticate(guard, token):
-    return asyncio.run(guard.caller(Call(token)))
+def authenticate(controller, token):
+    return asyncio.run(controller.caller(Call(token)))
 
 
 def reason(call, *arguments):
@@ -140,8 +140,8 @@ def test_authorizing_a_merge_is_bounded_regardless_of_labels():
     view = SimpleNamespace(lineage=lambda *_: (), labels=lambda *_, **__: labels)
     node.applied = lambda: nullcontext(view)
     inherited = [system_operation(Label(f"merged/{name}", 1)) for name in ("hidden", "secret")]
-    created = transaction(*inherited, sequence=1, metadata=Metadata(extra=(("merge.source", "a"),)))
-    assert reason(caller(node, "e").authorize, created) is Reason.NOT_PERMITTED
+    txn = transaction(*inherited, sequence=1, metadata=Metadata(extra=(("merge.source", "a"),)))
+    assert reason(caller(node, "e").authorize, txn) is Reason.NOT_PERMITTED
     assert 0 < len(seen) < 2000
 
 
@@ -194,10 +194,10 @@ def test_lagging_node_catches_up_before_rejecting_a_new_user(monkeypatch, client
 
 
 def test_unknown_user_is_rejected_only_by_an_up_to_date_node(monkeypatch):
-    behind = Node(leads=False)
+    lagging = Node(leads=False)
 
     def authenticate_with(leader):
-        return reason(asyncio.run, controller_for(behind, leader=leader).caller(Call("wrong")))
+        return reason(asyncio.run, controller_for(lagging, leader=leader).caller(Call("wrong")))
 
     monkeypatch.setattr(module, "_CATCH_UP_S", 60)
     assert authenticate_with(Leader(last=1)) is Reason.NOT_AUTHENTICATED
@@ -225,8 +225,8 @@ def test_concurrent_unknown_clients_cause_two_queries_to_the_leader(monkeypatch)
     assert leader.queries <= 2
 
 
-def authorize_call(guard, token, request, path=LIST_RULES):
-    guard.authorize(authenticate(guard, token), path, request)
+def authorize_call(controller, token, request, path=LIST_RULES):
+    controller.authorize(authenticate(controller, token), path, request)
 
 
 def test_only_the_leader_denies_calls_that_it_would_serve():
@@ -295,7 +295,7 @@ def test_lowest_role_quota_applies_and_errors_have_a_retry_delay(
     controller = controller_for(node)
 
     def commit(size_bytes=1, user="e"):
-        # It is counted before it is validated.
+        # The request counts against the quota before it is validated.
         authenticate(controller, user).charge_commit(CommitRequest(txn_id="x" * size_bytes))
 
     commit()
@@ -307,7 +307,7 @@ def test_lowest_role_quota_applies_and_errors_have_a_retry_delay(
     assert error.value.reason is Reason.OVERLOADED
     assert error.value.limit == LimitExceeded("commits_per_s", 2, 2)
     now_s[0] += error.value.retry_after_ms / 1000
-    # Any single transaction fits; what follows pays for it.
+    # One transaction may exceed the quota; later ones are then throttled.
     commit(5000)
     now_s[0] += 1
     with pytest.raises(RequestError, match=r"bytes_per_s = 1000") as error:

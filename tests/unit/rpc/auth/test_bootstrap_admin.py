@@ -33,8 +33,8 @@ def test_each_hash_is_used_once(tmp_path):
             await run_once("second")
             assert len(admins(served)[0].tokens) == 2
             # The first one is revoked, and its file is still there.
-            left = [{"token_id": "t", "digest": digest_of("second").hex()}]
-            system_record = {"user": {"name": "admin", "roles": ["admin"], "tokens": left}}
+            remaining = [{"token_id": "t", "digest": digest_of("second").hex()}]
+            system_record = {"user": {"name": "admin", "roles": ["admin"], "tokens": remaining}}
             await served.commit({"mark": system_record})
             before = served.node.access()
             await run_once("first")

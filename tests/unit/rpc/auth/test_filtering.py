@@ -26,7 +26,7 @@ EXCHANGE = methods(SERVICES["state"])["Exchange"]
 
 
 class Clerk(Caller):
-    """May read everything, or else agent a only."""
+    """A caller that may read either everything or only agent a."""
 
     is_restricted = True
     sees_all = False
@@ -43,7 +43,7 @@ class Clerk(Caller):
 
 @asynccontextmanager
 async def node_and_reads(directory):
-    """A node, and its reads without the handlers."""
+    """A node and its read service, without the gRPC handlers."""
     async with serving(directory) as node:
         pacer = Pacer(lambda: False, ResponseBudget(print))
         yield node, Reads(node.node, pacer, lambda: time.time_ns() // 1000)
@@ -57,7 +57,9 @@ def test_shared_run_does_not_reveal_other_agents(tmp_path):
                 await node.commit((agent, "k", "1"), metadata=fields, txn_id=f"by-{agent}")
             request = history_pb2.RecentRunsRequest(namespace="ns", agent_id="a")
             runs = RecentActivity(reads).recent_runs(request, Clerk())
-            (response,) = [history_pb2.RecentRunsResponse.FromString(item) async for item in runs]
+            (response,) = [
+                history_pb2.RecentRunsResponse.FromString(payload) async for payload in runs
+            ]
             assert "secret" not in str(response)
             assert response.runs[0].first.commit_ts == 1
             assert response.runs[0].last.metadata.reason == "for a"
@@ -75,8 +77,8 @@ def test_run_list_has_only_runs_that_wrote_to_readable_agents(tmp_path):
             async def runs(caller, **fields):
                 request = history_pb2.RecentRunsRequest(namespace="ns", **fields)
                 (response,) = [
-                    history_pb2.RecentRunsResponse.FromString(item)
-                    async for item in recent.recent_runs(request, caller)
+                    history_pb2.RecentRunsResponse.FromString(payload)
+                    async for payload in recent.recent_runs(request, caller)
                 ]
                 return [run.run_id for run in response.runs], response.next
 
@@ -112,15 +114,15 @@ def test_merge_label_does_not_reveal_an_agent(tmp_path):
             await node.commit(("a", "k", "1"), metadata={"extra": extra})
             request = history_pb2.ExplainRequest(namespace="ns", agent_id="a", key="k")
 
-            async def explained(caller):
+            async def explain(caller):
                 stream = HistoryService(reads).explain(request, caller)
                 (response,) = [
-                    history_pb2.ExplainResponse.FromString(item) async for item in stream
+                    history_pb2.ExplainResponse.FromString(payload) async for payload in stream
                 ]
-                return [(item.event.commit_ts, len(item.reads)) for item in response.commits]
+                return [(commit.event.commit_ts, len(commit.reads)) for commit in response.commits]
 
-            assert await explained(Caller()) == [(2, 1), (1, 0)]
-            assert await explained(Clerk()) == [(2, 0)]
+            assert await explain(Caller()) == [(2, 1), (1, 0)]
+            assert await explain(Clerk()) == [(2, 0)]
 
     run(scenario)
 
@@ -176,13 +178,13 @@ def test_agent_is_not_verified_for_a_caller_without_read_permission(tmp_path, mo
                 call["get"]["verified"] = {}
             stream = node.channel.stream_stream(EXCHANGE.path)()
             error = []
-            for batch in calls, calls[:1]:  # With others, and alone.
+            for batch in calls, calls[:1]:  # In a batch, then as a single call.
                 await stream.write(EXCHANGE.request(calls=batch).SerializeToString())
                 reply_count = 0
                 while reply_count < len(batch):
                     replies = EXCHANGE.response.FromString(await stream.read()).replies
                     reply_count += len(replies)
-                    error += [item.error.message for item in replies if item.HasField("error")]
+                    error += [reply.error.message for reply in replies if reply.HasField("error")]
             assert error == ["clerk may not read ns/secret"] * 2
             assert checked == ["a"]
 

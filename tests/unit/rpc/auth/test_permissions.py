@@ -35,17 +35,17 @@ def test_only_changed_users_are_recomputed():
     root, drop = user("root", "admin", token="r"), Role("drop", (Grant(("write",), "default"),))
     ada, bob = user("ada", "drop", token="a"), user("bob", "reader", token="b")
     first = rules(drop, root, ada, bob)
-    ada_may, bob_may = first.of_user("ada"), first.of_user("bob")
-    assert ada_may.may_write("default", "x")
-    assert not ada_may.may_read("default", "x")
+    ada_permissions, bob_permissions = first.of_user("ada"), first.of_user("bob")
+    assert ada_permissions.may_write("default", "x")
+    assert not ada_permissions.may_read("default", "x")
 
     moved = user("bob", "reader", token="c")
     second = rules(drop, root, ada, moved, before=first)
-    assert second.of_user("ada") is ada_may
+    assert second.of_user("ada") is ada_permissions
     assert second.of_token(digest_of("b")) == (None, 0)
     assert second.of_token(digest_of("c"))[0].user == "bob"
-    assert second.of_user("bob") is not bob_may
-    assert first.of_token(digest_of("b"))[0] is bob_may
+    assert second.of_user("bob") is not bob_permissions
+    assert first.of_token(digest_of("b"))[0] is bob_permissions
 
     # A role change affects all its users, and a node token is revoked with its admin token.
     reader, late = Role("drop", (Grant(("read",), "default"),)), user("root", "admin", token="s")
@@ -57,7 +57,7 @@ def test_only_changed_users_are_recomputed():
     assert third.of_token(digest_of(third.node_token))[0].user == NODE
 
 
-def test_reader_of_everything_cannot_read_users():
+def test_global_read_permission_does_not_cover_users():
     root, ada = user("root", "admin", token="r"), user("ada", "writer", token="a")
     known = rules(root, ada)
     position = access.NAMESPACE, access.AGENT

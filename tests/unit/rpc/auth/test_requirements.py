@@ -36,7 +36,7 @@ def test_requirements_accept_an_empty_request():
 
 
 @pytest.mark.parametrize(
-    ("operation", "needs"),
+    ("operation", "expected"),
     [
         (write("k"), ["write default/a"]),
         (delete("k"), ["write default/a"]),
@@ -53,15 +53,15 @@ def test_requirements_accept_an_empty_request():
     ],
     ids=repr,
 )
-def test_permissions_required_by_operations(operation, needs):
-    assert [str(need) for need in requirements_of(transaction(operation, sequence=1))] == needs
+def test_permissions_required_by_operations(operation, expected):
+    assert [str(need) for need in requirements_of(transaction(operation, sequence=1))] == expected
 
 
 def test_preconditions_require_read_permission():
     conditions = [expect("k", Expectation.VERSION, 1, agent="secret")]
     ranges = [read_range("", agent="other")]
-    created = transaction(write("k"), preconditions=conditions, ranges=ranges, sequence=1)
-    assert set(requirements_of(created)) == {
+    txn = transaction(write("k"), preconditions=conditions, ranges=ranges, sequence=1)
+    assert set(requirements_of(txn)) == {
         Requirement("write", "default", "a"),
         Requirement("read", "default", "secret"),
         Requirement("read", "default", "other"),
@@ -78,10 +78,15 @@ def test_full_replay_requires_admin_because_it_includes_token_hashes():
 
 
 def test_read_without_keys_requires_permission_if_it_reveals_an_agent():
-    def needs(**fields):
+    def requirements(**fields):
         request = state_pb2.GetManyRequest(namespace="ns", agent_id="a", **fields)
         return [str(need) for need in REQUIREMENTS["/statehouse.v2.StateService/GetMany"](request)]
 
-    assert needs() == needs(at={"commit_ts": 1}) == []
+    assert requirements() == requirements(at={"commit_ts": 1}) == []
     # The error for a missing label lists the existing ones.
-    assert needs(at={"label": "l"}) == needs(keys=["k"]) == needs(verified={}) == ["read ns/a"]
+    assert (
+        requirements(at={"label": "l"})
+        == requirements(keys=["k"])
+        == requirements(verified={})
+        == ["read ns/a"]
+    )

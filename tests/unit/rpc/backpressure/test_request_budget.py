@@ -117,7 +117,7 @@ def test_pings_of_long_lived_connections_do_not_exhaust_the_budget(monkeypatch):
     box = RequestBudget(lambda: received, disconnected.append)
     for _ in range(1000):
         now_s += 5
-        received["idle"] += 39  # a ping with TLS
+        received["idle"] += 39  # the size of a ping over TLS
         box.sweep()
     assert not disconnected
     received["idle"] += 11_000
@@ -146,7 +146,7 @@ def test_partial_exchange_message_is_not_buffered_indefinitely(monkeypatch, tmp_
 def test_large_commit_is_freed_whether_accepted_or_rejected(tmp_path):
     def large():
         objects = gc.get_objects()
-        held = (gc.get_referents(item) for item in objects if item is not objects)
+        held = (gc.get_referents(obj) for obj in objects if obj is not objects)
         return sum(
             type(item) is bytes and len(item) > 900_000 for referents in held for item in referents
         )
@@ -161,7 +161,7 @@ def test_large_commit_is_freed_whether_accepted_or_rejected(tmp_path):
             before = large()
             for _ in range(3):
                 await node.expect_error("state", "Commit", operations=[operation("a", "k", value)])
-            while large() > before:  # `run` bounds it
+            while large() > before:  # `run` has a timeout
                 await asyncio.sleep(0.1)
 
     try:

@@ -44,7 +44,7 @@ def _small_limits(monkeypatch):
     monkeypatch.setattr(response_budget, "_STALLED_S", 0.05)
 
 
-def test_the_client_that_leaves_most_unread_is_disconnected_when_others_need_the_memory():
+def test_client_with_the_most_unread_bytes_is_disconnected_under_memory_pressure():
     async def scenario():
         calls, disconnected = {}, []
 

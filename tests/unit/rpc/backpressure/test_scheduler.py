@@ -16,18 +16,18 @@ from statehouse_server.rpc.backpressure.scheduler import (
 
 
 class Clock:
-    """A clock that only work and sleeps move."""
+    """A clock that advances only with simulated work and sleeps."""
 
     def __init__(self, monkeypatch):
         self.now_s = 0.0
         self.slept_s = []
-        real = asyncio.sleep
+        original = asyncio.sleep
 
         async def sleep(seconds):
             if seconds:
                 self.slept_s.append(seconds)
                 self.now_s += seconds
-            await real(0)
+            await original(0)
 
         monkeypatch.setattr(scheduler.asyncio, "sleep", sleep)
 
@@ -85,7 +85,7 @@ def test_read_is_throttled_only_after_its_initial_allowance(clock):
     assert clock.pauses_s == pytest.approx([THROTTLE_FACTOR * cpu_used_s] * 2)
 
 
-def test_between_turns_a_read_waits_for_commits_for_half_the_time_it_worked(clock):
+def test_throttled_read_pauses_for_half_of_its_run_time(clock):
     asyncio.run(read(pacer_of(clock, busy=True), clock, 50, 0.003))
     assert clock.pauses_s == []
     assert sum(clock.slept_s) == pytest.approx(0.15 / 2, abs=0.003)
@@ -100,11 +100,11 @@ def test_throttling_pauses_add_up_to_a_maximum(clock):
     async def scenario():
         pacer = pacer_of(clock, busy=True)
         reads = [pacer.start(throttled=True) for _ in range(50)]
-        for item in reads:
-            assert await item.resume()
+        for long_read in reads:
+            assert await long_read.resume()
             clock.now_s += 0.01
-            item.pause()
-        pauses_s = [item._throttle_until_s - clock.now_s for item in reads]
+            long_read.pause()
+        pauses_s = [long_read._throttle_until_s - clock.now_s for long_read in reads]
         assert pauses_s == sorted(pauses_s)
         assert THROTTLE_S_MAX - 0.01 <= pauses_s[-1] <= THROTTLE_S_MAX
         return await read(pacer, clock, 1, 0)
@@ -116,13 +116,13 @@ def test_waiting_read_times_out_so_that_it_can_send_a_keepalive(clock):
     pacer = pacer_of(clock, busy=True)
 
     async def scenario():
-        item = pacer.start(throttled=True)
-        assert await item.resume()
+        long_read = pacer.start(throttled=True)
+        assert await long_read.resume()
         clock.now_s += 1
-        item.pause()
-        assert not await item.resume()
-        assert await item.resume()
-        item.pause()
+        long_read.pause()
+        assert not await long_read.resume()
+        assert await long_read.resume()
+        long_read.pause()
 
     asyncio.run(scenario())
 
@@ -153,17 +153,17 @@ def test_one_read_runs_per_event_loop_iteration():
     asyncio.run(scenario())
 
 
-def test_short_reads_end_one_after_another_and_a_long_one_lets_them_pass(clock):
+def test_short_reads_finish_in_order_and_overtake_a_long_one(clock):
     async def scenario():
-        pacer, ended = pacer_of(clock, busy=False), []
+        pacer, finished = pacer_of(clock, busy=False), []
 
         async def work(name, turns):
             await read(pacer, clock, turns, 0.002)
-            ended.append(name)
+            finished.append(name)
 
         works = [work("long", 100), *[work(name, 10) for name in "abc"]]
         await asyncio.gather(*works)
-        assert ended == ["a", "b", "c", "long"]
+        assert finished == ["a", "b", "c", "long"]
 
     asyncio.run(scenario())
 
@@ -182,7 +182,9 @@ def test_repeatedly_waiting_reads_keep_their_queue_positions(monkeypatch):
 
         first, *others = [pacer.start() for _ in range(20)]
         assert await first.resume()
-        tasks = [asyncio.create_task(work(name, item)) for name, item in enumerate(others)]
+        tasks = [
+            asyncio.create_task(work(name, long_read)) for name, long_read in enumerate(others)
+        ]
         await asyncio.sleep(0.05)
         first.pause()
         async with asyncio.timeout(60):
@@ -197,10 +199,10 @@ def test_a_cancelled_read_passes_its_turn_on():
         pacer = Pacer(lambda: False, ResponseBudget(print))
         first, second, third = [pacer.start() for _ in range(3)]
         assert await first.resume()
-        tasks = [asyncio.create_task(item.resume()) for item in (second, third)]
+        tasks = [asyncio.create_task(long_read.resume()) for long_read in (second, third)]
         await asyncio.sleep(0.01)
         first.pause()
-        # The turn is on its way to the second when that is cancelled.
+        # The second read is cancelled just as it is granted its turn.
         tasks[0].cancel()
         async with asyncio.timeout(60):
             assert await tasks[1]

@@ -43,10 +43,10 @@ def test_clients_holding_the_last_file_descriptors_are_disconnected(tmp_path):
         count = sockets.disconnect_surplus(port)
         assert 0 < count < len(accepted)
         # The server closes the ended connections, which frees their descriptors.
-        ended, _, _ = select.select(accepted, [], [], 0)
-        assert len(ended) == count
-        for item in ended:
-            item.close()
+        closed, _, _ = select.select(accepted, [], [], 0)
+        assert len(closed) == count
+        for connection in closed:
+            connection.close()
         with closing(socket.create_connection(("127.0.0.1", port))):
             assert os.listdir(tmp_path) == []
         assert sockets.disconnect_surplus(port) == 0

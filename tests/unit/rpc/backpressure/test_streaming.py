@@ -19,7 +19,7 @@ def build(keys):
 
 
 def sent(rows):
-    """The keys of each message for so many rows."""
+    """The keys in each message when streaming this many rows."""
 
     async def gather():
         pacer = Pacer(lambda: False, ResponseBudget(print))
@@ -32,11 +32,11 @@ def sent(rows):
 
 
 @pytest.mark.parametrize("rows", [[], [None, None]])
-def test_no_rows_make_one_empty_message(rows):
+def test_empty_result_is_one_empty_message(rows):
     assert sent(rows) == [[]]
 
 
-def test_rows_come_in_their_order_and_all_of_them():
+def test_all_rows_are_sent_in_order():
     rows = ["x" * (n % 7) for n in range(3 * limits.CHUNK_ROWS_MAX + 1)]
     chunks = sent(rows)
     assert [row for chunk in chunks for row in chunk] == rows
@@ -84,13 +84,13 @@ def test_oversized_row_is_encoded_in_a_thread():
     async def scenario():
         pacer = Pacer(lambda: False, ResponseBudget(print))
         rows = ["small", "x" * limits.CHUNK_BYTES_MAX, *["small"] * 10]
-        return [item async for item in messages(pacer, rows, len, encode)]
+        return [message async for message in messages(pacer, rows, len, encode)]
 
     assert len(asyncio.run(scenario())) == 2
     assert threads == [False, True]
 
 
-def test_a_long_search_sends_what_it_has_found(monkeypatch):
+def test_long_search_sends_partial_results(monkeypatch):
     monkeypatch.setattr(streaming, "QUIET_S", 0.0)
     monkeypatch.setattr("statehouse_server.rpc.backpressure.scheduler.TURN_S", 0.0)
     assert sent([None, "a", None]) == [[], ["a"], []]

@@ -31,7 +31,7 @@ def get(call_id, **fields):
 
 
 def commit(call_id, text="1", sequence=None, key="k", **fields):
-    """A commit under the op id of the same number."""
+    """A commit call whose op id has the same number as the call."""
     op_id = {"client_id": CLIENT, "sequence": sequence or call_id}
     return {
         "id": call_id,
@@ -40,7 +40,7 @@ def commit(call_id, text="1", sequence=None, key="k", **fields):
 
 
 class Stream:
-    """One exchange with a node."""
+    """One exchange stream to a node."""
 
     def __init__(self, node):
         self.call = node.channel.stream_stream(EXCHANGE.path)()
@@ -75,7 +75,7 @@ class Stream:
 
 @asynccontextmanager
 async def open_exchange(directory):
-    """A node that leads, and a stream to it."""
+    """A leader and an exchange stream to it."""
     async with serving(directory) as node:
         yield node, Stream(node)
 
@@ -125,7 +125,7 @@ def test_reads_of_a_message_share_a_barrier_and_commits_one_wakeup(tmp_path):
     run(scenario)
 
 
-def test_a_call_that_fails_fails_alone(tmp_path):
+def test_failing_call_does_not_affect_others(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (_, stream):
             response = await stream.round_trip(
@@ -238,7 +238,7 @@ def test_reading_pauses_at_the_limit_of_calls_in_flight(tmp_path, monkeypatch):
                 await asyncio.sleep(0.001)
             await asyncio.sleep(0.05)
             assert node.consensus.proposed == 4
-            # What waits takes no memory here: it may be megabytes on each of thousands of streams.
+            # Waiting calls must not be buffered: thousands of streams may each hold megabytes.
             assert sum(map(bool, arrived)) == 4
             node.consensus.release()
             assert set(await stream.replies(7)) == set(range(1, 8))
@@ -277,7 +277,7 @@ def test_reading_pauses_while_replies_are_unread(tmp_path, monkeypatch):
     run(scenario)
 
 
-def test_malformed_call_fails_alone(tmp_path):
+def test_malformed_call_does_not_affect_others(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (_, stream):
             valid = state_pb2.Call(**get(2)).SerializeToString()
@@ -385,7 +385,7 @@ def test_disconnected_client_leaks_nothing(tmp_path):
     run(scenario)
 
 
-def test_commits_that_fail_after_their_client_has_left_take_no_memory_from_others(tmp_path):
+def test_commits_that_fail_after_a_disconnect_release_their_memory_budget(tmp_path):
     """Otherwise reads block indefinitely once enough clients have disconnected."""
 
     async def scenario():
@@ -404,7 +404,7 @@ def test_commits_that_fail_after_their_client_has_left_take_no_memory_from_other
     run(scenario)
 
 
-def test_a_stale_read_does_not_wait_for_what_another_one_has_seen(tmp_path):
+def test_stale_read_does_not_wait_for_another_reads_minimum_commit(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (_, stream):
             await stream.round_trip(commit(1))
@@ -456,7 +456,7 @@ def test_stream_ending_mid_message_completes_accepted_calls(tmp_path, monkeypatc
     run(scenario)
 
 
-def test_replies_larger_than_one_message_come_in_several(tmp_path):
+def test_large_replies_are_split_across_messages(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (_, stream):
             text = '"' + "x" * 1_000_000 + '"'
@@ -582,7 +582,7 @@ def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
     run(scenario)
 
 
-def test_an_idle_stream_keeps_nothing_of_its_last_message(tmp_path):
+def test_idle_stream_does_not_retain_its_last_message(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
             large = get(1, key="k" * 3_000_000)

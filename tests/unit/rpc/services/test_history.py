@@ -37,7 +37,7 @@ CALLS = {
 
 
 async def query(node, name, /, **fields):
-    """The response of a unary call, the only message of a streamed one."""
+    """The response of a unary call, or the only message of a streaming call."""
     response = await node.call("history", name, **fields)
     if isinstance(response, list):
         (response,) = response
@@ -128,8 +128,8 @@ def test_a_page_of_versions_begins_in_the_middle_of_a_commit(tmp_path):
                     assert [row.record.version for row in first] == expected[
                         position : position + 1
                     ]
-            beyond = await query(node, "Versions", **KEY, after_version=9)
-            assert not beyond.versions
+            past_end = await query(node, "Versions", **KEY, after_version=9)
+            assert not past_end.versions
 
     run(scenario)
 
@@ -212,7 +212,7 @@ def test_blame_names_the_commit_of_each_key_and_of_each_field(tmp_path):
 
 
 async def write_causal_history(node):
-    """Commits 1 to 4; 3 read what 1 made and was caused by 2, 4 read what 3 made."""
+    """Commits 1 to 4: 3 read 1's write and was caused by 2, and 4 read 3's write."""
     await node.commit(("a", "source", '"fact"'), ("a", "beside", "0"))
     await node.commit(("b", "request", '"do it"'))
     await node.commit(
@@ -236,8 +236,8 @@ def test_an_explanation_leads_from_a_value_back_to_its_roots(tmp_path):
             await write_causal_history(node)
             response = await query(node, "Explain", **KEY)
             assert not response.truncated
-            result = [(commit.event.commit_ts, commit.distance) for commit in response.commits]
-            assert result == [(4, 0), (3, 1), (2, 2), (1, 2)]
+            causes = [(commit.event.commit_ts, commit.distance) for commit in response.commits]
+            assert causes == [(4, 0), (3, 1), (2, 2), (1, 2)]
             reads = [
                 (read.agent_id, read.key, read.version, read.commit_ts)
                 for read in response.commits[1].reads
@@ -264,7 +264,7 @@ def test_an_explanation_does_not_send_omitted_bytes_as_empty_bytes(tmp_path):
     run(scenario)
 
 
-def test_an_explanation_shows_the_beginning_of_what_was_read(tmp_path):
+def test_explanation_includes_previews_of_read_values(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "policy", f'"{"x" * 1000}"'), ("a", "unread", "1"))
@@ -336,7 +336,7 @@ def test_diff_reports_added_removed_and_changed_keys(tmp_path):
     run(scenario)
 
 
-def test_points_of_a_diff_are_labels_of_the_agent_on_their_own_side(tmp_path):
+def test_diff_resolves_each_label_against_its_own_agent(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
@@ -375,7 +375,7 @@ def test_labels_are_listed_with_the_commit_that_set_them(tmp_path):
     run(scenario)
 
 
-def test_every_read_takes_a_label_for_a_point(tmp_path):
+def test_every_read_accepts_a_label_as_a_point(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))

@@ -1,4 +1,4 @@
-"""Reads of many keys leave the event loop to others in between."""
+"""Reads of many keys yield to the event loop."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_few_concurrent_large_reads_hold_memory(monkeypatch):
         response = state_pb2.GetManyResponse()
         responses.append(response)
         await reader.fill_get_many(response, view, request)
-        peak_bytes = max(peak_bytes, sum(item.ByteSize() for item in responses))
+        peak_bytes = max(peak_bytes, sum(response.ByteSize() for response in responses))
         responses.remove(response)
 
     async def scenario():
@@ -46,7 +46,7 @@ def test_few_concurrent_large_reads_hold_memory(monkeypatch):
 
     asyncio.run(scenario())
     assert view.read == 20 * 9
-    assert peak_bytes < 20_000, "all together take 180,000"
+    assert peak_bytes < 20_000, "the values total 180,000 bytes"
 
 
 def test_many_previews_of_large_values_do_not_block_the_loop(monkeypatch):

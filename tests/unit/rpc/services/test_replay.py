@@ -93,7 +93,7 @@ def test_bounds_are_inclusive_by_commit_ts_and_by_time(tmp_path):
     run(scenario)
 
 
-def test_the_first_and_the_last_events_can_be_asked_for(tmp_path):
+def test_replay_can_be_limited_to_the_first_or_last_events(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await filled(node)
@@ -105,7 +105,7 @@ def test_the_first_and_the_last_events_can_be_asked_for(tmp_path):
     run(scenario)
 
 
-def test_a_long_history_comes_in_bounded_messages_without_gap_or_repeat(tmp_path, monkeypatch):
+def test_long_history_is_sent_in_bounded_messages_without_gaps_or_duplicates(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "CHUNK_ROWS_MAX", 16)
 
     async def scenario():
@@ -266,7 +266,7 @@ def test_watcher_started_before_a_fork_gets_inherited_events(tmp_path, monkeypat
             for number in range(3):
                 await node.commit(("a", f"k{number}", "1"))
             early = node.stream("state", "Replay", **scope, start={"commit_ts": after})
-            # It stays where it started: resumed from there, it would miss nothing either.
+            # Its position is unchanged, so resuming from there would not miss any event.
             assert (await early.read()).served_at == after - 1
             await node.commit(("b", "k", "1"))
             await node.commit(fork("f", "a", 2))
@@ -277,7 +277,7 @@ def test_watcher_started_before_a_fork_gets_inherited_events(tmp_path, monkeypat
                 while 6 not in results:
                     message = await stream.read()
                     results += [event.commit_ts for event in message.events]
-                assert results == [*range(after, 3), 5, 6]  # 5 is the mark of the fork
+                assert results == [*range(after, 3), 5, 6]  # 5 is the fork's system record
                 stream.cancel()
 
     run(scenario)
@@ -321,9 +321,9 @@ def test_linearizable_watcher_is_redirected_on_leadership_loss(tmp_path):
             await follow.read()
             assert (await stale.read()).events
             node.consensus.follow(node.consensus.other)
-            with pytest.raises(grpc.aio.AioRpcError) as ended:
+            with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await drain(follow)
-            assert ended.value.code() is grpc.StatusCode.FAILED_PRECONDITION
+            assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
             stale.cancel()
 
     run(scenario)
@@ -400,7 +400,7 @@ def test_watcher_of_a_prefix_gets_commits_under_it(tmp_path):
     run(scenario)
 
 
-def test_a_proof_lets_a_reader_recompute_the_chain_and_costs_others_nothing(tmp_path):
+def test_proof_allows_recomputing_the_chain_and_is_sent_only_on_request(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await filled(node)
@@ -427,11 +427,13 @@ def test_proof_only_covers_all_events_without_their_content(tmp_path):
             proof_only = await node.call("state", "Replay", proof_only=True)
             links = [link for page in proof_only for link in page.events]
             assert [
-                (item.commit_ts, item.hash, item.previous_hash, item.body)
+                (event.commit_ts, event.hash, event.previous_hash, event.body)
                 for page in complete
-                for item in page.events
-            ] == [(item.commit_ts, item.hash, item.previous_hash, item.body) for item in links]
-            assert not any(item.txn_id or item.operations or item.committed_at_us for item in links)
+                for event in page.events
+            ] == [(event.commit_ts, event.hash, event.previous_hash, event.body) for event in links]
+            assert not any(
+                event.txn_id or event.operations or event.committed_at_us for event in links
+            )
             bounds = {"start": {"commit_ts": 2}, "end": {"commit_ts": 3}}
             pages = await node.call("state", "Replay", proof_only=True, **bounds)
             assert [link for page in pages for link in page.events] == links[1:3]
@@ -459,7 +461,7 @@ def test_a_range_may_be_bounded_by_labels(tmp_path):
     run(scenario)
 
 
-def test_events_full_of_metadata_come_in_messages_that_fit(tmp_path):
+def test_events_with_large_metadata_respect_the_message_limit(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             for _ in range(400):

@@ -25,7 +25,7 @@ AGENT = {"namespace": "ns", "agent_id": "a"}
 Code = grpc.StatusCode
 
 
-def test_what_was_committed_is_read_with_its_version_and_time(tmp_path):
+def test_committed_value_is_read_with_its_version_and_time(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             response = await node.commit(
@@ -57,7 +57,7 @@ def test_missing_key_and_tombstone_are_not_errors(tmp_path):
     run(scenario)
 
 
-def test_the_past_is_read_by_commit_ts_by_time_and_by_version(tmp_path):
+def test_historical_read_by_commit_ts_time_and_version(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             first = await node.commit(("a", "k", "1"))
@@ -78,7 +78,7 @@ def test_the_past_is_read_by_commit_ts_by_time_and_by_version(tmp_path):
     run(scenario)
 
 
-def test_the_future_is_an_error(tmp_path):
+def test_future_point_is_rejected(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
@@ -93,7 +93,7 @@ def test_the_future_is_an_error(tmp_path):
     run(scenario)
 
 
-def test_many_keys_are_read_from_one_point_in_the_order_asked(tmp_path):
+def test_many_keys_are_read_from_one_point_in_request_order(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "x", "1"), ("a", "y", "2"))
@@ -109,8 +109,8 @@ def test_many_keys_are_read_from_one_point_in_the_order_asked(tmp_path):
 def test_get_many_reports_ttls(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            brief = operation("a", "x", "1") | {"ttl_us": 5_000_000}
-            await node.commit(("a", "z", "0"), brief, ("a", "y", "2"))
+            short_ttl = operation("a", "x", "1") | {"ttl_us": 5_000_000}
+            await node.commit(("a", "z", "0"), short_ttl, ("a", "y", "2"))
             await node.commit(fork("b", "a", 1))
             fields = {"keys": ["x", "y", "z", "none"], "with_ttl": True}
             response = await node.call("state", "GetMany", **AGENT, **fields)
@@ -213,7 +213,7 @@ def test_repeated_op_id_returns_the_first_result_and_rejects_other_content(tmp_p
     run(scenario)
 
 
-def test_a_precondition_that_fails_names_the_key_and_what_was_found(tmp_path):
+def test_failed_precondition_reports_the_key_and_its_actual_state(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
@@ -333,7 +333,7 @@ def test_oversized_message_is_rejected(tmp_path):
     run(scenario)
 
 
-def test_a_node_that_does_not_lead_names_the_leader(tmp_path):
+def test_follower_returns_a_leader_hint(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
@@ -377,14 +377,14 @@ def test_leader_with_a_full_disk_transfers_leadership(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             status = node.consensus.status()
-            own, other = status.members
+            local, other = status.members
             third = replace(other, member=replace(other.member, name="n3"), match_index=7)
-            members = (replace(own, has_disk_space=False), other, third)
+            members = (replace(local, has_disk_space=False), other, third)
             node.consensus._status = replace(status, members=members)
             with pytest.raises(CallError, match="transferring leadership to n3") as error:
                 await node.commit(("a", "k", "1"))
             assert error.value.reason == "REASON_NO_LEADER"
-            while node.node.leads():  # `run` bounds it
+            while node.node.leads():  # `run` has a timeout
                 await asyncio.sleep(0.01)
             assert node.consensus.transferred == ["n3"]
 
@@ -476,9 +476,9 @@ def test_draining_node_rejects_new_calls_and_ends_watches(tmp_path):
             follow = node.stream("state", "Replay", follow=True)
             await follow.read()
             await node.node.drain()
-            with pytest.raises(grpc.aio.AioRpcError) as ended:
+            with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await drain(follow)
-            assert ended.value.code() is Code.UNAVAILABLE
+            assert caught.value.code() is Code.UNAVAILABLE
             with pytest.raises(CallError) as error:
                 await node.commit(("a", "k", "1"))
             assert error.value.reason == "REASON_SHUTTING_DOWN"
@@ -486,7 +486,7 @@ def test_draining_node_rejects_new_calls_and_ends_watches(tmp_path):
     run(scenario)
 
 
-def test_concurrent_reads_share_barriers_and_none_goes_without(tmp_path):
+def test_concurrent_reads_share_barriers_and_none_skips_one(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
@@ -530,7 +530,7 @@ def test_stale_read_waits_for_at_least_with_a_timeout(tmp_path, name):
             error = await node.expect_error("state", name, **stale, at_least=2**64 - 1)
             assert error.reason == "REASON_NOT_READY"
             assert "applied commit_ts 2" in error.text
-            # A leader has everything.
+            # A leader is always up to date.
             await node.call("state", name, **fields, at_least=2**64 - 1)
 
     run(scenario)

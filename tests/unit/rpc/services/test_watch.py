@@ -21,7 +21,7 @@ WATCHERS = 40
 
 
 async def read_through(stream, commit_ts):
-    """The numbers of all events up to that commit."""
+    """The commit_ts of all events up to the given one."""
     seen = []
     while not seen or seen[-1] < commit_ts:
         seen += [event.commit_ts for event in (await stream.read()).events]
@@ -101,14 +101,14 @@ def test_slow_watcher_still_gets_every_event(tmp_path, monkeypatch):
     run(scenario)
 
 
-def test_feeds_of_many_kinds_take_a_bounded_amount_of_memory_together(tmp_path, monkeypatch):
+def test_total_memory_of_all_feeds_is_bounded(tmp_path, monkeypatch):
     monkeypatch.setattr(watch, "_FEEDS_BYTES_MAX", 1_000_000)
     feeds, held, add = set(), [], watch._Feed.add
 
     def counting(feed, commit_ts, field):
         add(feed, commit_ts, field)
         feeds.add(feed)
-        held.append(sum(item.size_bytes for item in feeds))
+        held.append(sum(feed.size_bytes for feed in feeds))
 
     monkeypatch.setattr(watch._Feed, "add", counting)
 
@@ -142,7 +142,7 @@ def test_watchers_at_many_positions_use_bounded_memory():
     assert len(feed._messages) <= 16
 
 
-def test_watcher_gets_commits_made_while_it_read_the_past(tmp_path):
+def test_watcher_gets_commits_made_while_it_replayed_history(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             pacer = Pacer(lambda: False, ResponseBudget(print))
@@ -168,10 +168,10 @@ def test_watcher_gets_commits_made_while_it_read_the_past(tmp_path):
 
 
 def test_unreadable_events_end_only_the_affected_streams(tmp_path, monkeypatch):
-    read_feed, follow, followed = watch.WatchHub._read_feed, watch.WatchHub.follow, []
+    read_feed, follow, scopes = watch.WatchHub._read_feed, watch.WatchHub.follow, []
 
     def spy(self, scope, *arguments, **options):
-        followed.append(scope.agent_id)
+        scopes.append(scope.agent_id)
         return follow(self, scope, *arguments, **options)
 
     async def failing(self, feed, view):
@@ -190,7 +190,7 @@ def test_unreadable_events_end_only_the_affected_streams(tmp_path, monkeypatch):
                 for agent_id in ("broken", "sound")
             )
             assert [len((await stream.read()).events) for stream in (broken, healthy)] == [1, 1]
-            while set(followed) != {"broken", "sound"}:
+            while set(scopes) != {"broken", "sound"}:
                 await asyncio.sleep(0.01)
             await node.commit(("sound", "k", "1"))
             assert await read_through(healthy, 2) == [2]
@@ -210,7 +210,7 @@ def test_watchers_are_throttled_by_cpu_time_and_bytes_under_write_load(tmp_path,
         slept_s.append(round(seconds, 6))
         await sleep(0 if seconds > 0.25 else seconds)
 
-    async def scenario(size_bytes, has_rested):
+    async def scenario(size_bytes, has_paused):
         async with serving(tmp_path / str(size_bytes)) as node:
             # This clock advances a millisecond on each call.
             pacer = Pacer(
@@ -225,7 +225,7 @@ def test_watchers_are_throttled_by_cpu_time_and_bytes_under_write_load(tmp_path,
                 await node.commit(("a", "k", bytes(size_bytes)))
                 while not state_pb2.ReplayResponse.FromString(await anext(batches)).events:
                     pass
-                while not has_rested():  # `run` bounds it
+                while not has_paused():  # `run` has a timeout
                     await sleep(0.01)
             running.cancel()
 

@@ -186,7 +186,7 @@ def test_unknown_aborted_and_expired_transactions_are_distinguished(tmp_path):
     run(scenario)
 
 
-def test_concurrent_commits_of_one_transaction_make_one(tmp_path):
+def test_concurrent_commits_of_one_transaction_apply_it_once(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             txn_id = await begin(node)
@@ -230,7 +230,7 @@ def test_retry_timeout_is_an_unknown_outcome_that_a_second_commit_resolves(tmp_p
     run(scenario)
 
 
-def test_a_commit_waits_for_a_leader_to_come_back(tmp_path):
+def test_commit_waits_for_a_leader(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             txn_id = await begin(node)
@@ -289,7 +289,7 @@ def test_expired_identity_is_replaced(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "value", ['"text"', "[1]", "null", "7", b"raw", '{"n":9007199254740993}', "deep"]
 )
-def test_a_value_that_v1_cannot_carry_is_an_error_that_names_the_key(tmp_path, value):
+def test_a_value_that_v1_cannot_represent_is_an_error_that_names_the_key(tmp_path, value):
     if value == "deep":
         value = '{"a":' * (NESTING_MAX + 1) + "1" + "}" * (NESTING_MAX + 1)
 
@@ -314,16 +314,16 @@ def test_oversized_response_is_rejected_with_the_limit(tmp_path):
                 await node.commit(("a", f"k{number}", text))
             error = await node.expect_error("v1", "ScanPrefix", **AGENT)
             assert error.details.limit.name == "message_bytes_max"
-            item = await node.call("v1", "ScanPrefix", **AGENT, prefix="k1")
-            assert len(item.entries) == 1
+            page = await node.call("v1", "ScanPrefix", **AGENT, prefix="k1")
+            assert len(page.entries) == 1
 
     run(scenario)
 
 
 def struct_of_number(number):
-    created = struct_pb2.Struct()
-    created.fields["x"].number_value = number
-    return created
+    message = struct_pb2.Struct()
+    message.fields["x"].number_value = number
+    return message
 
 
 @pytest.mark.parametrize(
@@ -359,14 +359,14 @@ def length_prefixed(payload):
 
 
 def struct_bytes(levels):
-    """A Struct of one field "a" that holds such a Struct, and so on: protobuf's own refuses it."""
+    """A Struct of one field "a" that nests such Structs, deeper than protobuf allows."""
     if levels == 0:
         return b""
     value = b"\x2a" + length_prefixed(struct_bytes(levels - 1))
     return b"\x0a" + length_prefixed(b"\x0a\x01a\x12" + length_prefixed(value))
 
 
-def test_a_struct_nested_too_deep_to_parse_is_garbage_not_a_crash(tmp_path):
+def test_too_deeply_nested_struct_is_rejected_without_a_crash(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             with pytest.raises(CallError) as caught:
@@ -399,14 +399,14 @@ async def is_accepted(node, txn_id):
     return True
 
 
-def test_the_sweep_runs(tmp_path, monkeypatch):
+def test_expired_transactions_are_swept(tmp_path, monkeypatch):
     monkeypatch.setattr("statehouse_server.rpc.server.SWEEP_INTERVAL_S", 0.01)
     monkeypatch.setattr(limits, "STAGED_BYTES_MAX", 200)
 
     async def scenario():
         async with serving(tmp_path) as node:
-            left = await begin(node, timeout_ms=1000)
-            await write(node, left, "k", {"x": "y" * 50})
+            abandoned = await begin(node, timeout_ms=1000)
+            await write(node, abandoned, "k", {"x": "y" * 50})
             fits = await begin(node)
             async with asyncio.timeout(60):
                 while not await is_accepted(node, fits):
@@ -435,7 +435,7 @@ def test_large_events_awaiting_conversion_do_not_block_other_reads(tmp_path, mon
         async with serving(tmp_path) as node:
             large = '{"text":"%s"}' % ("x" * 1_000_000)
             await node.commit(*[("a", key, large) for key in "ijk"])
-            # Together they would have more than all unread responses may take.
+            # Together they would exceed the memory budget for unread responses.
             calls = [node.call("v1", "Replay", timeout=100, **AGENT) for _ in range(13)]
             replays = [asyncio.ensure_future(call) for call in calls]
             try:

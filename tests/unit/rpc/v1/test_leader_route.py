@@ -1,6 +1,6 @@
 """A v1 client at a follower: two nodes in this process, each over its own store.
 
-What reaches the second node's store can only have come through the first one.
+Anything in the second node's store must have been forwarded by the first.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Code = grpc.StatusCode
 
 @asynccontextmanager
 async def pair(tmp_path):
-    """A leader and a follower that knows where it is."""
+    """A leader, and a follower that knows the leader's address."""
     async with serving(tmp_path / "leader") as leader, serving(tmp_path / "follower") as follower:
         follower.consensus.follow(replace(leader.consensus.me, name="n9"))
         await asyncio.sleep(0)
@@ -82,7 +82,7 @@ def test_lost_response_is_retried_under_the_same_op_id(tmp_path):
     run(scenario)
 
 
-def test_a_stalled_leader_is_left_for_the_next_one(tmp_path, monkeypatch):
+def test_stalled_leader_is_abandoned_for_the_next_one(tmp_path, monkeypatch):
     monkeypatch.setattr(leader_route, "_ATTEMPT_S", 0.3)
 
     async def scenario():

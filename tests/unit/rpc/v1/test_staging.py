@@ -25,7 +25,7 @@ def error_from(call, *arguments):
     return error.value
 
 
-def test_one_connection_cannot_take_all_transactions_nor_all_memory(staging, monkeypatch):
+def test_one_connection_cannot_exhaust_transactions_or_memory(staging, monkeypatch):
     monkeypatch.setattr(limits, "CONNECTION_TRANSACTIONS_MAX", 2)
     monkeypatch.setattr(limits, "CONNECTION_STAGED_BYTES_MAX", 100)
     first, second = [staging.begin(1000, 0.0, "greedy") for _ in range(2)]
@@ -51,7 +51,7 @@ def test_an_unknown_transaction_is_not_found(staging):
     assert "not found" in error.message
 
 
-def test_a_transaction_expires_at_its_time_and_stays_known_as_expired(staging):
+def test_transaction_expires_on_time_and_is_then_reported_as_expired(staging):
     txn_id = staging.begin(1000, 5.0)
     staging.find(txn_id, 5.999)
     for _ in range(2):
@@ -77,7 +77,7 @@ def test_sweep_drops_expired_transactions(staging, swept):
     assert [staged.txn_id for staged in swept] == [txn_id]
 
 
-def test_a_transaction_being_committed_takes_nothing_more_and_cannot_expire_or_be_aborted(staging):
+def test_committing_transaction_rejects_writes_and_cannot_expire_or_abort(staging):
     txn_id = staging.begin(1000, 0.0)
     staging.find(txn_id, 0.0).op_id = Identity(b"c" * 16, 0).take()
     assert staging.find(txn_id, 50.0).txn_id == txn_id
@@ -99,7 +99,7 @@ def test_a_committed_transaction_is_remembered_with_its_commit_ts(staging):
     assert "not found" in error.message
 
 
-def test_aborting_forgets_and_may_be_repeated(staging):
+def test_abort_drops_the_transaction_and_is_idempotent(staging):
     txn_id = staging.begin(1000, 0.0)
     staging.stage(txn_id, OPERATION, 0.0)
     staging.abort(txn_id)
@@ -146,7 +146,7 @@ def test_total_staged_bytes_limit(staging, monkeypatch):
     staging.stage(staging.begin(1000, 0.0), OPERATION, 0.0)
     second = staging.begin(9000, 0.0)
     assert error_from(staging.stage, second, OPERATION, 0.5).reason is Reason.OVERLOADED
-    staging.stage(second, OPERATION, 1.0)  # the first one's time is over
+    staging.stage(second, OPERATION, 1.0)  # the first transaction has expired
 
 
 def test_sequences_are_acknowledged_up_to_the_oldest_one_open():

@@ -14,9 +14,9 @@ from statehouse_server.rpc.v1.values import NESTING_MAX, json_of, struct_of
 
 
 def struct(**fields):
-    created = struct_pb2.Struct()
-    created.update(fields)
-    return created
+    message = struct_pb2.Struct()
+    message.update(fields)
+    return message
 
 
 def stored(text, kind=Kind.JSON):
@@ -49,7 +49,7 @@ def test_integral_number_is_stored_as_an_integer():
     assert b"1.0" not in text
 
 
-def test_from_two_to_the_53_on_a_double_stays_a_float():
+def test_double_of_at_least_2_pow_53_stays_a_float():
     response = json.loads(json_of(struct(below=2.0**53 - 1, at=2.0**53)))
     assert response["below"] == 2**53 - 1
     assert isinstance(response["below"], int)
@@ -61,7 +61,7 @@ def test_minus_zero_keeps_its_sign():
     assert math.copysign(1, response.fields["x"].number_value) == -1
 
 
-def test_arrays_of_objects_keep_everything():
+def test_arrays_of_objects_round_trip():
     value = {"steps": [{"n": 1, "sub": [{"deep": [1, [2, {"x": None}]]}]}, [], {}]}
     assert json.loads(json_of(struct(**value))) == value
 

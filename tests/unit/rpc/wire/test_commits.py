@@ -83,5 +83,5 @@ def test_response_includes_results_where_present():
         OperationResult(3),  # a sum that was erased since
     )
     response = committed_to_wire(Committed(7, 1, (1, 1, 1, 1), results))
-    result = [(item.operation, item.WhichOneof("result")) for item in response.results]
+    result = [(action.operation, action.WhichOneof("result")) for action in response.results]
     assert result == [(0, "key"), (1, "sum"), (2, "skipped")]

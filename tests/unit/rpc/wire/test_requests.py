@@ -13,7 +13,7 @@ COMMIT = state_pb2.CommitRequest
 
 
 def largest_transaction():
-    """As many parts, and as many fields in them, as a valid transaction may have."""
+    """A transaction with the maximum number of parts, each with all its fields set."""
     names = {"namespace": "n", "agent_id": "a", "key": "k"}
     entry = {**names, "value": {"json": b"1" * 100}, "action": "ACTION_ADD", "ttl_us": 2**40}
     key_range = {"namespace": "n", "agent_id": "a", "prefix": "p", "after": "pa", "last": "pb"}

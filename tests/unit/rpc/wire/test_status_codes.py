@@ -17,7 +17,7 @@ def test_every_reason_has_a_specific_code(reason):
     assert status_codes.CODES[reason] not in (grpc.StatusCode.OK, grpc.StatusCode.UNKNOWN)
 
 
-def test_the_reasons_of_the_core_are_those_of_the_wire():
+def test_core_reasons_match_the_protocol():
     wire = {
         value.name: value.number
         for value in common_pb2.DESCRIPTOR.enum_types_by_name["Reason"].values

@@ -1,4 +1,4 @@
-"""Clients set and see labels, forks and cursors as marks, never by their internal keys."""
+"""Clients see labels, forks and cursors as system records, never by their internal keys."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def marks(pages):
     ]
 
 
-def test_marks_come_back_in_events_as_marks_without_a_key(tmp_path):
+def test_system_records_appear_in_events_without_a_key(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
@@ -55,18 +55,18 @@ def test_marks_come_back_in_events_as_marks_without_a_key(tmp_path):
                 ("", "", 1),
                 ("", "", 2),
             ]
-            first, _, deleted, forked, at, ended = [system_record for *_, system_record in result]
+            first, _, deleted, forked, at, release = [system_record for *_, system_record in result]
             assert (first.label.name, first.label.commit_ts) == ("before", 1)
             assert (deleted.label.name, deleted.label.commit_ts) == ("before", 0)
             assert (forked.fork.parent_id, forked.fork.commit_ts) == ("a", 1)
             assert (at.cursor.through, at.cursor.agent_id, at.cursor.prefix) == (2, "a", "k")
-            assert ended.cursor.deleted
-            assert ended.cursor.name == "mine"
+            assert release.cursor.deleted
+            assert release.cursor.name == "mine"
 
     run(scenario)
 
 
-def test_marks_are_no_keys_of_an_agent_and_cursors_no_agent(tmp_path):
+def test_system_records_are_not_listed_as_keys_or_agents(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
@@ -79,7 +79,7 @@ def test_marks_are_no_keys_of_an_agent_and_cursors_no_agent(tmp_path):
     run(scenario)
 
 
-def test_expected_version_of_a_mark_is_checked(tmp_path):
+def test_expected_version_of_a_system_record_is_checked(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
@@ -138,7 +138,7 @@ def changed(system_op, **fields):
     ("system_op", "words"),
     [
         (changed(label("a", "x", 1), key="k"), "leave it empty"),
-        (changed(label("a", "x", 1), value={"json": b"1"}), "a value and a mark"),
+        (changed(label("a", "x", 1), value={"json": b"1"}), "a value and a system record"),
         (changed(label("a", "x", 1), mark={}), "is empty; set one of its fields"),
         (changed(label("a", "x", 1), namespace=""), "namespace is empty"),
         (label("", "x", 1), "agent_id is empty"),
@@ -194,7 +194,7 @@ def test_clients_cannot_name_internal_keys(tmp_path, agent_id, key):
     run(scenario)
 
 
-def test_a_lease_is_renewed_alone_by_its_token(tmp_path):
+def test_lease_renewal_needs_its_token_and_its_own_transaction(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             token = (await node.commit(lease("a", "x", "me", 10**7))).commit_ts

@@ -133,10 +133,10 @@ def test_temporary_directory_exists_until_removed():
 
 
 def test_temporary_directories_are_distinct():
-    item, other = TemporaryDirectory(), TemporaryDirectory()
-    assert item.path != other.path
-    assert item.path.exists()
-    item.remove()
+    first, other = TemporaryDirectory(), TemporaryDirectory()
+    assert first.path != other.path
+    assert first.path.exists()
+    first.remove()
     other.remove()
 
 
@@ -144,21 +144,21 @@ def test_only_leftovers_of_dead_processes_are_removed(tmp_path):
     process = subprocess.Popen(
         [sys.executable, "-c", SCRIPT, str(tmp_path)], stdout=subprocess.PIPE, text=True
     )
-    left = Path(process.stdout.readline().strip())
+    leftover = Path(process.stdout.readline().strip())
     TemporaryDirectory().remove()
-    assert left.exists()
+    assert leftover.exists()
     process.send_signal(signal.SIGKILL)
     process.wait()
     process.stdout.close()
     TemporaryDirectory().remove()
-    assert not left.exists()
+    assert not leftover.exists()
 
 
 def test_interrupted_removal_is_completed(tmp_path):
-    left = tmp_path / "statehouse-memory-x"
-    left.mkdir()
+    leftover = tmp_path / "statehouse-memory-x"
+    leftover.mkdir()
     TemporaryDirectory().remove()
-    assert not left.exists()
+    assert not leftover.exists()
 
 
 def test_symlinks_are_never_followed(tmp_path):
@@ -167,13 +167,13 @@ def test_symlinks_are_never_followed(tmp_path):
         directory.mkdir()
     (database / "LOCK").write_text("")
     (tmp_path / "statehouse-memory-link").symlink_to(database)
-    left = tmp_path / "statehouse-memory-left"
-    left.mkdir()
-    (left / "LOCK").write_text("")
-    (left / "inside").symlink_to(database)
+    leftover = tmp_path / "statehouse-memory-left"
+    leftover.mkdir()
+    (leftover / "LOCK").write_text("")
+    (leftover / "inside").symlink_to(database)
     TemporaryDirectory().remove()
     assert sorted(path.name for path in database.iterdir()) == ["LOCK", "db-1"]
-    assert not left.exists()
+    assert not leftover.exists()
 
 
 def test_unrelated_files_are_kept(tmp_path):

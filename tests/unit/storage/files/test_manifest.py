@@ -27,8 +27,8 @@ def file(tmp_path):
         database.write([(Table.EVENTS, b"%d" % number, b"x")], [])
         database._tables[Table.EVENTS].flush()
     database.release()
-    (actual,) = (tmp_path / "db").glob("MANIFEST-*")
-    return actual
+    (manifest_path,) = (tmp_path / "db").glob("MANIFEST-*")
+    return manifest_path
 
 
 def flush(database):
@@ -51,8 +51,14 @@ def test_records_span_blocks(file):
     filler = content[:first_bytes]
     blocks = bytearray()
     while len(blocks) < 3 * 32 * 1024:
-        left = 32 * 1024 - len(blocks) % (32 * 1024)
-        blocks += bytes(left) if left < 7 else filler if left >= len(filler) else part(left)
+        remaining = 32 * 1024 - len(blocks) % (32 * 1024)
+        blocks += (
+            bytes(remaining)
+            if remaining < 7
+            else filler
+            if remaining >= len(filler)
+            else part(remaining)
+        )
     file.write_bytes(blocks)
     assert manifest_is_complete(file.parent)
     blocks[40_000] ^= 1
@@ -70,8 +76,8 @@ def part(record_bytes):
 def test_truncated_last_record_is_torn(file):
     content = file.read_bytes()
     last = records(content)[-1]
-    for cut in range(last + 1, len(content)):
-        file.write_bytes(content[:cut])
+    for length in range(last + 1, len(content)):
+        file.write_bytes(content[:length])
         assert not manifest_is_complete(file.parent)
     file.write_bytes(content[:last] + bytes(len(content) - last))
     assert not manifest_is_complete(file.parent)

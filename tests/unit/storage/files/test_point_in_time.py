@@ -76,27 +76,27 @@ def due_expirations(view, random):
 
 def rows(database):
     """The tables that must be restored exactly, with only the timers that are still valid."""
-    actual = {table: dict(database.forward(table, b"", b"")) for table in EXACT}
-    latest = {key: codec.decode_latest(row)[1] for key, row in actual[Table.LATEST].items()}
-    removed = {agent: decode_agent(row).removed_at for agent, row in actual[Table.AGENTS].items()}
+    tables = {table: dict(database.forward(table, b"", b"")) for table in EXACT}
+    latest = {key: codec.decode_latest(row)[1] for key, row in tables[Table.LATEST].items()}
+    removed = {agent: decode_agent(row).removed_at for agent, row in tables[Table.AGENTS].items()}
 
     def is_alive(key):
         return latest[key] > removed[agent_key(*names(key)[:2])]
 
     leases = database.forward(Table.LEASES, b"", b"")
-    actual[Table.LEASES] = {key for key, _ in leases if is_alive(key)}
+    tables[Table.LEASES] = {key for key, _ in leases if is_alive(key)}
     expiries = [(key, key[8:], row) for key, row in database.forward(Table.EXPIRIES, b"", b"")]
-    actual[Table.EXPIRIES] = {
+    tables[Table.EXPIRIES] = {
         row_key for row_key, key, row in expiries if is_alive(key) and u64(latest[key]) == row
     }
     needed = [
         (row_key, row_key[len(agent_of(row_key)) + 8 :], row)
         for row_key, row in database.forward(Table.PINS, b"", b"")
     ]
-    actual[Table.PINS] = {
+    tables[Table.PINS] = {
         row_key for row_key, key, row in needed if is_alive(key) and u64(latest[key]) == row
     }
-    return actual
+    return tables
 
 
 def test_rewind_reproduces_the_earlier_rows(tmp_path):
@@ -155,8 +155,8 @@ def test_ttls_and_skipped_writes_are_restored(tmp_path):
     )
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     states = {}
-    for index, item in enumerate(transactions, 1):
-        store.apply([Entry(index, 1, store.group([item]))], Position(index, 1), None)
+    for index, operation in enumerate(transactions, 1):
+        store.apply([Entry(index, 1, store.group([operation]))], Position(index, 1), None)
         states[index] = store.head, rows(store._database)
     assert store.head.commit_ts == len(transactions)
     store.close()
@@ -170,8 +170,10 @@ def test_moved_label_pins_its_earlier_point_again(tmp_path):
     writer, label = Writer(), system_operation(system_records.Label("l", 1))
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     states = {}
-    for index, item in enumerate((write("k"), label, label), 1):
-        store.apply([Entry(index, 1, store.group([writer.submit(item)]))], Position(index, 1), None)
+    for index, operation in enumerate((write("k"), label, label), 1):
+        store.apply(
+            [Entry(index, 1, store.group([writer.submit(operation)]))], Position(index, 1), None
+        )
         states[index] = store.head, rows(store._database)
     store.close()
     (source,) = (tmp_path / "state").glob("db-*")
@@ -183,8 +185,10 @@ def test_erasures_are_never_rolled_back(tmp_path):
     writer = Writer()
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     erasure = system_operation(system_records.Erasure("k"))
-    for index, item in enumerate((write("k"), write("l"), erasure, write("l"), write("l")), 1):
-        store.apply([Entry(index, 1, store.group([writer.submit(item)]))], Position(index, 1), None)
+    for index, operation in enumerate((write("k"), write("l"), erasure, write("l"), write("l")), 1):
+        store.apply(
+            [Entry(index, 1, store.group([writer.submit(operation)]))], Position(index, 1), None
+        )
     assert store.head.erased[0] == 3
     store.close()
     (source,) = (tmp_path / "state").glob("db-*")
@@ -198,8 +202,10 @@ def test_retention_rules_are_rolled_back(tmp_path):
     writer, rule = Writer(), system_records.Rule("", "k", versions=1)
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     rules = rule, system_records.Rule("b", versions=1), replace(rule, versions=0, deleted=True)
-    for index, item in enumerate((write("k"), *map(system_operation, rules)), 1):
-        store.apply([Entry(index, 1, store.group([writer.submit(item)]))], Position(index, 1), None)
+    for index, operation in enumerate((write("k"), *map(system_operation, rules)), 1):
+        store.apply(
+            [Entry(index, 1, store.group([writer.submit(operation)]))], Position(index, 1), None
+        )
     store.close()
     (source,) = (tmp_path / "state").glob("db-*")
     for commit_ts, expected in ((4, 1), (3, 2), (2, 1), (1, 0)):
@@ -212,15 +218,15 @@ def test_retention_rules_are_rolled_back(tmp_path):
 
 def test_commits_that_wrote_nothing_may_be_trimmed(tmp_path):
     store, writer = OnRocksDB(tmp_path), Writer()
-    created = (
+    operations = (
         system_operation(system_records.Rule(versions=1)),
         write("k"),
         create("k"),
         create("k"),
         write("l"),
     )
-    for number, item in enumerate(created):
-        store.commit(writer.submit(item), at_us=START_US + number * SECOND_US)
+    for number, operation in enumerate(operations):
+        store.commit(writer.submit(operation), at_us=START_US + number * SECOND_US)
     later_us = START_US + 2 * limits.RECEIPT_WINDOW_US
     store.commit(writer.submit(write("m")), at_us=later_us)
     store.apply(group(at_us=later_us, trims=True))
@@ -242,8 +248,8 @@ def test_admins_are_rolled_back(tmp_path):
     writer, token = Writer(), Token("t", "a" * 64)
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     users = User("root", ("admin",), (token,)), User("ada", ("admin",)), User("ada", deleted=True)
-    for index, item in enumerate((write("k"), *map(system_operation, users)), 1):
-        group = store.group([writer.submit(item)], FEATURE_LEVEL)
+    for index, operation in enumerate((write("k"), *map(system_operation, users)), 1):
+        group = store.group([writer.submit(operation)], FEATURE_LEVEL)
         store.apply([Entry(index, 1, group)], Position(index, 1), None)
     assert store.head.access == (4, 1, 1)
     store.close()
@@ -268,7 +274,7 @@ def sweep(store, time_us):
 
 
 def visible(store):
-    """What clients can read at the last commit, and what is due to expire."""
+    """The state that clients can read at the last commit, and the pending expirations."""
     with store.view() as view:
         agents = [agent.agent_id for agent in view.agents("default") if agent]
         state = {name: [row for row in view.scan("default", name) if row] for name in agents}

@@ -64,29 +64,29 @@ class History:
 
     def faults(self):
         """The errors from `verify`, overall and per agent, and from verified reads."""
-        actual = []
+        problems = []
         with self.store.view() as view:
             for agent in (None, "a", "f", "other"):
                 scope = {} if agent is None else {"namespace": "default", "agent_id": agent}
-                actual += [row.fault for row in view.verify(**scope) if row and row.fault]
+                problems += [row.fault for row in view.verify(**scope) if row and row.fault]
         for agent in ("a", "f"):
             with self.store.view() as view:
                 list(view.verify_agent("default", agent, (), 0, b""))
                 list(view.scan("default", agent))
-        return actual
+        return problems
 
 
 @pytest.fixture
 def history(tmp_path):
     """Two agents, of which one is a fork; keys with one version and with several."""
     with closing(OnRocksDB(tmp_path)) as store:
-        created = History(store)
-        created.commit(write("k", b"1"), write("once", b"1"))
-        created.commit(write("k", b"2"))
-        created.commit(write("k", b"3"), write("l", b"3"))
-        created.commit(system_operation(Fork("a", 3), agent="f"))
-        created.commit(write("k", b"5", agent="f"), write("l", b"5"))
-        yield created
+        history = History(store)
+        history.commit(write("k", b"1"), write("once", b"1"))
+        history.commit(write("k", b"2"))
+        history.commit(write("k", b"3"), write("l", b"3"))
+        history.commit(system_operation(Fork("a", 3), agent="f"))
+        history.commit(write("k", b"5", agent="f"), write("l", b"5"))
+        yield history
 
 
 STEPS = ("erase", "trim", "remove")
@@ -146,8 +146,8 @@ def test_history_verifies_when_a_removed_name_is_reused_for_a_fork(history, pare
                 parent
             ]
         )
-        created = [row.record.commit_ts for row in view.versions("default", "a", "k")]
-        assert created == {"a": [1, 2, 3, 6, 10], "f": [1, 2, 3, 5, 6, 10], "p": [6, 10]}[parent]
+        commits = [row.record.commit_ts for row in view.versions("default", "a", "k")]
+        assert commits == {"a": [1, 2, 3, 6, 10], "f": [1, 2, 3, 5, 6, 10], "p": [6, 10]}[parent]
 
 
 @pytest.mark.parametrize("with_digest", [True, False])
@@ -220,7 +220,7 @@ def test_missing_event_is_reported_if_no_rule_ever_existed(history):
     assert fault == "events are missing, and no retention rule was ever set"
 
 
-def test_an_erasure_does_not_account_for_deletes_of_what_it_spared(history):
+def test_erasure_does_not_excuse_a_forged_delete_outside_its_scope(history):
     history.erase(before=3)
     key, at_us = latest_key("default", "a", "k"), history.now_us
     deleted = codec.encode_record_header(Kind.TOMBSTONE.value, at_us, salted=False)

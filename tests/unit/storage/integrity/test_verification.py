@@ -21,14 +21,14 @@ from tests.oracle.writing import START_US, Writer, delete, system_operation, wri
 @pytest.fixture(params=[Dictionaries, OnRocksDB])
 def store(request, tmp_path):
     """1: a; 2: b; 3: both; 4: a fork of a at 1; 5: a delete."""
-    with closing(request.param(tmp_path)) as created:
+    with closing(request.param(tmp_path)) as store:
         writer = Writer()
-        created.commit(writer.submit(write("k", b"1")))
-        created.commit(writer.submit(write("k", b"2", agent="b")))
-        created.commit(writer.submit(write("k", b"3"), write("k", b"3", agent="b")))
-        created.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
-        created.commit(writer.submit(delete("k", agent="f")))
-        yield created
+        store.commit(writer.submit(write("k", b"1")))
+        store.commit(writer.submit(write("k", b"2", agent="b")))
+        store.commit(writer.submit(write("k", b"3"), write("k", b"3", agent="b")))
+        store.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
+        store.commit(writer.submit(delete("k", agent="f")))
+        yield store
 
 
 def last(rows):
@@ -76,10 +76,10 @@ def test_altered_event_is_reported(store):
         changed = row[:offset] + bytes([row[offset] ^ 1]) + row[offset + 1 :]
         store.rows.write([(Table.EVENTS, u64(3), changed)], [])
         with store.view() as view:
-            actual = last(view.verify())
-            assert (actual.bad_commit_ts, actual.events, actual.through) == (3, 2, 2)
-            assert actual.chain_hash == view.chain_hash_at(2)
-            assert "commit_ts 3 has the wrong hash" in actual.fault
+            report = last(view.verify())
+            assert (report.bad_commit_ts, report.events, report.through) == (3, 2, 2)
+            assert report.chain_hash == view.chain_hash_at(2)
+            assert "commit_ts 3 has the wrong hash" in report.fault
             assert of_agent(view, "a").bad_commit_ts == of_agent(view, "b").bad_commit_ts == 3
             assert not last(view.verify(after=3)).fault or offset < 32
 
@@ -90,10 +90,10 @@ def test_rewritten_event_breaks_the_link_to_the_next(store):
     forged = event_hash(previous[:32], body) + body
     store.rows.write([(Table.EVENTS, u64(2), forged)], [])
     with store.view() as view:
-        actual = last(view.verify())
+        report = last(view.verify())
         # The value that it describes is missing; if that were forged too, the chain would break at
         # 3.
-        assert (actual.bad_commit_ts, actual.through) == (2, 1)
+        assert (report.bad_commit_ts, report.through) == (2, 1)
         assert last(view.verify(after=2)).bad_commit_ts == 3
         assert of_agent(view, "a").bad_commit_ts == 3
 
@@ -102,9 +102,9 @@ def test_missing_event_is_reported(store):
     store.rows.write([], [(Table.EVENTS, u64(2))])
     with store.view() as view:
         assert last(view.verify()).fault == "the event of commit_ts 2 is missing"
-        actual = of_agent(view, "a")
-        assert (actual.bad_commit_ts, actual.through) == (2, 1)
-        assert "commit_ts 2 is not in the database" in actual.fault
+        report = of_agent(view, "a")
+        assert (report.bad_commit_ts, report.through) == (2, 1)
+        assert "commit_ts 2 is not in the database" in report.fault
         assert "commit_ts 2 is not in the database" in last(view.verify(after=2)).fault
     store.rows.write([], [(Table.EVENTS, u64(number)) for number in (3, 4, 5)])
     with store.view() as view:
@@ -117,9 +117,9 @@ def test_altered_or_missing_value_is_reported(store):
     row = store.rows.get(Table.RECORDS, key)
     store.rows.write([(Table.RECORDS, key, row[:-1] + b"4")], [])
     with store.view() as view:
-        actual = last(view.verify())
+        report = last(view.verify())
         text = "the value of version 2 of key 'k' has the wrong hash"
-        assert (actual.bad_commit_ts, actual.fault) == (3, text)
+        assert (report.bad_commit_ts, report.fault) == (3, text)
         assert not of_agent(view, "a").fault
         assert of_agent(view, "b").bad_commit_ts == 3
     store.rows.write([], [(Table.RECORDS, key)])
@@ -143,9 +143,9 @@ def test_record_with_wrong_kind_or_time_is_reported(store, offset):
     changed = row[:offset] + bytes([row[offset] ^ 1]) + row[offset + 1 :]
     store.rows.write([(Table.RECORDS, key, changed)], [])
     with store.view() as view:
-        actual = last(view.verify())
+        report = last(view.verify())
         text = "version 2 of key 'k' has a different kind or timestamp than its event"
-        assert (actual.bad_commit_ts, actual.fault) == (3, text)
+        assert (report.bad_commit_ts, report.fault) == (3, text)
         assert of_agent(view, "b").bad_commit_ts == 3
 
 
@@ -153,22 +153,22 @@ def test_missing_tombstone_is_reported(store):
     """Without its tombstone, the deleted value would reappear in historical reads."""
     store.rows.write([], [(Table.RECORDS, record_key(latest_key("default", "f", "k"), 5, 2))])
     with store.view() as view:
-        actual = last(view.verify())
-        assert (actual.bad_commit_ts, actual.through) == (5, 4)
-        assert "version 2 of key 'k' is not in the database" in actual.fault
+        report = last(view.verify())
+        assert (report.bad_commit_ts, report.through) == (5, 4)
+        assert "version 2 of key 'k' is not in the database" in report.fault
 
 
 def test_swapped_values_are_detected(store):
     keys = [
         record_key(latest_key("default", name, "k"), at, 1) for name, at in (("a", 1), ("b", 2))
     ]
-    item, other = [store.rows.get(Table.RECORDS, key) for key in keys]
-    assert item != other
-    store.rows.write([(Table.RECORDS, keys[0], other), (Table.RECORDS, keys[1], item)], [])
+    first, other = [store.rows.get(Table.RECORDS, key) for key in keys]
+    assert first != other
+    store.rows.write([(Table.RECORDS, keys[0], other), (Table.RECORDS, keys[1], first)], [])
     with store.view() as view:
-        actual = last(view.verify())
-        assert "the value of version 1 of key 'k'" in actual.fault
-        assert actual.bad_commit_ts == 1
+        report = last(view.verify())
+        assert "the value of version 1 of key 'k'" in report.fault
+        assert report.bad_commit_ts == 1
 
 
 def test_a_record_without_an_event_is_found(store):
@@ -177,9 +177,9 @@ def test_a_record_without_an_event_is_found(store):
         stray = record_key(latest_key("default", agent, "k"), commit_ts, 3)
         store.rows.write([(Table.RECORDS, stray, row)], [])
     with store.view() as view:
-        actual = last(view.verify())
-        assert (actual.bad_commit_ts, actual.events) == (2, 5)
-        assert actual.fault == "there is a version 3 without an event"
+        report = last(view.verify())
+        assert (report.bad_commit_ts, report.events) == (2, 5)
+        assert report.fault == "there is a version 3 without an event"
         assert of_agent(view, "a").bad_commit_ts == 4
         assert not of_agent(view, "b").fault
         # It came after the fork.
@@ -194,9 +194,9 @@ def test_a_stray_record_is_found_when_the_event_it_names_cannot_be_read(store, e
     if event is not None:
         store.rows.write([(Table.EVENTS, u64(5), event)], [])
     with store.view() as view:
-        actual = of_agent(view, "a")
-        assert actual.bad_commit_ts == 5
-        assert actual.fault == "there is a version 3 without an event"
+        report = of_agent(view, "a")
+        assert report.bad_commit_ts == 5
+        assert report.fault == "there is a version 3 without an event"
 
 
 def test_stray_record_does_not_hide_an_altered_value(store):
@@ -211,8 +211,8 @@ def test_stray_record_does_not_hide_an_altered_value(store):
 def test_head_with_the_wrong_hash_is_reported(store):
     with store.view() as view:
         view.chain_head = bytes(32)
-        actual = last(view.verify())
-        assert (actual.bad_commit_ts, "head of the chain" in actual.fault) == (5, True)
+        report = last(view.verify())
+        assert (report.bad_commit_ts, "head of the chain" in report.fault) == (5, True)
 
 
 def test_a_fork_is_checked_with_what_it_inherits(store):
@@ -255,25 +255,23 @@ def test_large_values_cause_yields_like_many_rows(store, monkeypatch):
 @pytest.fixture
 def populated_store():
     """An in-memory store with every kind of row."""
-    created, writer = Dictionaries(None), Writer()
-    created.commit(writer.submit(write("k", b'{"x":1}'), write("j", b"1", agent="b")))
-    created.commit(
+    store, writer = Dictionaries(None), Writer()
+    store.commit(writer.submit(write("k", b'{"x":1}'), write("j", b"1", agent="b")))
+    store.commit(
         writer.submit(
             write("k", b"\x00\xff", kind=Kind.BYTES), write("empty", b"", kind=Kind.BYTES)
         )
     )
-    created.commit(
+    store.commit(
         writer.submit(system_operation(Label("here", 2))),
         writer.submit(system_operation(Fork("a", 1), agent="f")),
     )
-    created.commit(
+    store.commit(
         writer.submit(delete("k"), write("k", b"2", agent="f"), write("k", b"2", agent="f"))
     )
-    created.commit(
-        writer.submit(system_operation(Cursor("c", 3, "a"), agent=system_records.CURSORS))
-    )
-    created.commit(writer.submit(write("k", b"3", namespace="other")), at_us=START_US + 5)
-    return created
+    store.commit(writer.submit(system_operation(Cursor("c", 3, "a"), agent=system_records.CURSORS)))
+    store.commit(writer.submit(write("k", b"3", namespace="other")), at_us=START_US + 5)
+    return store
 
 
 def test_every_changed_byte_and_every_lost_row_is_found(populated_store):

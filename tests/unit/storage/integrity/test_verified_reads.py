@@ -19,17 +19,17 @@ LATEST = latest_key("default", "a", "k")
 
 @pytest.fixture
 def store(tmp_path):
-    """1 to 4 write k of agent a, 2 with a key of its own; 5 writes agent b, 6 deletes old."""
-    with closing(OnRocksDB(tmp_path)) as created:
-        created.writer = Writer()
-        submit = created.writer.submit
-        created.commit(submit(write("k", b"1"), write("old", b"1")))
-        created.commit(submit(write("k", b"2"), write("once", b"2")))
-        created.commit(submit(write("k", b"3")))
-        created.commit(submit(write("k", b"4")))
-        created.commit(submit(write("k", b"5", agent="b")))
-        created.commit(submit(delete("old")))
-        yield created
+    """Commits 1-4 write k of agent a (2 also a second key), 5 writes agent b, 6 deletes old."""
+    with closing(OnRocksDB(tmp_path)) as store:
+        store.writer = Writer()
+        submit = store.writer.submit
+        store.commit(submit(write("k", b"1"), write("old", b"1")))
+        store.commit(submit(write("k", b"2"), write("once", b"2")))
+        store.commit(submit(write("k", b"3")))
+        store.commit(submit(write("k", b"4")))
+        store.commit(submit(write("k", b"5", agent="b")))
+        store.commit(submit(delete("old")))
+        yield store
 
 
 def read(store, agent="a", known=(0, b""), at=None):
@@ -37,8 +37,8 @@ def read(store, agent="a", known=(0, b""), at=None):
     with store.view() as view:
         for _ in view.verify_agent("default", agent, (), *known):
             pass
-        actual = view.scan("default", agent, at=at)
-        return {item.key: item.value for item in actual if item is not None}
+        records = view.scan("default", agent, at=at)
+        return {record.key: record.value for record in records if record is not None}
 
 
 def fault(store, **options):
@@ -116,7 +116,7 @@ def test_rewritten_event_breaks_the_link_to_the_next(store):
     before, row = (store.rows.get(Table.EVENTS, u64(number)) for number in (4, 5))
     value = store.rows.get(Table.RECORDS, key)
     forged = value[:-1] + b"9"
-    digests = [codec.value_digest(item[codec.RECORD_HEADER_BYTES :]) for item in (value, forged)]
+    digests = [codec.value_digest(row[codec.RECORD_HEADER_BYTES :]) for row in (value, forged)]
     body = row[32:].replace(*digests)
     event = codec.event_hash(before[:32], body) + body
     store.rows.write([(Table.EVENTS, u64(5), event), (Table.RECORDS, key, forged)], [])
@@ -200,7 +200,7 @@ def test_name_reused_during_a_read_is_not_reported_as_tampering(store):
         store.commit(store.writer.submit(system_operation(Removal())))
         store.commit(store.writer.submit(write("once")))
         assert not any(view.verify_agent("default", "a"))
-        assert [item.value for item in view.scan("default", "a") if item] == [b"4", b"2"]
+        assert [record.value for record in view.scan("default", "a") if record] == [b"4", b"2"]
 
 
 @pytest.mark.parametrize("newest_first", [False, True])
@@ -225,10 +225,10 @@ def test_write_during_a_history_read_is_not_reported_as_tampering(store, monkeyp
     writer, last = Writer(2), store.rows.last
 
     def last_before_a_commit(_rows, *arguments):
-        actual = last(*arguments)
+        row = last(*arguments)
         monkeypatch.undo()
         store.commit(writer.submit(write("k", b"9")), at_us=START_US)
-        return actual
+        return row
 
     with store.view() as view:
         list(view.verify_agent("default", "a", (), 0, b""))

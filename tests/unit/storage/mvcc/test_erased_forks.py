@@ -63,8 +63,8 @@ def test_no_read_through_the_fork_returns_an_inherited_value(agent):
         assert [row.record.erased for row in view.versions("default", agent, "k", 1, 2)] == [
             True
         ] * 2
-        (explained,) = view.explain("default", agent, "k", 2)
-        assert explained.event.values[0] is ERASED
+        (commit,) = view.explain("default", agent, "k", 2)
+        assert commit.event.values[0] is ERASED
         _, event = view.events("default", agent, 1, 2, with_before=True, with_proof=True)
         assert event.values[0] is ERASED
         assert (event.salts, event.context.before[0].value) == ([b""], b"")

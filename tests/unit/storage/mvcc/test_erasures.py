@@ -17,9 +17,9 @@ from tests.oracle.writing import Writer, expect, group, system_operation, write
 
 @pytest.fixture(params=[Dictionaries, OnRocksDB])
 def store(request, tmp_path):
-    created = request.param(tmp_path)
-    yield created
-    created.close()
+    store = request.param(tmp_path)
+    yield store
+    store.close()
 
 
 @pytest.fixture
@@ -201,12 +201,12 @@ def test_erasure_between_generations_belongs_to_neither(store, writer):
     store.commit(writer.submit(system_operation(Fork("p", 4), agent="a")))
 
     def events(*bounds, **options):
-        actual = view.events("default", "a", *bounds, **options)
-        return [event.commit_ts for event in actual if event]
+        events = view.events("default", "a", *bounds, **options)
+        return [event.commit_ts for event in events if event]
 
     with store.view() as view:
         assert events() == [1, 4, 5]
-        assert events(2, follows=True) == [2, 3, 5], "who follows sees all of it, in order"
+        assert events(2, follows=True) == [2, 3, 5], "a watcher sees every event, in order"
 
 
 def test_reused_name_does_not_repeat_versions(store, writer):

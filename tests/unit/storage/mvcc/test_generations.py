@@ -27,11 +27,11 @@ from tests.oracle.writing import Writer, create, delete, expect, system_operatio
 
 @pytest.fixture(params=[Dictionaries, OnRocksDB])
 def store(request, tmp_path):
-    created = request.param(tmp_path)
-    yield created
-    with created.view() as view:
+    store = request.param(tmp_path)
+    yield store
+    with store.view() as view:
         check_chain(view)
-    created.close()
+    store.close()
 
 
 @pytest.fixture
@@ -88,7 +88,7 @@ def test_reused_name_starts_empty_and_old_preconditions_fail(store, writer):
         writer.submit(write("k"), preconditions=[expect("k", Expectation.VERSION, version)])
     )
     assert result.versions == (version + 1,)
-    assert version > 2, "above all versions there were"
+    assert version > 2, "higher than all earlier versions"
     with store.view() as view:
         assert keys(view) == ["k"]
         assert keys(view, at=2) == ["k", "other"]
@@ -202,7 +202,7 @@ def test_removal_ends_the_claim(store, writer):
 
 @dataclass
 class Generation:
-    """One use of a name: its state at each commit_ts, with what it inherited."""
+    """One generation of an agent: its state at each commit_ts, including inherited keys."""
 
     past: dict
     removed_at: int
@@ -270,8 +270,8 @@ def test_every_past_state_is_readable():
         with store.view() as view:
             for at, agents in enumerate(states):
                 for agent in "abc":
-                    actual = {r.key: r.value for r in view.scan("default", agent, at=at) if r}
-                    assert actual == agents.get(agent, {}), (seed, at, agent)
+                    state = {r.key: r.value for r in view.scan("default", agent, at=at) if r}
+                    assert state == agents.get(agent, {}), (seed, at, agent)
                     for key in "kl":
                         record = view.get("default", agent, key, at)
                         value = record.value if record is not None and record.kind else None
@@ -298,8 +298,8 @@ def test_fork_under_a_removed_name_has_only_its_parents_history(store, writer):
             (first, *_) = view.explain(*key, version=version)
             assert first.event.commit_ts == commit_ts
             assert first.event.values == [view.get_version(*key, version).value]
-        (explained, *_) = view.explain(*key)
-        assert explained.event.values == [b'{"x":1,"y":2}']
+        (commit, *_) = view.explain(*key)
+        assert commit.event.values == [b'{"x":1,"y":2}']
         (blamed,) = view.blame("default", "a", fields=True)
         assert [(field.field, field.commit_ts, field.agent_id) for field in blamed.fields] == [
             ("x", 3, "p"),
@@ -335,8 +335,8 @@ def test_events_up_to_a_point_belong_to_the_generation_at_that_point(store, writ
     store.commit(writer.submit(write("k")))
 
     def events(*bounds, **options):
-        actual = view.events("default", "a", *bounds, **options)
-        return [event.commit_ts for event in actual if event]
+        events = view.events("default", "a", *bounds, **options)
+        return [event.commit_ts for event in events if event]
 
     with store.view() as view:
         assert events(1, 2) == [1, 2]
@@ -356,8 +356,8 @@ def state_from(events, view, state):
                 state = {}
             elif row.key == FORK:
                 fork = decode_system_record(row.agent_id, row.key, row.kind, value)
-                actual = view.scan("default", fork.parent_id, at=fork.commit_ts)
-                state = {record.key: record.value for record in actual if record}
+                inherited = view.scan("default", fork.parent_id, at=fork.commit_ts)
+                state = {record.key: record.value for record in inherited if record}
             elif row.kind:
                 state[row.key] = value
             else:
@@ -386,5 +386,5 @@ def test_events_versions_and_explanations_match_the_state_across_generations():
                     *_, last = view.versions("default", agent, key, end_ts=at)
                     assert last.record == record
                     assert view.get_version("default", agent, key, record.version, at) == record
-                    (explained, *_) = view.explain("default", agent, key, at)
-                    assert value in explained.event.values, (seed, at, agent)
+                    (commit, *_) = view.explain("default", agent, key, at)
+                    assert value in commit.event.values, (seed, at, agent)

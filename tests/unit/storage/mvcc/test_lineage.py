@@ -82,8 +82,8 @@ class TestForks:
             assert actual == [(1, ["a", "a"]), (3, ["f"]), (5, ["f", "f"]), (6, ["g"])]
             backward = [event.commit_ts for event in view.events("default", "f", newest_first=True)]
             assert backward == [5, 3, 1]
-            own = [event.commit_ts for event in view.events("default", "a")]
-            assert own == [1, 2, 4]
+            own_events = [event.commit_ts for event in view.events("default", "a")]
+            assert own_events == [1, 2, 4]
 
     def test_lineage_and_forks_agree(self, forked):
         first, second = ForkRow("f", "a", 1, 3), ForkRow("g", "f", 5, 6)
@@ -191,6 +191,6 @@ def test_the_hash_of_any_commit_is_known(store, writer):
         assert view.chain_hash_at(0) == bytes(32)
         assert view.chain_hash_at(1) == store.rows.get(Table.EVENTS, u64(1))[:32]
         assert view.chain_hash_at(2) == view.chain_head
-        for beyond in (-1, 3):
-            with pytest.raises(ValueError, match=f"{beyond} is not between 0 and 2"):
-                view.chain_hash_at(beyond)
+        for out_of_range in (-1, 3):
+            with pytest.raises(ValueError, match=f"{out_of_range} is not between 0 and 2"):
+                view.chain_hash_at(out_of_range)

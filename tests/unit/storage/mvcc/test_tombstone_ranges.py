@@ -14,17 +14,17 @@ def seek(gaps, live, key):
     """Finds the next live key as a scan does, and caches the gap before it."""
     writes = gaps.writes
     begin, end = gaps.around(key) or (key, key + b"\0")
-    actual = min((item for item in live if item >= end), default=None)
-    gaps.add(begin, actual or b"\xff", writes)
-    assert actual == min((item for item in live if item > key), default=None)
+    next_live = min((live_key for live_key in live if live_key >= end), default=None)
+    gaps.add(begin, next_live or b"\xff", writes)
+    assert next_live == min((live_key for live_key in live if live_key > key), default=None)
 
 
 def seek_backward(gaps, live, key):
     writes = gaps.writes
     begin, end = gaps.around(key) or (key, key + b"\0")
-    actual = max((item for item in live if item <= begin), default=None)
-    gaps.add(actual or b"\0", end, writes)
-    assert actual == max((item for item in live if item < key), default=None)
+    next_live = max((live_key for live_key in live if live_key <= begin), default=None)
+    gaps.add(next_live or b"\0", end, writes)
+    assert next_live == max((live_key for live_key in live if live_key < key), default=None)
 
 
 @given(STEPS)

@@ -21,8 +21,8 @@ KEYS = [f"{first}{second}" for first in "ab" for second in "012345678"]
 
 @pytest.fixture
 def store():
-    with tempfile.TemporaryDirectory(dir=MEMORY) as home, closing(OnRocksDB(Path(home))) as created:
-        yield created
+    with tempfile.TemporaryDirectory(dir=MEMORY) as home, closing(OnRocksDB(Path(home))) as store:
+        yield store
 
 
 def list_keys(view, agent, prefix="", **page):
