@@ -12,6 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
@@ -27,6 +28,7 @@ from statehouse_cluster.interfaces import (
     StateMachine,
     Status,
     Ticket,
+    is_standalone,
 )
 from statehouse_cluster.membership import learner
 from statehouse_cluster.raft.configuration import Change
@@ -327,7 +329,11 @@ class Consensus:
 def _status(parts: Parts) -> Status:
     raft = parts.raft
     configuration, learners = raft.configuration(), raft.learners()
-    known = [(member, True) for member in configuration.members]
+    members, standalone = configuration.members, is_standalone(configuration.members)
+    if standalone:
+        # No peer relies on the recorded address, so it may change with every start.
+        members = (replace(members[0], client_address=parts.settings.client_address),)
+    known = [(member, True) for member in members]
     known += [(m, False) for m in learners.values() if configuration.get(m.name) is None]
     leader = raft.leader_name()
     return Status(
@@ -355,6 +361,7 @@ def _status(parts: Parts) -> Status:
         commit_index=raft.commit_index(),
         applied_index=raft.applied_index(),
         level=configuration.level,
+        is_standalone=standalone,
     )
 
 

@@ -150,6 +150,11 @@ class Member:
     client_address: str
 
 
+def is_standalone(members: Sequence[Member]) -> bool:
+    """Whether these are a single node without a peer address, which never had and gets no peers."""
+    return len(members) == 1 and not members[0].peer_address
+
+
 @dataclass(frozen=True, slots=True)
 class MemberStatus:
     """A member as the reporting node sees it."""
@@ -190,6 +195,8 @@ class Status:
     applied_index: int = 0
     level: int = LEVEL_MIN
     """The cluster's feature level according to this node's log."""
+    is_standalone: bool = False
+    """See the function `is_standalone`."""
 
 
 class NotLeaderError(Exception):

@@ -1,20 +1,22 @@
 """Client configuration, from arguments, then the environment, then defaults.
 
-The environment variables are STATEHOUSE_URL (comma-separated host:port), STATEHOUSE_CREDENTIALS (a
-file) or else STATEHOUSE_TOKEN with STATEHOUSE_CA (a file or PEM text), STATEHOUSE_NAMESPACE,
-STATEHOUSE_TIMEOUT (seconds) and STATEHOUSE_TRACING (1 or 0).
+The environment variables are STATEHOUSE_URL (comma-separated host:port, or a directory),
+STATEHOUSE_CREDENTIALS (a file) or else STATEHOUSE_TOKEN with STATEHOUSE_CA (a file or PEM text),
+STATEHOUSE_NAMESPACE, STATEHOUSE_TIMEOUT (seconds), STATEHOUSE_TRACING (1 or 0) and
+STATEHOUSE_PYTHON (the interpreter for an embedded node).
 """
 
 from __future__ import annotations
 
 import math
+import os
 import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from os import PathLike
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 from statehouse.errors import InvalidRequestError
 
@@ -24,6 +26,9 @@ DEFAULT_NAMESPACE: Final = "default"
 DEFAULT_TIMEOUT_S: Final = 30.0
 WAIT_S_MAX: Final = 1e9
 """About 30 years. gRPC treats much longer timeouts as already expired or as infinite."""
+
+Url: TypeAlias = str | PathLike[str] | Sequence[str]
+"""One or more `host:port` endpoints, or the path of a data directory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,11 +66,13 @@ class ClientConfig:
     """The settings of one client.
 
     Attributes:
-        endpoints: The configured nodes, as `host:port`.
+        endpoints: The configured nodes, as `host:port`; or just the path of `directory`.
         namespace: The default namespace.
         timeout_s: Seconds per call, including all retries.
         credentials: None for plaintext connections.
         tracing: Whether calls are recorded as OpenTelemetry spans.
+        directory: The absolute path of the data directory in embedded mode, otherwise None.
+        node_python: The interpreter that runs an embedded node. None for this program's.
     """
 
     endpoints: tuple[str, ...]
@@ -73,10 +80,12 @@ class ClientConfig:
     timeout_s: float = DEFAULT_TIMEOUT_S
     credentials: Credentials | None = None
     tracing: bool = False
+    directory: Path | None = None
+    node_python: str | None = None
 
 
 def resolve(
-    url: str | Sequence[str] | None,
+    url: Url | None,
     namespace: str | None,
     timeout: float | timedelta | None,
     environment: Mapping[str, str],
@@ -88,22 +97,58 @@ def resolve(
     Raises:
         InvalidRequestError: A setting, named in the message, is invalid.
     """
-    file = environment.get("STATEHOUSE_CREDENTIALS") if credentials is None else credentials
-    default_url, from_file = _read(file) if file else (DEFAULT_URL, None)
-    if credentials is None and environment.get("STATEHOUSE_TOKEN"):
-        from_file = _with_token(from_file, environment)
+    if url is None or url == "":
+        url = environment.get("STATEHOUSE_URL") or None
+    directory = _directory(url)
+    if directory is None:
+        default_url, from_file = _credentials(credentials, environment)
+        endpoints = _endpoints(default_url if url is None else url)
+    elif credentials:
+        raise InvalidRequestError(
+            f"credentials do not apply to the directory {directory}, whose owner may do"
+            " everything; omit them, or connect to a server"
+        )
+    else:
+        endpoints, from_file = (str(directory),), None
     if namespace is not None and not (namespace and isinstance(namespace, str)):
         # Catches the port in Statehouse("localhost", 50051).
         raise InvalidRequestError(f"namespace is {namespace!r}; pass a name, or omit it")
     return ClientConfig(
-        endpoints=_endpoints(
-            environment.get("STATEHOUSE_URL") or default_url if url is None or url == "" else url
-        ),
+        endpoints=endpoints,
         namespace=namespace or environment.get("STATEHOUSE_NAMESPACE") or DEFAULT_NAMESPACE,
         timeout_s=_timeout_s(timeout, environment.get("STATEHOUSE_TIMEOUT")),
         credentials=from_file,
         tracing=_is_on(environment.get("STATEHOUSE_TRACING")) if tracing is None else tracing,
+        directory=directory,
+        node_python=environment.get("STATEHOUSE_PYTHON") or None,
     )
+
+
+def _directory(url: Url | None) -> Path | None:
+    """Return the directory that the URL names, if any. A bare name is a host, not a directory."""
+    if isinstance(url, list | tuple) and len(url) == 1:
+        url = url[0]
+    if isinstance(url, str):
+        first = url.replace(os.sep, "/").partition("/")[0]
+        if not (first in (".", "..", "~") or os.path.isabs(url)):
+            return None
+    elif not isinstance(url, PathLike):
+        return None
+    try:
+        return Path(url).expanduser().resolve()
+    except (OSError, RuntimeError, TypeError, ValueError) as error:
+        raise InvalidRequestError(f"url {url!r:.80} is not a usable path: {error}") from None
+
+
+def _credentials(
+    credentials: str | PathLike[str] | None, environment: Mapping[str, str]
+) -> tuple[str, Credentials | None]:
+    """Return the default URL and the credentials."""
+    file = environment.get("STATEHOUSE_CREDENTIALS") if credentials is None else credentials
+    default_url, from_file = _read(file) if file else (DEFAULT_URL, None)
+    if credentials is None and environment.get("STATEHOUSE_TOKEN"):
+        from_file = _with_token(from_file, environment)
+    return default_url, from_file
 
 
 def _is_on(setting: str | None) -> bool:
@@ -176,7 +221,7 @@ def _with_token(from_file: Credentials | None, environment: Mapping[str, str]) -
     return Credentials(ca, token=environment["STATEHOUSE_TOKEN"])
 
 
-def _endpoints(url: str | Sequence[str]) -> tuple[str, ...]:
+def _endpoints(url: Url) -> tuple[str, ...]:
     parts = url.split(",") if isinstance(url, str) else url
     if not isinstance(parts, Sequence) or not all(isinstance(part, str) for part in parts):
         raise InvalidRequestError(f"url is {url!r:.60}; use host:port, or a list of them")
@@ -189,7 +234,10 @@ def _endpoints(url: str | Sequence[str]) -> tuple[str, ...]:
 def _endpoint(text: str) -> str:
     """Normalize to `host:port`. The port is optional, and an IPv6 host is in brackets."""
     if "/" in text:
-        raise InvalidRequestError(f"url {text!r} has a scheme or a path; use plain host:port")
+        raise InvalidRequestError(
+            f"url {text!r} has a scheme or a path; use plain host:port, or a directory that starts"
+            " with ./ or /"
+        )
     if text.startswith("["):
         host, bracket, rest = text.partition("]")
         host, port = host + bracket, rest.removeprefix(":")

@@ -384,6 +384,10 @@ class MembershipError(StatehouseError):
     """A membership change was rejected."""
 
 
+class DataDirectoryError(StatehouseError):
+    """The data directory cannot be opened in embedded mode. Its data is unchanged."""
+
+
 class ForkedProcessError(StatehouseError):
     """This process was forked while a client was open, so no client works in it."""
 

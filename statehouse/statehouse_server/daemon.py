@@ -18,8 +18,6 @@ import signal
 import socket
 import sys
 import time
-from functools import cache
-from importlib import metadata
 from pathlib import Path
 from ssl import SSLCertVerificationError
 from typing import NoReturn
@@ -29,7 +27,7 @@ from statehouse_cluster import addresses
 from statehouse_cluster.consensus import Consensus
 from statehouse_cluster.disk.identity import DirectoryInUseError, IdentityError
 from statehouse_cluster.disk.record import JournalCorruptError
-from statehouse_cluster.interfaces import Certificates
+from statehouse_cluster.interfaces import Certificates, is_standalone
 from statehouse_cluster.membership.bootstrap_rules import BootstrapError
 from statehouse_cluster.network.certificates import (
     VALIDITY_ERROR_CODES,
@@ -37,37 +35,20 @@ from statehouse_cluster.network.certificates import (
     NodeCertificates,
 )
 from statehouse_cluster.recovery import DivergedError
-from statehouse_cluster.settings import Bounds, ClusterSettings
+from statehouse_cluster.settings import ClusterSettings
 from statehouse_cluster.startup import StartupError
+from statehouse_proto import local_socket
 
 from statehouse_server import cli, config, logs, process
+from statehouse_server.build import git_sha, version
 from statehouse_server.config import NodeConfig
-from statehouse_server.core import limits
 from statehouse_server.core.feature_levels import FEATURE_LEVEL, PEER_LEVEL_MIN
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.node.monitor import Monitor
 from statehouse_server.node.monitoring.http import Authenticator, HttpServer
-from statehouse_server.node.node import Node
+from statehouse_server.node.node import Node, bounds
 from statehouse_server.rpc.server import BindError, RpcServer
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
-
-DISTRIBUTION = "statehouse-server"
-
-
-@cache
-def version() -> str:
-    """The installed version, or "0+checkout" when run from a checkout that is not installed."""
-    try:
-        return metadata.version(DISTRIBUTION)
-    except metadata.PackageNotFoundError:
-        return "0+checkout"
-
-
-@cache
-def git_sha() -> str:
-    """The Git commit of this build, from GIT_SHA, or "unknown"."""
-    return os.environ.get("GIT_SHA", "").strip() or "unknown"
-
 
 EXIT_STARTUP_FAILED = 1
 EXIT_FAULT = 70
@@ -187,6 +168,8 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
         max_stale_read_time_s=settings.max_stale_read_time_s,
         **({} if certificates is None else {"set_revocations": certificates.set_revocations}),
     )
+    if certificates is None and _is_embedded(files):
+        server.serve_locally(files.directory.path.resolve(), version())
     node.start()
     monitor = None
     if http is not None:
@@ -208,6 +191,13 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
         # The journal has every acknowledged commit, but this is not a clean shutdown.
         _fault(error)
     _log.info("Stopped")
+
+
+def _is_embedded(files: NodeFiles) -> bool:
+    """Whether programs have opened this directory by its path, and may go on doing so."""
+    identity = files.directory.load()
+    was_opened = (files.directory.path / local_socket.SUBDIRECTORY).is_dir()
+    return was_opened and identity is not None and is_standalone(identity.bound_members)
 
 
 def banner(config: NodeConfig, bound_address: str, version: str, git_sha: str) -> str:
@@ -337,12 +327,7 @@ def _cluster_settings(
         level=FEATURE_LEVEL,
         peer_level_min=PEER_LEVEL_MIN,
         certificates=certificates,
-        bounds=Bounds(
-            disk_reserve_bytes=files.reserve_bytes,
-            group_commands_max=limits.GROUP_TRANSACTIONS_MAX,
-            group_bytes_max=limits.GROUP_BYTES_MAX,
-            queue_commands_max=limits.QUEUE_TRANSACTIONS_MAX,
-        ),
+        bounds=bounds(files.reserve_bytes),
     )
 
 

@@ -55,6 +55,7 @@ class DirectoryInUseError(IdentityError):
             f"data directory {path} is in use by process {process}; stop that process or choose "
             "another directory"
         )
+        self.process = process
 
 
 class DirectoryPermissionError(IdentityError):

@@ -95,6 +95,7 @@ from statehouse_cluster.interfaces import (
     SnapshotRejectedError,
     StateMachine,
     Ticket,
+    is_standalone,
 )
 from statehouse_cluster.network.wire import WireError
 from statehouse_cluster.raft import configuration, rules
@@ -289,9 +290,12 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._init_requests()
         self._init_library(poller)
         self._dial_members()
-        if self.term() == 0 and self._configuration.names == {name}:
+        if self._configuration.names == {name} and (
+            self.term() == 0 or is_standalone(self._configuration.members)
+        ):
             # A new single-node cluster has no leader to wait for. A restarted one does wait: its
             # data directory may be an old copy that lacks members, who connect in the meantime.
+            # A standalone node never had other members.
             self._SyncObj__raftElectionDeadline = _NEVER
         if offload is not None:
             journal.run_long = partial(self._await_disk, offload)

@@ -14,6 +14,8 @@ from statehouse._session.watchdog import Renew, Watchdog
 from statehouse._transport import forked_process
 from statehouse._transport.aio import AsyncTransport
 from statehouse._transport.blocking import Transport
+from statehouse._transport.local.aio import AsyncLocalTransport
+from statehouse._transport.local.blocking import BlockingLocalTransport
 from statehouse.config import ClientConfig
 from statehouse.errors import InvalidRequestError, StatehouseError
 from statehouse.models.leases import HeldLease
@@ -38,7 +40,15 @@ class BlockingSession(Session):
     """The session of the synchronous client."""
 
     def __init__(self, config: ClientConfig) -> None:
-        self._channels = Transport(config.credentials)
+        self._channels: Transport | BlockingLocalTransport
+        if config.directory is None:
+            self._channels, self._check_process = (
+                Transport(config.credentials),
+                forked_process.check,
+            )
+        else:
+            self._channels = BlockingLocalTransport(config.directory, config)
+            self._check_process = lambda: None
         self._stops: set[threading.Event] = set()
         """The stop signal of each thread started by `repeat`."""
         super().__init__(config, self._channels)
@@ -61,19 +71,19 @@ class BlockingSession(Session):
         *arguments: *Arguments,
     ) -> Result:
         """Run `call(session, *arguments)` and return its result."""
-        forked_process.check()
+        self._check_process()
         return run_inline(call(self, *arguments))
 
     def iterate(
         self, call: Callable[[Session, *Arguments], Batches], *arguments: *Arguments
     ) -> Generator[Any, None, None]:
         """Yield the items of the batches that `call(session, *arguments)` yields."""
-        forked_process.check()
+        self._check_process()
         batches = call(self, *arguments)
         try:
             while True:
                 yield from run_inline(batches.__anext__())
-                forked_process.check()
+                self._check_process()
         except StopAsyncIteration:
             return
         finally:
@@ -128,11 +138,20 @@ class AsyncSession(Session):
 
     def __init__(self, config: ClientConfig) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._channels = AsyncTransport(config.credentials)
+        self._channels: AsyncTransport | AsyncLocalTransport = (
+            AsyncTransport(config.credentials)
+            if config.directory is None
+            else AsyncLocalTransport(config.directory, config)
+        )
         self._repeating: set[asyncio.Task[None]] = set()
         self._config = config
         self._watchdog: Watchdog | None = None
         super().__init__(config, self._channels)
+
+    def after_fork(self) -> None:
+        super().after_fork()
+        # Their event loop and thread belong to the parent.
+        self._repeating, self._watchdog = set(), None
 
     @staticmethod
     def result_of(running: Awaitable[Result]) -> Awaitable[Result]:
@@ -209,7 +228,8 @@ class AsyncSession(Session):
             raise StatehouseError(
                 "no running event loop; use Statehouse() outside asyncio"
             ) from None
-        if loop is self._loop:
+        # The local transport serves any event loop, also in a forked process.
+        if loop is self._loop or isinstance(self._channels, AsyncLocalTransport):
             return
         forked_process.check()
         if self._loop is not None:

@@ -24,10 +24,11 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse._session.endpoints import Endpoints
 from statehouse._session.ids import OpIds
 from statehouse._session.retry import RULES, RetryState, Rule
-from statehouse._transport import status_codes
+from statehouse._transport import after_fork, status_codes
 from statehouse._transport.channel import CallSpec, ChannelPool
 from statehouse._transport.failure import FailedAttempt
 from statehouse._transport.framing import FIELDS
+from statehouse._transport.local.transport import LocalTransport
 from statehouse.config import ClientConfig
 from statehouse.errors import MixedClustersError, OverloadedError, StatehouseError
 
@@ -75,7 +76,7 @@ class Session:
     repeat: Callable[..., object]
     """Schedules a periodic background call. Subclasses use a thread or an asyncio task."""
 
-    def __init__(self, config: ClientConfig, transport: ChannelPool[Any]) -> None:
+    def __init__(self, config: ClientConfig, transport: ChannelPool[Any] | LocalTransport) -> None:
         self._transport = transport
         self.op_ids = OpIds()
         self.timeout_s = config.timeout_s
@@ -88,6 +89,12 @@ class Session:
         self._members_expire_s = self._members_learned_s + MEMBERS_AGE_S_MAX
         # SystemRandom, so that the clients of a forked pool do not back off in lockstep.
         self._random: random.Random = random.SystemRandom()
+        after_fork.register(self)
+
+    def after_fork(self) -> None:
+        """Use new op ids in a forked child, or its commits would be taken for the parent's."""
+        self.op_ids = OpIds()
+        self._lock = threading.Lock()
 
     @property
     def cluster_id(self) -> str:

@@ -6,6 +6,7 @@ renewals are not traced.
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncGenerator, Collection, Iterable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from typing import Any, Final, TypeVar, cast
@@ -171,7 +172,10 @@ def _span(name: str, attributes: Attributes) -> Iterator[Span]:
 def _attempt(span: Span, address: str) -> Iterator[None]:
     """Record which node was called, and a span event if the attempt fails."""
     host, _, port = address.rpartition(":")
-    span.set_attributes({"server.address": host.strip("[]"), "server.port": int(port)})
+    if os.path.isabs(address):
+        span.set_attributes({"server.address": address, "network.transport": "unix"})
+    else:
+        span.set_attributes({"server.address": host.strip("[]"), "server.port": int(port)})
     try:
         yield
     except FailedAttempt as failure:

@@ -17,7 +17,7 @@ from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.drivers import BlockingSession
 from statehouse._wire import requests
 from statehouse._wire.requests import checked_name, checked_number
-from statehouse.errors import NotFoundError
+from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.models.auth import (
     NO_QUOTA,
     Access,
@@ -46,6 +46,11 @@ class Auth:
         self._config = client_config
 
     def _transaction(self, metadata: Mapping[str, Any]) -> BaseTransaction:
+        if self._config.directory is not None:
+            raise InvalidRequestError(
+                "embedded mode has no users or roles, because the directory's owner may do"
+                " everything; serve it with statehoused and connect to its host:port"
+            )
         return BaseTransaction(self._config.namespace, None, requests.metadata(**metadata))
 
     def describe(self) -> Access:

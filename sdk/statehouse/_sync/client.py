@@ -138,7 +138,7 @@ class Statehouse:
 
     def __init__(
         self,
-        url: str | Sequence[str] | None = None,
+        url: str | PathLike[str] | Sequence[str] | None = None,
         namespace: str | None = None,
         timeout: float | timedelta | None = None,
         *,
@@ -149,8 +149,9 @@ class Statehouse:
 
         Args:
             url: A `host:port`, or several in a list or separated by commas. One live node is enough
-                to discover the others. Defaults to STATEHOUSE_URL, then to the URL in the
-                credentials, then to localhost:50051.
+                to discover the others. Or a data directory, for embedded mode: a `Path`, or a
+                string that starts with `./`, `../`, `/` or `~/`. Defaults to STATEHOUSE_URL, then
+                to the URL in the credentials, then to localhost:50051.
             namespace: The default for all calls. Defaults to STATEHOUSE_NAMESPACE, then to
                 "default".
             timeout: The deadline of each call including its retries, in seconds or as a timedelta.
@@ -203,7 +204,10 @@ class Statehouse:
         return status.version, status.git_sha
 
     def close(self) -> None:
-        """Close all connections. Calls in flight in other threads fail."""
+        """Close all connections. Calls in flight in other threads fail.
+
+        The last client of a data directory also waits until its node has exited.
+        """
         self._session.close()
 
     def __enter__(self) -> Self:

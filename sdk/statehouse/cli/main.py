@@ -110,8 +110,9 @@ class LazyGroup(click.Group):
     "url",
     envvar=["STATEHOUSE_URL", "STATEHOUSE_ADDR"],
     show_envvar=True,
-    metavar="HOST:PORT[,...]",
-    help="Cluster endpoints. Defaults to those in the credentials file, then to "
+    metavar="HOST:PORT[,...]|DIR",
+    help="Cluster endpoints, or a data directory such as ./agent-data. Defaults to the endpoints "
+    "in the credentials file, then to "
     f"{config.DEFAULT_URL}.",
 )
 @click.option(

@@ -24,8 +24,8 @@ Result = TypeVar("Result")
 Client = TypeVar("Client")
 Arguments = TypeVarTuple("Arguments")
 
-ClientOrUrl: TypeAlias = Statehouse | AsyncStatehouse | str | Sequence[str] | None
-"""A client, one or more `host:port` URLs, or None for the defaults of `Statehouse()`."""
+ClientOrUrl: TypeAlias = Statehouse | AsyncStatehouse | str | PathLike[str] | Sequence[str] | None
+"""A client, `host:port` URLs, a data directory, or None for the defaults of `Statehouse()`."""
 
 
 class Clients:
@@ -39,7 +39,7 @@ class Clients:
         self, client: ClientOrUrl = None, *, head_file: HeadFile | None = None, **options: Any
     ) -> None:
         self._head_file = head_file
-        self._borrowed = None if isinstance(client, str | Sequence) else client
+        self._borrowed = None if isinstance(client, str | PathLike | Sequence) else client
         if self._borrowed is not None and options:
             raise InvalidRequestError(
                 f"cannot combine an existing client with {', '.join(options)};"

@@ -41,7 +41,8 @@ class NodeFiles:
     """The open files of one node: its locked directory and its state store.
 
     Args:
-        directory: The data directory. None uses a temporary one, which `close` removes.
+        directory: The data directory, possibly locked already. None uses a temporary one, which
+            `close` removes.
         now_us: Returns UTC microseconds, for commit timestamps.
         reserve_bytes: Disk space to keep free. 0 selects the default for this disk.
 
@@ -51,7 +52,7 @@ class NodeFiles:
 
     def __init__(
         self,
-        directory: Path | None,
+        directory: Path | DataDirectory | None,
         name: str,
         *,
         now_us: Callable[[], int],
@@ -63,11 +64,13 @@ class NodeFiles:
             directory = self._temporary.path / "node"
         files = _TimedFiles()
         self.journal_syncs = files.sync_durations
-        self.directory = DataDirectory.open(directory, files)
-        _restrict_permissions(directory)
+        if isinstance(directory, Path):
+            directory = DataDirectory.open(directory, files)
+        self.directory = directory
+        _restrict_permissions(directory.path)
         try:
             self.directory.identify(name)
-            self.reserve_bytes = reserve_bytes or reserve_bytes_of(directory)
+            self.reserve_bytes = reserve_bytes or reserve_bytes_of(directory.path)
             self.store = StateStore(
                 self.directory.state, now_us=now_us, reserve_bytes=self.reserve_bytes
             )

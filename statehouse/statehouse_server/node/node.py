@@ -20,10 +20,10 @@ from statehouse_cluster.interfaces import (
     Outcome,
     Status,
 )
-from statehouse_cluster.settings import ClusterSettings
+from statehouse_cluster.settings import Bounds, ClusterSettings
 
 from statehouse_server import status as lifecycle
-from statehouse_server.core import codec
+from statehouse_server.core import codec, limits
 from statehouse_server.core.errors import LeaderHint, Reason, RequestError
 from statehouse_server.core.model import Committed, Submission
 from statehouse_server.logs import Log
@@ -56,6 +56,17 @@ _consensus_log = Log("consensus")
 
 _NEW_LEADER_WAIT_S = 5.0
 _DRAIN_WAIT_S = 3.0
+
+
+def bounds(disk_reserve_bytes: int, **others: int) -> Bounds:
+    """The consensus limits that fit the state machine's. `others` are more fields of Bounds."""
+    return Bounds(
+        disk_reserve_bytes=disk_reserve_bytes,
+        group_commands_max=limits.GROUP_TRANSACTIONS_MAX,
+        group_bytes_max=limits.GROUP_BYTES_MAX,
+        queue_commands_max=limits.QUEUE_TRANSACTIONS_MAX,
+        **others,
+    )
 
 
 class Node:
@@ -250,6 +261,9 @@ class Node:
     async def _confirm_leadership(self) -> None:
         """Wait until a quorum confirms, after this call began, that this node is the leader."""
         self.require_leading()
+        if self._consensus.status().is_standalone:
+            # No other node can ever lead, and every acknowledged commit has been applied.
+            return
         try:
             await self._barriers.wait()
         except Exception as error:

@@ -50,12 +50,17 @@ class Handlers:
 
     def __init__(
         self,
-        request_budget: RequestBudget,
+        request_budget: RequestBudget | None,
         response_budget: ResponseBudget,
         counts: Counts,
         controller: AccessController | None = None,
     ) -> None:
-        """`controller` authorizes all calls. None disables access control."""
+        """Create the factory.
+
+        Args:
+            request_budget: None if a call starts only once its whole request has arrived.
+            controller: Authorizes all calls. None disables access control.
+        """
         self._request_budget = request_budget
         self._response_budget = response_budget
         self._counts = counts
@@ -88,7 +93,7 @@ class Handlers:
 
         async def handle(payload: bytes, context: Context, caller: Caller) -> bytes:
             client = context.peer()
-            self._request_budget.record_delivery(client, payload)
+            self._record_delivery(client, payload)
             try:
                 request, payload = decoded(method.request, payload), b""
                 self._authorize(caller, method, request)
@@ -120,7 +125,7 @@ class Handlers:
         async def serve(requests: AsyncIterable[bytes], context: Context) -> bytes:
             caller = await self._caller(context, method, prefix)
             # No variable here may hold the request: see above.
-            if not is_large:
+            if not is_large or self._request_budget is None:
                 return await take(await only_request(context), context, caller)
             reading = self._request_budget.large_request(context.peer(), requests)
             return await take(await reading, context, caller)
@@ -159,7 +164,7 @@ class Handlers:
         async def handle(_requests: AsyncIterable[bytes], context: Context) -> None:
             caller = await self._caller(context, method, prefix)
             payload = await only_request(context)
-            self._request_budget.record_delivery(context.peer(), payload)
+            self._record_delivery(context.peer(), payload)
             deadline = asyncio.timeout(context.time_remaining())
             try:
                 request, payload = decoded(method.request, payload), b""
@@ -184,6 +189,10 @@ class Handlers:
 
         counts = self._counts.of_method(method.path)
         return grpc.stream_stream_rpc_method_handler(counted(counts, handle))
+
+    def _record_delivery(self, client: str, payload: bytes) -> None:
+        if self._request_budget is not None:
+            self._request_budget.record_delivery(client, payload)
 
     async def _delay(self, failure: RequestError) -> None:
         """Delay a quota error until the quota has refilled.

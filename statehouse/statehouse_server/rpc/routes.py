@@ -19,7 +19,6 @@ from statehouse_server.rpc.auth.service import AccessService
 from statehouse_server.rpc.handlers import Handlers, Unary
 from statehouse_server.rpc.services.activity import RecentActivity
 from statehouse_server.rpc.services.cluster import ClusterService
-from statehouse_server.rpc.services.exchange import Exchange
 from statehouse_server.rpc.services.history import HistoryService
 from statehouse_server.rpc.services.replay import Replays
 from statehouse_server.rpc.services.state import StateService
@@ -28,7 +27,7 @@ from statehouse_server.rpc.v1.gateway import V1Gateway
 MethodHandlers = dict[str, "grpc.RpcMethodHandler[Any, Any]"]
 
 
-def state_handlers(make: Handlers, state: StateService, exchange: Exchange) -> MethodHandlers:
+def state_handlers(make: Handlers, state: StateService) -> MethodHandlers:
     """Handlers of statehouse.v2.StateService; a commit that times out may still be committed."""
     method, unknown = methods(STATE_SERVICE), Reason.OUTCOME_UNKNOWN
     return {
@@ -37,7 +36,6 @@ def state_handlers(make: Handlers, state: StateService, exchange: Exchange) -> M
         ),
         "Get": make.read(method["Get"], state.get),
         "GetMany": make.read(method["GetMany"], state.get_many),
-        "Exchange": exchange.handler(),
         "ListKeys": make.stream(method["ListKeys"], state.list_keys),
         "Scan": make.stream(method["Scan"], state.scan),
         "ReadMany": make.stream(method["ReadMany"], state.read_many),

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import math
 import os
 import socket
 import time
@@ -13,7 +12,6 @@ from pathlib import Path
 import grpc
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
-from statehouse_platform.process import return_free_memory
 from statehouse_proto.services import (
     ACCESS_SERVICE,
     CLUSTER_SERVICE,
@@ -25,37 +23,26 @@ from statehouse_proto.services import (
 from statehouse_server import process
 from statehouse_server.core import limits
 from statehouse_server.logs import Log
+from statehouse_server.rpc.api import Api, every
 from statehouse_server.rpc.auth.authentication import CERTIFICATES, TOKENS, AccessController
 from statehouse_server.rpc.auth.bootstrap_admin import FILE, BootstrapAdmin
 from statehouse_server.rpc.auth.identity import OwnerOf
-from statehouse_server.rpc.auth.service import AccessService
 from statehouse_server.rpc.backend import Backend
-from statehouse_server.rpc.backpressure import request_budget, response_budget, sockets
+from statehouse_server.rpc.backpressure import request_budget, sockets
 from statehouse_server.rpc.backpressure.calls import Calls
 from statehouse_server.rpc.backpressure.request_budget import RequestBudget
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
-from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.channels import Certificates, Channels, server_credentials
 from statehouse_server.rpc.divergence import DivergenceCheck
 from statehouse_server.rpc.handlers import Handlers
 from statehouse_server.rpc.health import Health
+from statehouse_server.rpc.local.server import LocalServer
 from statehouse_server.rpc.routes import (
-    access_handlers,
-    cluster_handlers,
-    history_handlers,
     service_of,
-    state_handlers,
     v1_handlers,
 )
-from statehouse_server.rpc.services.activity import RecentActivity
-from statehouse_server.rpc.services.cluster import ClusterService
 from statehouse_server.rpc.services.exchange import Exchange
-from statehouse_server.rpc.services.history import HistoryService
 from statehouse_server.rpc.services.point_resolution import NowUs
-from statehouse_server.rpc.services.reads import Reads
-from statehouse_server.rpc.services.replay import Replays
-from statehouse_server.rpc.services.state import StateService
-from statehouse_server.rpc.services.watch import WatchHub
 from statehouse_server.rpc.v1.gateway import SWEEP_INTERVAL_S, V1Gateway
 from statehouse_server.rpc.v1.leader_route import LeaderRoute
 from statehouse_server.supervisor import supervise
@@ -94,10 +81,6 @@ _REVOCATIONS_INTERVAL_S = 0.25
 _FILES_INTERVAL_S = 0.05
 _FILES_SHORT_INTERVAL_S = 0.005
 _FILES_LOG_INTERVAL_S = 10.0
-_MEMORY_INTERVAL_S = 0.1
-_MEMORY_STEP_BYTES = 16 * 1024 * 1024
-_MEMORY_RETRIM_DELAY_S = 3.0
-"""By this time after a growth, most of the memory has been freed again."""
 
 
 class BindError(Exception):
@@ -148,6 +131,7 @@ class RpcServer:
         self._response_budget = ResponseBudget(self._disconnect)
         self._tasks: list[asyncio.Task[None]] = []
         self._controller: AccessController | None = None
+        self._local: LocalServer | None = None
 
     def bind(self, host: str, port: int) -> int:
         """Bind the port, a free one for 0, and return it; calls wait until `start`."""
@@ -169,7 +153,10 @@ class RpcServer:
         )
 
     def _disconnect(self, client: str) -> None:
-        sockets.disconnect(self._port, client)
+        if self._local is not None and client in self._local.connections:
+            self._local.disconnect(client)
+        else:
+            sockets.disconnect(self._port, client)
 
     async def start(
         self,
@@ -194,12 +181,8 @@ class RpcServer:
             max_stale_read_time_s: How long to serve stale reads without a leader. 0: no limit.
             set_revocations: Called periodically with `AccessRules.revoked`.
         """
-        pacer = Pacer(backend.is_committing, self._response_budget)
-        reads = Reads(backend, pacer, now_us)
-        watchers = WatchHub(backend, pacer)
-        replays, controller = Replays(reads, watchers), None
-        state = StateService(reads, replays)
-        route = LeaderRoute(backend, state, self._channels)
+        api = self._api = Api(backend, self._response_budget, version, git_sha, now_us)
+        route, controller = LeaderRoute(backend, api.state, self._channels), None
         if self._credentials is not None:
             options = now_us, route.last_commit_ts, max_stale_read_time_s, self._owner_of
             controller = self._controller = AccessController(backend, self._clients, *options)
@@ -207,7 +190,9 @@ class RpcServer:
             self._start_job(
                 "revocations", partial(_enforce_revocations, controller, set_revocations)
             )
-        self._exchange = Exchange(reads, self._request_budget, self._response_budget, controller)
+        self._exchange = Exchange(
+            api.reads, self._request_budget, self._response_budget, controller
+        )
         gateway = V1Gateway(
             backend,
             route,
@@ -218,17 +203,9 @@ class RpcServer:
         self._health = Health(backend)
         await self._health.refresh()
         make = Handlers(self._request_budget, self._response_budget, backend.counts, controller)
-        cluster = ClusterService(backend, pacer, version, git_sha)
-        history = history_handlers(make, HistoryService(reads), RecentActivity(reads))
-        self._server.add_generic_rpc_handlers(
-            (
-                service_of(STATE_SERVICE, state_handlers(make, state, self._exchange)),
-                service_of(HISTORY_SERVICE, history),
-                service_of(CLUSTER_SERVICE, cluster_handlers(make, cluster)),
-                service_of(ACCESS_SERVICE, access_handlers(make, AccessService(backend), replays)),
-                service_of(V1_SERVICE, v1_handlers(make, gateway)),
-            )
-        )
+        services = {**api.handlers(make), V1_SERVICE: v1_handlers(make, gateway)}
+        services[STATE_SERVICE]["Exchange"] = self._exchange.handler()
+        self._server.add_generic_rpc_handlers([service_of(*item) for item in services.items()])
         health_pb2_grpc.add_HealthServicer_to_server(self._health.servicer, self._server)
         if controller is None:
             # Reflection cannot check who calls it.
@@ -237,15 +214,12 @@ class RpcServer:
             )
         await self._server.start()
         self._start_job("health", self._health.run)
-        self._start_job("watchers", watchers.run)
+        for name, job in api.jobs().items():
+            self._start_job(name, job)
         self._start_job("file descriptors", partial(_guard_file_descriptors, self._port))
-        self._start_job("memory", _trim_memory)
-        self._start_job("sweep", partial(_every, SWEEP_INTERVAL_S, gateway.sweep))
+        self._start_job("sweep", partial(every, SWEEP_INTERVAL_S, gateway.sweep))
         self._start_job(
-            "inbox", partial(_every, request_budget.SWEEP_INTERVAL_S, self._request_budget.sweep)
-        )
-        self._start_job(
-            "outbox", partial(_every, response_budget.SWEEP_INTERVAL_S, self._response_budget.sweep)
+            "inbox", partial(every, request_budget.SWEEP_INTERVAL_S, self._request_budget.sweep)
         )
         if certs_dir is not None and self._clients == TOKENS:
             bootstrap = BootstrapAdmin(backend, certs_dir / FILE, lambda: os.urandom(16))
@@ -253,6 +227,11 @@ class RpcServer:
         if consistency_check_interval_s:
             divergence = DivergenceCheck(backend, self._channels, consistency_check_interval_s)
             self._start_job("divergence", divergence.run)
+
+    def serve_locally(self, directory: Path, version: str) -> None:
+        """Also serve clients that open `directory` by its path. Call it after `start`."""
+        self._local = LocalServer(directory)
+        self._start_job("local socket", partial(self._local.serve, self._api, version))
 
     def _start_job(self, name: str, job: Callable[[], Awaitable[None]]) -> None:
         self._tasks.append(asyncio.create_task(supervise(name, job)))
@@ -269,6 +248,8 @@ class RpcServer:
                 await task
         self._exchange.end()
         await self._server.stop(grace_s)
+        if self._local is not None:
+            self._local.stop()
         await self._channels.close()
 
 
@@ -292,14 +273,6 @@ def _check_free(host: str, port: int) -> None:
             ) from error
 
 
-async def _every(interval_s: float, sweep: Callable[[], None]) -> None:
-    while True:
-        await asyncio.sleep(interval_s)
-        # Listing the file descriptors needs a free one. Try again next time.
-        with contextlib.suppress(OSError):
-            sweep()
-
-
 async def _enforce_revocations(
     controller: AccessController,
     set_revocations: Callable[[Collection[str], Mapping[str, int]], None],
@@ -319,17 +292,3 @@ async def _guard_file_descriptors(port: int) -> None:
             _log.warning("Low on file descriptors; disconnected clients", count=count)
             log_at_s = loop.time() + _FILES_LOG_INTERVAL_S
         await asyncio.sleep(_FILES_SHORT_INTERVAL_S if count else _FILES_INTERVAL_S)
-
-
-async def _trim_memory() -> None:
-    """Return free memory to the OS whenever the process has grown, and again shortly after."""
-    now_s = asyncio.get_running_loop().time
-    baseline_bytes, retrim_at_s = process.memory_bytes(), math.inf
-    while True:
-        await asyncio.sleep(_MEMORY_INTERVAL_S)
-        with contextlib.suppress(OSError):
-            has_grown = process.memory_bytes() > baseline_bytes + _MEMORY_STEP_BYTES
-            if has_grown or now_s() >= retrim_at_s:
-                await asyncio.to_thread(return_free_memory)
-                baseline_bytes = process.memory_bytes()
-                retrim_at_s = now_s() + _MEMORY_RETRIM_DELAY_S if has_grown else math.inf

@@ -1,0 +1,94 @@
+"""Starts the node of a data directory in a separate process."""
+
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Final
+
+from statehouse_platform import IS_POSIX
+from statehouse_proto import frames, local_socket
+
+import statehouse
+from statehouse._extras import require_server
+from statehouse.errors import DataDirectoryError
+
+_MODULE: Final = "statehouse_server.embedded"
+_REPORT_MARGIN: Final = 0.9
+"""The node stops waiting for the lock before the client stops waiting, so that it can say why."""
+
+
+def start_node(directory: Path, python: str | None, timeout_s: float) -> None:
+    """Return once this node, or one that another process started first, accepts connections.
+
+    Raises:
+        DataDirectoryError: The node cannot open the directory.
+        TimeoutError: It is still starting.
+    """
+    try:
+        if not (python and IS_POSIX):
+            require_server()
+    except ImportError as error:
+        raise cannot_open(directory, str(error)) from None
+    command = [python or _interpreter(directory), "-P", "-m", _MODULE, str(directory)]
+    command += [statehouse.__version__, str(timeout_s * _REPORT_MARGIN)]
+    output, node_output = socket.socketpair()
+    with output:
+        with node_output:
+            try:
+                # In its own session, the node is unaffected by Ctrl-C and Ctrl-Z in the terminal.
+                process = subprocess.Popen(
+                    command,
+                    stdin=subprocess.DEVNULL,
+                    stdout=node_output.fileno(),
+                    stderr=node_output.fileno(),
+                    start_new_session=True,
+                )
+            except OSError as error:
+                raise cannot_open(directory, f"cannot run {command[0]}: {error}") from None
+        try:
+            reason = _read_failure(output, time.monotonic() + timeout_s)
+        finally:
+            # The node has forked and detached, so this process has no child to supervise.
+            process.kill()
+            process.wait()
+    if reason:
+        raise cannot_open(directory, reason)
+
+
+def cannot_open(directory: Path, reason: str) -> DataDirectoryError:
+    return DataDirectoryError(f"cannot open {directory}: {reason}")
+
+
+def _interpreter(directory: Path) -> str:
+    if not getattr(sys, "frozen", False):
+        # In uWSGI and other programs that embed Python, sys.executable is that program.
+        for path in (Path(sys.executable or ""), Path(sys.exec_prefix, "bin", "python3")):
+            if path.name.lower().startswith("python") and path.exists():
+                return str(path)
+    raise cannot_open(
+        directory,
+        "this program has no Python interpreter to run the node with; set STATEHOUSE_PYTHON to one"
+        " that has statehouse-server installed",
+    )
+
+
+def _read_failure(output: socket.socket, deadline_s: float) -> str:
+    """Return why the node failed to start, or "" once it is ready."""
+    received = b""
+    while True:
+        output.settimeout(max(deadline_s - time.monotonic(), 0.001))
+        data = output.recv(frames.READ_BYTES)
+        if not data:
+            lines = received.decode(errors="replace").strip().splitlines()
+            if not lines:
+                # It was killed, which says nothing about the directory.
+                raise ConnectionResetError("the node exited while it was starting")
+            return f"its node failed to start: {lines[-1]}"
+        received += data
+        for line in received.split(b"\n")[:-1]:
+            if line == local_socket.READY:
+                return ""
+            if line.startswith(local_socket.FAILED):
+                return line.removeprefix(local_socket.FAILED).decode(errors="replace")

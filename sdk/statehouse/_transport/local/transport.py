@@ -1,0 +1,297 @@
+"""What the blocking and the asyncio transport for a data directory have in common.
+
+The death of the node is handled like a failover: calls in flight fail, their next attempt starts
+another node, and op ids keep commits from being applied twice.
+"""
+
+import os
+import socket
+import threading
+import time
+import weakref
+from collections.abc import AsyncGenerator, Awaitable
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Any, ClassVar, Final, Protocol
+
+from statehouse_proto import frames, local_socket
+from statehouse_proto.services import CLUSTER_SERVICE, Method, methods
+from statehouse_proto.v2 import cluster_pb2 as cluster
+from statehouse_proto.v2 import common_pb2 as common
+
+import statehouse
+from statehouse import errors
+from statehouse._transport import after_fork, status_codes
+from statehouse._transport.channel import CallSpec
+from statehouse._transport.failure import Certainty, FailedAttempt
+from statehouse._transport.local import launcher
+from statehouse.config import ClientConfig
+from statehouse.limits import MESSAGE_BYTES_MAX
+
+_STATUS: Final = CallSpec(methods(CLUSTER_SERVICE)["Status"], False, None)
+
+_STARTS_MAX: Final = 5
+"""A node may exit before the client has connected, for example if another client closes it."""
+
+_NO_SIGPIPE: Final[int] = getattr(socket, "MSG_NOSIGNAL", 0)
+
+
+class Connection:
+    """A socket to the node. It is closed when garbage-collected, and not shared across a fork."""
+
+    def __init__(self, connected: socket.socket) -> None:
+        self.socket = connected
+        self.parser = frames.Parser()
+        self.call_ids = count(1)
+        self._pid = os.getpid()
+        weakref.finalize(self, connected.close).atexit = False
+        after_fork.register(self)
+
+    def send(self, data: bytes | bytearray) -> int:
+        return self.socket.send(data, _NO_SIGPIPE)
+
+    def send_all(self, data: bytes) -> None:
+        self.socket.sendall(data, _NO_SIGPIPE)
+
+    def receive(self) -> list[frames.Frame]:
+        """Read once, and return the completed frames. Raises OSError."""
+        data = self.socket.recv(frames.READ_BYTES)
+        if not data:
+            raise ConnectionResetError("the node closed the connection")
+        return self.parser.feed(data)
+
+    def shut_down(self) -> None:
+        """End the connection from any thread, and wake its reader."""
+        # A finalizer may run in a forked child before `after_fork` does.
+        if os.getpid() == self._pid:
+            with suppress(OSError):
+                self.socket.shutdown(socket.SHUT_RDWR)
+
+    def after_fork(self) -> None:
+        # Keep the descriptor's number in use, because inherited objects still refer to it.
+        if self.socket.fileno() >= 0:
+            with socket.socket(socket.AF_UNIX) as unconnected:
+                os.dup2(unconnected.fileno(), self.socket.fileno(), inheritable=False)
+
+
+class Call(Protocol):
+    """A call in flight."""
+
+    def read(self) -> Awaitable[frames.Frame]:
+        """Return its next MESSAGE or END. Raises OSError, including TimeoutError."""
+
+    def acknowledge(self) -> None: ...
+
+    def finish(self) -> None:
+        """Release the call, and cancel it if it has not ended."""
+
+
+class LocalTransport:
+    """One client's connections to the node of a data directory. Mirrors `ChannelPool`."""
+
+    client: ClassVar[str]
+    """The name of the client's class, for errors."""
+
+    def __init__(self, directory: Path, config: ClientConfig) -> None:
+        self._directory = directory
+        self._address = str(directory)
+        self._config = config
+        self._closed = False
+        self.cluster_id = ""
+        self.is_bound = True
+        self._connections: list[weakref.ref[Connection]] = []
+        # An event loop keeps its connection alive, even if the client is dropped without close().
+        weakref.finalize(self, _shut_down, self._connections).atexit = False
+        self.after_fork()
+        after_fork.register(self)
+
+    def after_fork(self) -> None:
+        """Start without connections."""
+        self._starting = threading.RLock()  # A signal handler may call close().
+        self._has_connected = False
+
+    def start(self, request: bytes, timeout_s: float | None) -> Awaitable[Call]:
+        """Send the body of a CALL frame. The timeout starts once connected."""
+        raise NotImplementedError
+
+    def sleep(self, wait_s: float) -> Awaitable[None]:
+        raise NotImplementedError
+
+    async def call(self, address: str, spec: CallSpec, request: Any, timeout_s: float) -> Any:
+        """Make one attempt of a unary call. Raises FailedAttempt."""
+        call = await self.start(self._encode(address, spec.method, request), timeout_s)
+        message = b""
+        try:
+            while (frame := await call.read())[1] == frames.MESSAGE:
+                message = frame[2]
+        except OSError as error:
+            raise self._failure(error) from None
+        finally:
+            call.finish()
+        self._check_end(frame[2])
+        response = spec.method.response.FromString(message)
+        if isinstance(response, cluster.StatusResponse):
+            # Also when statehoused serves the directory, this client must keep using the socket.
+            response.leader_address = self._address
+            for member in response.members:
+                member.client_address = self._address
+        return response
+
+    async def stream(
+        self, address: str, spec: CallSpec, request: Any, timeout_s: float | None
+    ) -> AsyncGenerator[Any, None]:
+        """Yield the messages of one attempt of a streaming call, which fails after `timeout_s`."""
+        call = await self.start(self._encode(address, spec.method, request), timeout_s)
+        consumed_bytes = 0
+        try:
+            while (frame := await call.read())[1] == frames.MESSAGE:
+                consumed_bytes += frames.window_bytes(frame[2])
+                while consumed_bytes >= frames.ACKNOWLEDGE_BYTES:
+                    consumed_bytes -= frames.ACKNOWLEDGE_BYTES
+                    call.acknowledge()
+                yield spec.method.response.FromString(frame[2])
+        except OSError as error:
+            raise self._failure(error) from None
+        finally:
+            call.finish()
+        self._check_end(frame[2])
+
+    def status(self, address: str, timeout_s: float) -> Awaitable[cluster.StatusResponse]:
+        """Fetch the node's status. Raises FailedAttempt."""
+        return self.call(address, _STATUS, cluster.StatusRequest(), timeout_s)
+
+    def doubt(self, address: str) -> None:
+        """Do nothing: every new connection is checked, and none reconnects by itself."""
+
+    def _encode(self, address: str, method: Method, request: Any) -> bytes:
+        body: bytes = request if isinstance(request, bytes) else request.SerializeToString()
+        if self._closed:
+            raise self._client_closed(Certainty.ATTEMPT)
+        if address != self._address:
+            text = f"this client is for {self._address}; create another one for {address}"
+            raise _not_sent(errors.InvalidRequestError(text))
+        if len(body) > MESSAGE_BYTES_MAX:
+            text = f"the request takes {len(body)} bytes; at most {MESSAGE_BYTES_MAX} are allowed"
+            limit = "message_bytes_max", MESSAGE_BYTES_MAX, len(body)
+            raise _not_sent(errors.TooLargeError(text, *limit))
+        return b"%s\n%s" % (method.path.encode(), body)
+
+    def _check_end(self, body: bytes) -> None:
+        if body:
+            details = common.ErrorDetails.FromString(body[1:])
+            raise status_codes.exchange_failure(details, body[0], self._address)
+
+    def _failure(self, error: OSError) -> FailedAttempt:
+        if self._closed:
+            return self._client_closed(Certainty.NONE)
+        if isinstance(error, TimeoutError):
+            return status_codes.timed_out(self._address)
+        return FailedAttempt(self._node_exited(), True, Certainty.NONE, broken=True)
+
+    def _node_exited(self) -> errors.StatehouseError:
+        log = self._directory / local_socket.LOG_FILE
+        return errors.UnavailableError(f"the node of {self._address} exited; see {log}")
+
+    def _disconnect(self) -> None:
+        self._closed = True
+        _shut_down(self._connections)
+
+    def _client_closed(self, certainty: Certainty) -> FailedAttempt:
+        error = errors.StatehouseError(f"this client is closed; create a new {self.client}()")
+        return FailedAttempt(error, False, certainty)
+
+    # -- These methods block.
+
+    def _connect(self) -> Connection:
+        """Connect, starting the node if necessary. Raises FailedAttempt."""
+        deadline_s = time.monotonic() + self._config.timeout_s
+        try:
+            with self._starting:
+                connected, hello = self._find_or_start_node(deadline_s)
+                return self._adopt(Connection(connected), hello)
+        except errors.DataDirectoryError as error:
+            raise _not_sent(error) from None
+        except TimeoutError:
+            raise _not_sent(
+                errors.DeadlineExceededError(
+                    f"the node of {self._address} did not respond within"
+                    f" {self._config.timeout_s:g} s; it may still be starting, so try again"
+                )
+            ) from None
+
+    def _adopt(self, connection: Connection, hello: frames.Hello) -> Connection:
+        self._connections.append(weakref.ref(connection, self._connections.remove))
+        try:
+            self._check_node(hello)
+            self._has_connected = True
+            if self._closed:
+                raise self._client_closed(Certainty.ATTEMPT)
+        except FailedAttempt:
+            connection.shut_down()
+            raise
+        return connection
+
+    def _find_or_start_node(self, deadline_s: float) -> tuple[socket.socket, frames.Hello]:
+        starts = 0
+        while True:
+            if self._closed:
+                raise self._client_closed(Certainty.ATTEMPT)
+            timeout_s = max(deadline_s - time.monotonic(), 0.001)
+            try:
+                return local_socket.connect(self._directory, timeout_s)
+            except TimeoutError:
+                raise
+            except OSError as error:
+                if starts == _STARTS_MAX:
+                    reason = f"cannot connect to its node: {error}"
+                    raise launcher.cannot_open(self._directory, reason) from None
+            if self.cluster_id and not os.path.exists(self._directory):
+                reason = "it was moved or deleted while this client was open; create a new client"
+                raise launcher.cannot_open(self._directory, reason)
+            starts += 1
+            with suppress(ConnectionResetError):
+                launcher.start_node(self._directory, self._config.node_python, timeout_s)
+
+    def _check_node(self, hello: frames.Hello) -> None:
+        if hello.version != statehouse.__version__:
+            raise _not_sent(
+                launcher.cannot_open(
+                    self._directory,
+                    f"process {hello.pid} has it open with Statehouse {hello.version}, but this"
+                    f" client is {statehouse.__version__}; close the programs that use it, or"
+                    " install the same version for all of them",
+                )
+            )
+        self.cluster_id = self.cluster_id or hello.cluster_id
+        if hello.cluster_id != self.cluster_id:
+            raise _not_sent(
+                errors.HistoryReplacedError(
+                    f"{self._address} was replaced while this client was open; create a new client"
+                    " and reread the state you depend on"
+                )
+            )
+
+    def _leave(self) -> None:
+        """After `_disconnect`: if no other client is left, wait until the node has exited."""
+        with self._starting:
+            if not self._has_connected:
+                return
+            self._has_connected = False
+        with suppress(OSError):
+            connection = Connection(
+                local_socket.connect(self._directory, self._config.timeout_s)[0]
+            )
+            with connection.socket:
+                connection.send_all(frames.encode(0, frames.LEAVE))
+                connection.receive()
+
+
+def _shut_down(connections: list[weakref.ref[Connection]]) -> None:
+    for reference in connections.copy():
+        if (connection := reference()) is not None:
+            connection.shut_down()
+
+
+def _not_sent(error: errors.StatehouseError) -> FailedAttempt:
+    return FailedAttempt(error, False, Certainty.ATTEMPT)

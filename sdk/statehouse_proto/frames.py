@@ -1,0 +1,87 @@
+"""The private protocol between a client and the node of a data directory on the same machine.
+
+It carries the gRPC services' methods and messages over a Unix socket. A frame is a call id, a kind
+and a body. The node sends HELLO first. A call is the client's CALL, then the node's MESSAGE frames
+and one END. Calls are multiplexed, each with its own flow control window, as in HTTP/2.
+
+Both sides must be the same release. Only the frame header and HELLO must stay compatible, so that
+they can find out.
+"""
+
+import json
+import struct
+from typing import Final, NamedTuple
+
+HELLO, CALL, MESSAGE, END, ACKNOWLEDGE, CANCEL, LEAVE = range(1, 8)
+"""The kinds of frames.
+
+CALL: the method's path, a newline, and the request.
+END: empty on success; otherwise the gRPC status code in one byte, and an ErrorDetails.
+ACKNOWLEDGE: the client has consumed another ACKNOWLEDGE_BYTES of the call's messages.
+LEAVE: the node closes the connection. If that was its last, an embedded node first shuts down.
+"""
+
+ACKNOWLEDGE_BYTES: Final = 128 * 1024
+WINDOW_BYTES: Final = 4 * ACKNOWLEDGE_BYTES
+"""The node pauses a call while this many bytes of its messages are unacknowledged."""
+
+READ_BYTES: Final = 64 * 1024
+
+_HEADER: Final = struct.Struct("<QBI")
+_BODY_BYTES_MAX: Final = 4 * 1024 * 1024 + 1024
+
+Frame = tuple[int, int, bytes]
+"""A call id, a kind and a body."""
+
+
+class Hello(NamedTuple):
+    """How a node identifies itself. `directory` is an absolute path."""
+
+    version: str
+    directory: str
+    cluster_id: str
+    pid: int
+
+    def encode(self) -> bytes:
+        return encode(0, HELLO, json.dumps(self._asdict()).encode())
+
+    @classmethod
+    def decode(cls, frame: Frame) -> "Hello":
+        """Raises ConnectionError if the frame is not a HELLO."""
+        try:
+            fields = json.loads(frame[2])
+            return cls(*[fields[name] for name in cls._fields])
+        except (ValueError, KeyError, TypeError):
+            raise ConnectionResetError("the peer is not a Statehouse node") from None
+
+
+def encode(call_id: int, kind: int, body: bytes = b"") -> bytes:
+    return _HEADER.pack(call_id, kind, len(body)) + body
+
+
+def window_bytes(body: bytes) -> int:
+    """Return how much of the window a message uses. Empty messages count too."""
+    return _HEADER.size + len(body)
+
+
+class Parser:
+    """Splits a byte stream into frames."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes) -> list[Frame]:
+        """Return the frames that `data` completes. Raises ConnectionError for invalid data."""
+        buffer, frames, start = self._buffer, [], 0
+        buffer += data
+        while len(buffer) - start >= _HEADER.size:
+            call_id, kind, size_bytes = _HEADER.unpack_from(buffer, start)
+            if size_bytes > _BODY_BYTES_MAX or not HELLO <= kind <= LEAVE:
+                raise ConnectionResetError("received an invalid frame")
+            end = start + _HEADER.size + size_bytes
+            if len(buffer) < end:
+                break
+            frames.append((call_id, kind, bytes(buffer[end - size_bytes : end])))
+            start = end
+        del buffer[:start]
+        return frames

@@ -1,0 +1,1 @@
+"""Embedded mode: the node that a client starts for a data directory."""

@@ -1,0 +1,93 @@
+"""Decides whether a directory may be opened in embedded mode, without changing anything."""
+
+import os
+import shutil
+from pathlib import Path
+from typing import Final
+
+import psutil
+from statehouse_cluster.disk.files import TEMP_SUFFIX, RealFiles
+from statehouse_cluster.disk.identity import (
+    IDENTITY_FILE,
+    LAYOUT,
+    LOCK_FILE,
+    DataDirectory,
+    Identity,
+)
+from statehouse_cluster.interfaces import is_standalone
+from statehouse_proto import local_socket
+
+from statehouse_server.embedded.report import RefusedError
+
+_MIB: Final = 1024 * 1024
+_OPEN_BYTES_MIN: Final = 32 * _MIB
+"""Opening a database flushes its write-ahead log."""
+
+_HARMLESS: Final = {"lost+found", ".DS_Store", ".gitignore", ".gitkeep"}
+_INCOMPLETE: Final = {LOCK_FILE, IDENTITY_FILE + TEMP_SUFFIX, local_socket.SUBDIRECTORY, *LAYOUT}
+"""What a node creates before its identity."""
+
+_NETWORK_FILE_SYSTEMS: Final = {"nfs", "nfs4", "cifs", "smb3", "smbfs", "afpfs", "fuse.sshfs"}
+
+
+def check(path: Path, reserve_bytes: int) -> None:
+    """Raise RefusedError, IdentityError or OSError if the directory cannot be used."""
+    existing = next(parent for parent in (path, *path.parents) if os.path.exists(parent))
+    if not existing.is_dir():
+        raise RefusedError(
+            f"{existing} is a file; Statehouse stores its data in a directory. To convert a SQLite"
+            " database, see `statehouse-import --help`"
+        )
+    if not os.access(existing, os.R_OK | os.W_OK | os.X_OK):
+        raise RefusedError(
+            f"{existing} is read-only or belongs to another user, and even reading needs write"
+            " access; change its permissions, or open a copy"
+        )
+    if (file_system := _file_system(existing)) in _NETWORK_FILE_SYSTEMS:
+        raise RefusedError(
+            f"it is on a network file system ({file_system}), whose locks cannot be trusted; use a"
+            " local disk, or run statehoused to share data between machines"
+        )
+    identity = _identity(path) if existing == path else None
+    if identity is not None:
+        check_standalone(identity)
+    free_bytes = shutil.disk_usage(existing).free
+    needed_bytes = max(_OPEN_BYTES_MIN, reserve_bytes if identity is None else 0)
+    if free_bytes < needed_bytes:
+        raise RefusedError(
+            f"its disk is full: {free_bytes // _MIB} MiB are free, and {needed_bytes // _MIB} MiB"
+            " are needed; free up space"
+        )
+
+
+def check_standalone(identity: Identity) -> None:
+    """Raise RefusedError if the directory's node may have peers."""
+    if identity.cluster_id and not is_standalone(identity.bound_members):
+        raise RefusedError(
+            f"it belongs to {identity.name}, a member of a cluster; start statehoused and connect"
+            " to its host:port"
+        )
+
+
+def _identity(path: Path) -> Identity | None:
+    names = set(os.listdir(path)) - _HARMLESS
+    if IDENTITY_FILE in names:
+        if (path / IDENTITY_FILE).stat().st_uid != os.geteuid():
+            # Even for root, whose new files would lock the owner out.
+            raise RefusedError("it belongs to another user; run this program as that user")
+        return DataDirectory(path, -1, RealFiles()).load()
+    if names and not (LOCK_FILE in names and names <= _INCOMPLETE):
+        raise RefusedError(
+            f"it is not a Statehouse data directory, and contains {min(names)!r}; choose a new or"
+            " empty directory"
+        )
+    return None
+
+
+def _file_system(path: Path) -> str:
+    try:
+        mounts = psutil.disk_partitions(all=True)
+    except OSError:
+        return ""
+    types = {mount.mountpoint: mount.fstype for mount in mounts}
+    return next((types[str(part)] for part in (path, *path.parents) if str(part) in types), "")

@@ -1,0 +1,69 @@
+"""Tells the client that started this node whether it is ready, and later writes to a log file."""
+
+import errno
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NoReturn
+
+from statehouse_proto import local_socket
+
+from statehouse_server import logs
+
+_LOG_BYTES_MAX: Final = 1024 * 1024
+_EXIT_FAULT: Final = 70
+
+_log = logs.Log("embedded")
+
+
+class RefusedError(Exception):
+    """The directory cannot be used in embedded mode. The message says why and what to do."""
+
+
+class Reporter:
+    """At first, standard output and standard error are a socket to the client."""
+
+    def __init__(self) -> None:
+        self._client: int | None = os.dup(1)
+
+    def log_to(self, directory: Path) -> None:
+        """Redirect all further output to the directory's log file. Raises OSError."""
+        path = directory / local_socket.LOG_FILE
+        path.parent.mkdir(0o700, exist_ok=True)
+        if path.exists() and path.stat().st_size > _LOG_BYTES_MAX:
+            path.replace(f"{path}.1")
+        with path.open("ab") as log:
+            os.dup2(log.fileno(), 1)
+            os.dup2(log.fileno(), 2)
+        logs.configure("warning", "text")
+
+    def ready(self) -> None:
+        self._send(local_socket.READY)
+
+    def fail(self, error: BaseException) -> NoReturn:
+        """Exit immediately, so that data that cannot be trusted is never served."""
+        try:
+            if not isinstance(error, RefusedError):
+                _log.error("Fatal error; the node is stopping", cause=error)
+            self._send(local_socket.FAILED + logs.printable(_describe(error)).encode())
+        finally:
+            os._exit(_EXIT_FAULT)
+
+    def _send(self, line: bytes) -> None:
+        client, self._client = self._client, None
+        if client is not None:
+            # The client may have exited.
+            with suppress(OSError), open(client, "wb") as output:
+                output.write(line + b"\n")
+
+
+_WRITE_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS)
+
+
+def _describe(error: BaseException) -> str:
+    text = str(error) or type(error).__name__
+    # RocksDB reports OS errors only as text, and the advice in them is for clusters.
+    for reason in map(os.strerror, _WRITE_ERRORS):
+        if reason in text:
+            return f"cannot write to its disk ({reason}); no data was lost: fix that and try again"
+    return text

@@ -1,0 +1,98 @@
+"""Assembles the services of the v2 API, which gRPC and the local socket both serve."""
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from statehouse_platform.process import return_free_memory
+from statehouse_proto.services import (
+    ACCESS_SERVICE,
+    CLUSTER_SERVICE,
+    HISTORY_SERVICE,
+    STATE_SERVICE,
+)
+
+from statehouse_server import process
+from statehouse_server.rpc import routes
+from statehouse_server.rpc.auth.service import AccessService
+from statehouse_server.rpc.backend import Backend
+from statehouse_server.rpc.backpressure import response_budget
+from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
+from statehouse_server.rpc.backpressure.scheduler import Pacer
+from statehouse_server.rpc.handlers import Handlers
+from statehouse_server.rpc.services.activity import RecentActivity
+from statehouse_server.rpc.services.cluster import ClusterService
+from statehouse_server.rpc.services.history import HistoryService
+from statehouse_server.rpc.services.point_resolution import NowUs
+from statehouse_server.rpc.services.reads import Reads
+from statehouse_server.rpc.services.replay import Replays
+from statehouse_server.rpc.services.state import StateService
+from statehouse_server.rpc.services.watch import WatchHub
+
+_MEMORY_INTERVAL_S = 0.1
+_MEMORY_STEP_BYTES = 16 * 1024 * 1024
+_MEMORY_RETRIM_DELAY_S = 3.0
+"""By this time after a growth, most of the memory has been freed again."""
+
+
+class Api:
+    """The services of one node. `now_us` is the clock for commit timestamps."""
+
+    def __init__(
+        self, backend: Backend, budget: ResponseBudget, version: str, git_sha: str, now_us: NowUs
+    ) -> None:
+        self.backend = backend
+        self.response_budget = budget
+        pacer = Pacer(backend.is_committing, budget)
+        self.reads = Reads(backend, pacer, now_us)
+        self._watchers = WatchHub(backend, pacer)
+        self._replays = Replays(self.reads, self._watchers)
+        self.state = StateService(self.reads, self._replays)
+        self._history = HistoryService(self.reads)
+        self._recent = RecentActivity(self.reads)
+        self._cluster = ClusterService(backend, pacer, version, git_sha)
+
+    def handlers(self, make: Handlers) -> dict[str, routes.MethodHandlers]:
+        """The handlers by service name, except for Exchange, which only gRPC needs."""
+        access = AccessService(self.backend)
+        return {
+            STATE_SERVICE: routes.state_handlers(make, self.state),
+            HISTORY_SERVICE: routes.history_handlers(make, self._history, self._recent),
+            CLUSTER_SERVICE: routes.cluster_handlers(make, self._cluster),
+            ACCESS_SERVICE: routes.access_handlers(make, access, self._replays),
+        }
+
+    def jobs(self) -> dict[str, Callable[[], Awaitable[None]]]:
+        """The background jobs that must run while the services do, by name."""
+        return {
+            "watchers": self._watchers.run,
+            "memory": _trim_memory,
+            "response budget": partial(
+                every, response_budget.SWEEP_INTERVAL_S, self.response_budget.sweep
+            ),
+        }
+
+
+async def every(interval_s: float, sweep: Callable[[], None]) -> None:
+    """Call `sweep` periodically, until cancelled."""
+    while True:
+        await asyncio.sleep(interval_s)
+        # Listing the file descriptors needs a free one. Try again next time.
+        with contextlib.suppress(OSError):
+            sweep()
+
+
+async def _trim_memory() -> None:
+    """Return free memory to the OS whenever the process has grown, and again shortly after."""
+    now_s = asyncio.get_running_loop().time
+    baseline_bytes, retrim_at_s = process.memory_bytes(), math.inf
+    while True:
+        await asyncio.sleep(_MEMORY_INTERVAL_S)
+        with contextlib.suppress(OSError):
+            has_grown = process.memory_bytes() > baseline_bytes + _MEMORY_STEP_BYTES
+            if has_grown or now_s() >= retrim_at_s:
+                await asyncio.to_thread(return_free_memory)
+                baseline_bytes = process.memory_bytes()
+                retrim_at_s = now_s() + _MEMORY_RETRIM_DELAY_S if has_grown else math.inf

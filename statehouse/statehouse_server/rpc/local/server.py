@@ -1,0 +1,106 @@
+"""Accepts local connections for a data directory. Whoever can connect may do everything."""
+
+import asyncio
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from statehouse_proto import frames, local_socket
+from statehouse_proto.services import methods
+
+from statehouse_server.rpc.api import Api
+from statehouse_server.rpc.handlers import Handlers
+from statehouse_server.rpc.local import listener
+from statehouse_server.rpc.local.connection import Connection, Route
+
+_SOCKET_CHECK_S: Final = 1.0
+_STARTUP_POLL_S: Final = 0.01
+
+
+class LocalServer:
+    """The local server of a node.
+
+    Args:
+        directory: The data directory, as an absolute path.
+        on_last_leave: Called when the only client sends LEAVE. None just disconnects it.
+    """
+
+    _listening: asyncio.Server | None = None
+
+    def __init__(
+        self, directory: Path, on_last_leave: Callable[[Connection], None] | None = None
+    ) -> None:
+        self.connections: dict[str, Connection] = {}
+        self.accepted = 0
+        """The number of connections so far."""
+        self._directory = directory
+        self._on_last_leave = on_last_leave or Connection.close
+        self._routes: dict[bytes, Route] = {}
+        self._path = ""
+
+    async def serve(self, api: Api, version: str) -> None:
+        """Call `start` once the node leads, then `keep_socket`."""
+        while api.backend.leader() is None:
+            await asyncio.sleep(_STARTUP_POLL_S)
+        self.stop_listening()
+        await self.start(api, version)
+        await self.keep_socket()
+
+    async def start(self, api: Api, version: str) -> None:
+        """Start serving, once the node knows its cluster id. Raises OSError."""
+        make = Handlers(None, api.response_budget, api.backend.counts)
+        for service, handlers in api.handlers(make).items():
+            for name, handler in handlers.items():
+                method = methods(service)[name]
+                handle: Any = handler.stream_unary or handler.stream_stream
+                self._routes[method.path.encode()] = Route(method, handle)
+        cluster_id = api.backend.status().cluster_id
+        self._hello = frames.Hello(version, str(self._directory), cluster_id, os.getpid())
+        await self._listen()
+
+    async def keep_socket(self) -> None:
+        """Recreate the socket if a cleaner of temporary files removes it. Runs until cancelled."""
+        while True:
+            await asyncio.sleep(_SOCKET_CHECK_S)
+            if not os.path.exists(self._path):
+                self.stop_listening()
+                await self._listen()
+
+    def disconnect(self, client: str) -> None:
+        if (connection := self.connections.get(client)) is not None:
+            connection.close()
+
+    def stop_listening(self) -> None:
+        if self._listening is not None:
+            self._listening.close()
+            self._listening = None
+            listener.remove(self._path)
+
+    def stop(self) -> None:
+        """Stop listening, and close all connections. Calls in flight are cancelled."""
+        if self._path:
+            with suppress(OSError):
+                (self._directory / local_socket.ADDRESS_FILE).unlink()
+        self.stop_listening()
+        for connection in list(self.connections.values()):
+            connection.close()
+
+    async def _listen(self) -> None:
+        bound = listener.bind(self._directory)
+        self._path = bound.getsockname()
+        self._listening = await asyncio.get_running_loop().create_unix_server(
+            self._accept, sock=bound, backlog=1024
+        )
+
+    def _accept(self) -> Connection:
+        self.accepted += 1
+        name = f"local:{self.accepted}"
+        return Connection(name, self._hello, self._routes, self.connections, self._on_leave)
+
+    def _on_leave(self, connection: Connection) -> None:
+        if len(self.connections) == 1:
+            self._on_last_leave(connection)
+        else:
+            connection.close()
