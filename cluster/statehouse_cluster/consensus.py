@@ -1,7 +1,7 @@
-"""The public interface of this package: runs the raft thread and passes requests to it.
+"""The public interface of this package: runs the Raft thread and passes requests to it.
 
 Any thread may propose commands, read, and change the membership. Requests are queued until the raft
-thread takes them, and their outcomes are delivered in batches. An exception on the raft thread is
+thread takes them, and their outcomes are delivered in batches. An exception on the Raft thread is
 fatal to the node, because it could otherwise acknowledge writes in an unknown state. Commands are
 opaque here, and the Raft algorithm itself is in raft/node.py.
 """
@@ -54,10 +54,10 @@ class Consensus:
     Args:
         settings: The node's name, addresses, data directory and limits.
         machine: The state machine that committed commands are applied to.
-        deliver: Receives the outcomes of `propose_all` and `barrier`. Runs on the raft thread and
+        deliver: Receives the outcomes of `propose_all` and `barrier`. Runs on the Raft thread and
             must not block.
-        on_status: Receives each new status. Runs on the raft thread and must not block.
-        on_fatal: Receives the error that stopped the raft thread. The process must stop serving.
+        on_status: Receives each new status. Runs on the Raft thread and must not block.
+        on_fatal: Receives the error that stopped the Raft thread. The process must stop serving.
         report: Receives log messages.
     """
 
@@ -94,7 +94,7 @@ class Consensus:
     # -- Called from any thread
 
     def start(self) -> None:
-        """Start the raft thread and return immediately. `status` shows its progress."""
+        """Start the Raft thread and return immediately. `status` shows its progress."""
         self._thread.start()
 
     def status(self) -> Status:
@@ -124,10 +124,10 @@ class Consensus:
         self._wake()
 
     def call(self, action: Callable[[RaftNode], _T]) -> _T:
-        """Run `action` on the raft thread between two ticks, and return its result.
+        """Run `action` on the Raft thread between two ticks, and return its result.
 
         Raises:
-            TimeoutError: The raft thread is busy. The action stays queued and will still run.
+            TimeoutError: The Raft thread is busy. The action stays queued and will still run.
         """
         reply: Future[_T] = Future()
 
@@ -142,9 +142,9 @@ class Consensus:
         return reply.result(_CALL_TIMEOUT_S)
 
     def erase_log(self, index: int) -> None:
-        """Schedule the removal of log entries up to `index` from disk. `status` shows when it ends.
+        """Schedule the removal of log entries up to `index` from disk. `status` shows completion.
 
-        Call this only once the state machine no longer needs them. Blocks until the raft thread has
+        Call this only once the state machine no longer needs them. Blocks until the Raft thread has
         accepted the request.
         """
         self.call(lambda raft: raft.erase_log(index))
@@ -200,7 +200,7 @@ class Consensus:
             time.sleep(_CONNECT_POLL_S)
 
     def stop(self, *, transfer_leadership: bool, timeout_s: float) -> None:
-        """Stop the raft thread. If requested, a leader first tries to transfer leadership."""
+        """Stop the Raft thread. If requested, a leader first tries to transfer leadership."""
         deadline = time.monotonic() + timeout_s
         if (
             transfer_leadership
@@ -216,7 +216,7 @@ class Consensus:
         if self._thread.is_alive():
             self._thread.join(max(0.0, deadline - time.monotonic()))
 
-    # -- Called on the raft thread
+    # -- Called on the Raft thread
 
     def _run(self) -> None:
         try:

@@ -193,10 +193,10 @@ def main(selected: list[str]) -> None:
                     medians = [statistics.median(side) for side in zip(*results, strict=True)]
                     print(
                         f"{TASKS} threads, {nodes} nodes: {medians[0]:.0f} steps/s; PostgreSQL:"
-                        f" {medians[1]:.0f} with one saver, {medians[2]:.0f} with one for each"
+                        f" {medians[1]:.0f} with one saver, {medians[2]:.0f} with one per thread"
                     )
                     _median("  to one saver", [a / b for a, b, _ in results])
-                    _median("  to one for each", [a / c for a, _, c in results])
+                    _median("  to one per thread", [a / c for a, _, c in results])
             if "growth" in selected:
                 ours_bytes, theirs_bytes = growth(server.address)
                 print(f"{TURNS} turns: {ours_bytes:,} bytes; PostgreSQL: {theirs_bytes:,}")

@@ -26,7 +26,7 @@ _BACKWARD_STEP_US_MAX = 60_000_000
 class Clock:
     """Wall clock in UTC microseconds, for commit timestamps and reads at a point in time.
 
-    It holds still through backward steps of up to a minute, so that such reads are repeatable. A
+    It pauses during backward steps of up to a minute, so that such reads are repeatable. A
     larger step is taken to be the correction of a wrong clock, and is followed.
     """
 

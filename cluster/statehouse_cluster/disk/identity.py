@@ -84,7 +84,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     stale_reason: str = msgspec.field(default="", name="old_copy")
     """If not empty, why this directory was found to be a stale copy. This is permanent."""
     boots: BootHistory = BootHistory()
-    """The starts of this data directory."""
+    """The boot history of this data directory."""
     peers: tuple[LastSeen, ...] = ()
     """What this node last saw of the other members' data directories."""
 

@@ -25,7 +25,7 @@ IDS_MAX: Final = 256
 
 
 class BootHistory(msgspec.Struct, frozen=True, array_like=True):
-    """The starts of one data directory."""
+    """The boot history of one data directory: one boot ID per node start."""
 
     count: int = 0
     ids: tuple[str, ...] = ()

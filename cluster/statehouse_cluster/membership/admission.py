@@ -283,5 +283,5 @@ class Admission:
 
     def _raft(self) -> RaftNode:
         if self.raft is None:
-            raise RuntimeError("a peer connected before the Raft engine was created")
+            raise RuntimeError("a peer connected before the Raft node was created")
         return self.raft

@@ -1,4 +1,4 @@
-"""Bootstraps a new cluster: probes all initial members while answering their probes.
+"""Bootstraps a new cluster: probes all initial members while responding to their probes.
 
 The protocol and its safety argument are in bootstrap_rules.py. This module enforces durability: the
 identity is persisted before the listener is served, a binding before any reply contains it, and the
@@ -115,7 +115,7 @@ class _BootstrapNode:
         self.hello = Hello("probe", me.name, me.uuid, "", me.peer_address, me.client_address)
 
     def advance(self) -> str:
-        """Take every possible step durably. Return what is still awaited, or "" when done."""
+        """Take every possible step durably. Return the reason to wait, or "" when done."""
         while not self.identity.cluster_id:
             decision = decide(self._me, self.identity.bound_members, self.listed, self.replies)
             match decision:
@@ -200,7 +200,7 @@ def _exchange_probes(
     certificates: Certificates | None,
     timeout_s: float | None,
 ) -> None:
-    """Send and answer probes until the node is a member."""
+    """Send and respond to probes until the node is a member."""
     activity = f"bootstrapping a cluster of {', '.join(sorted(node.listed))}"
     poller = Poller()
     links = PeerLinks(node.hello, poller, time.monotonic, Random(), node, report, certificates)
@@ -230,7 +230,7 @@ def _exchange_probes(
 
 
 def _keep_responding(poller: Poller, links: PeerLinks, stop: threading.Event) -> None:
-    """Keep answering briefly, so that the other nodes detect the conflict instead of a timeout."""
+    """Keep responding briefly, so that the other nodes see the conflict instead of a timeout."""
     until = time.monotonic() + ERROR_LINGER_S
     while not stop.is_set() and time.monotonic() < until:
         poller.poll(_POLL_S)
@@ -238,7 +238,7 @@ def _keep_responding(poller: Poller, links: PeerLinks, stop: threading.Event) ->
 
 
 def _process_replies(node: _BootstrapNode, prober: _Prober) -> str:
-    """Process the replies received so far. Return what is still awaited, or "" when done."""
+    """Process the replies received so far. Return the reason to wait, or "" when done."""
     failures: dict[str, str] = {}
     while prober.results:
         name, result = prober.results.popleft()

@@ -1,7 +1,7 @@
 """The bootstrap protocol: how the initial members form exactly one cluster. No I/O.
 
 Every node of a new cluster starts with the same list of names. Each has a UUID, which it persists
-before it answers any probe. Bootstrap has two steps:
+before it responds to any probe. Bootstrap has two steps:
 
 1. *Bind.* Once a node has heard from all listed nodes, it agrees to the initial configuration: the
    sorted names, UUIDs and addresses, whose SHA-256 is the cluster ID. The binding is persisted

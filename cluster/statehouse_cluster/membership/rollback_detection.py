@@ -3,7 +3,7 @@
 A hello with a member's name may come from that member, from a copy of its data directory running
 elsewhere, from an older copy at the right address, or from an impostor. A member is accepted if it
 presents the same boot ID as last time. For a new boot ID, this node probes the member's registered
-address to verify that the process there owns the ID, and rejects hellos until it has the answer.
+address to verify that the process there owns the ID, and rejects hellos until it has the result.
 disk/incarnation.py then decides whether the data directory was rolled back.
 """
 

@@ -216,7 +216,7 @@ def _check_member(hello: Hello, me: HelloReply, known: tuple[Member, ...]) -> He
 
 
 def verify(reply: HelloReply, name: str, uuid: str, cluster_id: str) -> HelloReply:
-    """Check a reply on the dialing side. Return it, or a rejection if the wrong node answered.
+    """Check a reply on the dialing side. Return it, or a rejection if the wrong node replied.
 
     An empty `uuid` matches any.
     """

@@ -90,7 +90,7 @@ class PeerLinks:
     def dial(self, name: str, address: str, uuid: str = "") -> None:
         """Maintain an outgoing link to a peer. Does nothing if the same link already exists.
 
-        If the peer answers with another name, or with another UUID (unless `uuid` is empty), this
+        If the peer replies with another name, or with another UUID (unless `uuid` is empty), this
         node rejects it and calls `on_rejected`.
         """
         link = self._outgoing.get(name)

@@ -64,7 +64,7 @@ class OutgoingCallbacks(Protocol):
         """A connected link has closed and is being redialed."""
 
     def on_rejected(self, name: str, reply: HelloReply) -> None:
-        """The peer rejected this node, or the wrong node answered. The link retries later."""
+        """The peer rejected this node, or the wrong node replied. The link retries later."""
 
 
 class Report(Protocol):

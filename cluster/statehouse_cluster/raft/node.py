@@ -25,7 +25,7 @@ lists them and rejects any other release of the library. See also docs/decisions
 
 A tick
 ------
-Everything runs on the raft thread, which calls `step` in a loop. Each call is one tick:
+Everything runs on the Raft thread, which calls `step` in a loop. Each call is one tick:
 
 1. Sync the log.
 2. Start an election if the timer has expired; on a leader, advance the commit index.
@@ -56,7 +56,7 @@ broken local invariant raises `SafetyViolationError`, which stops the node.
 
 Slow disks
 ----------
-A long disk write runs on another thread while the raft thread keeps sending heartbeats and serving
+A long disk write runs on another thread while the Raft thread keeps sending heartbeats and serving
 reads (`_await_disk`). Incoming messages are held until the next tick, so the log does not change
 during the write.
 
@@ -162,7 +162,7 @@ _Proposal = tuple[bytes, Ticket]
 
 
 class Snapshots(Protocol):
-    """Creates, serves and downloads snapshots, without copying data on the raft thread."""
+    """Creates, serves and downloads snapshots, without copying data on the Raft thread."""
 
     def offer_for(self, name: str, min_index: int) -> Offer | None:
         """Return a snapshot for a follower that needs compacted entries, or None if none is ready.
@@ -232,7 +232,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         bounds: Limits on queues, batches and log size.
         randomness: The source of election timeouts.
         level: The highest feature level that this release supports.
-        offload: Runs long disk writes off the raft thread. If None, they block it.
+        offload: Runs long disk writes off the Raft thread. If None, they block it.
     """
 
     _SyncObj__connectedNodes: set[NamedNode]

@@ -104,7 +104,7 @@ class RaftTransport(Transport):  # type: ignore[misc]  # pysyncobj has no types
 
     def destroy(self) -> None: ...
 
-    # Connection events, called on the raft thread.
+    # Connection events, called on the Raft thread.
 
     def link_up(self, name: str) -> None:
         self._onNodeConnected(NamedNode(name))

@@ -101,7 +101,7 @@ class _Incoming:
     retry_at: float = _NEVER
     is_connected: bool = False
     is_failed: bool = False
-    """The leader was told that the download failed, so the next offer starts a new one."""
+    """The failure was reported to the leader, so the next offer starts a new one."""
     last_line: str = ""
 
 
@@ -317,7 +317,7 @@ class SnapshotTransfer:
         self._connections.serve(connection, partial(self.respond, name, snapshot_id))
 
     def respond(self, name: str, snapshot_id: str, payload: bytes) -> Iterator[bytes]:
-        """Yield the frames that answer a follower's request.
+        """Yield the response frames for a follower's request.
 
         Raises:
             WireError: The request is invalid, or the snapshot was not offered to this follower.

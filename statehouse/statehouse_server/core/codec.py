@@ -75,7 +75,7 @@ class Group(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Head(Struct, frozen=True, array_like=True, gc=False):
-    """The end of history, on which the next group builds."""
+    """The head of the history: the state that the next group is applied to."""
 
     commit_ts: int = 0
     committed_at_us: int = 0

@@ -1,4 +1,4 @@
-"""All limits of the product, each with its unit.
+"""All limits, each with its unit.
 
 docs/limits.md is generated from this file. Exceeding a limit gives an error that names it.
 """
@@ -63,7 +63,7 @@ TRIMMED_OPERATIONS_MAX: Final = 128
 """Operations of past events that one log entry examines for trimming."""
 
 EXPIRATIONS_MAX: Final = 512
-"""Leases and values that one command of the leader expires."""
+"""Leases and values that the leader expires with one command."""
 
 GET_MANY_KEYS_MAX: Final = 1024
 """Keys of one multi-key read."""
@@ -99,8 +99,8 @@ QUEUE_BYTES_MAX: Final = 32 * 1024 * 1024
 """Bytes of transactions in flight on a leader."""
 
 UNSENT_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Bytes of responses that clients have not accepted yet; beyond it, reads wait, and the client
-that leaves the most unread is disconnected."""
+"""Bytes of responses that clients have not read yet; beyond it, reads wait, and the client
+with the largest backlog is disconnected."""
 
 ARRIVING_BYTES_MAX: Final = 64 * 1024 * 1024
 """Bytes of partially received requests; beyond it, the largest sender is disconnected."""

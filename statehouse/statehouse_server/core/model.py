@@ -152,7 +152,7 @@ class Origin(Struct, frozen=True, array_like=True, gc=False):
     cluster_id: str = ""
     """The previous cluster."""
     commit_ts: int = 0
-    """The last commit taken over from it."""
+    """The last commit inherited from it."""
 
 
 class OperationResult(Struct, frozen=True, array_like=True, gc=False):

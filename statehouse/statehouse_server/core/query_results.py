@@ -13,13 +13,13 @@ class AgentRow(Struct, frozen=True, gc=False):
 
 
 class ActiveAgent(Struct, frozen=True, gc=False):
-    """An agent with its last event, or a folder: a name prefix shared by several agents."""
+    """An agent with its last event, or a group: a name prefix shared by several agents."""
 
     agent_id: str
     last: Event
-    """The last event, with only the operations on this agent or folder, and no values."""
+    """The last event, with only the operations on this agent or group, and no values."""
     agents: int = 0
-    """For a folder, the number of agents counted. 0 for an agent; only agents set the rest."""
+    """For a group, the number of agents counted. 0 for an agent; only agents set the rest."""
     is_live: bool = True
     """Whether any of its keys holds a value."""
     events: int = 0
@@ -55,7 +55,7 @@ class LabelRow(Struct, frozen=True, gc=False):
 
 
 class CursorRow(Struct, frozen=True, gc=False):
-    """The position of a named reader; a deleted one has only its version."""
+    """The position of a named consumer; a deleted one has only its version."""
 
     name: str
     through: int
@@ -144,7 +144,7 @@ class ErasureRow(Struct, frozen=True, gc=False):
     key_count: int
     version_count: int
     keys: tuple[str, ...]
-    """The first few."""
+    """A sample of the keys."""
     removed: bool
     reused: bool = False
     """For a fork: its name also had a generation that does not descend from the erased agent."""

@@ -9,7 +9,7 @@ fork     an agent's parent and fork point      [parent, commit_ts]
 erasure  erases values of an agent             [key, prefix, before]
 removal  ends an agent's generation            null
 lease    a lock on a name, or the whole agent  [holder, ttl_us]
-cursor   a named reader's position             [through, agent or "", prefix]
+cursor   a named consumer's position             [through, agent or "", prefix]
 rule     retention for agent and key prefixes  [versions, duration_us]
 
 Cursors and rules belong to a namespace. For users, roles and revocations, see access.py.
@@ -102,7 +102,7 @@ class Lease(Struct, frozen=True, gc=False):
 
 
 class Cursor(Struct, frozen=True, gc=False):
-    """The position and scope of a named reader."""
+    """The position and scope of a named consumer."""
 
     name: str
     through: int

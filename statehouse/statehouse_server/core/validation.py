@@ -161,7 +161,7 @@ def shape_error(
 ) -> str | None:
     """Returns an error message if the engine could not handle the transaction, else None.
 
-    `has_system` says whether the transaction may contain system records.
+    `has_system` indicates whether the transaction may contain system records.
     """
     if len(transaction.client_id) != CLIENT_ID_BYTES:
         return f"the client id has {len(transaction.client_id)} bytes, not {CLIENT_ID_BYTES}"

@@ -23,7 +23,7 @@ class View(StoredRows, Protocol):
     """The stored state before a batch; it does not change while the batch is applied."""
 
     def head(self) -> Head:
-        """Returns the end of history."""
+        """Returns the head of the history."""
 
     def latest(self, key: bytes) -> Latest | None:
         """Returns a decoded row of `LATEST`."""
@@ -32,7 +32,7 @@ class View(StoredRows, Protocol):
 Put = tuple["Table", bytes, bytes]
 Delete = tuple["Table", bytes]
 LeaseChange = tuple[bytes, bytes | None]
-"""The key of a renewed lease and its row; the row is None if the lease ended."""
+"""The key of a renewed lease and its row; the row is None if it was released or expired."""
 
 
 class Effects(NamedTuple):

@@ -24,7 +24,7 @@ _BUSY_GRACE_S = 0.02
 
 
 class BarrierBatch:
-    """Reads that share one barrier. Serves as the ticket of the request to consensus."""
+    """Reads that share one barrier. Serves as the ticket of the barrier request."""
 
     def __init__(self, durations: Histogram) -> None:
         self.readers: list[asyncio.Future[None]] = []
@@ -59,7 +59,7 @@ class Barriers:
         self._next: BarrierBatch | None = None
 
     async def wait(self) -> None:
-        """Return after a barrier requested after this call; raises the error of consensus."""
+        """Return after a barrier requested after this call; raises the barrier's error."""
         if self._next is None:
             self._next = BarrierBatch(self._durations)
             self._loop.call_soon(self._send)

@@ -37,7 +37,7 @@ _TABLE: Final = ".sst"
 _READ_BY_ROCKSDB: Final = (_TABLE, ".log", "CURRENT", "MANIFEST", "OPTIONS")
 
 _active_at_s: dict[Path, float] = {}
-"""When each running copy last made progress, by its directory."""
+"""When each running backup last made progress, by its directory."""
 
 
 async def copy_state(
@@ -100,7 +100,7 @@ def remove_stalled_copies(settings: ClusterSettings, copies: Collection[Path]) -
 def remove_copies_that_use_space(settings: ClusterSettings) -> None:
     """Abort the backups that pin SST files the database has deleted."""
     for directory in list_copies(settings):
-        with suppress(FileNotFoundError):  # It has ended meanwhile.
+        with suppress(FileNotFoundError):  # The backup has finished in the meantime.
             if any(table.stat().st_nlink == 1 for table in directory.glob(f"*{_TABLE}")):
                 remove_copies(settings, [directory])
 

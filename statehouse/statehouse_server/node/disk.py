@@ -109,7 +109,7 @@ def reserve_bytes_of(directory: Path) -> int:
 
 
 class DiskPressure(NamedTuple):
-    """Why this leader must not take writes now."""
+    """Why this leader must currently reject writes."""
 
     names: tuple[str, ...]
     """The voters whose free disk space is below their reserve."""

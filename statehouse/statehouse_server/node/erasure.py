@@ -71,9 +71,9 @@ class ErasureWorker:
         self._unconfirmed: deque[_Unconfirmed] = deque()
         """In commit order, all of the same database."""
         self._truncate_index = -1
-        """The journal is to be truncated through this entry."""
+        """The journal must be truncated up to and including this entry."""
         self._stepped_index = -1
-        """The `_forgotten_index` when the last successful step began."""
+        """The value of `_truncate_index` when the last successful step began."""
         self._warn_at_s = 0.0
 
     async def propose_steps(self) -> None:
@@ -145,9 +145,9 @@ class ErasureWorker:
         _log.info("Purging erased values from disk", commit_ts=commit_ts)
 
     def _erase_log(self, index: int) -> None:
-        """Start to remove the journal through this entry, and the snapshots."""
+        """Start removing the snapshots, and the journal up to and including this entry."""
         while True:
-            # The raft thread may be busy with its disk.
+            # The Raft thread may be busy with its disk.
             with contextlib.suppress(TimeoutError):
                 self._consensus.erase_log(index)
                 break

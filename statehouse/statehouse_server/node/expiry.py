@@ -45,7 +45,7 @@ class LeaseClock:
         """The current heap entry of each key. Other entries are outdated."""
 
     def renew(self, key: bytes, lease: LeaseRow | None, now_s: float) -> None:
-        """Restart a lease's TTL from now, or forget the lease if it is None."""
+        """Restart a lease's TTL from now, or stop tracking the lease if it is None."""
         if lease is None:
             self._held.pop(key, None)
         else:
@@ -205,7 +205,7 @@ class ExpiryWorker:
                 waiter.set_result(None)
 
     def _record_changes(self, changes: Sequence[LeaseChange]) -> None:
-        # Runs on the raft thread.
+        # Runs on the Raft thread.
         if self._task is None:
             return
         now_s = self._loop.time()

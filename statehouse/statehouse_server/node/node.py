@@ -119,7 +119,7 @@ class Node:
     # -- Lifecycle
 
     def start(self) -> None:
-        """Start the raft thread; `status` shows the node's progress."""
+        """Start the Raft thread; `status` shows the node's progress."""
         self._enter(Event.JOIN if self._settings.join else Event.BOOTSTRAP)
         self._consensus.start()
         jobs = (
@@ -154,7 +154,7 @@ class Node:
         self._on_fatal(error)
 
     def _on_status(self, status: Status) -> None:
-        # Runs on the raft thread, perhaps after the loop has closed.
+        # Runs on the Raft thread, perhaps after the loop has closed.
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._handle_status, status)
 
@@ -227,7 +227,7 @@ class Node:
         return self.in_flight.is_busy()
 
     def _deliver(self, outcomes: list[Outcome]) -> None:
-        # Runs on the raft thread: all outcomes of a round cross to the loop together.
+        # Runs on the Raft thread: all outcomes of a round cross to the loop together.
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._complete, outcomes)
 
@@ -340,7 +340,7 @@ class Node:
 
     async def transfer(self, name: str) -> LeaderHint:
         if name == self._settings.name:
-            # The caller may have expected an older leader. Succeed only if this node leads.
+            # The caller may have expected an older leader. Succeed only if this node is the leader.
             return await self._confirm_self_as_leader()
         self.require_leading()
         target = await self._change(lambda: self._consensus.transfer(name or None))

@@ -27,13 +27,13 @@ _JUMP_S: Final = 5.0
 _PAUSE_AFTER_JUMP_S: Final = 3600.0
 """Trimming is irreversible, so give an operator time to fix a clock that jumped ahead."""
 _STEP_INTERVAL_FACTOR: Final = 8
-"""Under write load, steps start this many times the last step's duration apart.
+"""Under write load, the interval between steps is this multiple of the last step's duration.
 
-A step delays commits on both the leader and a follower, so at most a quarter of the time.
+A step delays commits on both the leader and a follower, so commits are delayed at most 25% of the time.
 """
 _DAY_US: Final = 24 * 60 * 60 * 1_000_000
 _LOW_SPACE_INTERVAL_US: Final = 15 * 1_000_000
-"""A full cluster has few new events, but versions age, and agents and labels are removed."""
+"""A cluster with full disks has few new events, but more history becomes trimmable over time."""
 
 
 def is_due(sweep: Sweep, reachable: int, now_us: int, *, is_low_on_space: bool = False) -> bool:

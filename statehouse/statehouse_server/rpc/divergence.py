@@ -18,7 +18,7 @@ from statehouse_server.status import Phase
 _log = Log("divergence")
 
 INCONCLUSIVE_ROUNDS_MAX = 3
-"""The node stops after this many consecutive DOUBTFUL rounds."""
+"""The node stops after this many consecutive inconclusive rounds."""
 
 _TIMEOUT_S = 2.0
 _RETRY_S = 1.0
@@ -161,11 +161,11 @@ class DivergenceCheck:
                 commit_ts = resolved.hash_of or resolved.commit_ts
                 chain_hash = resolved.chain_hash
                 if commit_ts > view.commit_ts:
-                    return None  # Trimmed there.
+                    return None  # Trimmed on the peer.
         except RequestError:
             return None
         if view.hashed_from(commit_ts) != commit_ts:
-            return None  # Trimmed here.
+            return None  # Trimmed on this node.
         return PeerChain(member.name, address, commit_ts, chain_hash, view.chain_hash_at(commit_ts))
 
     async def _resolve(self, address: str, commit_ts: int) -> history_pb2.ResolveResponse:
@@ -178,7 +178,7 @@ class DivergenceCheck:
         return response
 
     def _log_changes(self, peers: list[PeerChain]) -> None:
-        """Logs each peer that differs and did not before."""
+        """Log each peer that has newly diverged."""
         differing = [peer for peer in peers if not peer.agrees]
         for peer in differing:
             if peer.name not in self._differing:

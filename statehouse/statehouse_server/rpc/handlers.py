@@ -40,7 +40,7 @@ _DELAY_S_MAX = 1.0
 _DELAYED_MAX = 1024
 """The maximum number of quota errors that are delayed concurrently."""
 _PAUSE_S_MAX = 4.0
-"""The longest pause of a throttled stream. After a longer one, it would look dead."""
+"""The longest pause of a throttled stream. After a longer one, the client would time out."""
 _CALL_TIME_S_MAX = limits.CALL_TIME_MS_MAX / 1000
 _EXPANDING_BYTES_MIN = 64 * 1024
 
@@ -255,7 +255,7 @@ def failure_of(
 ) -> RequestError:
     """The failure to report for an exception; logs bugs."""
     if isinstance(error, RequestError):
-        # Its traceback holds the caller's frame, which holds it: a cycle that keeps the request.
+        # The traceback forms a reference cycle with the caller's frame, keeping the request alive.
         return error.with_traceback(None)
     if isinstance(error, TimeoutError):
         return _timeout_error(method, late)

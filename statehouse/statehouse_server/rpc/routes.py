@@ -148,7 +148,7 @@ def v1_handlers(make: Handlers, gateway: V1Gateway) -> MethodHandlers:
 
 
 def service_of(name: str, handlers: MethodHandlers) -> grpc.GenericRpcHandler[Any, Any]:
-    """The service of this name; ValueError if a method has no handler."""
+    """Build the named service. Raises ValueError if a method has no handler."""
     missing = methods(name).keys() - handlers.keys()
     if missing:
         raise ValueError(f"{name} has no handler for {sorted(missing)}")

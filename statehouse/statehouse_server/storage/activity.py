@@ -46,7 +46,7 @@ class Activity:
     ) -> Iterator[ActiveAgent | NextPage | None]:
         """Yields the agents whose last commit is before `before`, the latest first.
 
-        Agents with a non-empty `delimiter` after the prefix are grouped into folders.
+        Agents with a non-empty `delimiter` after the prefix are grouped by that part of their name.
         """
         names = AgentNames(self._rows, self._lineage, self._last, namespace, prefix, delimiter)
         events = self._events.scan_all(1, before - 1, newest_first=True)

@@ -1,4 +1,4 @@
-"""Removes overwritten and deleted rows from the table files, piece by piece, and verifies it.
+"""Removes overwritten and deleted rows from the table files, range by range, and verifies it.
 
 RocksDB is an LSM tree: an overwritten value stays in its file until a compaction merges that file
 with the one that holds the newer row. Flushes and compactions keep only the newest row of a key,

@@ -33,7 +33,7 @@ from statehouse_server.storage.table_rows import Row, Rows, YieldPoint, lost, ro
 _NO_GAP = (0, b"")
 
 _WINDOW_MAX = 256
-"""The most events of an agent to read before choosing again between lookups and a scan."""
+"""How many of an agent's events to read before choosing again between lookups and a scan."""
 
 _FEW_COMMITS = 256
 

@@ -48,10 +48,10 @@ _FIELD_OVERHEAD_BYTES = 64
 _TRANSACTIONS_MAX = 1024
 
 _RANGE_KEYS_MAX = 100
-"""The most keys that an explanation lists for one range read."""
+"""The maximum number of keys that an explanation lists for one range read."""
 
 _VALUES_MAX = 16
-"""The most values shown for a commit that is a cause as a whole."""
+"""The maximum number of values shown for a cause that is not limited to specific keys."""
 
 _Names = tuple[str, str, str]
 """namespace, agent, key"""
@@ -59,7 +59,7 @@ _Names = tuple[str, str, str]
 _Setter = tuple[int, int, int, str]
 """A version that may have set a field: version, commit_ts, committed_at_us, agent.
 
-The value is left out because there may be as many versions as fields.
+The value is omitted because there may be as many versions as fields.
 """
 
 

@@ -66,7 +66,7 @@ class FieldOrigins(Generic[Version]):
 
 
 _KEYS_MAX: Final = 16
-"""The most keys tracked for one commit; beyond that, all its writes are considered."""
+"""The limit on keys tracked per commit; beyond that, all its writes are considered."""
 
 
 class Cause(NamedTuple):
@@ -82,7 +82,7 @@ class CauseSearch:
     """Breadth-first search from one commit back through its causes."""
 
     def __init__(self, start: int, key: str, limit: int) -> None:
-        """`limit` is the most commits that `next` returns."""
+        """`limit` is the maximum number of commits that `next` returns."""
         self._remaining = limit
         self._known = {start}
         self._frontier: list[tuple[int, frozenset[str]]] = [(start, frozenset([key]))]

@@ -107,7 +107,7 @@ class StateStore:
         self._database.on_failure(call)
 
     def on_leases(self, call: Callable[[list[LeaseChange]], None]) -> None:
-        """Sets a callback for renewed and ended leases; it runs on the Raft thread."""
+        """Sets a callback for lease renewals and releases; it runs on the Raft thread."""
         self._on_leases = call
 
     def correct_clock(self, clock_lead_us: Callable[[], int]) -> None:
@@ -123,7 +123,7 @@ class StateStore:
 
     @property
     def head(self) -> Head:
-        """The end of the applied history."""
+        """The head of the applied history."""
         return self._state.head
 
     def view(self) -> StateView:

@@ -163,7 +163,7 @@ def check_owner(transaction: Transaction, commits: Commits) -> Rejected | None:
                 Reason.STALE_OWNER.value,
                 f"agent {agent_id!r} is claimed by {holder}, and others may only write keys that "
                 f"begin with {INBOX!r}; nothing was written: claim it once the owner's claim has "
-                "ended",
+                "expired or been released",
             )
     return None
 

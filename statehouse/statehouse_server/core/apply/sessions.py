@@ -16,7 +16,7 @@ If it has expired, then s <= expired, and the retry is rejected. The session row
 only when its newest receipt group expires, and `sessions_floor` then rises above that group's last
 commit_ts. The client's `born_at` was reached before it proposed anything, so it is at most that
 commit_ts and below the floor: the retry is rejected. This holds however attempts are lost,
-duplicated, delayed or reordered. Such a rejection says only that the window has passed; it never
+duplicated, delayed or reordered. Such a rejection means only that the window has passed; it never
 claims that nothing was written.
 
 A new client is never locked out. The floor rises to t + 1 only once a commit after t exists, so a

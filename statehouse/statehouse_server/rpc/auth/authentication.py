@@ -82,7 +82,7 @@ class AccessController:
         self._by_token = clients == TOKENS
         self._access: Access | None = None
         self.known_rules = AccessRules(access.Access())
-        """What `rules` returned last."""
+        """The cached result of `rules`."""
         self._last_commit_ts = last_commit_ts
         self._query_lock = asyncio.Lock()
         self._last_query = -math.inf, 0

@@ -355,7 +355,7 @@ class KnownCaller(Caller):
         with self._controller.backend.applied() as view:
             cursor, owner = view.cursor(namespace, name), view.cursor_owner(namespace, name)
         if not operation.value and not _may_see(cursor, permissions, namespace):
-            # The error must not name the agent that the cursor follows.
+            # The error must not name the agent that the cursor watches.
             raise self._denied(Requirement(access.READ, namespace, "", False))
         requirement = Requirement(access.WRITE, namespace, "", False)
         if owner not in ("", self.user) and not permissions.allow(requirement):
@@ -403,9 +403,9 @@ class KnownCaller(Caller):
 
 
 def _may_see(cursor: CursorRow | None, permissions: Permissions, namespace: str) -> bool:
-    """Whether a user may read what a cursor follows.
+    """Whether a user may read a cursor's scope.
 
-    Any reader may see that a cursor is gone: the retry of a deletion finds it so.
+    Any reader may see that a cursor is deleted, so that a deletion can be retried.
     """
     if cursor is None or not cursor.exists:
         return permissions.may_read_any_of(namespace)

@@ -106,7 +106,7 @@ class Permissions:
         if (namespace, agent_id) in known:
             return True
         if namespace == NAMESPACE:
-            verb = ADMIN  # A reader of everything may still not read users and roles.
+            verb = ADMIN  # Permission to read all namespaces does not include users and roles.
         allowed = Requirement(verb, namespace, agent_id, bool(agent_id)).is_in(self.grants)
         if allowed and len(namespace) + len(agent_id) <= _CACHED_NAME_LENGTH_MAX:
             if len(known) >= _CACHE_SIZE_MAX:

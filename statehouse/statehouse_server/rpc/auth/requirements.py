@@ -20,7 +20,7 @@ from statehouse_server.core.model import Action, Operation, Transaction
 from statehouse_server.rpc.auth.permissions import Requirement
 
 RequirementsOf = Callable[[Any], Iterable[Requirement]]
-"""What a request needs."""
+"""Returns the permissions that a request requires."""
 
 
 def _nothing(_: Any) -> Iterable[Requirement]:
@@ -45,12 +45,12 @@ def reveals_agent(request: Any) -> bool:
 
 
 def _agent_or_all(request: Any) -> Iterable[Requirement]:
-    """Read one agent, or all of the namespace."""
+    """Require read permission on one agent, or on the whole namespace."""
     return (Requirement(READ, request.namespace, request.agent_id, bool(request.agent_id)),)
 
 
 def _agent_prefix(request: Any) -> Iterable[Requirement]:
-    """Read all agents with the prefix."""
+    """Require read permission on all agents with the prefix."""
     return (Requirement(READ, request.namespace, request.prefix, False),)
 
 
@@ -81,7 +81,7 @@ def _replay(request: Any) -> Iterable[Requirement]:
     if not (request.namespace or request.proof_only):
         # The full log includes the changes to users and roles.
         return Requirement(READ), Requirement(ADMIN)
-    # A proof holds the names of all that the transaction wrote, and of what it had read.
+    # A proof contains the names of all keys that the transaction read or wrote.
     if request.with_proof or request.proof_only:
         return (Requirement(READ),)
     return _agent_or_all(request)
@@ -166,7 +166,7 @@ REQUIREMENTS: Final[Mapping[str, RequirementsOf]] = {
     for service, methods in _METHODS.items()
     for name, requirements in methods.items()
 }
-"""By the path of the method."""
+"""The requirements of each method, by its gRPC path."""
 
 
 def requirements_of(transaction: Transaction) -> Iterator[Requirement]:

@@ -20,7 +20,7 @@ from statehouse_server.rpc.wire import system_records
 
 
 class AccessService:
-    """The service for users and roles."""
+    """The AccessService handlers, for users and roles."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend

@@ -46,7 +46,7 @@ class Calls(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # generic on
         handler = self._handlers.get(path)
         if handler is None:
             handler = await continuation(handler_call_details)
-            if handler is not None:  # There is such a method.
+            if handler is not None:  # The method exists.
                 handler = self._handlers[path] = self._counting(handler)
         return handler
 
@@ -90,7 +90,7 @@ class Calls(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # generic on
         if self._count > limits.CALLS_MAX:
             ((largest, count),) = self._per_client.most_common(1)
             _log.warning("Disconnected a client with too many calls", client=largest, calls=count)
-            # Uncount them now, so that no other client is disconnected before they end.
+            # Release their slots now, so that no other client is disconnected before they end.
             self._count -= self._per_client.pop(largest)
             self._disconnect(largest)
 
@@ -103,7 +103,7 @@ class Calls(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # generic on
 
 
 async def only_request(context: Any) -> Any:
-    """The request of a call that has one."""
+    """Read the single request of a unary call."""
     request = await context.read()
     if request is _EOF:
         await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the call has no request")

@@ -1,4 +1,4 @@
-"""Bounds the memory taken by requests that are still arriving.
+"""Bounds the memory used by requests that are still arriving.
 
 gRPC buffers each message in full before delivering it, and has no limit on the total. Large
 requests are therefore read a few at a time, and HTTP/2 flow control holds the others back at their
@@ -25,11 +25,11 @@ _LARGE_REQUEST_SLOTS: Final = 4
 _SLOTS_PER_CLIENT: Final = 3
 """Leaves one slot for others, even if a client opens thousands of calls and sends nothing."""
 _SLOW_S: Final = 1.0
-"""A request that takes longer to arrive no longer keeps the next one waiting."""
+"""A request that takes longer to arrive releases its slot."""
 _CALL_BYTES: Final = 512
-"""What the headers of a call may take."""
+"""The allowance for the headers of a call."""
 _MESSAGE_BYTES: Final = 64
-"""What the frames around a small message may take."""
+"""The allowance for the framing of a small message."""
 _STEP_BYTES: Final = 16 * 1024 * 1024
 """Connections are checked whenever the process has grown by this much."""
 _PING_BYTES_PER_SECOND: Final = 10
@@ -64,7 +64,7 @@ class RequestBudget:
     async def large_request(self, client: str, requests: AsyncIterable[bytes]) -> bytes:
         """Wait for a slot, then read a call's only message. Empty if there is none."""
         client_slots = self._client_slots.setdefault(client, asyncio.Semaphore(_SLOTS_PER_CLIENT))
-        # Unless it is closed, gRPC's generator keeps the message it gave.
+        # Unless it is closed, gRPC's generator keeps the last message it yielded.
         messages: Any = aiter(requests)
         async with aclosing(messages):
             async with client_slots, self._slots:
@@ -85,7 +85,7 @@ class RequestBudget:
         self._taken[client] += len(payload) + len(payload) // 400 + overhead_bytes
 
     def sweep(self) -> None:
-        """Disconnect the clients with the most unread bytes while all together have too many."""
+        """Disconnect the clients with the most unread bytes while the total exceeds the limit."""
         memory_bytes, now_s = process.memory_bytes(), time.monotonic()
         if memory_bytes < self._check_at_bytes and now_s < self._check_at_s:
             return
@@ -104,6 +104,8 @@ class RequestBudget:
                 return
             total_bytes -= size_bytes
             _log.warning(
-                "Disconnected a client that sends too much", client=client, bytes=size_bytes
+                "Disconnected a client that exceeded the receive buffer limit",
+                client=client,
+                bytes=size_bytes,
             )
             self._disconnect(client)

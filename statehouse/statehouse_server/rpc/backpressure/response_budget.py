@@ -1,4 +1,4 @@
-"""Bounds the memory taken by responses that clients have not accepted yet."""
+"""Bounds the memory used by responses that clients have not read yet."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from statehouse_server.logs import Log
 _log = Log("rpc")
 
 _STALLED_S = 0.5
-"""A client that accepts nothing for this long may be disconnected if others need the memory."""
+"""A client that stalls for this long may be disconnected under memory pressure."""
 _POLL_S = 0.05
 """The minimum interval between disconnections while responses are waiting for memory."""
 _GIVE_UP_S = limits.CALL_TIME_MS_MAX / 1000
-"""A client that accepts nothing for this long loses its call in any case."""
+"""The call of a client that stalls for this long is always cancelled."""
 SWEEP_INTERVAL_S = 5.0
 """How often to call `sweep`."""
 
@@ -51,7 +51,7 @@ class ResponseBudget:
         message: bytes,
         deadline: asyncio.Timeout,
     ) -> None:
-        """Send a message; `deadline` is the timeout around the call, which `sweep` may end."""
+        """Send a message; `deadline` is the timeout around the call, which `sweep` may expire."""
         self._writes[deadline] = _Write(context, len(message), time.monotonic())
         self.unsent_bytes += len(message)
         try:
@@ -67,14 +67,14 @@ class ResponseBudget:
             await asyncio.sleep(_POLL_S)
 
     def sweep(self) -> None:
-        """End the calls of clients that accept nothing any more."""
+        """Cancel the calls of clients that have stopped reading."""
         give_up_s = time.monotonic() - _GIVE_UP_S
         for deadline, write in self._writes.items():
             if write.started_s <= give_up_s and not deadline.expired():
                 deadline.reschedule(asyncio.get_running_loop().time())
 
     def _disconnect_largest(self) -> None:
-        """Disconnect the client that leaves the most unread."""
+        """Disconnect the client with the most unread bytes."""
         now_s = time.monotonic()
         if now_s < self._check_again_at_s:
             return
@@ -85,6 +85,6 @@ class ResponseBudget:
                 unread[write.context.peer()] += write.size_bytes
         for client, size_bytes in unread.most_common(1):
             _log.warning(
-                "Disconnected a client that reads nothing", client=client, bytes=size_bytes
+                "Disconnected a client that stopped reading", client=client, bytes=size_bytes
             )
             self._disconnect(client)

@@ -18,7 +18,7 @@ from typing import Final
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 
 TURN_S: Final = 0.002
-"""How long a read works before others get the loop."""
+"""The length of a turn: how long a read runs before it yields to other calls."""
 _SHARE_S: Final = 0.05
 """How long a read runs, over several turns, before it goes to the back of the queue. Shorter
 reads thus finish one after another, rather than all finishing late."""
@@ -27,7 +27,7 @@ THROTTLE_AFTER_S: Final = 0.2
 THROTTLE_FACTOR: Final = 9.0
 THROTTLE_S_MAX: Final = 1.0
 QUIET_S: Final = 0.5
-"""How long a client may wait without a message; it gives up after 5 s."""
+"""The longest interval between messages to a client, which times out after 5 s."""
 _COMMITS_SHARE: Final = 0.5
 _COMMIT_WAIT_S: Final = 0.001
 _COMMIT_CREDIT_S_MAX: Final = 0.01
@@ -73,7 +73,7 @@ class Pacer:
         return next(self._positions)
 
     async def acquire(self, position: int) -> bool:
-        """Wait for a turn up to QUIET_S; returns whether it came. `release` ends it."""
+        """Wait up to QUIET_S for a turn, and return False on timeout. `release` ends the turn."""
         if self._is_locked:
             future = asyncio.get_running_loop().create_future()
             # A read that waits again keeps its position, so the second number breaks ties.
@@ -110,7 +110,7 @@ class Pacer:
         )
 
     def release(self) -> None:
-        """Passes the turn to the read that waits longest."""
+        """Pass the turn to the first read in the queue."""
         while self._waiting:
             _, _, future = heapq.heappop(self._waiting)
             if not future.done():
@@ -129,7 +129,7 @@ class Pacer:
 
 
 class LongRead:
-    """One read's turns: works only between `resume` and `pause`."""
+    """The scheduling state of one read, which may run only between `resume` and `pause`."""
 
     def __init__(self, pacer: Pacer, cpu_used_s: float) -> None:
         self._pacer = pacer
@@ -139,12 +139,12 @@ class LongRead:
         self._share_s = 0.0
         self._throttle_until_s = 0.0
         self.pause_at_s = 0.0
-        """On the clock `pacer.now_s`; pause soon after it."""
+        """The deadline of the current turn, on the clock `pacer.now_s`."""
 
     async def resume(self) -> bool:
         """Wait for the next turn.
 
-        Returns False if it has not come within QUIET_S: send the client a message and call again.
+        Returns False after QUIET_S without one: send the client a keepalive and call again.
         """
         delay_s = self._throttle_until_s - self._pacer.now_s()
         if delay_s > 0:
@@ -158,11 +158,11 @@ class LongRead:
         return True
 
     def has_time(self) -> bool:
-        """Whether the turn may go on."""
+        """Whether the current turn has time left."""
         return self._pacer.now_s() < self.pause_at_s
 
     def pause(self) -> None:
-        """End the turn, if it has one; call it before every await and every yield."""
+        """End the current turn, if any. Call this before every await and every yield."""
         if self._started_s is None:
             return
         cpu_used_s = self._pacer.cpu_time_s() - self._started_s

@@ -34,7 +34,7 @@ def received_bytes(port: int) -> dict[str, int]:
 
 
 def disconnect(port: int, client: str) -> None:
-    """End the connection of a client of `port`, and so all of its calls."""
+    """Close the connection of a client of `port`, which cancels all of its calls."""
     for name, connection in _connections(port, open_descriptors()):
         if name == client:
             _end(connection)
@@ -60,7 +60,7 @@ def disconnect_surplus(port: int) -> int:
 def name_of(host: str, port: int, _flow: int = 0, scope: int = 0) -> str:
     """Convert the result of `getpeername` to a gRPC peer name."""
     if "." in host:
-        # An IPv6 socket shows an IPv4 address behind "::ffff:".
+        # An IPv6 socket prefixes an IPv4 address with "::ffff:".
         return f"ipv4:{host.removeprefix('::ffff:')}:{port}"
     zone = f"%{scope}" if scope else ""
     return f"ipv6:{quote(f'[{host}{zone}]', safe=':')}:{port}"
@@ -71,19 +71,19 @@ def _connections(port: int, files: Iterable[int]) -> Iterator[tuple[str, socket.
     for file in files:
         try:
             connection = socket.socket(fileno=file)
-        except OSError:  # no socket, or not open
+        except OSError:  # Not a socket, or not open.
             continue
         try:
             if connection.family in _INTERNET and connection.getsockname()[1] == port:
                 yield name_of(*connection.getpeername()), connection
-        except OSError:  # the socket that listens
+        except OSError:  # The listening socket.
             continue
         finally:
             connection.detach()
 
 
 def _end(connection: socket.socket) -> None:
-    with suppress(OSError):  # It may have ended by itself.
+    with suppress(OSError):  # It may already be closed.
         connection.shutdown(socket.SHUT_RDWR)
 
 

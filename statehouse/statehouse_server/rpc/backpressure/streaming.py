@@ -13,7 +13,7 @@ Row = TypeVar("Row")
 
 _ROW_OVERHEAD_BYTES = 32
 _LARGE_ROWS_MAX = 4
-"""Messages full after so few rows are encoded in a thread."""
+"""A message that is full with at most this many rows has large rows: encode it in a thread."""
 
 
 async def messages(
@@ -24,9 +24,9 @@ async def messages(
 ) -> AsyncGenerator[bytes, None]:
     """Yield encoded messages, at least one; `build` makes one from a list of rows.
 
-    size: a row's variable bytes. A message ends with the row that reaches CHUNK_BYTES_MAX or
-    CHUNK_ROWS_MAX, so it exceeds them by one row at most. While `rows` yields only None, or the
-    read waits for its turn, a message without rows goes out every half second.
+    `size` returns the size of a row's variable-length fields. A message ends with the row that
+    reaches CHUNK_BYTES_MAX or CHUNK_ROWS_MAX, so it exceeds them by at most one row. While `rows`
+    yields only None, or the read waits for its turn, an empty keepalive is sent every half second.
     """
     read, now_s = pacer.start(), pacer.now_s
     bytes_max, rows_max = limits.CHUNK_BYTES_MAX, limits.CHUNK_ROWS_MAX
@@ -74,7 +74,7 @@ async def _encoded(
 
 
 def limit_rows(rows: Iterable[Row | None], count: int) -> Iterator[Row | None]:
-    """The first `count` rows, and every None among them; 0: all. Reads no further row."""
+    """Yield the first `count` rows (all if 0) and every None between them, without reading on."""
     seen = 0
     for row in rows:
         yield row

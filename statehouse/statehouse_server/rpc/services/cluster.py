@@ -16,7 +16,7 @@ _MEMBER_NAME_CHARACTERS_MAX = 256
 
 
 class ClusterService:
-    """The service for operators; `version` and `git_sha` identify this build."""
+    """The ClusterService handlers; `version` and `git_sha` identify this build."""
 
     def __init__(self, backend: Backend, pacer: Pacer, version: str, git_sha: str) -> None:
         self._backend = backend

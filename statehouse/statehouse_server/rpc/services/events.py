@@ -32,7 +32,7 @@ class EventScope:
     preview_bytes: int | None = None
     """Longer values are truncated. None disables truncation."""
     complete: bool = False
-    """Fails if anything in scope was trimmed, instead of leaving it out."""
+    """Fails if anything in scope was trimmed, instead of skipping it."""
     follows: bool = False
     """The reader has seen all earlier events, so it also gets the end of an earlier generation."""
     caller: Caller | None = None
@@ -74,7 +74,7 @@ class EventScope:
 
 
 class EventReader:
-    """Reads the events of a scope, batch after batch, in turns with other long reads."""
+    """Reads the events of a scope, in batches, taking turns with other long reads."""
 
     def __init__(self, scope: EventScope, pacer: Pacer, *, throttled: bool = False) -> None:
         self._scope = scope

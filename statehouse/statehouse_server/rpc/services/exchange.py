@@ -51,11 +51,11 @@ _METHOD_OF = {
 _EOF = grpc.aio.EOF  # type: ignore[attr-defined]  # stubs lack it
 
 _UNSENT_BYTES_MAX = limits.MESSAGE_BYTES_MAX
-"""Bytes of waiting replies above which reads pause, and the stream is not read."""
+"""With more bytes of queued replies, reads pause and the stream is no longer consumed."""
 
 
 _DECODE_S_MAX = 0.02
-"""How long the calls of one message are decoded before other calls get the event loop."""
+"""How long the calls of one message are decoded before yielding to the event loop."""
 
 _QUOTA_PAUSE_S, _QUOTA_PAUSE_S_MAX = 0.01, 1.0
 """How long reading pauses for each call that exceeds a quota, and the maximum pause."""
@@ -167,13 +167,13 @@ class _Stream:
         """Accept no further calls."""
         self._reading.cancel()
 
-    # -- Calls in
+    # -- Incoming calls
 
     async def _read(self) -> None:
         client = self._context.peer()
         self._request_budget.record_delivery(client, b"")
         try:
-            # Iterating over the requests would keep the last one until the next comes.
+            # Iterating over the requests would keep the last one alive until the next arrives.
             while (payload := await self._next_request()) is not _EOF:
                 self._request_budget.record_delivery(client, payload, is_call=False)
                 started_s = time.monotonic()
@@ -191,10 +191,10 @@ class _Stream:
                 # The next message may never come, and this one may take megabytes.
                 del payload, rest
         except RequestError as failure:
-            # Its traceback would keep the request.
+            # Its traceback would keep the request alive.
             self._failure = failure.with_traceback(None)
         except (grpc.aio.UsageError, grpc.aio.BaseError):
-            # The call has ended; its handler learns of it, too.
+            # The call has ended, which its handler detects as well.
             return
 
     async def _next_request(self) -> Any:
@@ -301,7 +301,7 @@ class _Stream:
             self._counts[read.kind].end("OK", read.started_s)
             self._caller.charge_response(self._send(response))
 
-    # -- Replies out
+    # -- Outgoing replies
 
     def _complete(self, call_id: int, started_s: float, outcome: Committed | Exception) -> None:
         if isinstance(outcome, Exception):
@@ -340,7 +340,7 @@ class _Stream:
 
 
 def _calls_of(payload: bytes) -> Sequence[bytes]:
-    """The calls of a request, encoded: together they may take much more memory."""
+    """Return a request's calls still encoded, because decoding all would use much more memory."""
     calls: Sequence[bytes] = decoded(state_pb2.EncodedExchangeRequest, payload).calls
     if len(calls) > limits.EXCHANGE_CALLS_MAX:
         raise RequestError(

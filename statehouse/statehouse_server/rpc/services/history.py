@@ -51,7 +51,7 @@ _INPUT_BYTES_MAX = 256
 
 
 class HistoryService:
-    """The service for history."""
+    """The HistoryService handlers."""
 
     def __init__(self, reads: Reads) -> None:
         self._reads = reads

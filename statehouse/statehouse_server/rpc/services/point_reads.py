@@ -131,7 +131,7 @@ class _Ttls:
     def of(self, record: Record) -> int:
         """The TTL in microseconds, or 0 for none."""
         if record.commit_ts <= self._removed_at:
-            return 0  # Inherited, perhaps from an earlier generation of this very name.
+            return 0  # Inherited, perhaps from an earlier generation with the same name.
         written = self._by_commit.get(record.commit_ts)
         if written is None:
             written = self._by_commit[record.commit_ts] = self._written_by(record.commit_ts)

@@ -1,4 +1,4 @@
-"""Resolves points in history (a number, a time, a label) to a commit_ts. Pure."""
+"""Resolves points in history (a number, a time, a label) to a commit_ts. No I/O."""
 
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

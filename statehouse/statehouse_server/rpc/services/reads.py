@@ -113,7 +113,7 @@ class Reads:
 
     @asynccontextmanager
     async def view(self, request: Any, *named: common_pb2.Point) -> AsyncGenerator[StateView, None]:
-        """`open`, closed at the end."""
+        """Like `open`, as a context manager that closes the view."""
         view = await self.open(request, *named)
         try:
             yield view
@@ -121,7 +121,7 @@ class Reads:
             view.close()
 
     def try_verify(self, view: StateView, request: Any) -> bool:
-        """Like `verify_read`, but give up and return False unless it finishes in one step."""
+        """Like `verify_read`, but return False unless it finishes in one step."""
         verifiers = _verifiers(view, request, [request]).values()
         return all(next(verify(), _VERIFIED) is _VERIFIED for verify in verifiers)
 

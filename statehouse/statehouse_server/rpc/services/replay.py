@@ -37,7 +37,7 @@ class Replays:
         """Yield encoded ReplayResponses; the last one of a range names its end."""
         scope, stale = _scope_of(request), is_stale(request.consistency)
         if request.with_reads and caller.is_restricted:
-            # Even if the caller may read everything now: that may change while it follows.
+            # Even if the caller may read everything now: that may change during a watch.
             scope = replace(scope, caller=caller)
         if request.follow and scope.agent_id is not None:
             async for message in self._wait_for_agent(request, scope, stale):
@@ -74,7 +74,7 @@ class Replays:
     async def replay_access(
         self, request: access_pb2.ReplayAccessRequest
     ) -> AsyncGenerator[bytes, None]:
-        """Every change of a user or a role, as `replay`."""
+        """Like `replay`, for the audit log of changes to users and roles."""
         async with self._reads.view(request, request.start, request.end) as view:
             start, end = _range(request, view)
             scope = EventScope(access.NAMESPACE, access.AGENT)
@@ -144,7 +144,7 @@ class Replays:
         now_s = self._reads.pacer.now_s
         reader = EventReader(scope, self._reads.pacer)
         sent_at_s, sent_through, remaining = now_s(), -1, limit
-        # The first events come soon; later batches are larger, which costs less for each event.
+        # Start with small batches for low latency, then grow them for throughput.
         batch_size = limits.CHUNK_ROWS_MAX
         while start <= end:
             async for message in reader.batch(

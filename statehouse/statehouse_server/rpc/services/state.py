@@ -26,14 +26,14 @@ from statehouse_server.rpc.wire import commits, state
 from statehouse_server.rpc.wire.previews import truncate_record, truncate_rows
 
 _WAIT_MS_MAX = 30_000
-"""Shorter than any call may last."""
+"""Shorter than the time limit of a call."""
 
 _ACTIONS_NEED_LEVELS = max(feature_levels.ACTION_LEVELS.values()) > feature_levels.LEVEL_MIN
-"""Whether plain transactions may need a later level than every cluster has."""
+"""Whether plain transactions may need more than the minimum feature level."""
 
 
 class StateService:
-    """The service for state; the v1 gateway uses it, too."""
+    """The StateService handlers, which the v1 gateway uses as well."""
 
     def __init__(self, reads: Reads, replays: Replays) -> None:
         self._reads = reads

@@ -31,12 +31,12 @@ _FEEDS_BYTES_MAX: Final = 32 * 1024 * 1024
 _MESSAGES_MAX: Final = 16
 """The size of a feed's message cache. Most watchers are at the same position."""
 _STALLED_S: Final = 1.0
-"""A client that has not accepted its message for this long no longer holds up its feed."""
+"""A client that has not read its message for this long no longer delays its feed."""
 _WAKE_BATCH_SIZE: Final = 32
 """The number of messages sent before yielding to other calls: about 2 ms."""
 _WAKE_BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
 _THROTTLE_FACTOR: Final = 4.0
-"""Half of a message's cost is paid later or in gRPC's threads, and as much again by its client."""
+"""Allows for unmeasured CPU time: half of the send cost is in gRPC, and the client's is equal."""
 _SENT_BYTES_PER_SECOND: Final = 100_000_000
 """The bandwidth limit while commits are in flight."""
 _LAGGING_WATCHERS_MAX: Final = 256
@@ -76,7 +76,7 @@ class WatchHub:
         feed = self._feeds.get(scope)
         if feed is None:
             feed = self._feeds[scope] = _Feed(scope, min(through, applied))
-            # The node may have applied more while the client read the past.
+            # The node may have applied more while the client was catching up.
             self._read_through = min(self._read_through, feed.through)
         watcher = _Watcher(feed, through, stale, self._pacer.now_s())
         feed.watchers.add(watcher)
@@ -206,7 +206,7 @@ class WatchHub:
         return {(operation.namespace, operation.agent_id) for operation in operations}
 
     async def _read_feed(self, feed: _Feed, view: StateView) -> None:
-        """Read new events up to the memory that a feed may take."""
+        """Read new events up to the feed's memory limit."""
         feed.drop_sent(self._pacer.now_s())
         if feed.size_bytes >= _FEED_BYTES_MAX:
             return
@@ -243,7 +243,7 @@ class WatchHub:
         """Schedule watchers, throttled while commits are in flight."""
         while True:
             await self._has_work.wait()
-            # Clients that read nothing are disconnected before they take all memory.
+            # Stalled clients are disconnected before they exhaust memory.
             await self._pacer.wait_for_capacity()
             started_s = self._pacer.cpu_time_s()
             sent_bytes = self._wake_some()
@@ -357,7 +357,7 @@ class _Feed:
             self._messages.clear()
 
     def message_after(self, through: int) -> tuple[bytes, int]:
-        """A ReplayResponse with the next events after `through`, and how far it reaches."""
+        """A ReplayResponse with the next events after `through`, and the commit_ts it covers."""
         message = self._messages.get(through)
         if message is None:
             if len(self._messages) == _MESSAGES_MAX:

@@ -1,4 +1,4 @@
-"""Implements the public protocol statehouse.v1 on top of the native services, on any node.
+"""Implements the public protocol statehouse.v1 on top of the v2 services, on any node.
 
 Open transactions stay in this node's memory (staging.py). Commits and reads go to the leader
 (leader_route.py).
@@ -177,7 +177,7 @@ class V1Gateway:
     async def get_state_at_version(
         self, request: v1.GetStateAtVersionRequest, caller: Caller = UNRESTRICTED
     ) -> v1.GetStateAtVersionResponse:
-        if request.version == 0:  # no such version, but 0 means "latest" to the native service
+        if request.version == 0:  # no such version, but 0 means "latest" to the v2 service
             return v1.GetStateAtVersionResponse()
         return v1.GetStateAtVersionResponse(**await self._get(request, request.version, caller))
 

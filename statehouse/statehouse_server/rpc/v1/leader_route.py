@@ -1,4 +1,4 @@
-"""Routes native calls to the leader: this node or another one.
+"""Routes v2 calls to the leader: this node or another one.
 
 Only idempotent calls are routed: reads, and commits with an op id (an idempotency key). A commit
 without a response is retried under the same op id. If no attempt gets a response in time, the
@@ -31,7 +31,7 @@ _GIVE_UP_S = 10.0
 """How long a call keeps trying."""
 
 _ATTEMPT_S = 2.5
-"""Time-out of one attempt: a suspended process keeps its connections open."""
+"""Timeout of one attempt: a suspended process keeps its connections open."""
 
 _PAUSES_S = (0.02, 0.05, 0.1, 0.2)
 """Pauses between attempts; the last one repeats."""
@@ -51,14 +51,14 @@ _RETRYABLE = frozenset(
 """Failures after which another attempt may succeed."""
 
 _AMBIGUOUS = frozenset({Reason.DEADLINE_EXCEEDED, Reason.OUTCOME_UNKNOWN, Reason.INTERNAL})
-"""Failures after which the other node may still have carried out the call."""
+"""Failures after which the other node may still have executed the call."""
 
 _METHODS = methods(STATE_SERVICE)
 _RESPONSE_BYTES_MAX = limits.MESSAGE_BYTES_MAX - 64 * 1024
 
 
 class LeaderRoute:
-    """The native state service of the current leader."""
+    """The v2 StateService of the current leader."""
 
     def __init__(self, backend: Backend, local: StateService, channels: Channels) -> None:
         self._backend = backend
@@ -145,7 +145,7 @@ class LeaderRoute:
                             yield event
                 return
             except RequestError as failure:
-                # Its traceback would keep the page meanwhile.
+                # Its traceback would keep the page alive.
                 await retries.after(failure.with_traceback(None))
 
     async def _rest_of(
@@ -228,7 +228,7 @@ def check_size(size_bytes: int) -> None:
 
 
 class _Retries:
-    """Pauses between attempts, and gives up after 10 s."""
+    """Retry backoff, with a deadline of 10 s."""
 
     def __init__(self, *, commits: bool = False) -> None:
         self._clock = asyncio.get_running_loop().time
@@ -267,5 +267,5 @@ async def with_retries(attempt: Callable[[], Awaitable[Any]], *, commits: bool =
         try:
             return await attempt()
         except RequestError as failure:
-            # Its traceback would keep the response meanwhile.
+            # Its traceback would keep the response alive.
             await retries.after(failure.with_traceback(None))

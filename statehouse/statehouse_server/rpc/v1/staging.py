@@ -19,7 +19,7 @@ from statehouse_server.core.model import Operation
 
 @dataclass(slots=True)
 class Identity:
-    """A client id of the cluster; `born_at` is a commit_ts from before its first op id."""
+    """A client session's identity; `born_at` is a commit_ts from before its first op id."""
 
     client_id: bytes
     born_at: int
@@ -76,7 +76,7 @@ class Staged:
     operations: list[Operation] = field(default_factory=list)
     bytes_staged: int = 0
     op_id: OpId | None = None
-    """Set once its commit is sent: then it takes no more operations and cannot expire."""
+    """Set once its commit is sent: it then accepts no more operations and cannot expire."""
     outcome_unknown: bool = False
     """Whether an attempt to commit it ended without an outcome."""
 
@@ -191,7 +191,7 @@ class Staging:
         self._remove(staged)
 
     def sweep(self, now_s: float) -> None:
-        """Drop expired transactions; one being committed has a minute more."""
+        """Drop expired transactions; one that is being committed gets an extra minute."""
         expired = [staged for staged in self._open.values() if now_s >= _swept_at_s(staged)]
         for staged in expired:
             self._end(staged, None)

@@ -1,4 +1,4 @@
-"""Converts v1 values (google.protobuf.Struct) to stored JSON and back. Pure.
+"""Converts v1 values (google.protobuf.Struct) to stored JSON and back. No I/O.
 
 A Struct has only doubles. Integral values below 2**53 are stored as integers, others as floats.
 When reading, a value that a Struct cannot represent exactly is rejected, never altered: it must be
@@ -58,7 +58,7 @@ def _number(number: float, path: str) -> int | float:
             f"{path[:200]} is {number}, which is not valid in JSON: store a string or null",
         )
     is_integer = abs(number) < _INTEGER_MAX and number.is_integer()
-    # Minus zero stays a float: an integer would lose its sign.
+    # Negative zero stays a float: an integer would lose its sign.
     if is_integer and not (number == 0 and math.copysign(1, number) < 0):
         return int(number)
     return number

@@ -29,7 +29,7 @@ def transaction_from_wire(
     request: state_pb2.CommitRequest,
 ) -> tuple[Transaction, frozenset[int]]:
     """Return the transaction, and the indexes of its operations that are system records."""
-    # Each access to a field costs every commit 0.1 us, so each happens once. Indexing a repeated
+    # Each field access costs 0.1 us per commit, so read each field once. Indexing a repeated
     # field is cheaper than iterating over it.
     op_id, expected, written = request.op_id, request.preconditions, request.operations
     ranges = request.ranges

@@ -23,7 +23,7 @@ from statehouse_server.rpc.wire import state
 
 _NO_METADATA = Metadata()
 _TOMBSTONE = Kind.TOMBSTONE.value
-# A tag holds a field's number and type: 0 is a varint, 2 is bytes after their length.
+# A tag holds a field's number and type: 0 is a varint, 2 is length-delimited.
 _HASH_TAGS = b"\x32" + varint(HASH_BYTES)
 _VALUE_TAGS = {Kind.JSON.value: b"\x0a", Kind.BYTES.value: b"\x12"}
 
@@ -64,7 +64,7 @@ def event_field(event: Event) -> bytes:
 
 
 def _sized(tag: bytes, field: bytes) -> bytes:
-    """A field of bytes, after their length."""
+    """Encode a length-delimited field."""
     return b"%b%b%b" % (tag, varint(len(field)), field)
 
 

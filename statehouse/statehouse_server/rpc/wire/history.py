@@ -1,6 +1,6 @@
-"""Converts rows of history into statehouse.v2 messages. Pure.
+"""Converts rows of history into statehouse.v2 messages. No I/O.
 
-The `*_bytes` functions give a row's approximate size, by which streams are cut into messages.
+The `*_bytes` functions estimate a row's size, which is used to split streams into messages.
 """
 
 from msgspec.structs import asdict

@@ -14,7 +14,7 @@ from statehouse_server.core import limits
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 
 _SMALL_BYTES = 2 * limits.REQUEST_FIELDS_MAX
-"""A field takes two bytes at least."""
+"""An encoded field takes at least two bytes."""
 _VARINT_BYTES_MAX = 10
 _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
 _STRUCT = "google.protobuf.Struct"

@@ -1,4 +1,4 @@
-"""Converts between statehouse.v2 messages and the types of core. Pure.
+"""Converts between statehouse.v2 messages and the core's types. No I/O.
 
 It checks shapes only; `core/validation.py` checks sizes, names and numbers.
 """

@@ -12,7 +12,7 @@ from statehouse_server.rpc.wire import system_records
 DETAILS_KEY = "statehouse-error-bin"
 
 # gRPC clients may drop a call whose headers exceed 8 KiB. There, text takes up to three times its
-# size and details a third more. Conflicts beyond the limit are left out, except the first.
+# size and details a third more. Conflicts beyond the limit are omitted, except the first.
 _DETAILS_BYTES_MAX = 3584
 _TEXT_BYTES_MAX = 512
 _RETRY_AFTER_MS_MAX = 2**32 - 1
@@ -59,7 +59,7 @@ CODES: Mapping[Reason, grpc.StatusCode] = {
 
 
 def text_of(failure: RequestError) -> str:
-    """The message, cut to fit into a header."""
+    """The message, truncated to fit into a header."""
     # A quoted name may contain a lone surrogate, which cannot be encoded.
     text = failure.message.encode("utf-8", "replace")
     if len(text) > _TEXT_BYTES_MAX:
@@ -135,7 +135,7 @@ def _conflict_to_wire(conflict: Conflict) -> common_pb2.Conflict:
 def failure_from_wire(
     code: grpc.StatusCode, text: str, details: bytes | None
 ) -> RequestError | None:
-    """The failure another node sent; None if the details are missing or not ours."""
+    """The failure another node sent; None if the details are missing or malformed."""
     if details is None:
         return None
     try:

@@ -1,8 +1,8 @@
 """Point-in-time recovery: rolls back the last commits of an offline database.
 
 The events list what each commit wrote. All receipts are dropped, because some refer to commits that
-no longer exist; earlier clients are told that their receipts have expired. Erased values cannot be
-recovered, so an erasure is never rolled back.
+no longer exist; retries by earlier clients fail because their receipts have expired. Erased values
+cannot be recovered, so an erasure is never rolled back.
 
 Retention kept running after the target point, and kept only what later commits needed. A point is
 accepted only if every trimmed version was already superseded then, and no fork still read one.

@@ -99,7 +99,7 @@ class ReadVerifier:
             self._remember((generations, key) for key in keys)
             return
         if not (yield from self._are_listed(agent, segments)):
-            # Erasure, trimming, a concurrent write or tampering: only a full check can tell.
+            # Erasure, trimming, a concurrent write or tampering: only a full check can decide.
             checks = Verification(self._events, self._rows)
             for row in checks.agent(self._lineage, agent, self._last, self._head):
                 if row is not None and row.fault:

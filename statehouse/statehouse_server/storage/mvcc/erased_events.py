@@ -2,7 +2,7 @@
 
 A fork's events include its ancestors', so they need the fork's masks (core/erasures.py). A reader
 that received a value must also receive its erasure, even if an ancestor committed that after the
-fork point. Erasures that cannot affect the reader are left out: they would disclose the names of
+fork point. Erasures that cannot affect the reader are omitted: they would disclose the names of
 keys that it may not read.
 """
 
@@ -48,7 +48,7 @@ def with_erasures(
     later: dict[int, int],
     prefix: str,
 ) -> Iterator[Event | None]:
-    """Masks inherited values, and leaves out the erasures that do not affect the reader.
+    """Masks inherited values, and omits the erasures that do not affect the reader.
 
     `later` is the result of `later_erasures`; `prefix` is the reader's key prefix.
     """

@@ -33,7 +33,7 @@ from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment, next
 from statehouse_server.storage.table_rows import Rows, YieldPoint
 
 RELATED_MAX: Final = 10_000
-"""The most related agents that one preview examines."""
+"""The maximum number of related agents that one preview examines."""
 _KEYS_SHOWN: Final = 100
 _COPY_KEYS_SHOWN: Final = 5
 _WITHOUT_VALUE: Final = (Kind.TOMBSTONE.value, codec.TRIMMED)

@@ -45,7 +45,7 @@ def followed(segments: list[LineageSegment], first: int) -> list[LineageSegment]
     """Returns the segments for a watcher that has seen all events before `first`.
 
     A watcher still in an earlier generation sees that generation end. The fork record then
-    describes how the new generation starts, and the parent's history is left out.
+    describes how the new generation starts, and the parent's history is omitted.
     """
     return segments if segments[0].since < first else [segments[0]._replace(since=0)]
 

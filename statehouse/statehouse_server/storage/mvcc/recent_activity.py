@@ -1,6 +1,6 @@
 """Finds the most recently active agents or runs without reading the whole history.
 
-The latest events name most of them. The rest are looked up by name, since each agent and run has an
+Most of them appear in the latest events. The rest are looked up by name, since each agent and run has an
 index of its events. Both steps are bounded, so a result may end early with a `NextPage`.
 
 Long scans yield None periodically, so that other calls can run.
@@ -30,10 +30,10 @@ from statehouse_server.storage.table_rows import Rows, YieldPoint
 EVENTS_MAX: Final = 5_000
 NAMES_MAX: Final = 20_000
 GROUP_AGENTS_MAX: Final = 1_000
-"""The most agents examined per folder. A larger folder may appear on two pages."""
+"""The limit on agents examined per group. A larger group may appear on two pages."""
 
 RUN_EVENTS_MAX: Final = 1_000
-"""The most events examined per run."""
+"""The limit on events examined per run."""
 
 _AGENTS_PER_YIELD: Final = 64
 
@@ -41,7 +41,7 @@ _LAST = b"\xff" * 8
 
 
 class ActiveName(NamedTuple):
-    """An agent, a folder of agents or a run, and its last commit_ts."""
+    """An agent, a group of agents or a run, and its last commit_ts."""
 
     name: str
     commit_ts: int
@@ -51,7 +51,7 @@ class Names(Protocol):
     """The names of one kind in a namespace."""
 
     def of_event(self, body: EventBody) -> Iterator[str]:
-        """Yields the names that an event concerns."""
+        """Yields the names that appear in an event."""
 
     def remaining(self, seen: set[str]) -> Iterator[ActiveName | None]:
         """Yields all other names, in any order, perhaps more than once."""
@@ -116,7 +116,7 @@ def _older(
 
 
 class AgentNames:
-    """Agents with a prefix; those with `delimiter` after it are grouped into folders."""
+    """Agents with a prefix; those with `delimiter` after it are grouped like directories."""
 
     def __init__(
         self, rows: Rows, lineage: Lineage, last: int, namespace: str, prefix: str, delimiter: str
@@ -172,7 +172,7 @@ class AgentNames:
         return bool(self._delimiter) and longer and name.endswith(self._delimiter)
 
     def count(self, name: str) -> Generator[None, None, int]:
-        """Returns the number of agents in a folder."""
+        """Returns the number of agents in a group."""
         count = 0
         for index, agent in enumerate(self._agents(name), 1):
             count += self._lineage.generation_at(agent, self._last) is not None
@@ -181,7 +181,7 @@ class AgentNames:
         return count
 
     def _agents(self, group: str) -> Iterator[bytes]:
-        """Yields the keys of the first agents of a folder, including removed ones."""
+        """Yields the keys of the first agents of a group, including removed ones."""
         walk = PrefixScan(group).walk(self._rows, Table.AGENTS, self._scope)
         return (key for key, _ in islice(walk, GROUP_AGENTS_MAX))
 

@@ -33,7 +33,7 @@ class TombstoneSkipper:
         *,
         trims: bool,
     ) -> None:
-        """`trims` says whether any history was trimmed."""
+        """`trims` indicates whether any history was trimmed."""
         self._rows = rows
         self._gaps = gaps
         self._agent = segment.agent
@@ -123,7 +123,7 @@ class TombstoneSkipper:
                 operation.key in (system_records.REMOVED, system_records.ERASED)
                 for operation in operations
             ):
-                # They delete keys that their events do not name.
+                # These operations delete keys that their events do not name.
                 self._events = _EVENTS_SINCE_MAX + 1
                 return
             self._deleted.update(

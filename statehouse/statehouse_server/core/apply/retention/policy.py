@@ -149,7 +149,7 @@ class RetentionPolicy:
                 agents = [b""]
                 if cursor.agent_id:
                     agent = agent_key(namespace, cursor.agent_id)
-                    # A reader of a fork reads its ancestors first.
+                    # A cursor on a fork reads its ancestors' events first.
                     agents = [agent, *[a.agent for a in self._commits.agents.ancestry(agent)]]
                 for agent in agents:
                     positions[agent] = min(cursor.through, positions.get(agent, cursor.through))
