@@ -107,7 +107,7 @@ def _replay(directory: Path, arguments: argparse.Namespace) -> tuple[Measurement
         return interference.measure(cluster, callers=callers, seconds=5.0, rounds=3)
 
     return _under_load(
-        cluster, arguments.callers or (16, 64), measure, partial(bounds.slowed, "a replay")
+        cluster, arguments.callers or (16, 64), measure, partial(bounds.check_slowdown, "a replay")
     )
 
 
@@ -132,7 +132,7 @@ def _trim(directory: Path, arguments: argparse.Namespace) -> tuple[Measurements,
         return trimming.measure(cluster, callers=callers, seconds=5.0, rounds=3)
 
     return _under_load(
-        cluster, arguments.callers or (64,), measure, partial(bounds.slowed, "trimming")
+        cluster, arguments.callers or (64,), measure, partial(bounds.check_slowdown, "trimming")
     )
 
 

@@ -92,9 +92,9 @@ def reconcile(
     """Ensure that the journal contains the last applied entry, or raise DivergedError."""
     first, last = journal.first_index, journal.last_index
     contains = first <= applied.index <= last and journal.term_at(applied.index) == applied.term
-    installing = marker.read()
+    pending_install = marker.read()
     if not contains:
-        if installing != applied:
+        if pending_install != applied:
             raise DivergedError(
                 f"the state has applied entry {applied.index} of term {applied.term}, but the "
                 f"journal (entries {first} to {last}) does not contain it: one of the two is "
@@ -102,7 +102,7 @@ def reconcile(
             )
         report(f"completing the installation of the snapshot at entry {applied.index}")
         journal.reset(*applied)
-    if installing is not None:
+    if pending_install is not None:
         marker.remove()
 
 

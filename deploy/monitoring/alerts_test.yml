@@ -41,7 +41,7 @@ tests:
       - {series: 'statehouse_voters_connected{job="two",instance="n1"}', values: '2x60'}
     alert_rule_test:
       - {eval_time: 14m, alertname: StatehouseQuorumAtRisk, exp_alerts: []}
-  - name: no majority confirms a node's history
+  - name: no quorum confirms a node's history
     interval: 15s
     input_series:
       - {series: 'statehouse_history_confirmed_age_seconds{job="a",instance="n1"}', values: '5x20 5+15x80'}
@@ -65,7 +65,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: a}
             exp_annotations: {summary: "a has no leader and cannot accept writes. Restart nodes until it has a quorum."}
-  - name: a disk is full, all nodes are gone, commits are refused
+  - name: a disk is full, all nodes are down, commits are rejected
     interval: 15s
     input_series:
       - {series: 'statehouse_disk_free_bytes{job="a",instance="n1"}', values: '2e9x10 1e8x30'}

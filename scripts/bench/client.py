@@ -108,7 +108,7 @@ class Bench:
             await run_in_tasks(
                 [self._call(workload, seed) for seed in range(workload.callers)], window
             )
-        return sample_of(workload, window.latencies_s, window.duration_s, usage.spent())
+        return sample_of(workload, window.latencies_s, window.duration_s, usage.cpu_usage())
 
     def _call(self, workload: Workload, seed: int) -> Call:
         choose = random.Random(seed).choice
@@ -137,7 +137,7 @@ class Bench:
             raise RuntimeError(
                 f"the replay of {events} events returned {read_bytes} bytes of values"
             )
-        return sample_of(workload, [], duration_s, usage.spent(), count=events)
+        return sample_of(workload, [], duration_s, usage.cpu_usage(), count=events)
 
 
 def _blocking_commit(client: BlockingClient, workload: Workload, seed: int) -> Any:

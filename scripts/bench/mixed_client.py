@@ -159,18 +159,18 @@ async def _watch(address: str, load: Load, window: Window) -> None:
     async with grpc.aio.insecure_channel(status.leader_address) as channel:
         open_stream = channel.unary_stream(_REPLAY)
         streams = [open_stream(request.SerializeToString()) for _ in range(load.callers)]
-        reading = asyncio.gather(*map(read, streams))
-        connecting = asyncio.ensure_future(all_connected.wait())
-        await asyncio.wait((reading, connecting), return_when=asyncio.FIRST_COMPLETED)
-        if not reading.done():
+        read_tasks = asyncio.gather(*map(read, streams))
+        connect_task = asyncio.ensure_future(all_connected.wait())
+        await asyncio.wait((read_tasks, connect_task), return_when=asyncio.FIRST_COMPLETED)
+        if not read_tasks.done():
             await _start()
         for wait_s in window.run():
-            await asyncio.wait((reading,), timeout=wait_s)
-            if reading.done():
-                reading.result()
-        reading.cancel()
+            await asyncio.wait((read_tasks,), timeout=wait_s)
+            if read_tasks.done():
+                read_tasks.result()
+        read_tasks.cancel()
         with suppress(asyncio.CancelledError):
-            await reading
+            await read_tasks
 
 
 async def _start() -> None:

@@ -13,7 +13,7 @@ from scripts.bench.tables import NAMES
 from scripts.bench.targets import OURS
 from scripts.bench.workloads import CALLERS, COMMIT, GET, Workload
 
-COLOURS = {
+COLORS = {
     "statehouse": "#1f6f8b",
     "etcd": "#e07a3f",
     "postgresql": "#8a8fb5",
@@ -42,7 +42,7 @@ BARS_WIDTH = 0.8
 def draw(results: Results, directory: Path) -> list[Path]:
     """Draw every plot for which there are results; return the files."""
     directory.mkdir(parents=True, exist_ok=True)
-    drawn = []
+    paths = []
     pyplot.switch_backend("svg")
     with pyplot.rc_context(STYLE):
         for name, plot in PLOTS.items():
@@ -51,9 +51,9 @@ def draw(results: Results, directory: Path) -> list[Path]:
                 path = directory / f"{name}.svg"
                 # Omit the date so that the file changes only when the results do.
                 figure.savefig(path, metadata={"Date": None})
-                drawn.append(path)
+                paths.append(path)
             pyplot.close(figure)
-    return drawn
+    return paths
 
 
 def commit_rates(results: Results, axes: Any) -> bool:
@@ -72,7 +72,7 @@ def commit_latency(results: Results, axes: Any) -> bool:
         for measure, line in ((P50, "-"), (P99, "--")):
             points = _points(results, system, COMMIT, measure)
             label = NAMES[system] if measure == P50 else None
-            _line(axes, points, line, COLOURS[system], label)
+            _line(axes, points, line, COLORS[system], label)
     axes.set_ylabel("milliseconds")
     axes.set_yscale("log")
     axes.yaxis.set_major_formatter("{x:g}")
@@ -88,7 +88,7 @@ def ratios(results: Results, axes: Any) -> bool:
             workload = Workload(kind, callers)
             if (ratio := results.ratio(RATE, (OURS, workload), ("etcd", workload))) is not None:
                 points[callers] = ratio.median
-        _line(axes, points, line, COLOURS[OURS], kind)
+        _line(axes, points, line, COLORS[OURS], kind)
     axes.set_ylabel("ratio to etcd")
     axes.set_ylim(bottom=0)
     return _by_callers(axes)
@@ -104,7 +104,7 @@ def _bars(results: Results, axes: Any, kind: str) -> bool:
                 CALLERS.index(callers) + offset,
                 rate,
                 width * 0.92,
-                color=COLOURS[system],
+                color=COLORS[system],
                 label=NAMES[system],
             )
     axes.yaxis.set_major_formatter("{x:,.0f}")
@@ -119,10 +119,10 @@ def _points(results: Results, system: str, kind: str, measure: str) -> dict[int,
     return {callers: spread.median for callers, spread in spreads.items() if spread is not None}
 
 
-def _line(axes: Any, points: dict[int, float], line: str, colour: str, label: str | None) -> None:
+def _line(axes: Any, points: dict[int, float], line: str, color: str, label: str | None) -> None:
     if points:
         positions = [CALLERS.index(callers) for callers in points]
-        axes.plot(positions, points.values(), line, marker="o", color=colour, label=label)
+        axes.plot(positions, points.values(), line, marker="o", color=color, label=label)
 
 
 def _by_callers(axes: Any) -> bool:

@@ -63,7 +63,7 @@ class Usage:
         server_s = cpu_s(self._server_pids)
         self._readings.append((time.perf_counter(), time.process_time(), server_s, _busy_s()))
 
-    def spent(self) -> CpuUsage:
+    def cpu_usage(self) -> CpuUsage:
         """Return the CPU time by consumer."""
         first, last = self._readings[0], self._readings[-1]
         duration_s, client_s, server_s, busy_s = map(sub, last, first)

@@ -71,7 +71,7 @@ def sample_of(
     workload: Workload,
     latencies_s: Sequence[float],
     duration_s: float,
-    spent: CpuUsage,
+    cpu_usage: CpuUsage,
     *,
     count: int | None = None,
 ) -> Sample:
@@ -89,9 +89,9 @@ def sample_of(
         round(duration_s, 4),
         _milliseconds(ordered, 0.50),
         _milliseconds(ordered, 0.99),
-        round(spent.client_s / responses * 1e6, 1),
-        round(spent.server_s / responses * 1e6, 1),
-        round(spent.background_cpu, 3),
+        round(cpu_usage.client_s / responses * 1e6, 1),
+        round(cpu_usage.server_s / responses * 1e6, 1),
+        round(cpu_usage.background_cpu, 3),
     )
 
 

@@ -53,10 +53,10 @@ def main() -> int:
     directory = arguments.directory or Path(tempfile.mkdtemp(prefix="crashpoints-"))
     directory = directory.resolve()
     outcome = run(directory, seed, None if arguments.all else arguments.points)
-    tried = outcome.points + len(outcome.missed)
+    attempts = outcome.points + len(outcome.missed)
     if outcome.points < arguments.points_min:
         outcome.violations.append(f"insufficient coverage: {outcome.points} points were hit")
-    if len(outcome.missed) > tried * MISSED_SHARE_MAX:
+    if len(outcome.missed) > attempts * MISSED_SHARE_MAX:
         outcome.violations.append(f"insufficient coverage: missed {', '.join(outcome.missed)}")
     (directory / "report.json").write_text(json.dumps(outcome.to_dict(), indent=1))
     for violation in outcome.violations:
@@ -68,9 +68,9 @@ def main() -> int:
     elif arguments.directory is None:
         shutil.rmtree(directory)
     roles = ", ".join(f"{count} {role}" for role, count in outcome.points_by_role.items())
-    counted = f"{outcome.points} points ({roles}), {len(outcome.missed)} missed"
+    summary = f"{outcome.points} points ({roles}), {len(outcome.missed)} missed"
     print(
-        f"crashpoints: seed {seed}, {counted}, back within {outcome.reopened_s_max:g} s, "
+        f"crashpoints: seed {seed}, {summary}, recovered within {outcome.reopened_s_max:g} s, "
         f"{len(outcome.violations)} violations"
     )
     return 1 if outcome.violations else 0

@@ -31,7 +31,7 @@ def costs(small: tuple[float, ...], large: tuple[float, ...], names: tuple[str, 
 
 def start(result: Start) -> Iterator[str]:
     if result.seconds > START_S_MAX:
-        yield f"the start took {result.seconds:.1f} s, more than {START_S_MAX}"
+        yield f"startup took {result.seconds:.1f} s, more than {START_S_MAX}"
     if result.memory_mib > IDLE_MEMORY_MIB_MAX:
         yield f"the idle node uses {result.memory_mib:.0f} MiB, more than {IDLE_MEMORY_MIB_MAX:.0f}"
 
@@ -48,14 +48,16 @@ def slowdown(result: ReplayImpact | BackupImpact | TrimImpact) -> float:
     return 1 - result.concurrent / result.baseline
 
 
-def slowed(operation: str, result: ReplayImpact | BackupImpact | TrimImpact) -> Iterator[str]:
+def check_slowdown(
+    operation: str, result: ReplayImpact | BackupImpact | TrimImpact
+) -> Iterator[str]:
     if slowdown(result) > SLOWDOWN_MAX:
         yield f"{operation} slowed commits by {slowdown(result):.0%}, more than {SLOWDOWN_MAX:.0%}"
 
 
 def backup(result: BackupImpact) -> Iterator[str]:
     """Check a backup of one gigabyte."""
-    yield from slowed("a backup", result)
+    yield from check_slowdown("a backup", result)
     if result.seconds > BACKUP_S_MAX:
         yield f"the backup took {result.seconds:.0f} s, more than {BACKUP_S_MAX:.0f}"
 

@@ -49,14 +49,14 @@ def load(cluster: LocalCluster, callers: int, seconds: float) -> LoadResult:
     command = ["scripts.growth.load", cluster.node(leader).client_address]
     command += ["--callers", str(callers), "--seconds", str(seconds)]
     result = json.loads(subprocess.check_output([sys.executable, "-m", *command]))
-    spent = {number: cpu_s(pids[number]) - before[number] for number in before}
-    leader_s = spent.pop(leader)
+    cpu_used_s = {number: cpu_s(pids[number]) - before[number] for number in before}
+    leader_s = cpu_used_s.pop(leader)
     return LoadResult(
         result["commits"] / result["seconds"],
         result["latency_ms"],
         result["silence_ms"],
         leader_s / result["commits"] * 1e6,
-        max(spent.values(), default=0.0) / result["commits"] * 1e6,
+        max(cpu_used_s.values(), default=0.0) / result["commits"] * 1e6,
     )
 
 

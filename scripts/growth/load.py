@@ -42,12 +42,12 @@ class Load:
 
     async def run(self, stream: grpc.aio.StreamStreamCall, seconds: float) -> None:
         until = time.monotonic() + seconds
-        reading = asyncio.ensure_future(self._read(stream))
-        while time.monotonic() < until and not reading.done():
+        read_task = asyncio.ensure_future(self._read(stream))
+        while time.monotonic() < until and not read_task.done():
             if not self._ready:
                 self._replied.clear()
                 await asyncio.wait(
-                    (asyncio.ensure_future(self._replied.wait()), reading),
+                    (asyncio.ensure_future(self._replied.wait()), read_task),
                     return_when=asyncio.FIRST_COMPLETED,
                 )
                 continue
@@ -55,7 +55,7 @@ class Load:
             self._ready = 0
             await stream.write(state_pb2.ExchangeRequest(calls=calls).SerializeToString())
         await stream.done_writing()
-        await reading
+        await read_task
 
     def _call(self) -> state_pb2.Call:
         self._sequence += 1

@@ -23,7 +23,7 @@ from statehouse_server.node.disk import NodeFiles
 from scripts.growth import workload
 from tests.helpers.waiting import eventually
 
-_PROPOSED_AHEAD = 8
+_BATCHES_IN_FLIGHT = 8
 _WAIT_S = 60.0
 
 
@@ -100,7 +100,7 @@ class InProcessNode:
         """Propose `commits` commits in batches of `batch_size` and wait until all are applied."""
         for written in range(0, commits, batch_size):
             count = min(batch_size, commits - written)
-            self._limiter.acquire(count, batch_size * _PROPOSED_AHEAD)
+            self._limiter.acquire(count, batch_size * _BATCHES_IN_FLIGHT)
             self._consensus.propose_all([(c, None) for c in (writer or self._writer).group(count)])
         self._limiter.wait_until_empty()
 
@@ -134,10 +134,10 @@ class _InFlightLimiter:
             self._wait(lambda: self._in_flight == 0)
 
     def _wait(self, condition: Callable[[], bool]) -> None:
-        waited = self._changed.wait_for(lambda: condition() or self._failure is not None, _WAIT_S)
+        is_met = self._changed.wait_for(lambda: condition() or self._failure is not None, _WAIT_S)
         if self._failure is not None:
             raise self._failure
-        if not waited:
+        if not is_met:
             raise RuntimeError(f"{self._in_flight} commits did not complete in {_WAIT_S} s")
 
     def release(self, outcomes: list[Outcome]) -> None:

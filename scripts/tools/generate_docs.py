@@ -77,8 +77,10 @@ def format_limit(name: str, value: int) -> str:
         units = [(3_600_000, "h"), (60_000, "min"), (1_000, "s")]
     else:
         units = []
-    larger = next((f" ({value // size} {unit})" for size, unit in units if value % size == 0), "")
-    return f"{value:,}{larger}"
+    in_larger_unit = next(
+        (f" ({value // size} {unit})" for size, unit in units if value % size == 0), ""
+    )
+    return f"{value:,}{in_larger_unit}"
 
 
 METRICS_HEADER = """\

@@ -73,9 +73,9 @@ def settings(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def load(file: Path | None, flags: Mapping[str, object]) -> config.Effective:
     """Load the effective settings. An invalid setting exits with code 1."""
-    passed = {name: value for name, value in flags.items() if value is not None}
+    explicit_flags = {name: value for name, value in flags.items() if value is not None}
     try:
-        return config.load(passed, os.environ, file)
+        return config.load(explicit_flags, os.environ, file)
     except config.ConfigError as error:
         raise click.ClickException(str(error)) from None
 
@@ -212,8 +212,8 @@ def _examine(source: Path, without_log: bool) -> force_new_cluster.Survivor:
 
 def _check_lost(survivor: force_new_cluster.Survivor, settings: config.NodeConfig) -> None:
     """Raise RecoveryError if the old cluster may still be running."""
-    if remark := force_new_cluster.check_lost(survivor, certificates(settings)):
-        click.echo(remark)
+    if warning := force_new_cluster.check_lost(survivor, certificates(settings)):
+        click.echo(warning)
     if len(survivor.members) > 1:
         click.echo("Later commits by other members will be lost; only their disks show how many.")
 

@@ -104,7 +104,7 @@ def main(file: Path | None, print_config: bool, parent_pid: int | None, **flags:
 
     Precedence of settings: flag, environment variable, configuration file, default.
     """
-    passed = {name: value for name, value in flags.items() if value is not None}
+    explicit_flags = {name: value for name, value in flags.items() if value is not None}
     context = click.get_current_context()
     command = context.invoked_subcommand
     if command is not None:
@@ -112,7 +112,7 @@ def main(file: Path | None, print_config: bool, parent_pid: int | None, **flags:
             raise click.UsageError(f"options must come after the command {command}")
         return
     try:
-        effective = config.load(passed, os.environ, file)
+        effective = config.load(explicit_flags, os.environ, file)
     except config.ConfigError as error:
         _fail(str(error))
     if print_config:
@@ -369,8 +369,8 @@ def _describe_error(error: Exception, settings: NodeConfig) -> str:
     text = str(error)
     if isinstance(error, OSError) and error.filename:
         text = f"{error.filename}: {error.strerror}"
-    full = isinstance(error, OSError) and error.errno == errno.ENOSPC
-    return f"{text}; free space on the disk of {settings.data_dir}" if full else text
+    is_disk_full = isinstance(error, OSError) and error.errno == errno.ENOSPC
+    return f"{text}; free space on the disk of {settings.data_dir}" if is_disk_full else text
 
 
 def _fail(message: str, code: int = EXIT_STARTUP_FAILED) -> NoReturn:

@@ -47,10 +47,10 @@ class Log:
             self._logger.log(level, message, extra={"fields": fields}, exc_info=cause)
 
 
-def configure(level: str, form: str, stream: TextIO | None = None) -> None:
+def configure(level: str, log_format: str, stream: TextIO | None = None) -> None:
     """Send log lines to `stream` (default: stderr), replacing any earlier configuration."""
     handler = logging.StreamHandler(stream if stream is not None else sys.stderr)
-    handler.setFormatter(JsonFormatter() if form == "json" else TextFormatter())
+    handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter())
     root = logging.getLogger(ROOT)
     root.handlers[:] = [handler]
     root.setLevel(level.upper())

@@ -197,7 +197,7 @@ async def serving(directory, now_us=_now_us):
     served.files = files
     await server.start(node, "1.2.3", "abc", now_us=now_us)
     node.start()
-    while not node.leads():
+    while not node.is_leader():
         await asyncio.sleep(0)
     try:
         yield served

@@ -40,7 +40,7 @@ class SimulatedExpiry:
                 if self._known.get(key) != lease:
                     self._known[key] = lease
                     self._leases.renew(key, lease, now)
-            expirations = self._leases.ended(view, now)
+            expirations = self._leases.take_expired(view, now)
             values = expired(view, self._node.now_us())
         voters = sorted(raft.configuration().names)
         if values and not clock_problem(raft.name, voters, raft.clocks_ahead_s()):

@@ -138,7 +138,7 @@ class World:
             # Scale sizes and timeouts down to those of a simulated run.
             mock.patch.object(checkpoint, "CHUNK_BYTES", self.options.snapshot_chunk_bytes),
             mock.patch.object(transfer, "IDLE_S", 6.0),
-            mock.patch.object(transfer, "PROBLEM_S", 3.0),
+            mock.patch.object(transfer, "FAILURE_BACKOFF_S", 3.0),
             mock.patch.object(segment, "LONG_BYTES", self.options.long_bytes),
         ):
             yield

@@ -132,8 +132,8 @@ class DataDirectory:
         lock = _take_lock(path)
         try:
             # Check only our own files: the root of a volume may also contain lost+found.
-            own = [path / name for name in (IDENTITY_FILE, *LAYOUT)]
-            for file in chain(own, *(part.rglob("*") for part in own)):
+            own_paths = [path / name for name in (IDENTITY_FILE, *LAYOUT)]
+            for file in chain(own_paths, *(part.rglob("*") for part in own_paths)):
                 if file.exists() and not os.access(file, os.R_OK | os.W_OK):
                     raise DirectoryPermissionError(path, file)
             for part in LAYOUT:

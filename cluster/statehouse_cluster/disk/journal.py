@@ -25,7 +25,7 @@ from typing import Final
 
 from statehouse_cluster.disk.entries import EntryCache, LogEntry, LogView
 from statehouse_cluster.disk.files import Files, RunLong, run_inline
-from statehouse_cluster.disk.loader import BASE_PAYLOAD, Opened, open_directory
+from statehouse_cluster.disk.loader import BASE_PAYLOAD, LoadedJournal, open_directory
 from statehouse_cluster.disk.record import PAYLOAD_BYTES_MAX, JournalFailedError
 from statehouse_cluster.disk.segment import Segment
 from statehouse_cluster.disk.vote import TERM_MAX, Vote, store_vote
@@ -46,7 +46,7 @@ class Journal:
         self,
         directory: Path,
         files: Files,
-        opened: Opened,
+        loaded: LoadedJournal,
         *,
         segment_bytes: int,
         cache_bytes: int,
@@ -54,7 +54,7 @@ class Journal:
         """Use `Journal.open` instead."""
         self._directory = directory
         self._files = files
-        self._generation, self._segments, self._vote = opened
+        self._generation, self._segments, self._vote = loaded
         self._segment_bytes = segment_bytes
         self._cache = EntryCache(cache_bytes)
         self._pending: list[LogEntry] = []
@@ -93,8 +93,8 @@ class Journal:
             JournalCorruptError: The journal is corrupt. Nothing was changed.
             OSError: An I/O operation failed.
         """
-        opened = open_directory(directory, files, report)
-        return cls(directory, files, opened, segment_bytes=segment_bytes, cache_bytes=cache_bytes)
+        loaded = open_directory(directory, files, report)
+        return cls(directory, files, loaded, segment_bytes=segment_bytes, cache_bytes=cache_bytes)
 
     @property
     def term(self) -> int:
@@ -304,9 +304,9 @@ class Journal:
             self._cache.put(entry)
         return entries[0]
 
-    def _begin_segment(self, full: Segment) -> Segment:
-        full.close(self._files)
-        segment = Segment(self._directory, self._generation, full.last_index + 1)
+    def _begin_segment(self, previous: Segment) -> Segment:
+        previous.close(self._files)
+        segment = Segment(self._directory, self._generation, previous.last_index + 1)
         segment.create(self._files, [], self.run_long)
         self._segments.append(segment)
         return segment

@@ -24,7 +24,7 @@ BASE_PAYLOAD = b"\x01"
 _FIRST_GENERATION = 1
 
 
-class Opened(NamedTuple):
+class LoadedJournal(NamedTuple):
     """A loaded journal: one or more segments in log order, the last one open for writing."""
 
     generation: int
@@ -32,7 +32,7 @@ class Opened(NamedTuple):
     vote: Vote
 
 
-def open_directory(directory: Path, files: Files, report: Callable[[str], None]) -> Opened:
+def open_directory(directory: Path, files: Files, report: Callable[[str], None]) -> LoadedJournal:
     """Create or load the journal; see `Journal.open`."""
     files.make_directory(directory)
     files.sync_directory(directory.parent)
@@ -55,7 +55,7 @@ def open_directory(directory: Path, files: Files, report: Callable[[str], None])
         segments[0].create(files, [LogEntry(BASE_PAYLOAD, 0, 0)])
     replaced = [name for name, parsed in on_disk.items() if parsed[0] != generation]
     _remove_leftovers(directory, replaced, files, report)
-    return Opened(generation, segments, vote)
+    return LoadedJournal(generation, segments, vote)
 
 
 def _initial_vote(directory: Path, names: list[str], files: Files) -> Vote:

@@ -19,7 +19,7 @@ from statehouse_cluster.interfaces import (
 )
 from statehouse_cluster.network.handshake import Hello, HelloReply, Purpose, outdated, unsupported
 from statehouse_cluster.network.probe import ProbeError, probe
-from statehouse_cluster.raft.configuration import Change, Configuration, majority
+from statehouse_cluster.raft.configuration import Change, Configuration, quorum_size
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.settings import ClusterSettings
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
@@ -127,7 +127,7 @@ def _can_join(reply: HelloReply, cluster_id: str, configuration: Configuration) 
     known = {member.uuid for member in configuration.members}
     shared = sum(member.uuid in known for member in reply.members)
     same_cluster = reply.state == "member" and reply.cluster_id == cluster_id
-    return same_cluster and shared >= majority(len(reply.members))
+    return same_cluster and shared >= quorum_size(len(reply.members))
 
 
 def begin(raft: RaftNode, parts: Parts, member: Member) -> None:

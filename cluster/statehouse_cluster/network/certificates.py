@@ -228,12 +228,12 @@ def handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[
     Raises ssl.SSLError.
     """
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    accepting = server.wrap_bio(to_server, to_client, server_side=True)
-    connecting = client.wrap_bio(to_client, to_server)
-    for side in (connecting, accepting) * 2:
+    server_session = server.wrap_bio(to_server, to_client, server_side=True)
+    client_session = client.wrap_bio(to_client, to_server)
+    for side in (client_session, server_session) * 2:
         with suppress(ssl.SSLWantReadError):
             side.do_handshake()
-    return accepting.getpeercert() or {}
+    return server_session.getpeercert() or {}
 
 
 def _permission_error(error: PermissionError) -> CertificateError:

@@ -39,7 +39,7 @@ class Connection:
 
     def __init__(
         self,
-        connected: socket.socket,
+        sock: socket.socket,
         poller: Poller,
         on_payload: Callable[[bytes], None],
         on_end: Callable[[str], None],
@@ -47,7 +47,7 @@ class Connection:
         payload_bytes_max: int,
         tls: Tls | None = None,
     ) -> None:
-        self._socket = connected
+        self._socket = sock
         self._tls = tls
         self._poller = poller
         self._on_payload = on_payload
@@ -62,7 +62,7 @@ class Connection:
         self.queued_bytes = 0
         """The size of the send queue."""
         self.closed = False
-        poller.subscribe(connected.fileno(), self._on_event, READ)
+        poller.subscribe(sock.fileno(), self._on_event, READ)
 
     @property
     def is_full(self) -> bool:
@@ -87,18 +87,18 @@ class Connection:
         """Write or queue a payload. Return False, sending nothing, if closed or out of space."""
         if self.closed or self._failure:
             return False
-        framed = frame(payload)
-        if self.queued_bytes + len(framed) > WINDOW_BYTES_MAX:
+        data = frame(payload)
+        if self.queued_bytes + len(data) > WINDOW_BYTES_MAX:
             return False
         try:
-            framed = framed if self._tls is None else self._tls.encrypt(framed)
+            data = data if self._tls is None else self._tls.encrypt(data)
         except TlsError as error:
             # The next poll reports the error, because a socket is almost always writable.
             self._failure = str(error)
             self._poller.modify(self._socket.fileno(), READ | WRITE)
             return False
-        self._queue.append(memoryview(framed))
-        self.queued_bytes += len(framed)
+        self._queue.append(memoryview(data))
+        self.queued_bytes += len(data)
         if len(self._queue) == 1:
             self._write()
         return True
@@ -117,9 +117,9 @@ class Connection:
 
     def detach(self) -> Stream:
         """Return the socket as a blocking stream, and mark this connection as closed."""
-        connected, tls = self._release(), self._tls
-        connected.setblocking(True)
-        return connected if tls is None else TlsStream(connected, tls)
+        sock, tls = self._release(), self._tls
+        sock.setblocking(True)
+        return sock if tls is None else TlsStream(sock, tls)
 
     def read_early(self) -> None:
         """Process data that arrived with the end of the TLS handshake, which causes no event."""

@@ -223,7 +223,7 @@ def verify(reply: HelloReply, name: str, uuid: str, cluster_id: str) -> HelloRep
     if not reply.ok:
         return reply
     if reply.name != name:
-        return rejected(reply, "wrong-name", f"node {reply.name!r} answered instead of {name!r}")
+        return rejected(reply, "wrong-name", f"node {reply.name!r} replied instead of {name!r}")
     if uuid and reply.uuid != uuid:
         text = f"the data directory of {name!r} is not the one registered in the cluster"
         return rejected(reply, "wrong-uuid", text)
@@ -251,8 +251,8 @@ def _encode(kind: int, message: msgspec.Struct) -> bytes:
 def _decode(kind: int, payload: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
     if len(payload) < _HEADER.size or len(payload) > HELLO_BYTES_MAX:
         raise WireError(f"invalid hello: {len(payload)} bytes")
-    magic, kind_sent, version = _HEADER.unpack_from(payload)
-    if magic != _MAGIC or kind_sent != kind:
+    magic, actual_kind, version = _HEADER.unpack_from(payload)
+    if magic != _MAGIC or actual_kind != kind:
         raise WireError("invalid hello: not the Statehouse peer protocol")
     if version != PROTOCOL_VERSION:
         raise ProtocolVersionError(version)

@@ -122,7 +122,7 @@ class OutgoingLink:
         self._failures = 0
         self._attempt = 0
         self._last_reason = ""
-        self._dialing: socket.socket | None = None
+        self._connecting_socket: socket.socket | None = None
         self._handshake: Handshake | None = None
         self._connection: Connection | None = None
 
@@ -204,7 +204,7 @@ class OutgoingLink:
                 dialing.close()
             self._retry(str(error))
             return
-        self._dialing = dialing
+        self._connecting_socket = dialing
         if result not in (0, errno.EINPROGRESS):
             self._retry(os.strerror(result))
             return
@@ -213,31 +213,31 @@ class OutgoingLink:
         self._context.poller.subscribe(dialing.fileno(), self._on_dialed, WRITE)
 
     def _on_dialed(self, descriptor: int, _mask: int) -> None:
-        dialed, self._dialing = self._dialing, None
-        if dialed is None:
+        sock, self._connecting_socket = self._connecting_socket, None
+        if sock is None:
             return
         self._context.poller.unsubscribe(descriptor)
-        error = dialed.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-        if error or is_connected_to_itself(dialed):
-            dialed.close()
+        error = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        if error or is_connected_to_itself(sock):
+            sock.close()
             self._retry(os.strerror(error) if error else "nothing is listening on that port")
             return
         self._deadline = self._context.clock() + HELLO_TIMEOUT_S
         certificates = self._context.certificates
         if certificates is None:
-            self._send_hello(dialed, None)
+            self._send_hello(sock, None)
             return
         self._phase = _Phase.TLS_HANDSHAKE
-        self._handshake = Handshake(dialed, certificates, HELLO_TIMEOUT_S, server_side=False)
-        done = partial(self._on_handshake, self._handshake, dialed)
+        self._handshake = Handshake(sock, certificates, HELLO_TIMEOUT_S, server_side=False)
+        done = partial(self._on_handshake, self._handshake, sock)
         try:
             self._context.jobs.run("peer-handshake", self._handshake.run, done)
         except RuntimeError as error:  # There are too many threads.
             self._handshake = None
-            dialed.close()
+            sock.close()
             self._retry(str(error))
 
-    def _on_handshake(self, handshake: Handshake, dialed: socket.socket, tls: Tls | str) -> None:
+    def _on_handshake(self, handshake: Handshake, sock: socket.socket, tls: Tls | str) -> None:
         if self._handshake is not handshake:
             return  # The attempt was aborted during the handshake.
         try:
@@ -248,14 +248,14 @@ class OutgoingLink:
             else:
                 _log.debug("TLS handshake with %s at %s completed", tls.peer, self.address)
                 self._handshake = None
-                dialed.setblocking(False)
-                self._send_hello(dialed, tls)
+                sock.setblocking(False)
+                self._send_hello(sock, tls)
         except TlsError as error:
             self._retry(str(error))
 
-    def _send_hello(self, dialed: socket.socket, tls: Tls | None) -> None:
+    def _send_hello(self, sock: socket.socket, tls: Tls | None) -> None:
         self._connection = Connection(
-            dialed,
+            sock,
             self._context.poller,
             self._on_payload,
             self._retry,
@@ -310,10 +310,10 @@ class OutgoingLink:
             self._callbacks.on_disconnected(self.name)
 
     def _drop_socket(self) -> None:
-        if self._dialing is not None:
-            self._context.poller.unsubscribe(self._dialing.fileno())
-            self._dialing.close()
-            self._dialing = None
+        if self._connecting_socket is not None:
+            self._context.poller.unsubscribe(self._connecting_socket.fileno())
+            self._connecting_socket.close()
+            self._connecting_socket = None
         if self._handshake is not None:
             self._handshake.cancel()
             self._handshake = None

@@ -1,7 +1,7 @@
 """Mutual TLS 1.3 between nodes: encrypts a connection and identifies the peer.
 
 TLS runs over memory BIOs, so the owner of a socket reads and writes it as it would without TLS. A
-handshake costs a millisecond or more of CPU time and lasts as long as the peer makes it, so it runs
+handshake costs a millisecond or more of CPU time and can be stalled by the peer, so it runs
 on its own thread.
 """
 
@@ -132,10 +132,10 @@ class Tls:
 class TlsStream:
     """A blocking socket whose TLS handshake is complete."""
 
-    def __init__(self, connected: socket.socket, tls: Tls) -> None:
-        self._socket = connected
+    def __init__(self, sock: socket.socket, tls: Tls) -> None:
+        self._socket = sock
         self._tls = tls
-        self.settimeout, self.close = connected.settimeout, connected.close
+        self.settimeout, self.close = sock.settimeout, sock.close
 
     def sendall(self, data: bytes, /) -> None:
         """Like `socket.sendall`."""
@@ -157,13 +157,13 @@ class Handshake:
 
     def __init__(
         self,
-        connected: socket.socket,
+        sock: socket.socket,
         certificates: Certificates,
         timeout_s: float,
         *,
         server_side: bool,
     ) -> None:
-        self._socket = connected
+        self._socket = sock
         self._certificates = certificates
         self._timeout_s = timeout_s
         self._server_side = server_side
@@ -200,7 +200,7 @@ class Handshake:
 
 
 def perform_handshake(
-    connected: socket.socket, certificates: Certificates, timeout_s: float, *, server_side: bool
+    sock: socket.socket, certificates: Certificates, timeout_s: float, *, server_side: bool
 ) -> Tls:
     """Perform a blocking TLS handshake. Raises TlsError, TimeoutError or another OSError.
 
@@ -208,22 +208,22 @@ def perform_handshake(
     """
     deadline = time.monotonic() + timeout_s
     tls = Tls(certificates, server_side=server_side)
-    connected.settimeout(timeout_s)
+    sock.settimeout(timeout_s)
     data = b""
     while True:
         try:
             is_done = tls.feed_handshake(data)
         except TlsError:
-            _send_alert(connected, tls.take_unsent())
+            _send_alert(sock, tls.take_unsent())
             raise
-        connected.sendall(tls.take_unsent())
+        sock.sendall(tls.take_unsent())
         if is_done:
             return tls
         remaining_s = deadline - time.monotonic()
         if remaining_s <= 0:
             raise TimeoutError("the TLS handshake timed out")
-        connected.settimeout(remaining_s)
-        data = connected.recv(_RECEIVE_BYTES)
+        sock.settimeout(remaining_s)
+        data = sock.recv(_RECEIVE_BYTES)
         if not data:
             raise TlsError(
                 "the peer closed the connection during the TLS handshake; is it running without "
@@ -231,15 +231,15 @@ def perform_handshake(
             )
 
 
-def _send_alert(connected: socket.socket, alert: bytes) -> None:
+def _send_alert(sock: socket.socket, alert: bytes) -> None:
     """Send an alert and wait for the peer to disconnect, because a TCP reset could discard it."""
     with contextlib.suppress(OSError):
-        connected.sendall(alert)
-        connected.shutdown(socket.SHUT_WR)
-        connected.settimeout(_LINGER_S)
+        sock.sendall(alert)
+        sock.shutdown(socket.SHUT_WR)
+        sock.settimeout(_LINGER_S)
         # The deadline also bounds a peer that never stops sending.
         deadline = time.monotonic() + _LINGER_S
-        while connected.recv(_RECEIVE_BYTES) and time.monotonic() < deadline:
+        while sock.recv(_RECEIVE_BYTES) and time.monotonic() < deadline:
             pass
 
 

@@ -14,7 +14,7 @@ import msgspec
 
 from statehouse_cluster.interfaces import LEVEL_MIN, Member
 
-_REMOVED_KEPT_MAX = 1024
+_REMOVED_UUIDS_MAX = 1024
 
 
 class Change(Enum):
@@ -80,10 +80,10 @@ class Configuration(msgspec.Struct, frozen=True):
         if existing is None or member.uuid not in ("", existing.uuid):
             return self
         removed = (*(u for u in self.removed if u != existing.uuid), existing.uuid)
-        return Configuration(others, removed[-_REMOVED_KEPT_MAX:], self.level)
+        return Configuration(others, removed[-_REMOVED_UUIDS_MAX:], self.level)
 
 
-def majority(voters: int) -> int:
+def quorum_size(voters: int) -> int:
     """Return the quorum size for this many voters."""
     return voters // 2 + 1
 
@@ -150,7 +150,7 @@ def change_error(
             return f"{member.name} is the only member"
     after = configuration.after(change, member)
     reachable = len(after.names & frozenset(connected))
-    needed = majority(len(after.members))
+    needed = quorum_size(len(after.members))
     if reachable < needed:
         return (
             f"the cluster would lose quorum: {reachable} of {len(after.members)} voters would be "

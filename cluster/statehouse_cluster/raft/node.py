@@ -99,7 +99,7 @@ from statehouse_cluster.interfaces import (
 )
 from statehouse_cluster.network.wire import WireError
 from statehouse_cluster.raft import configuration, rules
-from statehouse_cluster.raft.configuration import Change, Configuration, majority
+from statehouse_cluster.raft.configuration import Change, Configuration, quorum_size
 from statehouse_cluster.raft.log import (
     APPLICATION,
     MEMBERSHIP,
@@ -141,7 +141,7 @@ _REQUEST_TYPES: Final = frozenset(
 _PREVOTE_TYPES: Final = frozenset({"x_prevote", "x_prevote_ok"})
 
 _GUESTS_MAX: Final = 8
-"""A further guest evicts the oldest."""
+"""The limit on connected peers that are not in our log. Beyond it, the oldest is evicted."""
 _HELD_BYTES_MAX: Final = 8 * 1024 * 1024
 """During a disk write, the node stops reading from peers once it holds this much."""
 _VOTE_TIMEOUT_FRACTION: Final = 0.4
@@ -294,7 +294,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self.term() == 0 or is_standalone(self._configuration.members)
         ):
             # A new single-node cluster has no leader to wait for. A restarted one does wait: its
-            # data directory may be an old copy that lacks members, who connect in the meantime.
+            # data directory may be an old copy that lacks members, which connect in the meantime.
             # A standalone node never had other members.
             self._SyncObj__raftElectionDeadline = _NEVER
         if offload is not None:
@@ -861,7 +861,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         # A node that cannot reach a quorum yet, such as a new member, would depose the leader
         # without winning. The leader repeats the request until the transfer times out.
         voters = self._configuration.names
-        if sum(map(self.is_connected, voters)) >= majority(len(voters)):
+        if sum(map(self.is_connected, voters)) >= quorum_size(len(voters)):
             self._debug("%s is transferring leadership: starting an election without PreVote", node)
             self._transfer_term = self.term() + 1
             self._SyncObj__raftElectionDeadline = _NEVER
@@ -1026,7 +1026,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._append_from_leader(node, message)
         finally:
             self._request_round, self._ack_override = 0, None
-        # A node that is waiting to be added cannot verify who is calling it.
+        # A node that is waiting to be added cannot verify the sender.
         if self.is_member():
             progress = self._progress[node]
             position = message["term"], message["commit_index"]
@@ -1403,7 +1403,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return {**members, **self._learners, **self._guests}[name]
 
     def _is_guest(self, node: NamedNode) -> bool:
-        """Whether the peer must be left out of elections, commits and read confirmations.
+        """Whether the peer must be excluded from elections, commits and read confirmations.
 
         Names can be reused, so a guest may have a voter's name but a different data directory.
         """
@@ -1607,11 +1607,11 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
 def _take_bytes(entries: Iterable[LogEntry], bytes_max: int) -> list[LogEntry]:
     """Return the first entries, up to and including the one that reaches `bytes_max`."""
-    taken: list[LogEntry] = []
+    selected: list[LogEntry] = []
     size_bytes = 0
     for entry in entries:
-        taken.append(entry)
+        selected.append(entry)
         size_bytes += len(entry.payload)
         if size_bytes >= bytes_max:
             break
-    return taken
+    return selected

@@ -28,7 +28,7 @@ class Checkpoint:
         self.total_bytes = self.manifest.total_bytes
         self.failure_count = 0
         """The number of consecutive failed reads. Maintained by `SnapshotTransfer`."""
-        self.furthest: dict[str, tuple[int, float]] = {}
+        self.max_offsets: dict[str, tuple[int, float]] = {}
         """The highest offset sent to each follower, and when. Maintained by `SnapshotTransfer`."""
 
     def read(self, offset_bytes: int) -> Iterator[bytes]:

@@ -51,7 +51,7 @@ class SnapshotConnections:
         self._slots = threading.BoundedSemaphore(SERVED_MAX)
 
     def fetch(
-        self, leader: str, download: Download, ended: Callable[[Exception | None], None]
+        self, leader: str, download: Download, on_end: Callable[[Exception | None], None]
     ) -> None:
         def job() -> None:
             with closing(self._connect(leader, download.offer.snapshot_id)) as connection:
@@ -64,7 +64,7 @@ class SnapshotConnections:
                     download.close()
 
         def end(error: Exception | None) -> None:
-            ended(error)
+            on_end(error)
             self._wake()
 
         _start("snapshot-fetch", job, end)

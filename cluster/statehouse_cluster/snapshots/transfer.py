@@ -38,7 +38,7 @@ IDLE_S: Final = 60.0
 RETRY_S: Final = 1.0
 """Delay before reconnecting for a snapshot, and before retrying to create one."""
 
-PROBLEM_S: Final = 30.0
+FAILURE_BACKOFF_S: Final = 30.0
 """How long a follower gets no offers after it has failed to store a snapshot."""
 
 FAILURES_MAX: Final = 3
@@ -48,7 +48,7 @@ _MIB: Final = 1024 * 1024
 _NEVER: Final = float("-inf")
 
 
-class Fetched(NamedTuple):
+class DownloadedSnapshot(NamedTuple):
     """A verified, synced snapshot, ready to install."""
 
     directory: Path
@@ -67,11 +67,11 @@ class Connections(Protocol):
     """Moves bytes and runs jobs off the Raft thread. No method blocks or raises."""
 
     def fetch(
-        self, leader: str, download: Download, ended: Callable[[Exception | None], None]
+        self, leader: str, download: Download, on_end: Callable[[Exception | None], None]
     ) -> None:
         """Drive `download` over one connection to the leader; see `Download`.
 
-        Finally calls `ended` once, with the exception that broke the connection or None.
+        Finally calls `on_end` once, with the exception that broke the connection or None.
         """
 
     def serve(self, connection: Stream, respond: Callable[[bytes], Iterator[bytes]]) -> None:
@@ -101,7 +101,7 @@ class _Incoming:
     retry_at: float = _NEVER
     is_connected: bool = False
     is_failed: bool = False
-    """The failure was reported to the leader, so the next offer starts a new one."""
+    """The failure was reported to the leader, so the next offer starts a new download."""
     last_line: str = ""
 
 
@@ -144,7 +144,7 @@ class SnapshotTransfer:
         self._reserve_bytes = reserve_bytes
         self._followers: dict[str, _Follower] = {}
         self._checkpoint: Checkpoint | None = None
-        self._make_at = _NEVER
+        self._next_checkpoint_at = _NEVER
         self._problem = ""
         """Why this node cannot offer a snapshot."""
         self._incoming: _Incoming | None = None
@@ -168,16 +168,20 @@ class SnapshotTransfer:
         now = self._clock()
         follower = self._followers.setdefault(name, _Follower())
         follower.offered_at = now
-        if now < follower.problem_at + PROBLEM_S or not self._has_disk_space():
+        if now < follower.problem_at + FAILURE_BACKOFF_S or not self._has_disk_space():
             return None
         follower.used_at = now
         if self._checkpoint is not None and self._checkpoint.offer.position.index < min_index:
             self._drop_checkpoint()
-        if self._checkpoint is None and now >= self._make_at and self._machine.prepare_checkpoint():
+        if (
+            self._checkpoint is None
+            and now >= self._next_checkpoint_at
+            and self._machine.prepare_checkpoint()
+        ):
             self._make_checkpoint()
         if self._checkpoint is None:
             return None
-        self._checkpoint.furthest.setdefault(name, (0, now))
+        self._checkpoint.max_offsets.setdefault(name, (0, now))
         return self._checkpoint.offer
 
     def forget(self, name: str) -> None:
@@ -191,8 +195,8 @@ class SnapshotTransfer:
 
     def receivers_since(self, since: float) -> list[str]:
         """Return the followers that got their first offer or made progress after `since`."""
-        furthest = {} if self._checkpoint is None else self._checkpoint.furthest.copy()
-        return [name for name, (_, reached_at) in furthest.items() if reached_at > since]
+        max_offsets = {} if self._checkpoint is None else self._checkpoint.max_offsets.copy()
+        return [name for name, (_, reached_at) in max_offsets.items() if reached_at > since]
 
     def pinned_index(self) -> int | None:
         """Return the index of the snapshot in use, if any. The log after it must be retained."""
@@ -244,14 +248,14 @@ class SnapshotTransfer:
                 leader, incoming.download, partial(self._on_download_ended, incoming)
             )
 
-    def take_fetched(self) -> Fetched | None:
+    def take_fetched(self) -> DownloadedSnapshot | None:
         """Return a completed download, once. The next `tick` removes it unless it is installed."""
         incoming = self._incoming
         if incoming is None or incoming.is_connected or not incoming.download.is_complete:
             return None
         self._incoming = None
         self._taken = incoming
-        return Fetched(incoming.download.directory, incoming.download.offer.position)
+        return DownloadedSnapshot(incoming.download.directory, incoming.download.offer.position)
 
     def reject(self, reason: str) -> None:
         """Discard the last taken snapshot as not installable. The next offer reports why."""
@@ -344,8 +348,8 @@ class SnapshotTransfer:
                 follower.sent_bytes, follower.used_at = sent_bytes, self._clock()
                 checkpoint.failure_count = 0
                 # Resending earlier bytes after a restarted download does not count as progress.
-                if sent_bytes > checkpoint.furthest.get(name, (0, _NEVER))[0]:
-                    checkpoint.furthest[name] = sent_bytes, self._clock()
+                if sent_bytes > checkpoint.max_offsets.get(name, (0, _NEVER))[0]:
+                    checkpoint.max_offsets[name] = sent_bytes, self._clock()
         except OSError:
             checkpoint.failure_count += 1
             raise
@@ -405,7 +409,7 @@ class SnapshotTransfer:
             self._report(
                 f"snapshot {offer.snapshot_id} cannot be read: {error}; creating another one"
             )
-            self._make_at = self._clock() + RETRY_S
+            self._next_checkpoint_at = self._clock() + RETRY_S
             self._remove(directory)
 
     def _drop_checkpoint(self) -> None:

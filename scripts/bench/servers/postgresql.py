@@ -50,7 +50,7 @@ class Server:
 
     def start(self) -> None:
         if not self._data.exists():
-            self._initialise()
+            self._initialize()
         self._child = Child(
             [
                 str(_require_bin_directory() / "postgres"),
@@ -76,7 +76,7 @@ class Server:
     def pids(self) -> list[int]:
         return [self._child.pid] if self._child is not None else []
 
-    def _initialise(self) -> None:
+    def _initialize(self) -> None:
         self._directory.mkdir(exist_ok=True)
         if self._user is not None:
             shutil.chown(self._directory, self._user, self._user)

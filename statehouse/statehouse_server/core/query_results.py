@@ -144,7 +144,7 @@ class ErasureRow(Struct, frozen=True, gc=False):
     key_count: int
     version_count: int
     keys: tuple[str, ...]
-    """A sample of the keys."""
+    """The first few keys."""
     removed: bool
     reused: bool = False
     """For a fork: its name also had a generation that does not descend from the erased agent."""

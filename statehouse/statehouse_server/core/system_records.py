@@ -128,7 +128,7 @@ class Rule(Struct, frozen=True, gc=False):
     def keeps_all(self) -> bool:
         return not (self.versions or self.duration_us)
 
-    def holds(self, agent_id: str, key: str) -> bool:
+    def applies_to(self, agent_id: str, key: str) -> bool:
         """Whether the rule applies to this key."""
         return agent_id.startswith(self.agent_prefix) and key.startswith(self.key_prefix)
 

@@ -101,7 +101,7 @@ async def _serve(
 
 async def _catch_up(node: Node, files: NodeFiles, clock: process.Clock, reporter: Reporter) -> None:
     """Wait until the node leads, and values whose TTL ended while it was closed are deleted."""
-    while not node.leads():
+    while not node.is_leader():
         await asyncio.sleep(_STARTUP_POLL_S)
     if files.store.access().changed_at:
         reporter.fail(

@@ -49,13 +49,13 @@ async def copy_state(
     """
     directory = settings.directory.outgoing / f"{_PREFIX}{secrets.token_hex(8)}"
     _active_at_s[directory] = time.monotonic()
-    creating = asyncio.ensure_future(call_in_thread(lambda: _create(store, directory), "copy"))
+    create_task = asyncio.ensure_future(call_in_thread(lambda: _create(store, directory), "copy"))
     try:
-        while not (await asyncio.wait((creating,), timeout=_QUIET_S))[0]:
+        while not (await asyncio.wait((create_task,), timeout=_QUIET_S))[0]:
             _active_at_s[directory] = time.monotonic()
             yield None
         try:
-            copy = creating.result()
+            copy = create_task.result()
         except NotEnoughSpaceError as error:
             text = f"{settings.name} cannot create a checkpoint: {error}, or use another node"
             raise RequestError(Reason.STORAGE_FULL, text) from None
@@ -70,7 +70,7 @@ async def copy_state(
     finally:
         del _active_at_s[directory]
         # The thread may still be creating the checkpoint, and cannot be interrupted.
-        creating.add_done_callback(lambda _: _remove(directory))
+        create_task.add_done_callback(lambda _: _remove(directory))
 
 
 def list_copies(settings: ClusterSettings) -> set[Path]:

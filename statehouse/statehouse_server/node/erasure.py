@@ -94,7 +94,7 @@ class ErasureWorker:
     def _must_step(self) -> bool:
         # The journal can only start after an entry once a later one is applied.
         needs_entry = self._stepped_index < self._truncate_index
-        return (self._store.head.erasures > 0 or needs_entry) and self._node.leads()
+        return (self._store.head.erasures > 0 or needs_entry) and self._node.is_leader()
 
     async def clear_disk(self) -> None:
         """Run until cancelled."""

@@ -62,7 +62,7 @@ class LeaseClock:
             self._due = list(self._held.values())
             heapq.heapify(self._due)
 
-    def ended(self, view: StateView, now_s: float) -> list[Expiration]:
+    def take_expired(self, view: StateView, now_s: float) -> list[Expiration]:
         """Return the expired leases, up to the limit for one command."""
         expirations: list[Expiration] = []
         while self._due and self._due[0][0] <= now_s and len(expirations) < limits.EXPIRATIONS_MAX:
@@ -153,12 +153,12 @@ class ExpiryWorker:
         store.on_leases(self._record_changes)
         store.correct_clock(lambda: clock_lead_us(consensus.clocks_ahead_s().values()))
 
-    def set_leading(self, *, leads: bool) -> None:
+    def set_leading(self, *, is_leader: bool) -> None:
         """Start on gaining leadership, and stop on losing it."""
-        if leads and self._task is None:
+        if is_leader and self._task is None:
             self._renewals.clear()
             self._task = start_work(self._run(), self._node.fail)
-        elif not leads and self._task is not None:
+        elif not is_leader and self._task is not None:
             self._task.cancel()
             self._task = None
             for key in list(self._waiters):
@@ -216,9 +216,9 @@ class ExpiryWorker:
                     self._loop.call_soon_threadsafe(self._wake, key)
 
     async def _run(self) -> None:
-        leases, awake_until_s = LeaseClock(), -_STALL_S
+        leases, stall_deadline_s = LeaseClock(), -_STALL_S
         while True:
-            has_stalled = self._loop.time() > awake_until_s + _STALL_S
+            has_stalled = self._loop.time() > stall_deadline_s + _STALL_S
             if has_stalled:
                 # The view includes these renewals, and every TTL restarts from now.
                 self._renewals.clear()
@@ -229,7 +229,7 @@ class ExpiryWorker:
                 while self._renewals:
                     leases.renew(*self._renewals.popleft())
                 now_s = self._loop.time()
-                expirations = leases.ended(view, now_s)
+                expirations = leases.take_expired(view, now_s)
                 values = expired(view, self._store.now_us())
             if values and not self._clock_problem():
                 # Leases first, because clients may be waiting for them.
@@ -237,7 +237,7 @@ class ExpiryWorker:
             delay_s = (
                 0.0 if expirations and await self._propose(expirations) else leases.delay_s(now_s)
             )
-            awake_until_s = self._loop.time() + delay_s
+            stall_deadline_s = self._loop.time() + delay_s
             await asyncio.sleep(delay_s)
 
     async def _add_all(self, leases: LeaseClock, view: StateView) -> None:

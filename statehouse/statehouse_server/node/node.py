@@ -166,14 +166,14 @@ class Node:
             self.counts.leader_changes += leader is not None
             _log.info("Leader changed", leader=leader or "none", term=status.term)
         self._problems.record(status)
-        self._expiry.set_leading(leads=self.leads())
+        self._expiry.set_leading(is_leader=self.is_leader())
         self._notifier.notify()
 
     def _enter(self, event: Event) -> None:
         before, self.phase = self.phase, lifecycle.next_phase(self.phase, event)
         if self.phase is not before:
             _log.info("Phase changed", was=before.value, now=self.phase.value)
-            self._expiry.set_leading(leads=self.leads())
+            self._expiry.set_leading(is_leader=self.is_leader())
             self._notifier.notify()
 
     # -- Commits
@@ -232,14 +232,14 @@ class Node:
             self._loop.call_soon_threadsafe(self._complete, outcomes)
 
     def _complete(self, outcomes: list[Outcome]) -> None:
-        ended = []
+        completed = []
         for outcome in outcomes:
             ticket = outcome.ticket
             if isinstance(ticket, BarrierBatch):
                 ticket.complete(outcome)
             elif isinstance(ticket, CommitTicket):
-                ended.append((ticket, self._commit_outcome(outcome)))
-        self.in_flight.end(ended)
+                completed.append((ticket, self._commit_outcome(outcome)))
+        self.in_flight.end(completed)
 
     def _commit_outcome(self, outcome: Outcome) -> Committed | Exception:
         if outcome.error is not None:
@@ -278,7 +278,7 @@ class Node:
 
     # -- Status
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self.phase is Phase.SERVING and self._consensus.status().ready
 
     def is_low_on_space(self) -> bool:

@@ -41,16 +41,16 @@ class ProblemLog:
                 _log.warning(fault, **fields)
 
     def _problems(self, status: Status) -> Iterator[tuple[str, Mapping[str, object]]]:
-        known, actual = known_self(status), self._settings.client_address
-        if known and (address := known.client_address) != actual:
+        self_status, actual = known_self(status), self._settings.client_address
+        if self_status and (address := self_status.client_address) != actual:
             yield "Advertised client address is out of date", {"known": address, "actual": actual}
-        if known and self._settings.peer_listen and not known.peer_address:
+        if self_status and self._settings.peer_listen and not self_status.peer_address:
             yield "Cannot add members: this node was bootstrapped without a peer address", {}
         if not status.ready:
             return
         voters = [peer for peer in status.members if peer.voter]
-        if full := [peer.name for peer in voters if not peer.has_disk_space]:
-            yield f"Low disk space on {', '.join(full)}", {}
+        if full_members := [peer.name for peer in voters if not peer.has_disk_space]:
+            yield f"Low disk space on {', '.join(full_members)}", {}
         clocks = self._clocks_ahead_s().items()
         if skewed := {name: f"{s:+.0f} s" for name, s in clocks if abs(s) > CLOCK_DIFFERENCE_S_MAX}:
             yield "Clock skew between members and this leader", skewed

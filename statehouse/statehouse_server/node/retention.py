@@ -29,7 +29,7 @@ _PAUSE_AFTER_JUMP_S: Final = 3600.0
 _STEP_INTERVAL_FACTOR: Final = 8
 """Under write load, the interval between steps is this multiple of the last step's duration.
 
-A step delays commits on both the leader and a follower, so commits are delayed at most 25% of the time.
+A step delays commits on both the leader and a follower, so for at most 25% of the time.
 """
 _DAY_US: Final = 24 * 60 * 60 * 1_000_000
 _LOW_SPACE_INTERVAL_US: Final = 15 * 1_000_000
@@ -78,7 +78,7 @@ class RetentionWorker:
                 _log.warning("The clock jumped ahead; retention is paused for an hour")
         if now_s < self._paused_until_s:
             return False
-        if not head.rules or head.erasures or not self._node.leads():
+        if not head.rules or head.erasures or not self._node.is_leader():
             return False
         with self._store.view() as view:
             reachable = view.resolve_time(now_us - limits.RECEIPT_WINDOW_US)

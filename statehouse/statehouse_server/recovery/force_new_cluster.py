@@ -29,7 +29,7 @@ from statehouse_cluster.interfaces import Certificates, Entry, Member, Position
 from statehouse_cluster.membership.bootstrap_rules import cluster_id_of
 from statehouse_cluster.network.handshake import Hello
 from statehouse_cluster.network.probe import ProbeError, probe
-from statehouse_cluster.raft.configuration import majority
+from statehouse_cluster.raft.configuration import quorum_size
 from statehouse_platform.files import lock as lock_file
 
 from statehouse_server.core import codec, feature_levels, limits, system_records
@@ -139,12 +139,12 @@ def check_lost(survivor: Survivor, certificates: Certificates | None) -> str:
             alive.append(member.name)
         elif reply.state == "member" and reply.cluster_id != me.cluster_id:
             in_other_cluster.append(f"{member.name} runs in cluster {reply.cluster_id}")
-    if len(alive) >= majority(len(survivor.members)):
+    if len(alive) >= quorum_size(len(survivor.members)):
         raise RecoveryError(
             f"cluster {me.cluster_id} is not lost: {', '.join(alive)} respond, a quorum of "
             f"{len(survivor.members)}; start {me.name} again, or replace it"
         )
-    if len(alive) + len(unidentified) >= majority(len(survivor.members)):
+    if len(alive) + len(unidentified) >= quorum_size(len(survivor.members)):
         raise RecoveryError(
             f"cluster {me.cluster_id} may be alive: a process is listening for "
             f"{'; '.join(unidentified)}. If the nodes use TLS, pass --certs-dir; otherwise stop it"
@@ -293,15 +293,15 @@ def _copy(
         shutil.copytree(
             source / OWN_CA_DIRECTORY, directory.path / OWN_CA_DIRECTORY, dirs_exist_ok=True
         )
-    installing = recovery.InstallMarker(directory.path, RealFiles())
+    pending_install = recovery.InstallMarker(directory.path, RealFiles())
     note = recovery.InstallMarker(source, RealFiles()).read()
     if note is not None:
-        installing.write(note)
+        pending_install.write(note)
     with (
         closing(state_store.StateStore(directory.state, now_us=now_us)) as store,
         closing(_copy_log(source, directory.journal, store.position(), without_log)) as journal,
     ):
-        recovery.reconcile(journal, store.position(), installing, _ignore)
+        recovery.reconcile(journal, store.position(), pending_install, _ignore)
         take_over(journal, store, member, identity.cluster_id, after_epoch)
         return store.head, store.origin.epoch
 

@@ -54,14 +54,14 @@ class Api:
         self._recent = RecentActivity(self.reads)
         self._cluster = ClusterService(backend, pacer, version, git_sha)
 
-    def handlers(self, make: Handlers) -> dict[str, routes.MethodHandlers]:
+    def handlers(self, factory: Handlers) -> dict[str, routes.MethodHandlers]:
         """The handlers by service name, except for Exchange, which only gRPC needs."""
         access = AccessService(self.backend)
         return {
-            STATE_SERVICE: routes.state_handlers(make, self.state),
-            HISTORY_SERVICE: routes.history_handlers(make, self._history, self._recent),
-            CLUSTER_SERVICE: routes.cluster_handlers(make, self._cluster),
-            ACCESS_SERVICE: routes.access_handlers(make, access, self._replays),
+            STATE_SERVICE: routes.state_handlers(factory, self.state),
+            HISTORY_SERVICE: routes.history_handlers(factory, self._history, self._recent),
+            CLUSTER_SERVICE: routes.cluster_handlers(factory, self._cluster),
+            ACCESS_SERVICE: routes.access_handlers(factory, access, self._replays),
         }
 
     def jobs(self) -> dict[str, Callable[[], Awaitable[None]]]:

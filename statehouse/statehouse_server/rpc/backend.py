@@ -82,7 +82,7 @@ class Backend(Protocol):
     async def wait_for_lease(self, key: bytes, timeout_s: float) -> bool:
         """Wait until the current lease is released or leadership is lost. False on timeout."""
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this node can serve commits and linearizable reads."""
 
     def leader_silent_s(self) -> float:

@@ -73,7 +73,7 @@ class Handlers:
         method: Method,
         respond: Unary,
         *,
-        late: Reason = Reason.DEADLINE_EXCEEDED,
+        timeout_reason: Reason = Reason.DEADLINE_EXCEEDED,
         prefix: str = "",
         pass_connection: bool = False,
         pass_caller: bool = False,
@@ -108,7 +108,7 @@ class Handlers:
                     caller.charge_response(len(encoded))
                 return encoded
             except Exception as error:
-                failure = failure_of(method, error, late)
+                failure = failure_of(method, error, timeout_reason)
             # gRPC keeps this frame until garbage collection, so drop the request.
             request = payload = b""
             await self._delay(failure)
@@ -127,12 +127,12 @@ class Handlers:
             # No variable here may hold the request: see above.
             if not is_large or self._request_budget is None:
                 return await take(await only_request(context), context, caller)
-            reading = self._request_budget.large_request(context.peer(), requests)
-            return await take(await reading, context, caller)
+            request_reader = self._request_budget.large_request(context.peer(), requests)
+            return await take(await request_reader, context, caller)
 
         # To the client a stream of one message is the same as a single request.
         counts = self._counts.of_method(method.path)
-        return grpc.stream_unary_rpc_method_handler(counted(counts, serve))
+        return grpc.stream_unary_rpc_method_handler(with_metrics(counts, serve))
 
     def read(
         self, method: Method, respond: Unary, *, prefix: str = "", pass_caller: bool = False
@@ -155,7 +155,7 @@ class Handlers:
         method: Method,
         respond: Streaming,
         *,
-        late: Reason = Reason.DEADLINE_EXCEEDED,
+        timeout_reason: Reason = Reason.DEADLINE_EXCEEDED,
         prefix: str = "",
         pass_caller: bool = False,
     ) -> grpc.RpcMethodHandler[Any, Any]:
@@ -182,13 +182,13 @@ class Handlers:
                                 await asyncio.sleep(min(pause_s, _PAUSE_S_MAX))
                 return
             except Exception as error:
-                failure = failure_of(method, error, late)
+                failure = failure_of(method, error, timeout_reason)
             request = payload = b""  # As in `unary`.
             await self._delay(failure)
             await abort_call(context, failure, prefix)
 
         counts = self._counts.of_method(method.path)
-        return grpc.stream_stream_rpc_method_handler(counted(counts, handle))
+        return grpc.stream_stream_rpc_method_handler(with_metrics(counts, handle))
 
     def _record_delivery(self, client: str, payload: bytes) -> None:
         if self._request_budget is not None:
@@ -197,7 +197,7 @@ class Handlers:
     async def _delay(self, failure: RequestError) -> None:
         """Delay a quota error until the quota has refilled.
 
-        An error costs nearly as much as a response, so a client that retries at once harms others.
+        An error costs nearly as much as a response, so immediate retries would slow other clients.
         """
         if failure.retry_after_ms and self._delayed < _DELAYED_MAX:
             self._delayed += 1
@@ -228,12 +228,12 @@ def _is_endless(request: Any) -> bool:
     return bool(getattr(request, "follow", False))
 
 
-def counted(
+def with_metrics(
     counts: MethodCounts, handle: Callable[[Any, Context], Awaitable[Any]]
 ) -> Callable[[Any, Context], Awaitable[Any]]:
     """Wrap `handle` to record the status code and latency of its calls."""
 
-    async def handle_counted(request: Any, context: Context) -> Any:
+    async def handle_with_metrics(request: Any, context: Context) -> Any:
         started_s = time.monotonic()
         respond = handle(request, context)
         # gRPC keeps the frame of a failed call until garbage collection: see `unary`.
@@ -247,18 +247,18 @@ def counted(
         counts.end("OK", started_s)
         return response
 
-    return handle_counted
+    return handle_with_metrics
 
 
 def failure_of(
-    method: Method, error: Exception, late: Reason = Reason.DEADLINE_EXCEEDED
+    method: Method, error: Exception, timeout_reason: Reason = Reason.DEADLINE_EXCEEDED
 ) -> RequestError:
     """The failure to report for an exception; logs bugs."""
     if isinstance(error, RequestError):
         # The traceback forms a reference cycle with the caller's frame, keeping the request alive.
         return error.with_traceback(None)
     if isinstance(error, TimeoutError):
-        return _timeout_error(method, late)
+        return _timeout_error(method, timeout_reason)
     return _internal_error(method, error)
 
 

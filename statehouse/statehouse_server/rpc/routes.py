@@ -27,81 +27,87 @@ from statehouse_server.rpc.v1.gateway import V1Gateway
 MethodHandlers = dict[str, "grpc.RpcMethodHandler[Any, Any]"]
 
 
-def state_handlers(make: Handlers, state: StateService) -> MethodHandlers:
+def state_handlers(factory: Handlers, state: StateService) -> MethodHandlers:
     """Handlers of statehouse.v2.StateService; a commit that times out may still be committed."""
     method, unknown = methods(STATE_SERVICE), Reason.OUTCOME_UNKNOWN
     return {
-        "Commit": make.unary(
-            method["Commit"], state.commit, late=unknown, pass_caller=True, is_large=True
+        "Commit": factory.unary(
+            method["Commit"], state.commit, timeout_reason=unknown, pass_caller=True, is_large=True
         ),
-        "Get": make.read(method["Get"], state.get),
-        "GetMany": make.read(method["GetMany"], state.get_many),
-        "ListKeys": make.stream(method["ListKeys"], state.list_keys),
-        "Scan": make.stream(method["Scan"], state.scan),
-        "ReadMany": make.stream(method["ReadMany"], state.read_many),
-        "ListAgents": make.stream(method["ListAgents"], state.list_agents, pass_caller=True),
-        "ListLeases": make.stream(method["ListLeases"], state.list_leases),
-        "WaitForLease": make.unary(method["WaitForLease"], state.wait_for_lease),
-        "ListNamespaces": make.stream(
+        "Get": factory.read(method["Get"], state.get),
+        "GetMany": factory.read(method["GetMany"], state.get_many),
+        "ListKeys": factory.stream(method["ListKeys"], state.list_keys),
+        "Scan": factory.stream(method["Scan"], state.scan),
+        "ReadMany": factory.stream(method["ReadMany"], state.read_many),
+        "ListAgents": factory.stream(method["ListAgents"], state.list_agents, pass_caller=True),
+        "ListLeases": factory.stream(method["ListLeases"], state.list_leases),
+        "WaitForLease": factory.unary(method["WaitForLease"], state.wait_for_lease),
+        "ListNamespaces": factory.stream(
             method["ListNamespaces"], state.list_namespaces, pass_caller=True
         ),
-        "Replay": make.stream(method["Replay"], state.replay, pass_caller=True),
+        "Replay": factory.stream(method["Replay"], state.replay, pass_caller=True),
     }
 
 
 def history_handlers(
-    make: Handlers, history: HistoryService, recent: RecentActivity
+    factory: Handlers, history: HistoryService, recent: RecentActivity
 ) -> MethodHandlers:
     """Handlers of statehouse.v2.HistoryService."""
     method = methods(HISTORY_SERVICE)
     return {
-        "Resolve": make.read(method["Resolve"], history.resolve),
-        "Versions": make.stream(method["Versions"], history.versions),
-        "Activity": make.read(method["Activity"], recent.activity),
-        "RecentAgents": make.stream(method["RecentAgents"], recent.recent_agents),
-        "RecentRuns": make.stream(method["RecentRuns"], recent.recent_runs, pass_caller=True),
-        "Blame": make.stream(method["Blame"], history.blame),
-        "Explain": make.stream(method["Explain"], history.explain, pass_caller=True),
-        "Diff": make.stream(method["Diff"], history.diff),
-        "ListLabels": make.stream(method["ListLabels"], history.list_labels),
-        "Lineage": make.read(method["Lineage"], history.lineage, pass_caller=True),
-        "GetCursor": make.read(method["GetCursor"], history.get_cursor, pass_caller=True),
-        "ListCursors": make.stream(method["ListCursors"], history.list_cursors, pass_caller=True),
-        "ListRules": make.read(method["ListRules"], history.list_rules),
-        "PreviewRule": make.stream(method["PreviewRule"], history.preview_rule),
-        "PreviewErasure": make.stream(
+        "Resolve": factory.read(method["Resolve"], history.resolve),
+        "Versions": factory.stream(method["Versions"], history.versions),
+        "Activity": factory.read(method["Activity"], recent.activity),
+        "RecentAgents": factory.stream(method["RecentAgents"], recent.recent_agents),
+        "RecentRuns": factory.stream(method["RecentRuns"], recent.recent_runs, pass_caller=True),
+        "Blame": factory.stream(method["Blame"], history.blame),
+        "Explain": factory.stream(method["Explain"], history.explain, pass_caller=True),
+        "Diff": factory.stream(method["Diff"], history.diff),
+        "ListLabels": factory.stream(method["ListLabels"], history.list_labels),
+        "Lineage": factory.read(method["Lineage"], history.lineage, pass_caller=True),
+        "GetCursor": factory.read(method["GetCursor"], history.get_cursor, pass_caller=True),
+        "ListCursors": factory.stream(
+            method["ListCursors"], history.list_cursors, pass_caller=True
+        ),
+        "ListRules": factory.read(method["ListRules"], history.list_rules),
+        "PreviewRule": factory.stream(method["PreviewRule"], history.preview_rule),
+        "PreviewErasure": factory.stream(
             method["PreviewErasure"], history.preview_erasure, pass_caller=True
         ),
-        "Verify": make.stream(method["Verify"], history.verify),
+        "Verify": factory.stream(method["Verify"], history.verify),
     }
 
 
-def access_handlers(make: Handlers, access: AccessService, replays: Replays) -> MethodHandlers:
+def access_handlers(factory: Handlers, access: AccessService, replays: Replays) -> MethodHandlers:
     """Handlers of statehouse.v2.AccessService."""
     method = methods(ACCESS_SERVICE)
     return {
-        "ListAccess": make.read(method["ListAccess"], access.list_access),
-        "CheckAccess": make.unary(method["CheckAccess"], access.check_access, pass_caller=True),
-        "ReplayAccess": make.stream(method["ReplayAccess"], replays.replay_access),
+        "ListAccess": factory.read(method["ListAccess"], access.list_access),
+        "CheckAccess": factory.unary(method["CheckAccess"], access.check_access, pass_caller=True),
+        "ReplayAccess": factory.stream(method["ReplayAccess"], replays.replay_access),
     }
 
 
-def cluster_handlers(make: Handlers, cluster: ClusterService) -> MethodHandlers:
+def cluster_handlers(factory: Handlers, cluster: ClusterService) -> MethodHandlers:
     """Handlers of statehouse.v2.ClusterService; a change that times out may still be made."""
     method = methods(CLUSTER_SERVICE)
     unknown = Reason.OUTCOME_UNKNOWN
     return {
-        "Status": make.unary(method["Status"], cluster.status),
-        "AddMember": make.stream(method["AddMember"], cluster.add_member, late=unknown),
-        "RemoveMember": make.unary(method["RemoveMember"], cluster.remove_member, late=unknown),
-        "TransferLeadership": make.unary(
-            method["TransferLeadership"], cluster.transfer_leadership, late=unknown
+        "Status": factory.unary(method["Status"], cluster.status),
+        "AddMember": factory.stream(
+            method["AddMember"], cluster.add_member, timeout_reason=unknown
         ),
-        "CopyState": make.stream(method["CopyState"], cluster.copy_state),
+        "RemoveMember": factory.unary(
+            method["RemoveMember"], cluster.remove_member, timeout_reason=unknown
+        ),
+        "TransferLeadership": factory.unary(
+            method["TransferLeadership"], cluster.transfer_leadership, timeout_reason=unknown
+        ),
+        "CopyState": factory.stream(method["CopyState"], cluster.copy_state),
     }
 
 
-def v1_handlers(make: Handlers, gateway: V1Gateway) -> MethodHandlers:
+def v1_handlers(factory: Handlers, gateway: V1Gateway) -> MethodHandlers:
     """Handlers of statehouse.v1.StatehouseService. Its errors start with "<Method> failed: "."""
     method = methods(V1_SERVICE)
     calls: dict[str, Unary] = {
@@ -120,30 +126,30 @@ def v1_handlers(make: Handlers, gateway: V1Gateway) -> MethodHandlers:
     prefix = {name: f"{name} failed: " for name in method}
     unknown = Reason.OUTCOME_UNKNOWN
     handlers = {
-        "Write": make.unary(
+        "Write": factory.unary(
             method["Write"], gateway.write, prefix=prefix["Write"], is_large=True, expands=True
         ),
-        "BeginTransaction": make.unary(
+        "BeginTransaction": factory.unary(
             method["BeginTransaction"],
             gateway.begin,
             prefix=prefix["BeginTransaction"],
             pass_connection=True,
         ),
-        "Commit": make.unary(
+        "Commit": factory.unary(
             method["Commit"],
             gateway.commit,
-            late=unknown,
+            timeout_reason=unknown,
             prefix=prefix["Commit"],
             pass_caller=True,
         ),
-        "Replay": make.stream(
+        "Replay": factory.stream(
             method["Replay"], gateway.replay, prefix=prefix["Replay"], pass_caller=True
         ),
     }
     for name, call in calls.items():
-        handlers[name] = make.unary(method[name], call, prefix=prefix[name])
+        handlers[name] = factory.unary(method[name], call, prefix=prefix[name])
     for name, read in reads.items():
-        handlers[name] = make.read(method[name], read, prefix=prefix[name], pass_caller=True)
+        handlers[name] = factory.read(method[name], read, prefix=prefix[name], pass_caller=True)
     return handlers
 
 

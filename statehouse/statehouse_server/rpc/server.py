@@ -202,13 +202,13 @@ class RpcServer:
         )
         self._health = Health(backend)
         await self._health.refresh()
-        make = Handlers(self._request_budget, self._response_budget, backend.counts, controller)
-        services = {**api.handlers(make), V1_SERVICE: v1_handlers(make, gateway)}
+        factory = Handlers(self._request_budget, self._response_budget, backend.counts, controller)
+        services = {**api.handlers(factory), V1_SERVICE: v1_handlers(factory, gateway)}
         services[STATE_SERVICE]["Exchange"] = self._exchange.handler()
         self._server.add_generic_rpc_handlers([service_of(*item) for item in services.items()])
         health_pb2_grpc.add_HealthServicer_to_server(self._health.servicer, self._server)
         if controller is None:
-            # Reflection cannot check who calls it.
+            # Reflection cannot authenticate its callers.
             reflection.enable_server_reflection(
                 (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), self._server
             )
@@ -237,7 +237,7 @@ class RpcServer:
         self._tasks.append(asyncio.create_task(supervise(name, job)))
 
     async def refresh_health(self) -> None:
-        """Update health at once, so that clients leave before the server stops."""
+        """Update health immediately, so that clients fail over before the server stops."""
         await self._health.refresh()
 
     async def stop(self, grace_s: float) -> None:

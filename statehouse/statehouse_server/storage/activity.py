@@ -162,9 +162,11 @@ class Activity:
             if len(agents) >= _RUN_AGENTS_SHOWN:
                 break
         shown = tuple(islice(agents, _RUN_AGENTS_SHOWN))
-        return ActiveRun(run_id, self._bare(first), self._bare(last), shown)
+        return ActiveRun(
+            run_id, self._without_operations(first), self._without_operations(last), shown
+        )
 
-    def _bare(self, commit_ts: int) -> Event:
+    def _without_operations(self, commit_ts: int) -> Event:
         return structs.replace(self._events.without_values(commit_ts), rows=(), values=())
 
     def _event(self, commit_ts: int, namespace: str, name: str, is_group: bool) -> Event:

@@ -116,11 +116,13 @@ def _largest_step_bytes(
         return _size(inputs) + _size(_overlapping(below, KeyRange.covering(inputs)))
 
     sizes = database.sizes
-    deeper = [file for file in _overlapping(files, piece) if file.level]
+    deeper_files = [file for file in _overlapping(files, piece) if file.level]
     # RocksDB adds files to a compaction until it exceeds the limit. The last one may be a file of
     # an earlier step, cut to that limit, or an existing file with any overlap.
     new_file_bytes = sizes.compaction_bytes + 2 * sizes.file_bytes
-    last_bytes = max([new_file_bytes, *(with_overlap([file], file.level + 1) for file in deeper)])
+    last_bytes = max(
+        [new_file_bytes, *(with_overlap([file], file.level + 1) for file in deeper_files)]
+    )
     step_bytes = sizes.compaction_bytes + last_bytes
     if level_zero := _level_zero_inputs(files, piece):
         step_bytes = max(step_bytes, with_overlap(level_zero, database.base_level(table)))
@@ -131,8 +133,8 @@ def _level_zero_inputs(files: Sequence[TableFile], piece: KeyRange) -> list[Tabl
     """Files of level 0 that overlap each other are always compacted together."""
     level_zero = [file for file in files if not file.level]
     inputs = _overlapping(level_zero, piece)
-    while inputs and (wider := _overlapping(level_zero, KeyRange.covering(inputs))) != inputs:
-        inputs = wider
+    while inputs and (expanded := _overlapping(level_zero, KeyRange.covering(inputs))) != inputs:
+        inputs = expanded
     return inputs
 
 

@@ -229,7 +229,7 @@ class Events:
             return
         # A short range is cheap to check for trimmed events directly.
         is_short = last - first < _FEW_COMMITS
-        if not is_short or any(is_compacted_range(row) for _, row in self.linked(first, last)):
+        if not is_short or any(is_compacted_range(row) for _, row in self.chain_rows(first, last)):
             raise trimmed_events(watermark + 1)
         if any(value is TRIMMED_VALUE for event in events for value in event.values):
             raise trimmed_events(watermark + 1)
@@ -252,12 +252,12 @@ class Events:
 
     def scan_all(self, first: int, last: int, newest_first: bool = False) -> Iterator[bytes]:
         """Yields the event rows from first to last, inclusive, skipping trimmed events."""
-        walk = self._backward(first, last) if newest_first else self.linked(first, last)
+        walk = self._backward(first, last) if newest_first else self.chain_rows(first, last)
         for _, row in walk:
             if not is_compacted_range(row):
                 yield row
 
-    def linked(self, first: int, last: int) -> Iterator[Row]:
+    def chain_rows(self, first: int, last: int) -> Iterator[Row]:
         """Yields the keys and rows from first to last, including compacted ranges."""
         expected = first
         if first > last:

@@ -110,13 +110,13 @@ class History:
 
     def _transaction(self, commit_ts: int) -> tuple[str, Metadata]:
         """Returns the id and metadata of a commit; decodes it once for all keys it wrote."""
-        known = self._transactions.get(commit_ts)
-        if known is None:
+        cached = self._transactions.get(commit_ts)
+        if cached is None:
             event = self._events.without_values(commit_ts)
             if len(self._transactions) >= _TRANSACTIONS_MAX:
                 self._transactions.clear()
-            known = self._transactions[commit_ts] = event.txn_id, event.metadata
-        return known
+            cached = self._transactions[commit_ts] = event.txn_id, event.metadata
+        return cached
 
     # -- Blame
 
@@ -131,13 +131,13 @@ class History:
             key, (row_prefix, _, _) = entry
             record = self._records.record(key, entry[1])
             writer = self._writer(namespace, agent_id, row_prefix, at)
-            blamed: list[FieldBlame] = []
+            field_blames: list[FieldBlame] = []
             if fields:
                 origins = FieldOrigins(record.kind, record.value, _setter(record, writer))
                 segments = self._lineage.segments(namespace, agent_id, at)
                 yield from self._find_origins(origins, segments, record)
-                yield from self._with_commits(key, origins, blamed)
-            yield KeyBlame(self._version_row(record, writer), tuple(blamed))
+                yield from self._with_commits(key, origins, field_blames)
+            yield KeyBlame(self._version_row(record, writer), tuple(field_blames))
 
     def _writer(self, namespace: str, agent_id: str, row_prefix: bytes, at: int) -> str:
         segments = self._lineage.segments(namespace, agent_id, at)
@@ -165,7 +165,7 @@ class History:
                 yield None
 
     def _with_commits(
-        self, key: str, origins: FieldOrigins[_Setter], blamed: list[FieldBlame]
+        self, key: str, origins: FieldOrigins[_Setter], field_blames: list[FieldBlame]
     ) -> Iterator[None]:
         """Adds each field with the commit that set it."""
         yield_point = YieldPoint()
@@ -179,7 +179,7 @@ class History:
             size_bytes += _FIELD_OVERHEAD_BYTES + len(field) + sizes[setter[1]]
             if size_bytes > limits.BLAME_BYTES_MAX:
                 raise _too_many_fields(key, size_bytes)
-            blamed.append(FieldBlame(field, *setter, *transaction))
+            field_blames.append(FieldBlame(field, *setter, *transaction))
             if yield_point.due():
                 yield None
 
@@ -302,10 +302,10 @@ class History:
 
     def _with_values(self, event: Event, shown: dict[_Names, int], cause: Cause) -> Event:
         """Adds the values of system records, the explained key, and keys that were read later."""
-        counted = cause.keys or {row.key for row in event.rows[:_VALUES_MAX]}
+        shown_keys = cause.keys or {row.key for row in event.rows[:_VALUES_MAX]}
         values = [
             self._value(row, event.commit_ts)
-            if row.key in counted
+            if row.key in shown_keys
             or event.commit_ts <= shown.get(_names(row), 0)
             or system_records.is_system_record(row.agent_id, row.key)
             else OMITTED

@@ -25,7 +25,7 @@ def fields_of(kind: int, value: bytes) -> dict[str, bytes] | None:
         return None
 
 
-def same(text: bytes, other: bytes) -> bool:
+def json_equal(text: bytes, other: bytes) -> bool:
     """Compares two JSON texts by their values."""
     if text == other:
         return True
@@ -55,7 +55,7 @@ class FieldOrigins(Generic[Version]):
         if kind != _JSON or value != self._value:
             older = fields_of(kind, value) or {}
             for name, text in list(self._unresolved.items()):
-                if name not in older or not same(text, older[name]):
+                if name not in older or not json_equal(text, older[name]):
                     self._set_by[name] = self._oldest
                     del self._unresolved[name]
         self._oldest = version
@@ -84,7 +84,7 @@ class CauseSearch:
     def __init__(self, start: int, key: str, limit: int) -> None:
         """`limit` is the maximum number of commits that `next` returns."""
         self._remaining = limit
-        self._known = {start}
+        self._visited = {start}
         self._frontier: list[tuple[int, frozenset[str]]] = [(start, frozenset([key]))]
         self._next_frontier: dict[int, set[str] | None] = {}
         self._distance = 0
@@ -101,7 +101,7 @@ class CauseSearch:
             ]
             if not self._frontier:
                 return None
-            self._known.update(self._next_frontier)
+            self._visited.update(self._next_frontier)
             self._next_frontier = {}
             self._distance += 1
         self._remaining -= 1
@@ -110,7 +110,7 @@ class CauseSearch:
 
     def add(self, commit_ts: int, key: str | None = None) -> None:
         """Adds a cause of the last returned commit; `key` is what was read, None for all."""
-        if commit_ts in self._known:
+        if commit_ts in self._visited:
             return
         keys = self._next_frontier.setdefault(commit_ts, set())
         if keys is not None:

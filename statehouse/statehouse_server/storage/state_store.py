@@ -259,8 +259,8 @@ class StateStore:
         *earlier, last = batches(groups)
         results: list[Sequence[CommitResult]] = []
         for batch in earlier:
-            reached = batch[-1][0]
-            results += self._apply(batch, Position(reached.index, reached.term), None)
+            last_entry = batch[-1][0]
+            results += self._apply(batch, Position(last_entry.index, last_entry.term), None)
         return results + self._apply(last, position, configuration)
 
     def _apply(

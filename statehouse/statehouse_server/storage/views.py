@@ -409,7 +409,7 @@ class StateView:
         """
         first, last = max(start_ts, 1), self._clip(end_ts)
         previous = b""
-        for key, row in self._events.linked(first, last):
+        for key, row in self._events.chain_rows(first, last):
             commit_ts, row_hash = number_of(key), row[:HASH_BYTES]
             if is_compacted_range(row):
                 compacted = decode_compacted_range(key, row)
@@ -423,8 +423,8 @@ class StateView:
                 previous = row_hash
                 continue
             previous = previous or self._events.hash_at(commit_ts - 1)
-            bare = EventBody(commit_ts, 0, "", b"", 0, _NO_METADATA, (), ())
-            yield Event(bare, (), (), row_hash, previous, row[HASH_BYTES:])
+            empty_body = EventBody(commit_ts, 0, "", b"", 0, _NO_METADATA, (), ())
+            yield Event(empty_body, (), (), row_hash, previous, row[HASH_BYTES:])
             previous = row_hash
 
     # -- History

@@ -309,7 +309,7 @@ def test_follower_behind_compaction_gets_a_snapshot_once_it_has_disk_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(Journal.open.__kwdefaults__, "segment_bytes", 5000)
-    monkeypatch.setattr(transfer, "PROBLEM_S", 1.0)
+    monkeypatch.setattr(transfer, "FAILURE_BACKOFF_S", 1.0)
     cluster = Cluster(tmp_path, 3, journal_bytes_retained_max=20_000)
     cluster.commit("first")
     offline = next(name for name in cluster.nodes if name != cluster.leader().name)

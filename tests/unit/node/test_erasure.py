@@ -260,7 +260,7 @@ def _start_erasure_worker(store, node_dir, erase_log):
     consensus = SimpleNamespace(
         erase_log=erase_log, status=lambda: SimpleNamespace(log_first_index=99)
     )
-    node = SimpleNamespace(leads=lambda: False, fail=faults.append)
+    node = SimpleNamespace(is_leader=lambda: False, fail=faults.append)
     worker = ErasureWorker(node, _settings(node_dir), store, consensus)
     return start_work(worker.clear_disk(), node.fail), faults
 

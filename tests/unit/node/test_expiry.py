@@ -30,8 +30,8 @@ class Leases:
 def test_lease_expires_after_its_ttl_without_a_renewal():
     timers, view = LeaseClock(), Leases(a=(7, 2_000_000))
     timers.renew(b"a", view.lease(b"a"), 10.0)
-    assert timers.ended(view, 11.9) == []
-    assert timers.ended(view, 12.0) == [Expiration(b"a", 7)]
+    assert timers.take_expired(view, 11.9) == []
+    assert timers.take_expired(view, 12.0) == [Expiration(b"a", 7)]
 
 
 def test_renewal_restarts_the_ttl():
@@ -39,18 +39,18 @@ def test_renewal_restarts_the_ttl():
     timers.renew(b"a", view.lease(b"a"), 10.0)
     view.leases[b"a"] = LeaseRow(9, 2_000_000)
     timers.renew(b"a", view.lease(b"a"), 11.5)
-    assert timers.ended(view, 13.4) == []
-    assert timers.ended(view, 13.5) == [Expiration(b"a", 9)]
+    assert timers.take_expired(view, 13.4) == []
+    assert timers.take_expired(view, 13.5) == [Expiration(b"a", 9)]
 
 
 def test_failed_expiration_is_proposed_again():
     timers, view = LeaseClock(), Leases(a=(7, 1_000_000))
     timers.renew(b"a", view.lease(b"a"), 10.0)
-    assert timers.ended(view, 11.0) == [Expiration(b"a", 7)]
-    assert timers.ended(view, 11.5) == []
-    assert timers.ended(view, 12.0) == [Expiration(b"a", 7)]
+    assert timers.take_expired(view, 11.0) == [Expiration(b"a", 7)]
+    assert timers.take_expired(view, 11.5) == []
+    assert timers.take_expired(view, 12.0) == [Expiration(b"a", 7)]
     del view.leases[b"a"]
-    assert timers.ended(view, 99.0) == []
+    assert timers.take_expired(view, 99.0) == []
 
 
 def test_outdated_heap_entries_are_dropped():
@@ -61,8 +61,8 @@ def test_outdated_heap_entries_are_dropped():
         timers.renew(b"%d" % number, None, float(number))
     assert len(timers._due) < 2000
     view = Leases(a=(9_999, 86_400_000_000))
-    assert timers.ended(view, 96_398.0) == []
-    assert timers.ended(view, 96_399.0) == [Expiration(b"a", 9_999)]
+    assert timers.take_expired(view, 96_398.0) == []
+    assert timers.take_expired(view, 96_399.0) == [Expiration(b"a", 9_999)]
 
 
 def test_lease_key_is_stored_once_across_renewals():

@@ -96,7 +96,9 @@ def test_calls_are_counted_by_method_and_code_on_every_path(tmp_path):
                 await exchange.read()
             await exchange.done_writing()
             await served.expect_error("history", "Resolve", namespace="ns", at={"commit_ts": 99})
-            while calls_of(samples(monitor)).get("StateService/Exchange OK") != 1:
+            # A call is counted after its last message was sent.
+            last = {"StateService/Exchange OK", "HistoryService/Resolve OUT_OF_RANGE"}
+            while not last <= calls_of(samples(monitor)).keys():
                 await asyncio.sleep(0.01)
             metrics = samples(monitor)
             assert calls_of(metrics) == {

@@ -141,7 +141,7 @@ def test_non_voter_rejects_calls_with_its_phase(tmp_path, status_fields, reason)
             await asyncio.sleep(0)
             assert (await error_from(node.commit(submission()))).reason is reason
             assert (await error_from(node.view(stale=True))).reason is reason
-            assert not node.leads()
+            assert not node.is_leader()
 
     run(scenario)
 

@@ -110,10 +110,10 @@ def test_cpu_time_of_a_process_is_read_from_the_kernel():
         assert time.monotonic() < deadline_s
         sum(range(10_000))
     usage.read()
-    spent = usage.spent()
-    assert spent.client_s >= 0.03
-    assert spent.server_s >= 0.03
-    assert 0.0 <= spent.background_cpu <= 1.1
+    cpu_usage = usage.cpu_usage()
+    assert cpu_usage.client_s >= 0.03
+    assert cpu_usage.server_s >= 0.03
+    assert 0.0 <= cpu_usage.background_cpu <= 1.1
 
 
 def test_missing_process_has_no_cpu_time():

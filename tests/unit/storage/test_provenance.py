@@ -10,8 +10,8 @@ from statehouse_server.storage.provenance import (
     CauseSearch,
     FieldOrigins,
     fields_of,
+    json_equal,
     merge_source,
-    same,
 )
 
 JSON = Kind.JSON.value
@@ -38,20 +38,20 @@ def blamed(*values, kinds=None):
     ],
 )
 def test_equivalent_json_texts_are_the_same(first, other):
-    assert same(first, other)
-    assert same(other, first)
+    assert json_equal(first, other)
+    assert json_equal(other, first)
 
 
 def test_different_values_differ():
     texts = [b"1", b"1.0", b"true", b'"1"', b"null", b"0", b"-0.0", b"0.0", b"false", b"[]", b"{}"]
     texts += [b"[1]", b"[1.0]", b"[true]", b"9007199254740993", b"9007199254740992", b'"true"']
     for number, text in enumerate(texts):
-        assert [other for other in texts if same(text, other)] == [texts[number]]
+        assert [other for other in texts if json_equal(text, other)] == [texts[number]]
 
 
 def test_invalid_json_differs_unless_identical():
-    assert same(b"nonsense", b"nonsense")
-    assert not same(b"nonsense", b"1")
+    assert json_equal(b"nonsense", b"nonsense")
+    assert not json_equal(b"nonsense", b"1")
 
 
 def test_only_objects_have_fields():

@@ -159,14 +159,16 @@ class Writes:
             self.results.append(OperationResult(index, number=number))
             return msgspec.structs.replace(operation, kind=_JSON, value=str(number).encode())
         # Rejections are stored for retries, so they must not contain a value that may be erased.
-        holds = _kind_of(old.kind, value)
+        value_type = _kind_of(old.kind, value)
         subject = f"key {operation.key!r} of agent {operation.agent_id!r}"
-        problem = f"{subject} holds a value of type {holds}, not a 64-bit integer"
+        problem = f"{subject} holds a value of type {value_type}, not a 64-bit integer"
         if before is not None:
             problem = f"the sum in {subject} would overflow a 64-bit integer"
         names = operation.namespace, operation.agent_id, operation.key
         precondition = Precondition(*names, Expectation.VERSION.value, old.version)
-        conflict = Conflict(precondition, old.version, old.commit_ts, old.kind != _TOMBSTONE, holds)
+        conflict = Conflict(
+            precondition, old.version, old.commit_ts, old.kind != _TOMBSTONE, value_type
+        )
         raise _RejectedError(Reason.NOT_A_NUMBER, problem, conflict)
 
 

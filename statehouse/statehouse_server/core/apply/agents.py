@@ -135,9 +135,9 @@ class Agents:
 
     def ancestry(self, agent: bytes) -> Ancestry:
         """Returns the ancestors of the agent's current generation; empty if it is not a fork."""
-        known = self._ancestries.get(agent)
-        if known is not None:
-            return known
+        cached = self._ancestries.get(agent)
+        if cached is not None:
+            return cached
         generation = self.current(agent)
         if generation is None:
             return ()

@@ -121,7 +121,7 @@ class Commits:
         commit_ts, time_us = self.commit_ts + 1, self._time_us
         # The hot path of every commit: local names, and few calls.
         puts, next_salt = self.puts, salts.__next__
-        known, written = self._latest, self.written
+        cache, written = self._latest, self.written
         rows: list[tuple[object, ...]] = []
         """Tuples that encode like `EventOperationRow`."""
         versions: list[int] = []
@@ -132,11 +132,11 @@ class Commits:
             agent = agent_key(namespace, agent_id)
             key = agent + terminated(name)
             # Most keys are not cached yet: `in` is cheaper than catching a KeyError.
-            own = latest = known[key] if key in known else self._stored_latest(key)
+            own = latest = cache[key] if key in cache else self._stored_latest(key)
             if own is None or self.removals:
                 latest = self._latest_in_generation(agent, key, own)
             version = 1 if latest is None else latest[0] + 1
-            events = known[agent] if agent in known else self._stored_latest(agent)
+            events = cache[agent] if agent in cache else self._stored_latest(agent)
             if events is None or self.removals:
                 if (
                     name != system_records.ERASED
@@ -146,11 +146,11 @@ class Commits:
                 version = max(version, self.agents.version_floor(agent) + 1)
             if events is None or events[1] < commit_ts:
                 number = 1 if events is None else events[0] + 1
-                known[agent] = written[agent] = (number, commit_ts, _TOMBSTONE, time_us)
+                cache[agent] = written[agent] = (number, commit_ts, _TOMBSTONE, time_us)
                 puts.append((_AGENT_EVENTS, agent + encoded_ts, u64(number)))
             if version > self.version:
                 self.version = version
-            known[key] = written[key] = (version, commit_ts, kind, time_us)
+            cache[key] = written[key] = (version, commit_ts, kind, time_us)
             holds_value = kind != _TOMBSTONE
             if not latest or latest is not own or (latest[2] != _TOMBSTONE) != holds_value:
                 self._live[key] = holds_value

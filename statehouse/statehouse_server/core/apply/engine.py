@@ -163,11 +163,11 @@ class Engine:
             is_access = transaction.operations[0].namespace == access.NAMESPACE
             if is_access and self._level < feature_levels.needed_by(transaction):
                 problem = feature_levels.level_too_low(self._level)
-        is_early = self._level < feature_levels.REMOVING_ERASURE_LEVEL
+        lacks_level = self._level < feature_levels.REMOVING_ERASURE_LEVEL
         if (
             has_system
             and problem is None
-            and is_early
+            and lacks_level
             and system_records.erases_and_removes(transaction)
         ):
             problem = feature_levels.level_too_low(self._level)
@@ -175,11 +175,11 @@ class Engine:
             return preconditions.invalid(problem)
         if has_system and transaction.operations[0].action == Action.RENEW:
             return self._renew(transaction.operations[0], time_us, index)
-        earlier = self._sessions.find_receipt(submission, transaction)
-        if isinstance(earlier, Rejected):
-            return earlier
-        if earlier is not None:
-            return self._repeat_result(earlier, submission, transaction)
+        receipt = self._sessions.find_receipt(submission, transaction)
+        if isinstance(receipt, Rejected):
+            return receipt
+        if receipt is not None:
+            return self._repeat_result(receipt, submission, transaction)
         if self._erasures:
             erased = self._erased_agent(transaction)
             if erased:
@@ -199,8 +199,8 @@ class Engine:
         """Returns the original result of a retried op id, if the transaction is the same."""
         if not isinstance(receipt, int):
             original, rejected = receipt
-            same = fingerprint(submission.transaction) == original
-            return rejected if same else preconditions.op_id_reused(transaction.sequence)
+            is_same = fingerprint(submission.transaction) == original
+            return rejected if is_same else preconditions.op_id_reused(transaction.sequence)
         event = codec.decode_event(self._commits.event_row(receipt))
         result = original_result(event, transaction, submission.user, self._commits.records)
         return result or preconditions.op_id_reused(transaction.sequence)
@@ -357,11 +357,11 @@ class Engine:
 
     def _erase(self, index: int) -> None:
         step = erasure.Step(self._view, self._commits)
-        done = step.run()
+        completed_ts = step.run()
         self._step_changes = step.puts, step.deletes
-        if done:
+        if completed_ts:
             self._erasures -= 1
-            self._erased = max(self._erased[0], done), index
+            self._erased = max(self._erased[0], completed_ts), index
 
     # -- Retention
 

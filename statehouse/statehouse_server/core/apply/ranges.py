@@ -168,13 +168,13 @@ class Ranges:
         """
         if sum(counts.values()) > limits.RANGE_EVENTS_MAX:
             return False
-        known = self._counts
-        more = {agent: count for agent, count in counts.items() if count > known.get(agent, 0)}
-        events = self._events + sum(count - known.get(agent, 0) for agent, count in more.items())
+        charged = self._counts
+        more = {agent: count for agent, count in counts.items() if count > charged.get(agent, 0)}
+        events = self._events + sum(count - charged.get(agent, 0) for agent, count in more.items())
         if events > limits.GROUP_RANGE_EVENTS_MAX:
             return False
         self._events = events
-        known.update(more)
+        charged.update(more)
         return True
 
     def _writes_after(self, agent: bytes, after: int) -> _Writes:

@@ -188,7 +188,7 @@ class AccessController:
 
         Raises NOT_READY on timeout, because until then an unknown user may simply be new.
         """
-        if self.backend.leads():
+        if self.backend.is_leader():
             return
         clock = asyncio.get_running_loop().time
         arrived_at_s = clock()

@@ -342,7 +342,7 @@ class KnownCaller(Caller):
             if not allowed:
                 raise self._denied(requirement)
         source = dict(transaction.metadata.extra).get("merge.source", "")
-        contained = cache(lambda namespace: self._contained(permissions, namespace, source))
+        contained = cache(lambda namespace: self._merged_sources(permissions, namespace, source))
         for operation in transaction.operations:
             if operation.agent_id == system_records.CURSORS:
                 self._check_cursor(permissions, operation)
@@ -379,7 +379,7 @@ class KnownCaller(Caller):
         ):
             raise self._denied(Requirement(access.READ, namespace, merged))
 
-    def _contained(self, permissions: Permissions, namespace: str, source: str) -> Merged:
+    def _merged_sources(self, permissions: Permissions, namespace: str, source: str) -> Merged:
         """The other agents whose history the merge source contains, and up to which commit."""
         if not permissions.may_read(namespace, source):
             return []

@@ -37,7 +37,7 @@ class BootstrapAdmin:
         self._backend = backend
         self._file = file
         self._random_id = random_id
-        self._done = ""
+        self._processed_digest = ""
         self._last_error = ""
 
     async def run(self) -> None:
@@ -55,7 +55,7 @@ class BootstrapAdmin:
     async def poll(self) -> None:
         """Create the admin if the file holds a hash that has never been used."""
         digest = self._read()
-        if digest in ("", self._done) or not self._backend.leads():
+        if digest in ("", self._processed_digest) or not self._backend.is_leader():
             return
         self._backend.require_level(ACCESS_LEVEL)
         with await self._backend.view(stale=False) as view:
@@ -63,7 +63,7 @@ class BootstrapAdmin:
         if submission is not None:
             await self._propose(submission, digest)
             _log.info("Added the bootstrap admin token", user=ADMIN, file=self._file)
-        self._done = digest
+        self._processed_digest = digest
 
     async def _propose(self, submission: Submission, digest: str) -> None:
         try:
@@ -71,7 +71,7 @@ class BootstrapAdmin:
         except RequestError as failure:
             if failure.reason is Reason.INVALID_ARGUMENT:
                 # The file does not hold a valid hash, so retrying is pointless.
-                self._done = digest
+                self._processed_digest = digest
             raise
 
     def _read(self) -> str:

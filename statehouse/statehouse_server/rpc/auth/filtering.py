@@ -15,10 +15,10 @@ HIDDEN: Final = "hidden"
 def redact(commit: history_pb2.ExplainedCommit, caller: Caller) -> None:
     """Redact unreadable agents' names and values, and the author if nothing is readable."""
     event = commit.event
-    seen = [_is_shown(row, caller) for row in event.operations]
+    visibility = [_is_shown(row, caller) for row in event.operations]
     for row in (*commit.reads, *commit.ranges):
         _is_shown(row, caller)
-    if not any(seen):
+    if not any(visibility):
         redact_author(event)
 
 

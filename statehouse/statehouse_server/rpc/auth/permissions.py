@@ -102,16 +102,16 @@ class Permissions:
     def may_write(self, namespace: str, agent_id: str) -> bool:
         return self._may(WRITE, namespace, agent_id, self.writable)
 
-    def _may(self, verb: str, namespace: str, agent_id: str, known: set[tuple[str, str]]) -> bool:
-        if (namespace, agent_id) in known:
+    def _may(self, verb: str, namespace: str, agent_id: str, cache: set[tuple[str, str]]) -> bool:
+        if (namespace, agent_id) in cache:
             return True
         if namespace == NAMESPACE:
             verb = ADMIN  # Permission to read all namespaces does not include users and roles.
         allowed = Requirement(verb, namespace, agent_id, bool(agent_id)).is_in(self.grants)
         if allowed and len(namespace) + len(agent_id) <= _CACHED_NAME_LENGTH_MAX:
-            if len(known) >= _CACHE_SIZE_MAX:
-                known.clear()
-            known.add((namespace, agent_id))
+            if len(cache) >= _CACHE_SIZE_MAX:
+                cache.clear()
+            cache.add((namespace, agent_id))
         return allowed
 
 
@@ -123,14 +123,14 @@ class AccessRules:
         self.exist = now.changed_at > 0
         """Whether access control is enabled."""
         self._records = now.records
-        known = before._records if before else {}
+        cache = before._records if before else {}
         self._tokens: dict[bytes, tuple[str, int]] = dict(before._tokens) if before else {}
         """Maps a token hash to its owner and its expiry in microseconds (0: never)."""
         self._permissions: dict[str, Permissions] = dict(before._permissions) if before else {}
         self._budgets: dict[str, Budget] = before._budgets if before else {}
         """Quota usage, which carries over when the rules change."""
-        removed = [record for key, record in known.items() if now.records.get(key) is not record]
-        added = [record for key, record in now.records.items() if known.get(key) is not record]
+        removed = [record for key, record in cache.items() if now.records.get(key) is not record]
+        added = [record for key, record in now.records.items() if cache.get(key) is not record]
         if any(isinstance(record, Role) for record in (*removed, *added)):
             self._permissions.clear()
         for user in removed:

@@ -77,12 +77,12 @@ class Calls(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # generic on
             finally:
                 self._end(client)
 
-        make = (
+        make_handler = (
             grpc.stream_stream_rpc_method_handler
             if handler.response_streaming
             else grpc.stream_unary_rpc_method_handler
         )
-        return make(serve, handler.request_deserializer, handler.response_serializer)
+        return make_handler(serve, handler.request_deserializer, handler.response_serializer)
 
     def _begin(self, client: str) -> None:
         self._per_client[client] += 1

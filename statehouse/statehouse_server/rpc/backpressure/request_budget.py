@@ -56,7 +56,7 @@ class RequestBudget:
         self._slots = asyncio.Semaphore(_LARGE_REQUEST_SLOTS)
         self._client_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         """The slots of each client that is sending large requests."""
-        self._taken: Counter[str] = Counter()
+        self._delivered: Counter[str] = Counter()
         self._check_at_bytes = 0
         self._check_at_s = 0.0
         self._checked_at_s = time.monotonic()
@@ -68,21 +68,21 @@ class RequestBudget:
         messages: Any = aiter(requests)
         async with aclosing(messages):
             async with client_slots, self._slots:
-                reading = asyncio.ensure_future(anext(messages, b""))
+                read_task = asyncio.ensure_future(anext(messages, b""))
                 try:
-                    await asyncio.wait((reading,), timeout=_SLOW_S)
+                    await asyncio.wait((read_task,), timeout=_SLOW_S)
                 except asyncio.CancelledError:
-                    reading.cancel()
+                    read_task.cancel()
                     # A generator cannot be closed while it is running.
-                    await asyncio.wait((reading,))
+                    await asyncio.wait((read_task,))
                     raise
-            return await reading
+            return await read_task
 
     def record_delivery(self, client: str, payload: bytes, *, is_call: bool = True) -> None:
         """Count a delivered message. `is_call` is false for later messages of a stream."""
         overhead_bytes = _CALL_BYTES if is_call else _MESSAGE_BYTES
         # TLS adds 22 bytes to 16 KiB, and HTTP/2 nine.
-        self._taken[client] += len(payload) + len(payload) // 400 + overhead_bytes
+        self._delivered[client] += len(payload) + len(payload) // 400 + overhead_bytes
 
     def sweep(self) -> None:
         """Disconnect the clients with the most unread bytes while the total exceeds the limit."""
@@ -91,15 +91,15 @@ class RequestBudget:
             return
         self._check_at_bytes, self._check_at_s = memory_bytes + _STEP_BYTES, now_s + _INTERVAL_S
         received = self._received()
-        self._taken = Counter({client: self._taken[client] for client in received})
+        self._delivered = Counter({client: self._delivered[client] for client in received})
         pings_bytes = math.ceil((now_s - self._checked_at_s) * _PING_BYTES_PER_SECOND)
         self._checked_at_s = now_s
-        for client, size_bytes in (Counter(received) - self._taken).items():
+        for client, size_bytes in (Counter(received) - self._delivered).items():
             # An unused allowance does not accumulate.
-            self._taken[client] += min(size_bytes, pings_bytes)
-        arriving = Counter(received) - self._taken
-        total_bytes = arriving.total()
-        for client, size_bytes in arriving.most_common():
+            self._delivered[client] += min(size_bytes, pings_bytes)
+        buffered = Counter(received) - self._delivered
+        total_bytes = buffered.total()
+        for client, size_bytes in buffered.most_common():
             if total_bytes <= limits.ARRIVING_BYTES_MAX:
                 return
             total_bytes -= size_bytes

@@ -28,8 +28,8 @@ def received_bytes(port: int) -> dict[str, int]:
     for client, connection in _connections(port, open_descriptors()):
         with suppress(OSError):
             if counts := tcp.transferred_bytes(connection):
-                sent, taken = counts
-                received[client] = taken - sent // 1000
+                sent, received_total = counts
+                received[client] = received_total - sent // 1000
     return received
 
 

@@ -36,7 +36,7 @@ async def messages(
     try:
         while not await read.resume():
             yield build([]).SerializeToString()
-        quiet_at_s = now_s() + QUIET_S
+        keepalive_at_s = now_s() + QUIET_S
         for row in rows:
             if row is not None:
                 chunk.append(row)
@@ -45,13 +45,13 @@ async def messages(
             time_s = now_s()
             if time_s < read.pause_at_s and not is_full:
                 continue
-            if is_full or time_s >= quiet_at_s:
+            if is_full or time_s >= keepalive_at_s:
                 message = await _encoded(build, chunk, size_bytes)
                 # Drop the rows first: a client that reads slowly must not keep them in memory, too.
                 chunk, size_bytes, row = [], 0, None
                 read.pause()
                 yield message
-                is_started, quiet_at_s = True, now_s() + QUIET_S
+                is_started, keepalive_at_s = True, now_s() + QUIET_S
                 del message
             read.pause()
             while not await read.resume():
@@ -75,9 +75,9 @@ async def _encoded(
 
 def limit_rows(rows: Iterable[Row | None], count: int) -> Iterator[Row | None]:
     """Yield the first `count` rows (all if 0) and every None between them, without reading on."""
-    seen = 0
+    yielded = 0
     for row in rows:
         yield row
-        seen += row is not None
-        if count and seen == count:
+        yielded += row is not None
+        if count and yielded == count:
             return

@@ -30,7 +30,7 @@ from statehouse_server.rpc.backpressure.replies import Replies
 from statehouse_server.rpc.backpressure.request_budget import RequestBudget
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import TURN_S
-from statehouse_server.rpc.handlers import Context, abort_call, counted, failure_of
+from statehouse_server.rpc.handlers import Context, abort_call, failure_of, with_metrics
 from statehouse_server.rpc.services import point_reads
 from statehouse_server.rpc.services.point_reads import is_stale
 from statehouse_server.rpc.services.reads import Reads, view_key
@@ -85,15 +85,15 @@ class Exchange:
         self._response_budget = response_budget
         self._controller = controller
         self._streams: set[_Stream] = set()
-        self._ending = False
+        self._is_ending = False
 
     def handler(self) -> grpc.RpcMethodHandler[Any, Any]:
         counts = self._reads.backend.counts.of_method(_EXCHANGE.path)
-        return grpc.stream_stream_rpc_method_handler(counted(counts, self._serve))
+        return grpc.stream_stream_rpc_method_handler(with_metrics(counts, self._serve))
 
     def end(self) -> None:
         """Accept no further calls; each stream ends after its last reply."""
-        self._ending = True
+        self._is_ending = True
         for stream in self._streams:
             stream.end()
 
@@ -107,7 +107,7 @@ class Exchange:
             await abort_call(context, failure)
         stream = _Stream(self._reads, self._request_budget, self._response_budget, context, caller)
         self._streams.add(stream)
-        if self._ending:
+        if self._is_ending:
             stream.end()
         try:
             await stream.serve()
@@ -140,8 +140,8 @@ class _Stream:
         self._failure: RequestError | None = None
         self._has_replies = asyncio.Event()
         self._has_capacity = asyncio.Event()
-        self._reading = asyncio.create_task(self._read())
-        self._reading.add_done_callback(lambda _: self._has_replies.set())
+        self._reader_task = asyncio.create_task(self._read())
+        self._reader_task.add_done_callback(lambda _: self._has_replies.set())
         self._read_tasks: set[asyncio.Task[None]] = set()
 
     async def serve(self) -> None:
@@ -157,7 +157,7 @@ class _Stream:
             )
         finally:
             self._replies.close()
-            self._reading.cancel()
+            self._reader_task.cancel()
             for task in self._read_tasks:
                 task.cancel()
         if self._failure is not None:
@@ -165,7 +165,7 @@ class _Stream:
 
     def end(self) -> None:
         """Accept no further calls."""
-        self._reading.cancel()
+        self._reader_task.cancel()
 
     # -- Incoming calls
 
@@ -212,12 +212,12 @@ class _Stream:
     def _take(self, calls: Iterator[bytes], started_s: float) -> bool:
         """Start calls for up to 20 ms. Returns whether any may be left."""
         now_s = asyncio.get_running_loop().time
-        stop_at_s, is_late = now_s() + _DECODE_S_MAX, False
+        stop_at_s, is_out_of_time = now_s() + _DECODE_S_MAX, False
         commits: list[tuple[Submission, CommitCallback]] = []
         shared: dict[tuple[int, bool], list[_Read]] = {}
         complete, backend = self._complete, self._reads.backend
         for encoded in calls:
-            is_late = now_s() > stop_at_s
+            is_out_of_time = now_s() > stop_at_s
             self._in_flight += 1
             kind, call_id = None, 0
             try:
@@ -237,13 +237,13 @@ class _Stream:
                         shared.setdefault(view_key(read.request), []).append(read)
             except Exception as error:
                 self._fail(call_id or _id_of(encoded), kind, started_s, error)
-            if is_late:
+            if is_out_of_time:
                 break
         if commits:
             backend.submit(commits)
         for reads in shared.values():
             self._start_reads(reads)
-        return is_late
+        return is_out_of_time
 
     def _start_reads(self, reads: Sequence[_Read]) -> None:
         """Start reads that may share a view."""
@@ -329,7 +329,7 @@ class _Stream:
     async def _write(self, deadline: asyncio.Timeout) -> None:
         while True:
             while not self._replies:
-                if self._reading.done() and not self._in_flight:
+                if self._reader_task.done() and not self._in_flight:
                     return
                 self._has_replies.clear()
                 await self._has_replies.wait()

@@ -112,10 +112,10 @@ def fill_get_many(
             record = truncate_record(record, max_bytes)
         size_bytes += len(key) * 4 + (0 if record is None else len(record.value))
         _check_bytes(size_bytes)
-        filled = response.records.add()
-        state.fill_record(filled, key, record)
+        record_message = response.records.add()
+        state.fill_record(record_message, key, record)
         if ttls_us is not None and record is not None:
-            filled.ttl_us = ttls_us.of(record)
+            record_message.ttl_us = ttls_us.of(record)
         yield size_bytes
 
 

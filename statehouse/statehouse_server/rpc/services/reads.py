@@ -35,12 +35,12 @@ _CATCH_UP_WAIT_S = 0.5
 
 def _read_of(request: Any, queries: Iterable[Any]) -> dict[Agent, Collection[str]]:
     """Map each agent that the queries read to its keys. An empty collection means any key."""
-    is_past = request.HasField("at") or getattr(request, "version", 0)
+    is_historical = request.HasField("at") or getattr(request, "version", 0)
     keys: dict[Agent, set[str]] = {}
     for query in queries:
-        named = getattr(query, "keys", ()) or (getattr(query, "key", ""),)
+        query_keys = getattr(query, "keys", ()) or (getattr(query, "key", ""),)
         # A listing or a historical read may touch any key.
-        read = ("",) if is_past or query.HasField("at") else named
+        read = ("",) if is_historical or query.HasField("at") else query_keys
         keys.setdefault((query.namespace, query.agent_id), set()).update(read)
     return {agent: () if "" in read else read for agent, read in keys.items()}
 
@@ -49,9 +49,12 @@ def _verifiers(view: StateView, request: Any, queries: Iterable[Any]) -> dict[Ag
     """The verification to run for each agent, if the request asks for a verified read."""
     if not request.HasField("verified"):
         return {}
-    known = request.verified.commit_ts, request.verified.chain_hash
+    known_commit = request.verified.commit_ts, request.verified.chain_hash
     read = _read_of(request, queries)
-    return {agent: partial(view.verify_agent, *agent, keys, *known) for agent, keys in read.items()}
+    return {
+        agent: partial(view.verify_agent, *agent, keys, *known_commit)
+        for agent, keys in read.items()
+    }
 
 
 def view_key(request: Any) -> tuple[int, bool]:
@@ -76,7 +79,7 @@ class Reads:
         self._verifying: dict[Agent, asyncio.Future[None]] = {}
         """The verifications in progress, by agent."""
 
-    async def open(self, request: Any, *named: common_pb2.Point) -> StateView:
+    async def open(self, request: Any, *query_keys: common_pb2.Point) -> StateView:
         """Open a view for reading at the given points. The caller must close it.
 
         A linearizable view includes every commit that will ever have a timestamp up to those
@@ -85,10 +88,10 @@ class Reads:
         stale = is_stale(request.consistency)
         if stale:
             verified = getattr(request, "verified", None)
-            known = 0 if verified is None else verified.commit_ts
-            if least := max(request.at_least, known):
+            known_commit = 0 if verified is None else verified.commit_ts
+            if least := max(request.at_least, known_commit):
                 await self._wait_until_applied(least)
-        time_us = max([point.time_us for point in named], default=0)
+        time_us = max([point.time_us for point in query_keys], default=0)
         if not time_us:
             return await self.backend.view(stale=stale)
         while 0 <= (ahead_us := time_us - self.now_us()) <= _CLOCK_TOLERANCE_US:
@@ -112,9 +115,11 @@ class Reads:
             ) from None
 
     @asynccontextmanager
-    async def view(self, request: Any, *named: common_pb2.Point) -> AsyncGenerator[StateView, None]:
+    async def view(
+        self, request: Any, *query_keys: common_pb2.Point
+    ) -> AsyncGenerator[StateView, None]:
         """Like `open`, as a context manager that closes the view."""
-        view = await self.open(request, *named)
+        view = await self.open(request, *query_keys)
         try:
             yield view
         finally:

@@ -113,25 +113,25 @@ class Replays:
         Yields None every half second before that.
         """
         turns, now_s = self._reads.pacer.start(), self._reads.pacer.now_s
-        seen = 0
+        scanned = 0
         # A scan may read many events for each match; an index lookup reads only matches.
         batch_size = min(count, _COUNT_BATCH_SIZE) if scope.is_indexed else _COUNT_BATCH_SIZE
         try:
             while not await turns.resume():
                 yield None
-            quiet_at_s = now_s() + QUIET_S
+            keepalive_at_s = now_s() + QUIET_S
             for event in scope.events(view, start, end, batch_size, newest_first=True):
-                seen += event is not None
-                if event is not None and seen == count:
+                scanned += event is not None
+                if event is not None and scanned == count:
                     turns.pause()
                     yield event.commit_ts
                     return
                 if turns.has_time():
                     continue
                 turns.pause()
-                if now_s() >= quiet_at_s:
+                if now_s() >= keepalive_at_s:
                     yield None
-                    quiet_at_s = now_s() + QUIET_S
+                    keepalive_at_s = now_s() + QUIET_S
                 while not await turns.resume():
                     yield None
         finally:
@@ -198,8 +198,8 @@ def _check_filters(request: state_pb2.ReplayRequest) -> None:
         raise _invalid("run_id requires a namespace")
     if request.HasField("preview_bytes") and (request.with_proof or request.proof_only):
         raise _invalid("a proof needs whole values: omit preview_bytes")
-    narrowed = request.namespace or request.prefix or request.caused_by or request.last
-    if request.proof_only and (narrowed or request.follow):
+    has_filter = request.namespace or request.prefix or request.caused_by or request.last
+    if request.proof_only and (has_filter or request.follow):
         raise _invalid(
             "proof_only covers all events: omit the namespace, the agent, prefix, run_id, "
             "caused_by, last and follow"

@@ -43,10 +43,10 @@ class StateService:
         self, request: state_pb2.CommitRequest, caller: Caller = UNRESTRICTED
     ) -> state_pb2.CommitResponse:
         backend = self._reads.backend
-        committing = backend.commit(submission(request, backend, caller))
+        commit_call = backend.commit(submission(request, backend, caller))
         # The commit queue is bounded in bytes, so do not keep a second copy here.
         del request
-        committed = await committing
+        committed = await commit_call
         return commits.committed_to_wire(committed)
 
     async def get(self, request: state_pb2.GetRequest) -> state_pb2.GetResponse:
@@ -152,14 +152,14 @@ class StateService:
                 return state_pb2.ListAgentsResponse(agents=agents, served_at=view.commit_ts)
 
             page = request.page
-            listed = view.removed_agents if request.removed else view.agents
-            candidates: Iterator[AgentRow | None] = listed(
+            list_agents = view.removed_agents if request.removed else view.agents
+            candidates: Iterator[AgentRow | None] = list_agents(
                 request.namespace, request.prefix, page.after, page.reverse
             )
             if not caller.may_read(request.namespace, ""):
-                seen = partial(caller.may_read, request.namespace)
+                readable = partial(caller.may_read, request.namespace)
                 candidates = (
-                    row if row is None or seen(row.agent_id) else None for row in candidates
+                    row if row is None or readable(row.agent_id) else None for row in candidates
                 )
             if request.live:
                 candidates = view.activity.live_agents(request.namespace, candidates)
@@ -203,8 +203,8 @@ class StateService:
             def build(names: list[str]) -> state_pb2.ListNamespacesResponse:
                 return state_pb2.ListNamespacesResponse(namespaces=names, served_at=view.commit_ts)
 
-            seen = filter(caller.may_read_any_of, view.namespaces())
-            async for message in self._reads.stream(seen, len, build):
+            readable = filter(caller.may_read_any_of, view.namespaces())
+            async for message in self._reads.stream(readable, len, build):
                 yield message
 
 

@@ -170,7 +170,7 @@ class WatchHub:
             size_bytes = sum(feed.size_bytes for feed in feeds)
         view = await self._backend.view(stale=True)
         try:
-            touched = self._touched(view)
+            touched = self._written_agents(view)
             # Feeds that had to wait for memory last time go first.
             for feed in sorted(feeds, key=lambda feed: feed.through):
                 if touched is None or feed.is_touched(touched, self._read_through):
@@ -193,7 +193,7 @@ class WatchHub:
             # A feed is new or full, so give its watchers time.
             await asyncio.sleep(_READ_S_MAX)
 
-    def _touched(self, view: StateView) -> set[tuple[str, str]] | None:
+    def _written_agents(self, view: StateView) -> set[tuple[str, str]] | None:
         """The agents that new commits write to; None if any agent may be affected."""
         first, last = self._read_through + 1, view.commit_ts
         if last - first >= _TOUCHED_COMMITS_MAX:
@@ -371,6 +371,6 @@ class _Feed:
         while end < len(self._fields) and size_bytes < limits.CHUNK_BYTES_MAX:
             size_bytes += len(self._fields[end])
             end += 1
-        reached = self.through if end == len(self._fields) else self._numbers[end - 1]
-        reached = max(reached, through)
-        return replay_response(self._fields[first:end], reached), reached
+        covered_ts = self.through if end == len(self._fields) else self._numbers[end - 1]
+        covered_ts = max(covered_ts, through)
+        return replay_response(self._fields[first:end], covered_ts), covered_ts

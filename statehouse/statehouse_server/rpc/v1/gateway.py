@@ -119,9 +119,9 @@ class V1Gateway:
     async def commit(
         self, request: v1.CommitRequest, caller: Caller = UNRESTRICTED
     ) -> v1.CommitResponse:
-        known = self._staging.commit_ts_of(request.txn_id)
-        if known is not None:
-            return v1.CommitResponse(commit_ts=known)
+        earlier_commit_ts = self._staging.commit_ts_of(request.txn_id)
+        if earlier_commit_ts is not None:
+            return v1.CommitResponse(commit_ts=earlier_commit_ts)
         staged = self._staging.find(request.txn_id, self._monotonic_s())
         if staged.op_id is None:
             identity = self._identity or await self._new_identity()

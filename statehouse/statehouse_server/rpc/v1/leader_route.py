@@ -173,7 +173,7 @@ class LeaderRoute:
         method = _METHODS[name]
 
         async def attempt() -> Message:
-            if self._backend.leads():
+            if self._backend.is_leader():
                 caller.require(REQUIREMENTS[method.path](request))
                 response = await local(request)
                 caller.recheck()
@@ -194,7 +194,7 @@ class LeaderRoute:
         caller: Caller,
     ) -> AsyncGenerator[Any, None]:
         method: Method = _METHODS[name]
-        if self._backend.leads():
+        if self._backend.is_leader():
             caller.require(REQUIREMENTS[method.path](request))
             async with aclosing(local(request)) as encoded:
                 async for message in encoded:

@@ -87,7 +87,7 @@ class Staging:
     def __init__(self, on_swept: Callable[[Staged], None]) -> None:
         self._on_swept = on_swept
         self._open: dict[str, Staged] = {}
-        self._ended: OrderedDict[str, int | None] = OrderedDict()
+        self._finished: OrderedDict[str, int | None] = OrderedDict()
         """The commit_ts of each; None if it expired."""
         self._bytes = 0
         self._shares: dict[str, _Share] = {}
@@ -175,7 +175,7 @@ class Staging:
 
     def commit_ts_of(self, txn_id: str) -> int | None:
         """The commit_ts of a transaction that ended, while it is remembered."""
-        return self._ended.get(txn_id)
+        return self._finished.get(txn_id)
 
     def abort(self, txn_id: str) -> None:
         """Drop an open transaction; ignores unknown and finished ones."""
@@ -200,9 +200,9 @@ class Staging:
 
     def _end(self, staged: Staged, commit_ts: int | None) -> None:
         self._remove(staged)
-        self._ended[staged.txn_id] = commit_ts
-        if len(self._ended) > _REMEMBERED_MAX:
-            self._ended.popitem(last=False)
+        self._finished[staged.txn_id] = commit_ts
+        if len(self._finished) > _REMEMBERED_MAX:
+            self._finished.popitem(last=False)
 
     def _remove(self, staged: Staged) -> None:
         if self._open.pop(staged.txn_id, None) is None:
@@ -213,13 +213,13 @@ class Staging:
 
     def _not_open(self, txn_id: str) -> RequestError:
         short_id = txn_id[:64]
-        if txn_id not in self._ended:
+        if txn_id not in self._finished:
             return RequestError(
                 Reason.TRANSACTION_NOT_FOUND,
                 f'Transaction not found: "{short_id}"; it ended, or was begun on another node: '
                 "begin a new one",
             )
-        commit_ts = self._ended[txn_id]
+        commit_ts = self._finished[txn_id]
         if commit_ts is None:
             return RequestError(
                 Reason.TRANSACTION_EXPIRED,

@@ -75,13 +75,13 @@ def fill_event(message: state_pb2.Event, event: Event) -> None:
     message.user = event.body.user
     for operation in event.operations:
         fill_event_operation(message.operations.add(), operation)
-    for filled, salt in zip(message.operations, event.salts, strict=False):
-        filled.salt = salt
+    for operation_message, salt in zip(message.operations, event.salts, strict=False):
+        operation_message.salt = salt
     if event.body.actions:
-        for filled, action in zip(message.operations, event.actions, strict=True):
+        for operation_message, action in zip(message.operations, event.actions, strict=True):
             if action is not None:
-                filled.action = state_pb2.Action.ValueType(action.action)
-                filled.ttl_us = action.ttl_us
+                operation_message.action = state_pb2.Action.ValueType(action.action)
+                operation_message.ttl_us = action.ttl_us
     if event.erases_through:
         message.operations[0].mark.erasure.through = event.erases_through
     if event.context is not None:

@@ -295,10 +295,10 @@ class _Rollback:
         if not watermark_of(self._database, EVERYTHING).events:
             return []
         dropped = [key for key in sorted(self._rules) if not self._database.get(Table.LATEST, key)]
-        named = [names(key) for key in dropped]
+        rule_names = [names(key) for key in dropped]
         return [
             (namespace, system_records.rule_of(name, _TOMBSTONE, b""))
-            for namespace, _, name in named
+            for namespace, _, name in rule_names
         ]
 
     def _access(self) -> tuple[int, int, int]:
@@ -411,9 +411,9 @@ class _Rollback:
 
     def _generation(self, agent: bytes) -> AgentGeneration | None:
         """Returns the agent's generation at `last`, which is empty if it was removed by then."""
-        ended = self._database.first(Table.GENERATIONS, agent + u64(self._last + 1))
-        if ended is not None and ended[0][:-8] == agent:
-            row: bytes | None = ended[1]
+        removal_row = self._database.first(Table.GENERATIONS, agent + u64(self._last + 1))
+        if removal_row is not None and removal_row[0][:-8] == agent:
+            row: bytes | None = removal_row[1]
         else:
             row = self._database.get(Table.AGENTS, agent)
         if row is None:

@@ -38,7 +38,7 @@ class Rules:
 
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
-        self._known: dict[bytes, list[Rule]] = {}
+        self._cache: dict[bytes, list[Rule]] = {}
 
     @cached_property
     def is_any(self) -> bool:
@@ -52,17 +52,17 @@ class Rules:
         if self._has_rule(key):
             return True
         # A rule may have been set, and have trimmed, since the rules were cached.
-        self._known.pop(namespace_of(key), None)
+        self._cache.pop(namespace_of(key), None)
         return self._has_rule(key)
 
     def _has_rule(self, key: bytes) -> bool:
         _, agent_id, name = names(key)
-        return any(rule.holds(agent_id, name) for rule in self._of(namespace_of(key)))
+        return any(rule.applies_to(agent_id, name) for rule in self._of(namespace_of(key)))
 
     def _of(self, namespace: bytes) -> list[Rule]:
-        if namespace not in self._known:
-            self._known[namespace] = list(self._read(namespace + _RULES))
-        return self._known[namespace]
+        if namespace not in self._cache:
+            self._cache[namespace] = list(self._read(namespace + _RULES))
+        return self._cache[namespace]
 
     def _read(self, prefix: bytes) -> Iterator[Rule]:
         for key, _ in self._rows.forward(Table.RECORDS, prefix, prefix):

@@ -216,27 +216,27 @@ class Verification:
         if count:
             self._confirm(row, commit_ts, count)
         if self.fault is None:
-            unlisted: tuple[int, str] | None = None
+            index_fault: tuple[int, str] | None = None
             for key, row, listing in records:
-                if unlisted is None and (fault := listing.fault(key, row)):
-                    unlisted = decode_record_suffix(key)[0], fault
+                if index_fault is None and (fault := listing.fault(key, row)):
+                    index_fault = decode_record_suffix(key)[0], fault
                 if is_trimmed_with_event(row) and self._is_compacted(key):
                     actual += not self._rules.may_trim(key)
                     continue
                 kind = row[0]
                 if not kind or codec.is_erased(row):
-                    accounted = self._erasures.account_for(key, row)
-                    if not kind and accounted:
+                    is_explained = self._erasures.account_for(key, row)
+                    if not kind and is_explained:
                         continue
                     # An erased value without an erasure makes the sums differ.
-                    actual += bool(kind) and not accounted
+                    actual += bool(kind) and not is_explained
                 elif is_trimmed(row):
                     actual += not self._rules.may_trim(key)
                 actual += hash(secret + key + codec.record_summary(row))
                 if due(len(row)):
                     yield self._progress()
             if expected == actual:
-                yield self._row(*(unlisted or (0, "")), True)
+                yield self._row(*(index_fault or (0, "")), True)
                 return
         self._begin()
         yield from self._compare_each(walk(), ranges)

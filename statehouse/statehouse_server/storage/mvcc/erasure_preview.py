@@ -144,13 +144,17 @@ class ErasurePreview:
 
     def _generations(self, agent_id: str) -> list[_Generation]:
         agent = self._key(agent_id)
-        ended = [
+        past_generations = [
             _Generation(generations.decode_agent(row), number_of(key))
             for key, row in self._rows.forward(Table.GENERATIONS, agent, agent)
             if number_of(key) <= self._last
         ]
         current = self._lineage.generation_at(agent, self._last)
-        return ended if current is None else [*ended, _Generation(current, self._last)]
+        return (
+            past_generations
+            if current is None
+            else [*past_generations, _Generation(current, self._last)]
+        )
 
     def _ancestors(self, agent_id: str) -> dict[str, list[LineageSegment]]:
         """The segments that any generation of the agent inherits, by ancestor."""

@@ -22,7 +22,7 @@ class Erasures:
 
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
-        self._known: dict[bytes, list[StoredErasure]] = {}
+        self._cache: dict[bytes, list[StoredErasure]] = {}
 
     def account_for(self, key: bytes, row: bytes) -> bool:
         """Whether an erasure accounts for this erased record or tombstone."""
@@ -49,9 +49,9 @@ class Erasures:
         return commit_ts >= erasure.before and not 0 < removed_at < erasure.commit_ts
 
     def _of(self, agent: bytes) -> list[StoredErasure]:
-        if agent not in self._known:
-            self._known[agent] = list(erasures_of(self._rows, agent))
-        return self._known[agent]
+        if agent not in self._cache:
+            self._cache[agent] = list(erasures_of(self._rows, agent))
+        return self._cache[agent]
 
 
 def erased_prefixes(rows: Rows, after: int) -> set[bytes]:

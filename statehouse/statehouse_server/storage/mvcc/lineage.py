@@ -37,8 +37,10 @@ class LineageSegment(NamedTuple):
 
 def next_removal(rows: Rows, agent: bytes, commit_ts: int) -> int:
     """Returns the first removal of an agent after `commit_ts`, or 0."""
-    ended = rows.first(Table.GENERATIONS, agent + u64(commit_ts + 1))
-    return number_of(ended[0]) if ended is not None and ended[0][:-8] == agent else 0
+    removal_row = rows.first(Table.GENERATIONS, agent + u64(commit_ts + 1))
+    return (
+        number_of(removal_row[0]) if removal_row is not None and removal_row[0][:-8] == agent else 0
+    )
 
 
 def followed(segments: list[LineageSegment], first: int) -> list[LineageSegment]:
@@ -81,10 +83,10 @@ class Lineage:
         if self.erasures:
             self.reject_if_erasing(agent_key(namespace, agent_id))
         # All points of one generation have the same segments, except for their ends.
-        known = (namespace, agent_id, at if self.removals else self._last)
-        segments = self._segments.get(known)
+        cache_key = (namespace, agent_id, at if self.removals else self._last)
+        segments = self._segments.get(cache_key)
         if segments is None:
-            segments = self._segments[known] = self._masked(self._find_segments(*known))
+            segments = self._segments[cache_key] = self._masked(self._find_segments(*cache_key))
         return [
             segment if segment.through <= at else segment._replace(through=at)
             for segment in segments
@@ -167,10 +169,10 @@ class Lineage:
         row = self._rows.get(Table.AGENTS, agent)
         generation = None if row is None else generations.decode_agent(row)
         if generation is not None and generation.removed_at > at:
-            ended = self._rows.first(Table.GENERATIONS, agent + u64(at + 1))
-            if ended is None or ended[0][:-8] != agent:
+            removal_row = self._rows.first(Table.GENERATIONS, agent + u64(at + 1))
+            if removal_row is None or removal_row[0][:-8] != agent:
                 raise MissingRowError(f"a generation of agent {agent!r} is not in the database")
-            generation = generations.decode_agent(ended[1])
+            generation = generations.decode_agent(removal_row[1])
         if generation is None or (
             generation.first_commit_ts > self._last and not generation.removed_at
         ):

@@ -45,7 +45,7 @@ class PrefixScan(NamedTuple):
         begin = scope + escaped(self.prefix)
         return begin if self.prefix else scope + _AFTER_SYSTEM_RECORDS, begin + _AFTER_ALL
 
-    def holds(self, name: str) -> bool:
+    def includes(self, name: str) -> bool:
         """Whether the scan includes a name."""
         encoded, after = escaped(name), escaped(self.after)
         if not encoded.startswith(escaped(self.prefix) or (b"" if name[:1] > "\x00" else b"\xff")):

@@ -1,7 +1,7 @@
 """Finds the most recently active agents or runs without reading the whole history.
 
-Most of them appear in the latest events. The rest are looked up by name, since each agent and run has an
-index of its events. Both steps are bounded, so a result may end early with a `NextPage`.
+Most of them appear in the latest events. The rest are looked up by name, since each agent and run
+has an index of its events. Both steps are bounded, so a result may end early with a `NextPage`.
 
 Long scans yield None periodically, so that other calls can run.
 """
@@ -168,8 +168,8 @@ class AgentNames:
 
     def is_group(self, name: str) -> bool:
         """Whether this is a name prefix shared by agents, not an agent."""
-        longer = len(name) > len(self._prefix)
-        return bool(self._delimiter) and longer and name.endswith(self._delimiter)
+        is_longer = len(name) > len(self._prefix)
+        return bool(self._delimiter) and is_longer and name.endswith(self._delimiter)
 
     def count(self, name: str) -> Generator[None, None, int]:
         """Returns the number of agents in a group."""

@@ -72,11 +72,11 @@ class TombstoneRangeCache:
                 return
             # Gaps that only touch are not merged: their common boundary may be a live key.
             while index := bisect_left(self._starts, end):
-                known = self._starts[index - 1]
-                if self._ends[known] <= begin:
+                existing_start = self._starts[index - 1]
+                if self._ends[existing_start] <= begin:
                     break
-                begin, end = min(begin, known), max(end, self._ends[known])
-                self._drop(known)
+                begin, end = min(begin, existing_start), max(end, self._ends[existing_start])
+                self._drop(existing_start)
             self._insert(begin, end)
 
     def _insert(self, begin: bytes, end: bytes) -> None:

@@ -81,8 +81,8 @@ class TombstoneSkipper:
         begin, end = gap
         if self._scan.reverse:
             # A gap may begin at the key itself.
-            nearer = [deleted for deleted in self._deleted if begin < deleted < key]
-            return max(nearer, default=begin if begin < key else None)
+            deleted_between = [deleted for deleted in self._deleted if begin < deleted < key]
+            return max(deleted_between, default=begin if begin < key else None)
         return min([deleted for deleted in self._deleted if key < deleted < end], default=end)
 
     def remember(self, key: bytes, other: bytes) -> None:
@@ -130,6 +130,6 @@ class TombstoneSkipper:
                 self._agent + terminated(operation.key)
                 for operation in operations
                 if operation.kind == Kind.TOMBSTONE
-                and self._scan.holds(operation.key)
+                and self._scan.includes(operation.key)
                 and agent_key(operation.namespace, operation.agent_id) == self._agent
             )

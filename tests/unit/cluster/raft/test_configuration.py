@@ -14,7 +14,7 @@ from statehouse_cluster.raft.configuration import (
     decode_configuration,
     encode_change,
     encode_configuration,
-    majority,
+    quorum_size,
 )
 
 
@@ -125,7 +125,7 @@ def test_unknown_change_type_is_rejected():
 
 @pytest.mark.parametrize(("voters", "needed"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)])
 def test_a_majority_is_more_than_half(voters, needed):
-    assert majority(voters) == needed
+    assert quorum_size(voters) == needed
 
 
 ALL = ("n1", "n2", "n3", "n4")

@@ -230,7 +230,7 @@ def test_follower_without_disk_space_reports_it_and_pins_nothing(leader, followe
     assert leader.disk.list_directory(ROOT / "outgoing") == []
 
     follower.disk.available_bytes = 2**40
-    follower.wait(transfer.PROBLEM_S)
+    follower.wait(transfer.FAILURE_BACKOFF_S)
     leader.snapshots.forget("n2")
     assert leader.snapshots.problem("n2") == "", "adding the node again clears its error"
     assert leader.offer(follower)
@@ -308,8 +308,8 @@ def test_invalid_snapshot_is_reported_to_leader_and_downloaded_again(leader, fol
     leader.offer(follower)
     leader.transfer(follower)
     assert leader.snapshots.problem("n2") == "it cannot be installed: the database is corrupt"
-    leader.wait(transfer.PROBLEM_S)
-    follower.wait(transfer.PROBLEM_S)
+    leader.wait(transfer.FAILURE_BACKOFF_S)
+    follower.wait(transfer.FAILURE_BACKOFF_S)
     assert download(leader, follower).directory != invalid.directory
 
 

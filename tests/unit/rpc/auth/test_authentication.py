@@ -49,8 +49,8 @@ RULES = rules(1, ROOT, ADA)
 class Node:
     """The part of a node that the access controller uses."""
 
-    def __init__(self, rules=RULES, leads=True):
-        self.rules, self.leading = rules, leads
+    def __init__(self, rules=RULES, is_leader=True):
+        self.rules, self.leading = rules, is_leader
         self.silent_s = 0.0
         self.rejections = []
         self.counts = SimpleNamespace(count_quota_rejection=self.rejections.append)
@@ -58,7 +58,7 @@ class Node:
     def access(self):
         return self.rules
 
-    def leads(self):
+    def is_leader(self):
         return self.leading
 
     def leader_silent_s(self):
@@ -181,7 +181,7 @@ class CertificateCall(Call):
 @pytest.mark.parametrize(("clients", "call"), [("tokens", Call), ("certificates", CertificateCall)])
 def test_lagging_node_catches_up_before_rejecting_a_new_user(monkeypatch, clients, call):
     monkeypatch.setattr(module, "_CATCH_UP_S", 60)
-    node = Node(rules(1, ROOT), leads=False)
+    node = Node(rules(1, ROOT), is_leader=False)
 
     async def scenario():
         asyncio.get_running_loop().call_later(0.01, setattr, node, "rules", rules(2, ROOT, ADA))
@@ -194,7 +194,7 @@ def test_lagging_node_catches_up_before_rejecting_a_new_user(monkeypatch, client
 
 
 def test_unknown_user_is_rejected_only_by_an_up_to_date_node(monkeypatch):
-    lagging = Node(leads=False)
+    lagging = Node(is_leader=False)
 
     def authenticate_with(leader):
         return reason(asyncio.run, controller_for(lagging, leader=leader).caller(Call("wrong")))
@@ -216,7 +216,7 @@ def test_concurrent_unknown_clients_cause_two_queries_to_the_leader(monkeypatch)
     leader = Leader()
 
     async def scenario():
-        controller = controller_for(Node(leads=False), leader=leader)
+        controller = controller_for(Node(is_leader=False), leader=leader)
         calls = [controller.caller(Call(f"wrong {number}")) for number in range(100)]
         rejections = await asyncio.gather(*calls, return_exceptions=True)
         assert {error.reason for error in rejections} == {Reason.NOT_AUTHENTICATED}
@@ -230,7 +230,7 @@ def authorize_call(controller, token, request, path=LIST_RULES):
 
 
 def test_only_the_leader_denies_calls_that_it_would_serve():
-    node = Node(leads=False)
+    node = Node(is_leader=False)
 
     def denied(**fields):
         request = ListRulesRequest(namespace="default", **fields)
@@ -248,7 +248,7 @@ def test_only_the_leader_denies_calls_that_it_would_serve():
 
 
 def test_stale_reads_stop_without_a_leader_if_rules_exist():
-    node = Node(leads=False)
+    node = Node(is_leader=False)
     stale = ListRulesRequest(namespace="default", consistency=common_pb2.CONSISTENCY_STALE)
 
     def read(bound_s=300):

@@ -384,7 +384,7 @@ def test_leader_with_a_full_disk_transfers_leadership(tmp_path):
             with pytest.raises(CallError, match="transferring leadership to n3") as error:
                 await node.commit(("a", "k", "1"))
             assert error.value.reason == "REASON_NO_LEADER"
-            while node.node.leads():  # `run` has a timeout
+            while node.node.is_leader():  # `run` has a timeout
                 await asyncio.sleep(0.01)
             assert node.consensus.transferred == ["n3"]
 
@@ -460,7 +460,7 @@ def test_bug_is_reported_as_internal_without_details(tmp_path, caplog):
                 raise LookupError("secret inside")
 
             # The expiry worker reads the store too, and an error there would stop the node.
-            node.node._expiry.set_leading(leads=False)
+            node.node._expiry.set_leading(is_leader=False)
             node.node._store.view = broken
             error = await node.expect_error("state", "Get", **KEY)
             assert (error.code, error.reason) == (Code.INTERNAL, "REASON_INTERNAL")

@@ -30,7 +30,7 @@ async def pair(tmp_path):
     async with serving(tmp_path / "leader") as leader, serving(tmp_path / "follower") as follower:
         follower.consensus.follow(replace(leader.consensus.me, name="n9"))
         await asyncio.sleep(0)
-        assert not follower.node.leads()
+        assert not follower.node.is_leader()
         yield leader, follower
 
 

@@ -138,7 +138,9 @@ class RetentionPolicy:
                 else self._override.get(namespace, [])
             )
             self._rules[namespace] = _longest_first(rules)
-        matching = (rule for rule in self._rules[namespace] if rule.holds(row.agent_id, row.key))
+        matching = (
+            rule for rule in self._rules[namespace] if rule.applies_to(row.agent_id, row.key)
+        )
         return next(matching, None)
 
     def _find_cursors(self, namespace: str) -> dict[bytes, int]:

@@ -165,14 +165,14 @@ class Trimming:
         # The first event is kept because it records when history began.
         if is_needed or commit_ts == 1:
             self._write_compacted()
-            for row, end in zip(event.operations, replacements, strict=False):
-                if end is not None:
-                    self._trim_value(row, commit_ts, end)
+            for row, replacement in zip(event.operations, replacements, strict=False):
+                if replacement is not None:
+                    self._trim_value(row, commit_ts, replacement)
             kept += 1
         else:
-            for row, end in zip(event.operations, replacements, strict=True):
-                if end is not None:
-                    self._remove(row, commit_ts, end)
+            for row, replacement in zip(event.operations, replacements, strict=True):
+                if replacement is not None:
+                    self._remove(row, commit_ts, replacement)
             self._extend(watermarks.EVERYTHING, commit_ts, 0)
             self._remove_event(event, skipped)
             self.trimmed.events += 1
@@ -219,7 +219,7 @@ class Trimming:
 
     # -- One version
 
-    def _trim_value(self, row: EventOperationRow, commit_ts: int, end: Replacement) -> None:
+    def _trim_value(self, row: EventOperationRow, commit_ts: int, replacement: Replacement) -> None:
         """Removes the value of a version whose event stays."""
         if row.kind == _TOMBSTONE or system_records.is_system_record(row.agent_id, row.key):
             return
@@ -231,9 +231,9 @@ class Trimming:
             return
         self.puts[Table.RECORDS, row_key] = watermarks.trimmed_record(record, with_digest=True)
         self.trimmed.size_bytes += len(record)
-        self._account(row, agent, key, commit_ts, end)
+        self._account(row, agent, key, commit_ts, replacement)
 
-    def _remove(self, row: EventOperationRow, commit_ts: int, end: Replacement) -> None:
+    def _remove(self, row: EventOperationRow, commit_ts: int, replacement: Replacement) -> None:
         """Removes a version together with its event."""
         agent = agent_key(row.namespace, row.agent_id)
         key = agent + terminated(row.key)
@@ -244,17 +244,22 @@ class Trimming:
             self.deletes[Table.RECORDS, row_key] = None
         else:
             self.puts[Table.RECORDS, row_key] = watermarks.trimmed_record(record, with_digest=False)
-        self._account(row, agent, key, commit_ts, end)
+        self._account(row, agent, key, commit_ts, replacement)
 
     def _account(
-        self, row: EventOperationRow, agent: bytes, key: bytes, commit_ts: int, end: Replacement
+        self,
+        row: EventOperationRow,
+        agent: bytes,
+        key: bytes,
+        commit_ts: int,
+        replacement: Replacement,
     ) -> None:
         self._last[key] = LastTrimmed(row.version, commit_ts)
         self.trimmed.versions += 1
-        if end.is_trimmed_with_event:
-            self.deletes[Table.RECORDS, end.record_key] = None
+        if replacement.is_trimmed_with_event:
+            self.deletes[Table.RECORDS, replacement.record_key] = None
         for scope in (agent, namespace_key(row.namespace), watermarks.EVERYTHING):
-            self._extend(scope, commit_ts, end.commit_ts)
+            self._extend(scope, commit_ts, replacement.commit_ts)
 
     def _extend(self, scope: bytes, commit_ts: int, state: int) -> None:
         """Raises a scope's watermark to cover this event and the state before `state`."""
