@@ -11,7 +11,7 @@ from statehouse_cluster.interfaces import Position
 from statehouse_cluster.network.wire import FrameReader, WireError
 from statehouse_cluster.snapshots import transfer
 from statehouse_cluster.snapshots.messages import Request, encode
-from statehouse_cluster.snapshots.transfer import Fetched
+from statehouse_cluster.snapshots.transfer import DownloadedSnapshot
 
 from tests.helpers.snapshots import RESERVE_BYTES, ROOT, SnapshotNode
 
@@ -46,7 +46,7 @@ def incoming(node: SnapshotNode) -> list[str]:
     return node.disk.list_directory(ROOT / "incoming")
 
 
-def download(leader: SnapshotNode, follower: SnapshotNode) -> Fetched:
+def download(leader: SnapshotNode, follower: SnapshotNode) -> DownloadedSnapshot:
     """Retry until the snapshot has been downloaded, and return it."""
     for _ in range(100):
         leader.offer(follower)
