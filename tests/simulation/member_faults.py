@@ -12,7 +12,7 @@ from statehouse_cluster.interfaces import (
     Outcome,
 )
 from statehouse_cluster.membership import learner
-from statehouse_cluster.raft.configuration import Change, Configuration, majority
+from statehouse_cluster.raft.configuration import Change, Configuration, quorum_size
 from statehouse_cluster.raft.node import RaftNode
 
 from tests.simulation.clients import Clients, Request
@@ -382,4 +382,4 @@ def _needs_current_member(
     """
     current = {member.uuid for member in members} - {node.uuid}
     others = [member for member in known.members if member.uuid not in current]
-    return len(others) < majority(len(known.members))
+    return len(others) < quorum_size(len(known.members))
