@@ -31,9 +31,9 @@ class Console:
     def __init__(self, *, as_json: bool) -> None:
         self._as_json = as_json
 
-    def acknowledged(self, what: str, commit_ts: int, versions: dict[str, int]) -> None:
+    def acknowledged(self, kind: str, commit_ts: int, versions: dict[str, int]) -> None:
         if self._as_json:
-            line = {"what": what, "commit_ts": commit_ts, "versions": versions}
+            line = {"what": kind, "commit_ts": commit_ts, "versions": versions}
             print(json.dumps(line), flush=True)
 
     def say(self, text: str) -> None:
@@ -57,7 +57,7 @@ class Agent:
     def resume(self) -> int:
         session = self._memory.current()
         if session is None:
-            self._console.say("Nothing was asked yet.")
+            self._console.say("No question has been asked yet.")
             return 1
         self._console.say(f"Session {session.id}, {len(session.steps)} steps: {session.question}")
         return self._work(session)
@@ -67,7 +67,7 @@ class Agent:
         planner = self._planner(tools)
         while session.answer is None:
             if len(session.steps) >= STEPS_MAX:
-                raise PlanError(f"no answer after {STEPS_MAX} steps: ask something smaller")
+                raise PlanError(f"no answer after {STEPS_MAX} steps: ask a narrower question")
             self._pause()
             try:
                 session = self._step(session, planner, tools)
@@ -86,12 +86,12 @@ class Agent:
             self._memory.decide(session, len(steps) + 1, action)
         number = len(steps) + 1
         self._console.say(f"{number:>3}  {action.tool}  {action.why}")
-        done = Step(action, self._act(session, action, tools))
+        done = Step(action, self._execute(session, action, tools))
         self._memory.finish(session, number, done)
         answer = action.arguments["text"] if action.tool == FINAL else None
         return Session(session.id, session.question, session.directory, [*steps, done], answer)
 
-    def _act(self, session: Session, action: Action, tools: Toolbox) -> dict[str, object]:
+    def _execute(self, session: Session, action: Action, tools: Toolbox) -> dict[str, object]:
         if action.tool in (NOTE, FINAL):
             return {"text": str(action.arguments["text"])}
         arguments = dict(action.arguments)
@@ -128,7 +128,7 @@ def run_command(
             for line in client.replay_pretty(options.agent_id, verbose=options.verbose):
                 print(line)
         case "reset":
-            console.say(f"Deleted {memory.reset()} keys; the history stays.")
+            console.say(f"Deleted {memory.reset()} keys; their history is kept.")
         case _:
             print(
                 f"unknown command {command!r}: use ask, resume, replay, reset or quit",

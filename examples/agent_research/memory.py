@@ -56,8 +56,8 @@ class Memory:
         prefix = f"session/{session.id}"
         with self._transaction(session.id, "asked") as tx:
             tx.write(self._agent_id, CURRENT, {"id": session.id})
-            asked = {"question": question, "directory": directory}
-            tx.write(self._agent_id, f"{prefix}/question", asked, if_absent=True)
+            request = {"question": question, "directory": directory}
+            tx.write(self._agent_id, f"{prefix}/question", request, if_absent=True)
             tx.write(self._agent_id, f"{prefix}/plan", {"steps": outline}, if_absent=True)
         self._report("asked", tx, [CURRENT, f"{prefix}/question", f"{prefix}/plan"])
         return session
@@ -69,7 +69,7 @@ class Memory:
             return None
         identifier: str = _field(records[CURRENT].value, "id")
         prefix = f"session/{identifier}"
-        asked = records[f"{prefix}/question"].value
+        request = records[f"{prefix}/question"].value
         steps: list[Step] = []
         for key, record in records.items():
             if key.startswith(f"{prefix}/step/"):
@@ -83,8 +83,8 @@ class Memory:
         answer = _field(_field(final.value, "result"), "text") if final else None
         return Session(
             identifier,
-            _field(asked, "question"),
-            _field(asked, "directory"),
+            _field(request, "question"),
+            _field(request, "directory"),
             steps,
             answer,
         )
@@ -125,8 +125,8 @@ class Memory:
             actor=ACTOR, reason=reason, run_id=session_id, tool_call_id=call
         )
 
-    def _report(self, what: str, tx: Transaction, keys: list[str]) -> None:
-        self._acknowledged(what, tx.commit_ts or 0, dict(zip(keys, tx.versions, strict=True)))
+    def _report(self, kind: str, tx: Transaction, keys: list[str]) -> None:
+        self._acknowledged(kind, tx.commit_ts or 0, dict(zip(keys, tx.versions, strict=True)))
 
 
 def _step_key(session_id: str, number: int) -> str:

@@ -49,7 +49,7 @@ class Step:
 
 
 class PlanError(Exception):
-    """The planner gave no usable action."""
+    """The planner returned no valid action."""
 
 
 class Planner(Protocol):
@@ -93,7 +93,7 @@ class ModelPlanner:
         )
         return (
             f"Question: {question}\nTools: {', '.join([*self._tools, NOTE, FINAL])}\n"
-            f"Done so far, one step a line:\n{done or '(nothing)'}\n"
+            f"Steps so far, one per line:\n{done or '(nothing)'}\n"
             'Answer with one JSON object only: {"tool": ..., "arguments": {...}, "why": ...}; '
             'note and final take {"text": ...}. Use final when the question is answered.'
         )
@@ -151,12 +151,12 @@ class RulePlanner:
             try:
                 action = script.send(step.result or {})
             except StopIteration:
-                raise PlanError("the question was answered already") from None
+                raise PlanError("the question is already answered") from None
         return action
 
 
 def _count_everything(question: str, subject: Subject) -> Script:
-    listed = yield Action("list_files", {"suffix": subject.suffix}, "to see what there is")
+    listed = yield Action("list_files", {"suffix": subject.suffix}, "to find the files")
     if not listed.get("files"):
         yield _final(f"There are no {subject.files} to look at.")
         return

@@ -50,7 +50,7 @@ class Toolbox:
     def run(self, tool: str, arguments: dict[str, Any]) -> dict[str, Any]:
         """Return the tool's result, or {"error": ...}."""
         if tool not in self._tools:
-            return {"error": f"there is no tool {tool!r}; there are {', '.join(self._tools)}"}
+            return {"error": f"unknown tool {tool!r}; available tools: {', '.join(self._tools)}"}
         try:
             return self._tools[tool](**arguments)
         except (ToolError, TypeError, OSError) as error:
@@ -75,10 +75,10 @@ class Toolbox:
 
     def read_file(self, path: str, lines: int = 20) -> dict[str, Any]:
         """Return the first lines of a file."""
-        inside = (self._directory / path).resolve()
-        if not inside.is_relative_to(self._directory):
+        resolved = (self._directory / path).resolve()
+        if not resolved.is_relative_to(self._directory):
             raise ToolError(f"{path} is not inside {self._directory}")
-        text = self._text(inside.relative_to(self._directory)).splitlines()
+        text = self._text(resolved.relative_to(self._directory)).splitlines()
         return {"path": path, "lines": text[:lines], "more": len(text) > lines}
 
     def calculate(self, expression: str) -> dict[str, Any]:
@@ -88,7 +88,7 @@ class Toolbox:
     def write_report(self, name: str, text: str) -> dict[str, Any]:
         """Write a report atomically."""
         if Path(name).name != name:
-            raise ToolError(f"a report is called by a plain file name, not {name!r}")
+            raise ToolError(f"a report name must be a plain file name, not {name!r}")
         self._reports.mkdir(parents=True, exist_ok=True)
         target = self._reports / name
         scratch = target.with_suffix(".part")
@@ -97,10 +97,10 @@ class Toolbox:
         return {"path": str(target), "bytes": len(text.encode())}
 
     def _walk(self, suffix: str) -> Iterator[Path]:
-        for here, directories, files in os.walk(self._directory):
+        for parent, directories, files in os.walk(self._directory):
             directories[:] = sorted(f for f in directories if f not in SKIPPED and not _hidden(f))
             for name in sorted(files):
-                path = Path(here) / name
+                path = Path(parent) / name
                 # A symlink may point outside the directory.
                 if name.endswith(suffix) and not _hidden(name) and not path.is_symlink():
                     yield path.relative_to(self._directory)
@@ -153,7 +153,7 @@ def _value(node: ast.expr) -> Number:
         case ast.BinOp(left=left, op=op, right=right) if type(op) in _BINARY:
             first, second = _value(left), _value(right)
             if isinstance(op, ast.Pow) and (abs(second) > POWER_MAX or abs(first) > 10**9):
-                raise ToolError(f"powers go up to {POWER_MAX}, of numbers up to 10**9")
+                raise ToolError(f"the exponent is limited to {POWER_MAX}, and the base to 10**9")
             result = _BINARY[type(op)](first, second)
             if isinstance(result, complex) or not abs(result) < RESULT_MAX:
                 raise ToolError("the result is too large or not a real number")

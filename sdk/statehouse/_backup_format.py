@@ -105,7 +105,7 @@ class Writer:
         if free_bytes is not None and free_bytes < size_bytes:
             raise BackupError(
                 f"the backup needs {size_bytes} more bytes, and its disk has {free_bytes} free; "
-                "free some, choose another disk, or write to a pipe"
+                "free up space, choose another disk, or write to a pipe"
             )
 
     def begin(self, name: str, fingerprint: bytes, size_bytes: int) -> None:
@@ -267,7 +267,7 @@ class Reader:
         if not path.exists():
             raise BackupError(
                 f"{self.path} is an incremental backup that requires {name}, but {path} is "
-                "missing; put it there"
+                "missing; copy it to that path"
             )
         archive = self._archives[name] = _Archive(path)
         return archive
@@ -370,6 +370,6 @@ def _read_chunks(file: IO[bytes], member: tarfile.TarInfo) -> Iterator[bytes]:
         file.seek(offset)
         data = file.read(min(_READ_BYTES, end - offset))
         if not data:
-            raise EOFError(f"{member.name} is cut short")
+            raise EOFError(f"{member.name} is truncated")
         yield data
         offset += len(data)

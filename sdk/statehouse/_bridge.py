@@ -23,14 +23,18 @@ def inline_view(client: Statehouse) -> AsyncStatehouse:
     return _on_session(AsyncStatehouse, client._config, InlineSession(client._session))
 
 
-def new_blocking_client(like: AsyncStatehouse) -> Statehouse:
+def new_blocking_client(template: AsyncStatehouse) -> Statehouse:
     """Create a blocking client with the same settings and its own connections."""
-    return _on_session(Statehouse, like._config, open_session(BlockingSession, like._config))
+    return _on_session(
+        Statehouse, template._config, open_session(BlockingSession, template._config)
+    )
 
 
-def new_async_client(like: Statehouse) -> AsyncStatehouse:
+def new_async_client(template: Statehouse) -> AsyncStatehouse:
     """Create an asyncio client with the same settings and its own connections."""
-    return _on_session(AsyncStatehouse, like._config, open_session(AsyncSession, like._config))
+    return _on_session(
+        AsyncStatehouse, template._config, open_session(AsyncSession, template._config)
+    )
 
 
 def _on_session(kind: type[Client], config: ClientConfig, session: object) -> Client:

@@ -48,18 +48,20 @@ class CertificateAuthority:
                 (directory / "ca.key").read_bytes(),
                 (directory / "ca.crt").read_bytes(),
             )
-            known = [KeyPair(certificate, key) for certificate in _x509.split(self._trusted)]
+            trusted_pairs = [
+                KeyPair(certificate, key) for certificate in _x509.split(self._trusted)
+            ]
         except OSError as error:
             raise CAError(
                 f"{error.filename}: {error.strerror}; use the directory created by `cert init`"
             ) from None
         except ValueError as error:
             raise CAError(f"{directory} contains no valid CA: {error}") from None
-        signing = [pair for pair in known if _x509.key_matches(pair)]
+        signing = [pair for pair in trusted_pairs if _x509.key_matches(pair)]
         if not signing:
             raise CAError(f"{directory / 'ca.key'} does not match {directory / 'ca.crt'}")
         self._pair = signing[0]
-        self.is_rotating = len(known) > 1 and self._pair is known[0]
+        self.is_rotating = len(trusted_pairs) > 1 and self._pair is trusted_pairs[0]
         """Whether the previous CA is still trusted."""
 
     @classmethod

@@ -81,7 +81,7 @@ def body_of(data: bytes) -> Body:
         raise BodyError(f"malformed event body: {error}") from None
 
 
-def begins(data: bytes, commit_ts: int) -> bool:
+def has_commit_ts(data: bytes, commit_ts: int) -> bool:
     """Return whether the body belongs to this commit_ts, without decoding it."""
     # The commit_ts follows the format byte and the one-byte array header.
     number = msgspec.msgpack.encode(commit_ts)
@@ -108,7 +108,7 @@ class Chain:
         self.trimmed = 0
         """The number of trimmed events that were skipped."""
 
-    def pass_over(
+    def skip_trimmed(
         self, first: int, last: int, previous_hash: bytes, event_hash: bytes
     ) -> str | None:
         """Like `advance`, but skip a range of trimmed events, which cannot be verified."""
@@ -126,21 +126,21 @@ class Chain:
             return f"it follows {previous_hash.hex()}, and {expected}"
         if _hash(previous_hash, body) != event_hash:
             return f"its hash {event_hash.hex()} does not match its body"
-        if not begins(body, commit_ts):
+        if not has_commit_ts(body, commit_ts):
             return f"its body does not belong to commit_ts {commit_ts}"
         self.commit_ts, self.chain_hash = commit_ts, event_hash
         return None
 
 
-def check_events(events: Iterable[ReplayEvent], *, whole: bool = False) -> VerificationResult:
+def check_events(events: Iterable[ReplayEvent], *, complete: bool = False) -> VerificationResult:
     """Verify events against their proofs, without contacting a cluster.
 
     A value may be missing only if it was trimmed, or if a later one of the events erases it.
 
     Args:
         events: Events in commit order, from a replay with `with_proof=True`.
-        whole: Require all events of the cluster, as `replay(everything=True)` yields them, with no
-            gaps except trimmed ones. Otherwise each event is checked on its own, and against its
+        complete: Require all events of the cluster, as `replay(everything=True)` yields them, with
+            no gaps except trimmed ones. Otherwise each event is checked on its own, and against its
             predecessor if that is present.
 
     Returns:
@@ -149,11 +149,11 @@ def check_events(events: Iterable[ReplayEvent], *, whole: bool = False) -> Verif
     count, through, chain_hash, trimmed = 0, 0, GENESIS, 0
     missing: list[tuple[int, Operation]] = []
     for event in events:
-        fault = _order_fault(event, through, chain_hash, first=count == 0, whole=whole)
-        fault = fault or check_event(event, whole=whole)
+        fault = _check_order(event, through, chain_hash, first=count == 0, complete=complete)
+        fault = fault or check_event(event, complete=complete)
         if fault:
             return VerificationResult(count, through, chain_hash, event.commit_ts, fault, trimmed)
-        trimmed += event.commit_ts - through - 1 if whole and count else 0
+        trimmed += event.commit_ts - through - 1 if complete and count else 0
         count, through, chain_hash = count + 1, event.commit_ts, event.hash
         missing = [entry for entry in missing if not _erases(event, *entry)]
         missing += [(event.commit_ts, write) for write in event.operations if write.erased]
@@ -182,10 +182,10 @@ def _erases(event: ReplayEvent, commit_ts: int, erased: Operation) -> bool:
     return False
 
 
-def check_event(event: ReplayEvent, *, whole: bool = False) -> str | None:
+def check_event(event: ReplayEvent, *, complete: bool = False) -> str | None:
     """Return a description of the mismatch between an event and its proof, or None.
 
-    With `whole`, the event must include its operations on all agents.
+    With `complete`, the event must include its operations on all agents.
     """
     proof = event.proof
     if proof is None:
@@ -201,15 +201,15 @@ def check_event(event: ReplayEvent, *, whole: bool = False) -> str | None:
         return f"its body belongs to commit_ts {body.commit_ts} at {body.committed_at_us} us"
     if (body.txn_id, body.metadata) != (event.txn_id, _as_written(event.metadata)):
         return "its transaction id or metadata is not what was committed"
-    if whole and len(event.operations) != len(body.operations):
+    if complete and len(event.operations) != len(body.operations):
         return (
             f"it reports {len(event.operations)} operations, but its body has"
             f" {len(body.operations)}"
         )
-    return _operations_fault(event, proof, body)
+    return _check_operations(event, proof, body)
 
 
-def leaves_out(event: ReplayEvent) -> bool:
+def omits_operations(event: ReplayEvent) -> bool:
     """Return whether the event omits some operations on the agents that it covers.
 
     A replay with a prefix may do so. False if the proof is invalid, which `check_event` reports.
@@ -228,21 +228,21 @@ def leaves_out(event: ReplayEvent) -> bool:
     )
 
 
-def _order_fault(
-    event: ReplayEvent, through: int, chain_hash: bytes, *, first: bool, whole: bool
+def _check_order(
+    event: ReplayEvent, through: int, chain_hash: bytes, *, first: bool, complete: bool
 ) -> str | None:
     if event.commit_ts <= through:
         return f"it is out of order, after commit_ts {through}"
     follows = event.commit_ts == through + 1
     if event.proof is not None and event.proof.trimmed_from:
         # More may have been trimmed since the previous event was read.
-        begins_after = event.proof.trimmed_from - 1
-        follows = begins_after <= through
-        if begins_after == through and event.proof.hash_before_trimmed != chain_hash:
+        trimmed_after = event.proof.trimmed_from - 1
+        follows = trimmed_after <= through
+        if trimmed_after == through and event.proof.hash_before_trimmed != chain_hash:
             return f"the trimmed events before it do not follow {chain_hash.hex()}"
         if follows:
             return None
-    if whole and not follows and not first:
+    if complete and not follows and not first:
         return f"the events between commit_ts {through} and it are missing"
     known = follows and (not first or event.commit_ts == 1)
     if known and event.proof is not None and event.proof.previous_hash != chain_hash:
@@ -251,7 +251,7 @@ def _order_fault(
     return None
 
 
-def _operations_fault(event: ReplayEvent, proof: Proof, body: Body) -> str | None:
+def _check_operations(event: ReplayEvent, proof: Proof, body: Body) -> str | None:
     committed = {
         operation[:4]: (operation, action_name)
         for operation, action_name in zip(body.operations, body.action_names(), strict=False)
@@ -262,8 +262,8 @@ def _operations_fault(event: ReplayEvent, proof: Proof, body: Body) -> str | Non
     for operation, stored, salt in zip(event.operations, proof.stored, salts, strict=True):
         written = _as_recorded(operation, stored, salt)
         recorded, action = committed.get(written[:4], (None, ""))
-        is_gone = operation.erased or operation.trimmed
-        is_same = recorded == written or (recorded is not None and is_gone)
+        is_absent = operation.erased or operation.trimmed
+        is_same = recorded == written or (recorded is not None and is_absent)
         if not is_same or action != operation.action:
             subject = (
                 operation.system_change or f"version {operation.version} of key {operation.key!r}"
@@ -304,11 +304,11 @@ _ACCESS: Final = "\0access"
 def _system_record(operation: Operation) -> tuple[str, str, bytes]:
     """Return the reserved agent and key, and the value, that store a system record."""
     system_change: Any = operation.system_change
-    agent_id, is_gone = operation.agent_id, getattr(system_change, "deleted", False)
+    agent_id, is_absent = operation.agent_id, getattr(system_change, "deleted", False)
     parts: Any = None
     match system_change.kind:
         case "label":
-            key, parts, is_gone = (
+            key, parts, is_absent = (
                 f"\0label\0{system_change.name}",
                 system_change.commit_ts,
                 not system_change.commit_ts,
@@ -320,7 +320,7 @@ def _system_record(operation: Operation) -> tuple[str, str, bytes]:
         case "erasure":
             key, parts = "\0erased", [system_change.key, system_change.prefix, system_change.before]
         case "lease":
-            key, is_gone = f"\0lease\0{system_change.name}", not system_change.ttl_us
+            key, is_absent = f"\0lease\0{system_change.name}", not system_change.ttl_us
             parts = [system_change.holder, system_change.ttl_us]
         case "cursor":
             agent_id, key = "\0cursors", system_change.name
@@ -354,4 +354,4 @@ def _system_record(operation: Operation) -> tuple[str, str, bytes]:
         case _:
             agent_id, key = _ACCESS, f"ban/{system_change.owner or system_change.serial}"
             parts = system_change.issued_before_s if system_change.owner else None
-    return agent_id, key, b"" if is_gone else bytes_of(parts)
+    return agent_id, key, b"" if is_absent else bytes_of(parts)

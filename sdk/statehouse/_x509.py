@@ -31,7 +31,7 @@ def create_ca(now: datetime) -> KeyPair:
 
     key = ec.generate_private_key(ec.SECP256R1())
     key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest.hex()[:8]
-    name = _name(f"Statehouse authority {key_id}")
+    name = _name(f"Statehouse CA {key_id}")
     # Allow one intermediate: the cross-signed successor during a CA rotation.
     builder = _ca_builder(name, name, key.public_key(), now, path_length=1)
     return _sign_pair(builder, key, key)

@@ -188,7 +188,7 @@ def _state_of(file: Path) -> tuple[int, int, int]:
     return state.st_ino, state.st_size, state.st_mtime_ns
 
 
-def credentials_with(config: ClientConfig, token: str) -> str:
+def credentials_file_for(config: ClientConfig, token: str) -> str:
     """Return the contents of a credentials file for this cluster and the token.
 
     Raises:
@@ -203,7 +203,7 @@ def credentials_with(config: ClientConfig, token: str) -> str:
 
 
 def _with_token(from_file: Credentials | None, environment: Mapping[str, str]) -> Credentials:
-    """Return credentials for STATEHOUSE_TOKEN. A CA is required, so it is never sent in clear."""
+    """Return credentials for STATEHOUSE_TOKEN. A CA is required, so it is only sent over TLS."""
     ca = environment.get("STATEHOUSE_CA", "")
     if ca and not ca.lstrip().startswith("-----BEGIN"):
         try:

@@ -49,8 +49,8 @@ class Conflict:
         if self.actual_version == 0:
             actual = "never written"
         else:
-            what = "version" if self.actual_exists else "deleted at version"
-            actual = f"{what} {self.actual_version} of commit_ts {self.actual_commit_ts}"
+            description = "version" if self.actual_exists else "deleted at version"
+            actual = f"{description} {self.actual_version} of commit_ts {self.actual_commit_ts}"
         location = f"{self.namespace}/{self.agent_id}/{self.key}"
         return f"{location}: expected {expected}, found {actual}"
 
@@ -308,7 +308,7 @@ class HistoryReplacedError(StatehouseError):
 
     Attributes:
         restored_from: The id of the cluster whose history the new one continues.
-        at: The last commit that it took over.
+        at: The last commit that it inherited.
     """
 
     def __init__(self, message: str = "", restored_from: str = "", at: int = 0) -> None:

@@ -96,7 +96,7 @@ MANAGED_KEYS: Final = (
     ),
     # It erases what is older than its own commit, so a copy would erase newer values.
     ManagedKeys(
-        owner="a delete that erases",
+        owner="a pending erasure job",
         keys=r"(pending-erasure|deleted/[^/]*)/[0-9a-f]{32}",
         alternative=(
             "use a point before or after that delete; if it was interrupted, repeat it first"
@@ -167,10 +167,10 @@ def check_erasable_before(
     Raises:
         ManagedKeyError: The point lies between a pending write and its checkpoint.
     """
-    kept = {row.key.removeprefix(CHECKPOINTS) for row in checkpoints if row.commit_ts >= before}
+    retained = {row.key.removeprefix(CHECKPOINTS) for row in checkpoints if row.commit_ts >= before}
     for write in writes:
         checkpoint = "/".join(write.key.removeprefix(PENDING_WRITES).split("/")[:2])
-        if write.commit_ts < before and checkpoint in kept:
+        if write.commit_ts < before and checkpoint in retained:
             raise ManagedKeyError(
                 f"before={before} is inside a run of the LangGraph thread {agent_id!r}: a"
                 f" checkpoint would lose the pending write of commit {write.commit_ts}; nothing was"

@@ -56,7 +56,7 @@ _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(","
 _PLAIN_ENCODER = msgspec.json.Encoder()
 """Produces the same text for plain values, ten times faster."""
 # An integer with fewer bits has fewer than INTEGER_DIGITS_MAX digits.
-_SURELY_SHORT_BITS = 14_000
+_SAFE_INTEGER_BITS = 14_000
 
 
 class Encoded(NamedTuple):
@@ -146,7 +146,7 @@ def decode(data: bytes, is_json: bool) -> StateValue:
 def _bounded(encoded: Encoded) -> Encoded:
     size = len(encoded.data)
     if size > VALUE_BYTES_MAX:
-        found, advice = f"the value takes {size} bytes", "split it, or store a reference"
+        found, advice = f"the value is {size} bytes", "split it, or store a reference"
         raise TooLargeError.for_limit("value_bytes_max", VALUE_BYTES_MAX, size, found, advice)
     return encoded
 
@@ -228,7 +228,7 @@ def _check(value: Any) -> None:
         if part is None or isinstance(part, bool | str):
             continue
         if isinstance(part, int):
-            if part.bit_length() > _SURELY_SHORT_BITS and abs(part) >= 10**INTEGER_DIGITS_MAX:
+            if part.bit_length() > _SAFE_INTEGER_BITS and abs(part) >= 10**INTEGER_DIGITS_MAX:
                 problem = f"has more than {INTEGER_DIGITS_MAX} digits; store it as a string"
                 raise _invalid(node, problem)
         elif isinstance(part, float):

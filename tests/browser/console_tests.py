@@ -133,17 +133,17 @@ def test_timeline_zooms_in_and_out(open_console, walker):
     box = page.locator(".timeline").bounding_box()
     page.mouse.move(box["x"] + box["width"] / 2, box["y"] + 50)
     page.mouse.wheel(0, -100)
-    expect(page.locator(".whole")).to_be_visible()
+    expect(page.locator(".zoom-reset")).to_be_visible()
     bars = page.locator(".timeline").get_attribute("data-bars").split()
     assert 1 < len(bars) < 30
     page.keyboard.press("ArrowLeft")
     expect(page.locator(".steps")).to_contain_text("29 of 30")
     assert query_parameter(page, "from")
     page.keyboard.press("-")
-    expect(page.locator(".whole")).to_have_count(0)
+    expect(page.locator(".zoom-reset")).to_have_count(0)
     page.keyboard.press("+")
-    page.locator(".whole").click()
-    expect(page.locator(".whole")).to_have_count(0)
+    page.locator(".zoom-reset").click()
+    expect(page.locator(".zoom-reset")).to_have_count(0)
 
 
 def test_board_shows_pinned_keys_live(open_console, client, walker):

@@ -45,7 +45,7 @@ def test_old_data_gives_the_same_results_and_accepts_writes(source, tmp_path):
 def assert_verifies(client):
     result = list(client.verify())[-1]
     assert result.ok, result.fault
-    assert check_events(client.replay(everything=True, with_proof=True), whole=True).ok
+    assert check_events(client.replay(everything=True, with_proof=True), complete=True).ok
 
 
 def continue_forks(client):

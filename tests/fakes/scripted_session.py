@@ -106,7 +106,7 @@ class _Transport:
         finally:
             self._session._open_streams -= 1
 
-    def doubt(self, address):
+    def require_recheck(self, address):
         pass
 
     async def sleep(self, wait_s):

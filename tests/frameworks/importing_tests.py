@@ -301,7 +301,7 @@ def test_rejected_session_does_not_block_the_others(statehouse, tmp_path):
     code, output = run(file)
     assert code == 1
     assert "1 items imported" in output
-    assert "odd: not all of it was copied" in output
+    assert "odd: only partially copied" in output
 
 
 def test_openai_sessions_are_imported_unless_they_conflict(statehouse, tmp_path):

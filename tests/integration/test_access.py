@@ -164,7 +164,7 @@ def test_merge_carries_over_only_existing_merge_labels(secure):
         # A forged merge label would pin the hidden agent's history despite retention rules.
         for extra in ({}, {"merge.source": "bill-6", "merge.source_ts": str(last)}):
             tx = clerk.begin_transaction(extra=extra)
-            tx._mark("bill-6", LabelChange("merged/hidden", last))
+            tx._buffer_system_change("bill-6", LabelChange("merged/hidden", last))
             assert denied(tx.commit) == "clerk read default/hidden"
         clerk.merge("bill-7", "bill-6")
         assert clerk.get("bill-6", "k") == 2
@@ -191,7 +191,7 @@ def test_restricted_user_can_delete_only_its_own_cursors(secure):
         with secure.client("outsider") as outsider:
             for name in ("mailer", "unknown"):
                 tx = outsider.begin_transaction()
-                tx._mark("", CursorChange(name, 0, deleted=True))
+                tx._buffer_system_change("", CursorChange(name, 0, deleted=True))
                 assert denied(tx.commit) == "outsider read default/*"
         clerk.delete_cursor("mailer")
         assert "mailer" not in [cursor.name for cursor in clerk.list_cursors()]

@@ -46,7 +46,7 @@ def test_home_page_lists_agents_with_their_last_activity(browser, clerk):
 def test_commit_view_shows_changes_reads_and_state(browser, clerk):
     page = browser.wait_for_text("<b>3</b> of 3", f"/agent?id={clerk}")
     assert "What it read" in page
-    assert '<i>limit</i> <span class="cut">100</span> → <span class="add">1000</span>' in page
+    assert '<i>limit</i> <span class="removed">100</span> → <span class="added">1000</span>' in page
     assert "by import: of policy.csv" in page
 
 

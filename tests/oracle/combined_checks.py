@@ -232,7 +232,7 @@ def check_log(client, model):
     check_events("replay of the namespace", model, client.replay(), expected)
     result = list(client.verify())[-1]
     require(result.finished and result.ok, f"verify: {result}")
-    proofs = statehouse.check_events(client.replay(everything=True, with_proof=True), whole=True)
+    proofs = statehouse.check_events(client.replay(everything=True, with_proof=True), complete=True)
     require(proofs.ok, f"proofs: {proofs}")
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from statehouse._transport.failure import FailedAttempt
-from statehouse._transport.status_codes import refusal_from_details
+from statehouse._transport.status_codes import rejection_from_details
 from statehouse_cluster.interfaces import NotLeaderError, Outcome, Role
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_proto.v2 import cluster_pb2 as cluster
@@ -173,4 +173,4 @@ def _request_error(node: SimulatedNode, error: Exception) -> RequestError:
 
 
 def _failed_attempt(failure: RequestError, address: str) -> FailedAttempt:
-    return refusal_from_details(details_message(failure), address)
+    return rejection_from_details(details_message(failure), address)

@@ -217,9 +217,9 @@ class AsyncAuth:
         expires_at_us = 0 if expires_at is None else us_of_datetime(expires_at)
         record = AccessToken(token_id, sha256(token.encode()).hexdigest(), expires_at_us)
 
-        def change(known: User | None) -> UserChange:
-            known = _existing(known, user)
-            return UserChange(user, known.roles, (*known.tokens, record))
+        def change(current: User | None) -> UserChange:
+            current = _existing(current, user)
+            return UserChange(user, current.roles, (*current.tokens, record))
 
         await self._change_user(user, change, metadata)
         return token
@@ -237,7 +237,7 @@ class AsyncAuth:
         Raises:
             InvalidRequestError: This client does not use TLS.
         """
-        return config.credentials_with(self._config, token)
+        return config.credentials_file_for(self._config, token)
 
     async def revoke_token(self, token_id: str, **metadata: Unpack[MetadataFields]) -> int:
         """Revoke a token immediately, including on open connections.

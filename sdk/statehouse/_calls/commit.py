@@ -109,7 +109,7 @@ async def _reached_commit_ts(session: Session) -> int:
             # The node may be left over from a cluster that was recovered elsewhere.
             await session.unary("GetMany", state.GetManyRequest())
             status = await session.status()
-        await session.refuse_mixed_clusters(status)
+        await session.reject_mixed_clusters(status)
     except StatehouseError as error:
         raise TransactionAbortedError(f"nothing was committed: {error}", error) from None
     return status.commit_ts

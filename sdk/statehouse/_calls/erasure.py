@@ -34,7 +34,7 @@ class ErasureRequest(NamedTuple):
 
     namespace: str
     agent_id: str
-    what: ErasureChange
+    change: ErasureChange
     reason: str
     metadata: bytes | None
     forks: bool
@@ -71,7 +71,7 @@ async def erase(
     try:
         preview = _require_found(request, await _preview(session, request))
     except errors.PermissionDeniedError:
-        if request.what.key or request.what.prefix:
+        if request.change.key or request.change.prefix:
             raise
         # Erasing everything needs no permission to read.
         preview = _Preview(wire.ErasureReach(agent_id=request.agent_id, incomplete=True), ())
@@ -106,7 +106,7 @@ async def _preview(session: Session, request: ErasureRequest) -> _Preview:
         wire.PreviewErasureRequest,
         namespace=request.namespace,
         agent_id=request.agent_id,
-        erasure=request.what.to_dict(),
+        erasure=request.change.to_dict(),
     )
     agents = [agent for response in await session.collect(message) for agent in response.agents]
     if not agents:
@@ -119,7 +119,7 @@ async def _preview(session: Session, request: ErasureRequest) -> _Preview:
 
 def _require_found(request: ErasureRequest, preview: _Preview) -> _Preview:
     """Reject a key or prefix that never existed, so that a typo is not reported as erased."""
-    key, prefix = request.what.key, request.what.prefix
+    key, prefix = request.change.key, request.change.prefix
     if (key or prefix) and not preview.own.found:
         selection = f"a key {key!r}" if key else f"a key with prefix {prefix!r}"
         raise errors.NotFoundError(
@@ -158,7 +158,7 @@ async def _erase_fork(
 async def _commit(session: Session, request: ErasureRequest, own: wire.ErasureReach) -> int:
     agent_id, removes = request.agent_id, request.remove and not own.removed
     tx = BaseTransaction(request.namespace, None, request.metadata)
-    tx._buffer_system_change(agent_id, request.what)
+    tx._buffer_system_change(agent_id, request.change)
     if removes:
         tx._buffer_system_change(agent_id, RemovalChange())
     advice = "repeat the erasure, which is idempotent"
@@ -178,9 +178,9 @@ def _result(request: ErasureRequest, own: wire.ErasureReach, commit_ts: int) -> 
         waiting=(),
         namespace=request.namespace,
         agent=own.agent_id,
-        key=request.what.key,
-        prefix=request.what.prefix,
-        before=request.what.before,
+        key=request.change.key,
+        prefix=request.change.prefix,
+        before=request.change.before,
         reason=request.reason,
         removed=request.remove,
         key_count=own.key_count,

@@ -206,11 +206,11 @@ class _ChainPosition:
                     last,
                 )
             if first:
-                fault = self._chain.pass_over(first, last, event.previous_hash, event.hash)
+                problem = self._chain.skip_trimmed(first, last, event.previous_hash, event.hash)
             else:
-                fault = self._chain.advance(event.previous_hash, event.body, event.hash)
-            if fault is not None:
-                raise _rewritten(self._chain.commit_ts + 1, fault)
+                problem = self._chain.advance(event.previous_hash, event.body, event.hash)
+            if problem is not None:
+                raise _rewritten_error(self._chain.commit_ts + 1, problem)
 
 
 async def verify_consistency(session: Session, old: Head, namespace: str) -> Head:
@@ -233,15 +233,17 @@ async def verify_consistency(session: Session, old: Head, namespace: str) -> Hea
 async def _prove_extension(session: Session, old: Head, namespace: str) -> Head:
     new = await now(session, namespace)
     if new.commit_ts < old.commit_ts:
-        raise _rewritten(new.commit_ts + 1, f"history ends at commit_ts {new.commit_ts} before it")
+        raise _rewritten_error(
+            new.commit_ts + 1, f"history ends at commit_ts {new.commit_ts} before it"
+        )
     chain = Chain(old.commit_ts, old.chain_hash)
     position = _ChainPosition(chain, new.commit_ts)
     async for _ in session.resume("Replay", position, stale=False):
         pass
     if chain.commit_ts < new.commit_ts:
-        raise _rewritten(chain.commit_ts + 1, "the cluster returned no such event")
+        raise _rewritten_error(chain.commit_ts + 1, "the cluster returned no such event")
     if chain.chain_hash != new.chain_hash:
-        raise _rewritten(
+        raise _rewritten_error(
             new.commit_ts,
             f"its hash is {new.chain_hash.hex()}, but the events up to it hash to"
             f" {chain.chain_hash.hex()}",
@@ -249,9 +251,9 @@ async def _prove_extension(session: Session, old: Head, namespace: str) -> Head:
     return new
 
 
-def _rewritten(commit_ts: int, fault: str) -> HistoryRewrittenError:
+def _rewritten_error(commit_ts: int, problem: str) -> HistoryRewrittenError:
     return HistoryRewrittenError(
-        f"history has changed at commit_ts {commit_ts}: {fault}; compare the nodes with verify"
+        f"history has changed at commit_ts {commit_ts}: {problem}; compare the nodes with verify"
         " before you trust any of them",
         commit_ts,
     )

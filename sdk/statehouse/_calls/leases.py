@@ -20,7 +20,7 @@ from statehouse.models.leases import HeldLease
 WAIT_S_MAX: Final = 10.0
 """How long one call waits for another client's lease to end."""
 
-BRIEF_S: Final = 0.2
+RENEWAL_DELAY_S: Final = 0.2
 """Renewals start after this long, so a lease that is released sooner costs only two commits."""
 
 _LATE_S: Final = 0.2

@@ -60,7 +60,7 @@ async def merge_agents(session: Session, request: MergeRequest) -> Merge:
     if request.source_at is not None:
         point = requests.resolve(request.namespace, request.source, request.source_at)
         source_ts = (await history.resolve(session, point)).commit_ts
-    merging = _Merging(session, request, source_ts)
+    merging = _MergeState(session, request, source_ts)
     retry = ConflictRetry(TRANSACT_ATTEMPTS, session.deadline_s())
     while True:
         try:
@@ -75,7 +75,7 @@ async def merge_agents(session: Session, request: MergeRequest) -> Merge:
         await session.sleep(pause_s)
 
 
-class _Merging:
+class _MergeState:
     """The state of one merge across its attempts."""
 
     def __init__(self, session: Session, request: MergeRequest, source_ts: int | None) -> None:
@@ -234,8 +234,8 @@ class _Merging:
             point = max(point, contained.point_before(agent_id, commit_ts, key))
             if other_id == agent_id:
                 continue
-            then = await self._ancestry(State(other_id, min(through, commit_ts)))
-            earlier = then.point_before(agent_id, commit_ts, key)
+            earlier_ancestry = await self._ancestry(State(other_id, min(through, commit_ts)))
+            earlier = earlier_ancestry.point_before(agent_id, commit_ts, key)
             if earlier > point and await self._is_same_generation(other_id, commit_ts, through):
                 point = earlier
         return point
@@ -361,10 +361,12 @@ class _Merging:
 
     async def _ttls(self, step: MergeStep, source: State) -> dict[str, timedelta]:
         """Return the source's TTL for each value that is merged unchanged."""
-        taken = [change.key for change in step.written if change.how.endswith("source")]
-        if not taken:
+        from_source = [
+            change.key for change in step.written if change.resolution.endswith("source")
+        ]
+        if not from_source:
             return {}
-        request = self._without_values(source, taken, with_ttl=True)
+        request = self._without_values(source, from_source, with_ttl=True)
         return await reads.get_ttls(self._session, request)
 
 

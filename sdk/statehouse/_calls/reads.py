@@ -111,21 +111,21 @@ async def read_many(session: Session, request: state.ReadManyRequest) -> tuple[l
 
     The commit_ts is the one used for queries that have no point of their own.
     """
-    answers: list[list[StateResult]] = [[] for _ in request.queries]
+    per_query: list[list[StateResult]] = [[] for _ in request.queries]
     responses: list[state.ReadManyResponse] = await _collect(session, request)
-    moments = responses[0].moments
-    if not moments and any(query.HasField("at") for query in request.queries):
+    points = responses[0].moments
+    if not points and any(query.HasField("at") for query in request.queries):
         raise UpgradeNeededError(
             "the node's release does not support a separate point for each query: upgrade it, or"
             " read each point in its own call"
         )
     for response in responses:
-        for answer in response.answers:
-            served_at = moments[answer.query] if moments else response.served_at
-            answers[answer.query].append(decode.result_of(answer.record, served_at))
+        for query_result in response.answers:
+            served_at = points[query_result.query] if points else response.served_at
+            per_query[query_result.query].append(decode.result_of(query_result.record, served_at))
     results = [
         records[0] if query.WhichOneof("what") == "key" else records
-        for query, records in zip(request.queries, answers, strict=True)
+        for query, records in zip(request.queries, per_query, strict=True)
     ]
     return results, responses[0].served_at
 

@@ -23,7 +23,7 @@ class _ReplayPosition:
         self._progress = progress
         self._through = 0
         """Every event in scope up to this commit_ts was delivered."""
-        self.began_at = 0
+        self.head_at_start = 0
         """The latest commit when a watch began that starts with the untrimmed history."""
 
     def next_request(self) -> state.ReplayRequest | None:
@@ -31,7 +31,7 @@ class _ReplayPosition:
         if self._through:
             request.start.commit_ts = self._through + 1
             request.last = 0
-            if request.follow and self._through >= self.began_at:
+            if request.follow and self._through >= self.head_at_start:
                 # From here on, events that were trimmed before they were read must be an error.
                 request.what_is_left = False
         if request.limit:
@@ -86,7 +86,7 @@ async def events(
     position = _ReplayPosition(request, progress=progress)
     if request.follow and request.what_is_left:
         now = await history.now(session, request.namespace, stale=is_stale(request))
-        position.began_at = now.commit_ts
+        position.head_at_start = now.commit_ts
     async with aclosing(
         history.read_range(session, request, position, follow=request.follow, from_now=from_now)
     ) as batches:

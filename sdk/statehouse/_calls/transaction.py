@@ -598,7 +598,7 @@ class BaseTransaction:
             fields.append(commits.field(commits.METADATA, self._metadata))
         size = sum(map(len, fields))
         if size > limits.TRANSACTION_BYTES_MAX:
-            problem, advice = f"the transaction takes {size} bytes", "split it up"
+            problem, advice = f"the transaction is {size} bytes", "split it"
             cause = errors.TooLargeError.for_limit(
                 "transaction_bytes_max", limits.TRANSACTION_BYTES_MAX, size, problem, advice
             )
@@ -663,8 +663,10 @@ class BaseTransaction:
             state.GetManyRequest, namespace, agent_id=agent_id, keys=keys, verified=self._verified
         )
         addresses = {key: self._address(agent_id, key, namespace) for key in request.keys}
-        known = self._written.keys() | self._read.keys()
-        request.keys[:] = [key for key, address in addresses.items() if address not in known]
+        known_addresses = self._written.keys() | self._read.keys()
+        request.keys[:] = [
+            key for key, address in addresses.items() if address not in known_addresses
+        ]
         if request.keys:
             for result in await self._read_at_snapshot(session, _read_many, request):
                 self._record_read(addresses[result.key], result)
@@ -853,7 +855,7 @@ def _is_retryable(error: errors.StatehouseError) -> bool:
 def _too_many(items: str, maximum: int) -> errors.TooLargeError:
     """Return the error for a transaction that exceeds a count limit."""
     return errors.TooLargeError(
-        f"one transaction holds at most {maximum} {items} (transaction_{items}_max); split it up",
+        f"one transaction holds at most {maximum} {items} (transaction_{items}_max); split it",
         f"transaction_{items}_max",
         maximum,
         maximum + 1,

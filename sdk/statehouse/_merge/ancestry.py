@@ -135,11 +135,13 @@ def label_name(part: Part) -> str:
 
 def uniform_ranges(keys: KeyRange, *ancestries: Ancestry) -> Iterator[KeyRange]:
     """Split a key range into pieces within which all keys have the same ancestry."""
-    cuts = {keys.start}
+    boundaries = {keys.start}
     for ancestry in ancestries:
         for part in ancestry.merged.values():
-            cuts |= {cut for cut in part.keys if cut is not None and keys.covers(cut)}
-    starts = sorted(cuts)
+            boundaries |= {
+                boundary for boundary in part.keys if boundary is not None and keys.covers(boundary)
+            }
+    starts = sorted(boundaries)
     return map(KeyRange, starts, [*starts[1:], keys.end])
 
 

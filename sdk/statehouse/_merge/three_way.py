@@ -95,12 +95,12 @@ def union(base: list[Any], target: list[Any], source: list[Any]) -> list[Any]:
         text: _count(in_base[text], in_target[text], in_source[text])
         for text in in_base | in_target | in_source
     }
-    kept: list[Any] = []
+    merged_items: list[Any] = []
 
     def take(item: Any, text: str) -> None:
         if remaining[text] > 0:
             remaining[text] -= 1
-            kept.append(item)
+            merged_items.append(item)
 
     for item in base:
         take(item, _text(item))
@@ -111,7 +111,7 @@ def union(base: list[Any], target: list[Any], source: list[Any]) -> list[Any]:
             seen[text] += 1
             if seen[text] > in_base[text]:
                 take(item, text)
-    return kept
+    return merged_items
 
 
 def _count(base: int, target: int, source: int) -> int:

@@ -28,7 +28,7 @@ class Endpoints:
         self.configured = tuple(dict.fromkeys(addresses))
         self._nodes = {address: _Node() for address in self.configured}
         self.proven_leader = ""
-        """The leader that responded last, until a failure casts doubt on it. It may be read without
+        """The leader that responded last, until a failure invalidates it. It may be read without
         the lock, so most calls skip `choose`.
         """
         self._leader = ""
@@ -84,7 +84,7 @@ class Endpoints:
 
     def failed(self, address: str, now_s: float, *, timed_out: bool = False) -> None:
         """Record a broken connection or a timeout, and avoid the node for a while."""
-        self._distrust(address)
+        self._invalidate(address)
         node = self._nodes.get(address)
         # When a connection breaks, all its calls fail at once: that counts as one failure.
         if node is not None and node.avoid_until_s <= now_s:
@@ -103,7 +103,7 @@ class Endpoints:
     def redirected(self, address: str, leader_address: str, leader_term: int) -> None:
         """Record a follower's redirect. `leader_address` is empty if it knows no leader."""
         self.succeeded(address, as_leader=False)
-        self._distrust(address)
+        self._invalidate(address)
         if not leader_address or leader_address == address or leader_term < self._leader_term:
             return
         if leader_address != self._leader:
@@ -124,7 +124,7 @@ class Endpoints:
         if self.proven_leader not in self._nodes:
             self.proven_leader = ""
 
-    def _distrust(self, address: str) -> None:
+    def _invalidate(self, address: str) -> None:
         if address == self.proven_leader:
             self.proven_leader = ""
             if (node := self._nodes.get(address)) is not None:

@@ -23,7 +23,7 @@ FIRST_CONTACT_S: Final = 5.0
 shorter time would fail while a single node restarts.
 """
 
-SILENT_S: Final = 0.5
+LOG_AFTER_S: Final = 0.5
 """A call that waits longer than this is logged, with the reason."""
 
 
@@ -66,7 +66,7 @@ class RetryState:
     _backoff_s = BACKOFF_FIRST_S
     _immediate_retries = 1
     _failures = 0
-    _cut_short = False
+    _is_shortened = False
     _last_error: errors.StatehouseError | None = None
     _cluster_replaced = False
     _is_logged = False
@@ -98,11 +98,11 @@ class RetryState:
         if self._rule is not _NEVER:
             if remaining_s >= self._attempt_timeout_s:
                 return self._attempt_timeout_s
-            # Later attempts are cut short too, because less time remains and their timeouts grow.
-            self._cut_short = True
+            # Later attempts are shortened too, because less time remains and their timeouts grow.
+            self._is_shortened = True
         return max(remaining_s, 0.001)
 
-    def patience_s(self, now_s: float) -> float:
+    def time_until_give_up_s(self, now_s: float) -> float:
         """Return the time until the call gives up, which is sooner if no node was ever reached."""
         return max(self._give_up_at_s() - now_s, 0.0)
 
@@ -116,7 +116,7 @@ class RetryState:
             self.uncertain = False
         if failure.timed_out:
             self._attempt_timeout_s = min(2 * self._attempt_timeout_s, ATTEMPT_TIMEOUT_MAX_S)
-        if not failure.retry or self._may_have_been_done(failure):
+        if not failure.retry or self._may_have_executed(failure):
             raise self._final_error(failure, failure.error) from None
         delay_s = self._delay_s()
         if isinstance(failure.error, errors.OverloadedError):
@@ -126,7 +126,7 @@ class RetryState:
         if now_s + delay_s + minimum_s >= self._give_up_at_s():
             # Report the previous error if this one is uninformative: the timeout of a shortened
             # last attempt, or a lost node of a cluster that was replaced.
-            is_uninformative = (failure.timed_out and self._cut_short) or self._cluster_replaced
+            is_uninformative = (failure.timed_out and self._is_shortened) or self._cluster_replaced
             error = (self._last_error if is_uninformative else None) or failure.error
             raise self._final_error(failure, self._with_count(error, now_s)) from None
         if not (failure.timed_out or self._cluster_replaced):
@@ -134,14 +134,14 @@ class RetryState:
             self._cluster_replaced = isinstance(failure.error, errors.HistoryReplacedError)
         return delay_s
 
-    def is_to_be_logged(self, now_s: float) -> bool:
+    def should_log(self, now_s: float) -> bool:
         """Return True the first time that the call has waited long enough to be logged."""
-        if self._is_logged or now_s - self._started_s < SILENT_S:
+        if self._is_logged or now_s - self._started_s < LOG_AFTER_S:
             return False
         self._is_logged = True
         return True
 
-    def _may_have_been_done(self, failure: FailedAttempt) -> bool:
+    def _may_have_executed(self, failure: FailedAttempt) -> bool:
         return self._rule is Rule.NEVER and failure.certainty is Certainty.NONE
 
     def _give_up_at_s(self) -> float:
@@ -173,7 +173,7 @@ class RetryState:
     ) -> errors.StatehouseError:
         if self._rule is Rule.OP_ID:
             return self._commit_error(error, receipt_expired=failure.needs_new_op_id)
-        if self._may_have_been_done(failure):
+        if self._may_have_executed(failure):
             advice = "it may or may not have taken effect: check the cluster status"
             return errors.DeadlineExceededError(f"{error}; {advice}")
         return error

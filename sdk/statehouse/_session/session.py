@@ -47,7 +47,7 @@ _SPECS: Final = {
 MEMBERS_AGE_S_MAX: Final = 5.0
 """How often the member list is refreshed. All members may be replaced during a client's life."""
 
-MEMBERS_AGE_IN_DOUBT_S_MAX: Final = 1.0
+MEMBERS_AGE_AFTER_FAILURE_S_MAX: Final = 1.0
 """The refresh interval after a node failure or a leader change."""
 
 MEMBERS_TIMEOUT_S: Final = 0.5
@@ -235,7 +235,7 @@ class Session:
                 if not follow:
                     return
                 # The node is stopping, and may restart as part of another cluster.
-                self.doubt(address)
+                self.require_recheck(address)
                 raise status_codes.stream_ended(address)
             except FailedAttempt as failure:
                 if responded:
@@ -253,7 +253,7 @@ class Session:
         """Back off before the next attempt, or raise the final error."""
         now_s = time.monotonic()
         delay_s = retry.next_delay_s(failure, now_s)
-        if retry.is_to_be_logged(now_s):
+        if retry.should_log(now_s):
             _log.info("retrying: %s", failure.error)
         await self.sleep(delay_s)
 
@@ -287,7 +287,7 @@ class Session:
         with self._lock:
             address, wait_s = self._endpoints.choose(now_s, leader=leader)
         if wait_s > 0:
-            await self.sleep(min(wait_s, retry.patience_s(now_s)))
+            await self.sleep(min(wait_s, retry.time_until_give_up_s(now_s)))
         return address
 
     def note_success(self, address: str, *, as_leader: bool) -> None:
@@ -301,7 +301,7 @@ class Session:
         """Record a broken connection, a timeout, or a rejection that may name the leader."""
         with self._lock:
             if failure.broken or failure.retry:
-                self._members_expire_s = self._members_learned_s + MEMBERS_AGE_IN_DOUBT_S_MAX
+                self._members_expire_s = self._members_learned_s + MEMBERS_AGE_AFTER_FAILURE_S_MAX
             if failure.broken or failure.timed_out:
                 self._endpoints.contacted |= failure.reached
                 self._endpoints.failed(address, time.monotonic(), timed_out=failure.timed_out)
@@ -312,9 +312,9 @@ class Session:
             else:
                 self._endpoints.succeeded(address, as_leader=False)
 
-    def doubt(self, address: str) -> None:
+    def require_recheck(self, address: str) -> None:
         """Make the next call check the node's cluster id, because it may have been replaced."""
-        self._transport.doubt(address)
+        self._transport.require_recheck(address)
 
     def addresses(self) -> tuple[str, ...]:
         """Return the addresses of all known nodes."""
@@ -367,7 +367,7 @@ class Session:
         except FailedAttempt as failure:
             raise failure.error from None
 
-    async def refuse_mixed_clusters(self, status: cluster.StatusResponse) -> None:
+    async def reject_mixed_clusters(self, status: cluster.StatusResponse) -> None:
         """Raise MixedClustersError if a configured address belongs to another writable cluster.
 
         Only addresses that are not connected members are probed; a recovered cluster may still list
@@ -380,13 +380,13 @@ class Session:
             if member.connected or member.name == status.name
         }
         configured = self._endpoints.configured
-        outsiders = [address for address in configured if address not in members]
+        non_members = [address for address in configured if address not in members]
         self._transport.is_bound = True
         if not status.cluster_id or len(configured) == 1:
             return
-        for address in outsiders:
+        for address in non_members:
             try:
-                other = await self.status_of(address, MEMBERS_TIMEOUT_S / len(outsiders))
+                other = await self.status_of(address, MEMBERS_TIMEOUT_S / len(non_members))
             except StatehouseError:
                 continue
             # A node without a leader, such as one left over from a lost cluster, accepts no writes.

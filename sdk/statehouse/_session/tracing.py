@@ -227,10 +227,10 @@ def _operation_of(operations: Sequence[state.Operation]) -> str:
     for operation in operations:
         if operation.HasField("value"):
             return UPSERT
-    marks = [operation.mark.WhichOneof("mark") for operation in operations]
-    if "removal" in marks:
+    record_kinds = [operation.mark.WhichOneof("mark") for operation in operations]
+    if "removal" in record_kinds:
         return DELETE_STORE
-    return DELETE if None in marks or "erasure" in marks else ""
+    return DELETE if None in record_kinds or "erasure" in record_kinds else ""
 
 
 def _is_renewal(target: Any) -> bool:

@@ -92,7 +92,7 @@ class EffectStore:
         if recorded is not None and (
             recorded.has_ended or (is_superseded and recorded.state != LOST)
         ):
-            raise _taken_over(recorded)
+            raise _taken_over_error(recorded)
         ended = replace(effect, state=FAILED if error else DONE, result=result, error=error)
         return self._write(ended, read_at)
 
@@ -115,7 +115,7 @@ class EffectStore:
                 return recorded
         found, end_ts = None, record.served_at
         while end_ts:
-            found = _prevailing(self._search_history(effect, end_ts), found)
+            found = _more_definite(self._search_history(effect, end_ts), found)
             if found is not None and found.state == DONE:
                 break
             end_ts = self._previous_generation_end(end_ts)
@@ -135,13 +135,13 @@ class EffectStore:
             for version in versions:
                 if version.erased or version.trimmed:
                     lost = replace(effect, state=LOST, commit_ts=version.commit_ts)
-                    return _prevailing(lost, found)
+                    return _more_definite(lost, found)
                 if not version.exists:
                     continue
                 recorded, is_attempt = Effect.of(version), STATE_METADATA in version.metadata.extra
                 if is_attempt and recorded.state == DONE:
                     return recorded
-                found = _prevailing(recorded, found)
+                found = _more_definite(recorded, found)
                 if is_attempt:
                     break  # That attempt had searched everything before it.
         return found
@@ -179,14 +179,14 @@ class EffectStore:
                 return found
             if on_unknown is None or recorded.state == LOST:
                 raise _outcome_unknown(recorded)
-        begun = self._write(effect, read_at, lease)
+        intent = self._write(effect, read_at, lease)
         context = EffectContext(effect.idempotency_key, lease.token)
         try:
             result = self._call(action, context)
         except failures as error:
-            self._finish(replace(begun, state=FAILED, error=str(error)))
+            self._finish(replace(intent, state=FAILED, error=str(error)))
             raise
-        self._finish(replace(begun, state=DONE, result=result))
+        self._finish(replace(intent, state=DONE, result=result))
         return result
 
     def _call(self, function: Action, context: EffectContext) -> Any:
@@ -203,7 +203,7 @@ class EffectStore:
             if recorded is not None and (
                 recorded.has_ended or recorded.commit_ts != ended.commit_ts
             ):
-                raise _taken_over(recorded) from None
+                raise _taken_over_error(recorded) from None
             self._write(ended, read_at)
 
     def _write(self, effect: Effect, read_at: int, *required: HeldLease) -> Effect:
@@ -228,7 +228,7 @@ class EffectStore:
             ) from error
 
 
-def _prevailing(earlier: Effect | None, later: Effect | None) -> Effect | None:
+def _more_definite(earlier: Effect | None, later: Effect | None) -> Effect | None:
     """Return the record with the more definite state, or on a tie the later one."""
     ranks = (BEGUN, LOST, FAILED, DONE)
     records = [record for record in (later, earlier) if record is not None]
@@ -246,7 +246,7 @@ def _check_arguments(recorded: Effect, effect: Effect) -> None:
 
 
 def _outcome_of(effect: Effect) -> Any:
-    """Return the result of an effect that has ended, or raises EffectFailedError."""
+    """Return the result of an effect that has ended, or raise EffectFailedError."""
     if effect.state == FAILED:
         raise EffectFailedError(f"{effect} failed: {effect.error}", effect)
     return effect.result
@@ -266,7 +266,7 @@ def _outcome_unknown(effect: Effect) -> EffectUnknownError:
     )
 
 
-def _taken_over(effect: Effect) -> EffectUnknownError:
+def _taken_over_error(effect: Effect) -> EffectUnknownError:
     return EffectUnknownError(
         f"{effect} was taken over by another attempt and is now {effect.state} (commit_ts "
         f"{effect.commit_ts}); this outcome was not recorded",

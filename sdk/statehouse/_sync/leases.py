@@ -55,7 +55,7 @@ class Lease(HeldLease):
         if self.commit_ts:
             raise InvalidRequestError(f"{self} is already held; release it first")
         self._session.run(leases.acquire, self, self._wait_s)
-        self._stop_renewing = self._session.repeat(leases.BRIEF_S, leases.renew, self)
+        self._stop_renewing = self._session.repeat(leases.RENEWAL_DELAY_S, leases.renew, self)
 
     def release(self) -> None:
         """Release the lease. Does nothing if it was not acquired.

@@ -33,7 +33,7 @@ class AsyncNodeChannel(NodeChannel):
             exchange = self._exchange = AsyncExchange(self.grpc_channel, self.metadata)
         return exchange.call(field, request, timeout_s)
 
-    async def call_alone(self, method: Method, request: Any, timeout_s: float) -> Any:
+    async def call_unary(self, method: Method, request: Any, timeout_s: float) -> Any:
         try:
             start = self.callable_of(method)
             return await start(request, timeout=timeout_s, metadata=self.metadata)

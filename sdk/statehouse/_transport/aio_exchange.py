@@ -13,17 +13,17 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse._transport import framing
 from statehouse.limits import EXCHANGE_CALLS_MAX
 
-TURNS: Final = 2
+REPLY_BATCHES: Final = 2
 """Replies to the calls in flight are delivered in this many batches. Tasks that wake together send
 together, so with one batch the client and the servers would alternate being idle.
 """
 
-TURN_COMMITS_S: Final = 0.002
+COMMIT_BATCH_CPU_S: Final = 0.002
 """The minimum CPU time that the tasks of one batch of commits should use. Each message of commits
 costs the servers a replication round, so smaller batches lower throughput.
 """
 
-TURN_READS_MIN: Final = 16
+READ_BATCH_SIZE_MIN: Final = 16
 """The minimum size of a batch of reads, which cost the servers less than commits."""
 
 WORK_S_MIN: Final = 0.000_001
@@ -32,7 +32,7 @@ WORK_S_MIN: Final = 0.000_001
 BLOCKED_S: Final = 0.1
 """If a timer is this late, the event loop was blocked, and gets this long to read replies."""
 
-_LOCAL_ENDS: Final = (grpc.aio.BaseError, asyncio.InvalidStateError, asyncio.CancelledError)
+_LOCAL_ERRORS: Final = (grpc.aio.BaseError, asyncio.InvalidStateError, asyncio.CancelledError)
 """What gRPC raises, besides RpcError, when a call has ended locally."""
 
 
@@ -45,7 +45,7 @@ class AsyncExchange:
         self._outgoing: deque[tuple[asyncio.Future[state.Reply], bytes]] = deque()
         self._pending: dict[int, tuple[asyncio.Future[state.Reply], float]] = {}
         """The future and deadline of each call in flight."""
-        self._work_s = TURN_COMMITS_S / 64
+        self._work_s = COMMIT_BATCH_CPU_S / 64
         """A moving average of the CPU time that a task uses after a reply."""
         self._wake_writer = asyncio.Event()
         self._used_s = self._loop.time()
@@ -66,7 +66,7 @@ class AsyncExchange:
             raise framing.ExchangeClosed
         call_id = next(self._ids)
         encoded = framing.encode(call_id, field, request)
-        if len(encoded) > framing.ALONE_BYTES:
+        if len(encoded) > framing.CALL_BYTES_MAX:
             raise framing.TooLargeForExchange
         loop = self._loop
         future: asyncio.Future[state.Reply] = loop.create_future()
@@ -99,7 +99,7 @@ class AsyncExchange:
                 message = self._next_message()
                 if message:
                     await self._call.write(message)
-        except (grpc.RpcError, *_LOCAL_ENDS):
+        except (grpc.RpcError, *_LOCAL_ERRORS):
             # The reader gets the error too, and reports it.
             return
 
@@ -129,7 +129,7 @@ class AsyncExchange:
                 await self._receive(message)
         except grpc.RpcError as ended:
             error = ended
-        except _LOCAL_ENDS:
+        except _LOCAL_ERRORS:
             pass
         finally:
             self._end(error)
@@ -138,8 +138,8 @@ class AsyncExchange:
         pending = self._pending
         replies = state.ExchangeResponse.FromString(message).replies
         is_commits = bool(replies) and replies[0].HasField("commit")
-        minimum = int(TURN_COMMITS_S / self._work_s) if is_commits else TURN_READS_MIN
-        batch_size = max(minimum, len(pending) // TURNS, 1)
+        minimum = int(COMMIT_BATCH_CPU_S / self._work_s) if is_commits else READ_BATCH_SIZE_MIN
+        batch_size = max(minimum, len(pending) // REPLY_BATCHES, 1)
         for start in range(0, len(replies), batch_size):
             batch = replies[start : start + batch_size]
             for reply in batch:
@@ -183,10 +183,10 @@ class AsyncExchange:
             # A task blocked the event loop, and replies may have arrived in the meantime.
             self._set_timer(now_s + BLOCKED_S)
             return
-        late = [
+        overdue = [
             call_id for call_id, (_, deadline_s) in self._pending.items() if deadline_s <= now_s
         ]
-        self._fail(late, TimeoutError)
+        self._fail(overdue, TimeoutError)
         if self._pending:
             self._set_timer(min(deadline_s for _, deadline_s in self._pending.values()))
         elif now_s < self._used_s + framing.IDLE_S:

@@ -33,7 +33,7 @@ class _NodeChannel(NodeChannel):
             exchange = self.exchange()
         return exchange.call(field, request, timeout_s)
 
-    async def call_alone(self, method: Method, request: Any, timeout_s: float) -> Any:
+    async def call_unary(self, method: Method, request: Any, timeout_s: float) -> Any:
         return self.callable_of(method)(request, timeout=timeout_s, metadata=self.metadata)
 
     def close(self) -> None:

@@ -53,7 +53,7 @@ class Exchange:
         """
         call_id = next(self._ids)
         encoded = framing.encode(call_id, field, request)
-        if len(encoded) > framing.ALONE_BYTES:
+        if len(encoded) > framing.CALL_BYTES_MAX:
             raise framing.TooLargeForExchange
         pending = _PendingCall()
         with self._lock:
@@ -79,28 +79,28 @@ class Exchange:
     # -- On gRPC's sending thread
 
     def _messages(self) -> Iterator[bytes]:
-        left_over: bytes | None = None
+        overflow: bytes | None = None
         while True:
-            first = left_over or self._next()
+            first = overflow or self._next()
             if first is None:
                 return
-            parts, size_bytes, left_over = [first], len(first), None
+            parts, size_bytes, overflow = [first], len(first), None
             hold_until_s = time.monotonic() + HOLD_S
             while len(parts) < EXCHANGE_CALLS_MAX:
                 try:
-                    part = self._another(hold_until_s)
+                    part = self._next_for_batch(hold_until_s)
                 except Empty:
                     break
                 if part is None:
                     return
                 size_bytes += len(part)
                 if size_bytes > framing.FULL_BYTES:
-                    left_over = part
+                    overflow = part
                     break
                 parts.append(part)
             yield b"".join(parts)
 
-    def _another(self, hold_until_s: float) -> bytes | None:
+    def _next_for_batch(self, hold_until_s: float) -> bytes | None:
         """Return another call for this message, or raise Empty.
 
         Waits only for threads that just got a reply.
@@ -151,9 +151,9 @@ class Exchange:
         with self._lock:
             self.ended = True
             self._error = self._error or error
-            unanswered = list(self._pending.values())
+            in_flight = list(self._pending.values())
             self._pending.clear()
         self._outgoing.put(None)
-        for pending in unanswered:
+        for pending in in_flight:
             pending.done.release()
         forked_process.closed(self)

@@ -106,7 +106,7 @@ class NodeChannel:
         """Make a call on the exchange. Returns and raises like `Exchange.call`."""
         raise NotImplementedError
 
-    def call_alone(self, method: Method, request: Any, timeout_s: float) -> Awaitable[Any]:
+    def call_unary(self, method: Method, request: Any, timeout_s: float) -> Awaitable[Any]:
         """Make a unary call in its own RPC. Raises grpc.RpcError."""
         raise NotImplementedError
 
@@ -177,18 +177,18 @@ class ChannelPool(Generic[C]):
                     raise status_codes.timed_out(channel.address) from None
                 except ReplyLost as error:
                     if not error.unknown_method:
-                        raise self._lost(channel, error) from None
+                        raise self._reply_lost(channel, error) from None
                     channel.has_exchange = False
                     break
                 if reply.HasField("error"):
                     raise status_codes.exchange_failure(reply.error, reply.code, channel.address)
                 channel.used_s = time.monotonic()
                 return getattr(reply, field)
-            response = await channel.call_alone(method, request, _remaining_s(deadline_s))
+            response = await channel.call_unary(method, request, _remaining_s(deadline_s))
         except grpc.RpcError as error:
             raise self.failure(channel, error) from None
         except (ValueError, grpc.aio.UsageError) as error:
-            raise self.closed_while_used(error) from None
+            raise self.closed_during_call(error) from None
         channel.used_s = time.monotonic()
         return response
 
@@ -204,7 +204,7 @@ class ChannelPool(Generic[C]):
             start = channel.callable_of(spec.method)
             call = start(request, timeout=timeout_s, metadata=channel.metadata)
         except (ValueError, grpc.aio.UsageError) as error:
-            raise self.closed_while_used(error) from None
+            raise self.closed_during_call(error) from None
         try:
             while (message := await self.read(call)) is not None:
                 channel.used_s = time.monotonic()
@@ -250,11 +250,11 @@ class ChannelPool(Generic[C]):
         try:
             return await self._status(self.channel(address), timeout_s)
         except (ValueError, grpc.aio.UsageError) as error:
-            raise self.closed_while_used(error) from None
+            raise self.closed_during_call(error) from None
 
     async def _status(self, channel: C, timeout_s: float) -> cluster.StatusResponse:
         try:
-            status: cluster.StatusResponse = await channel.call_alone(
+            status: cluster.StatusResponse = await channel.call_unary(
                 _STATUS, cluster.StatusRequest(), timeout_s
             )
         except grpc.RpcError as error:
@@ -305,7 +305,7 @@ class ChannelPool(Generic[C]):
         for channel in old:
             await self.end(channel)
 
-    def doubt(self, address: str) -> None:
+    def require_recheck(self, address: str) -> None:
         """Make the next call to the node verify the connection first."""
         if (channel := self._channels.get(address)) is not None:
             channel.used_s = -math.inf
@@ -327,7 +327,7 @@ class ChannelPool(Generic[C]):
         channel.has_exchange = True
         return failure
 
-    def _lost(self, channel: C, error: ReplyLost) -> FailedAttempt:
+    def _reply_lost(self, channel: C, error: ReplyLost) -> FailedAttempt:
         if error.error is not None:
             return self.failure(channel, error.error)
         if self._closed:
@@ -335,7 +335,7 @@ class ChannelPool(Generic[C]):
         channel.used_s = -math.inf
         return status_codes.stream_ended(channel.address)
 
-    def closed_while_used(self, error: Exception) -> Exception:
+    def closed_during_call(self, error: Exception) -> Exception:
         """Translate the non-RpcError exceptions that gRPC raises on a closed channel."""
         return self.client_closed(Certainty.NONE) if self._closed else error
 

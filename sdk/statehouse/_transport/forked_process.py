@@ -14,31 +14,31 @@ _users: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 
 _lost = False
 
-_ENDING_S_MAX: Final = 1.0
+_SHUTDOWN_S_MAX: Final = 1.0
 """How long gRPC may take to stop its threads after its last channel is closed."""
 _ENDING_S_USUAL: Final = 0.25
 """How long to wait for that on systems that do not list threads."""
 _NAMES: Final = ("event_engine", "grpc_", "lifeguard")
-_left_at_s = float("-inf")
+_last_closed_s = float("-inf")
 """When an object last stopped using gRPC."""
 
 
 def opened(user: Any) -> None:
     """Register `user` as using gRPC until it is `closed` or garbage-collected."""
     if user not in _users:
-        weakref.finalize(user, _note_end).atexit = False
+        weakref.finalize(user, _record_close).atexit = False
     _users.add(user)
 
 
 def closed(user: Any) -> None:
     """Record that `user` no longer uses gRPC."""
     _users.discard(user)
-    _note_end()
+    _record_close()
 
 
-def _note_end() -> None:
-    global _left_at_s
-    _left_at_s = time.monotonic()
+def _record_close() -> None:
+    global _last_closed_s
+    _last_closed_s = time.monotonic()
 
 
 def is_lost() -> bool:
@@ -58,7 +58,7 @@ def check() -> None:
 
 def _before_fork() -> None:
     """Wait for gRPC's threads to exit, so that the child does not inherit held locks."""
-    while not _users and time.monotonic() < _left_at_s + _ENDING_S_MAX and _has_threads():
+    while not _users and time.monotonic() < _last_closed_s + _SHUTDOWN_S_MAX and _has_threads():
         time.sleep(0.001)
 
 
@@ -66,7 +66,7 @@ def _has_threads() -> bool:
     """Return whether gRPC may have threads in this process."""
     names = thread_names()
     if names is None:
-        return time.monotonic() < _left_at_s + _ENDING_S_USUAL
+        return time.monotonic() < _last_closed_s + _ENDING_S_USUAL
     return any(name.startswith(_NAMES) for name in names)
 
 

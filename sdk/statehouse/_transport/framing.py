@@ -14,7 +14,7 @@ FIELDS: Final = {"Commit": "commit", "Get": "get", "GetMany": "get_many"}
 FULL_BYTES: Final = 512 * 1024
 """No more calls are added to a message of this size."""
 
-ALONE_BYTES: Final = 128 * 1024
+CALL_BYTES_MAX: Final = 128 * 1024
 """A larger call gets its own RPC. This avoids head-of-line blocking, and a node reads only a few
 such RPCs at a time.
 """

@@ -99,14 +99,14 @@ _CODES_BY_NUMBER: Final = {code.value[0]: code for code in CODES}
 _STATUS_ERRORS = grpc.Call | grpc.aio.AioRpcError
 """The errors of gRPC that carry a status."""
 
-_BROKEN = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED}
+_CONNECTION_ERRORS = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED}
 
 
-_SILENT: Final = "before receiving SETTINGS frame"
+_NO_HANDSHAKE: Final = "before receiving SETTINGS frame"
 """gRPC's message when a node accepts a connection but never completes the HTTP/2 handshake."""
 
 _ADVICE: Final = {
-    _SILENT: "it accepts connections but does not respond: is the node suspended, "
+    _NO_HANDSHAKE: "it accepts connections but does not respond: is the node suspended, "
     "or its machine overloaded?",
     "WRONG_VERSION_NUMBER": "it does not use TLS: omit the credentials, or start it with "
     "--certs-dir",
@@ -129,7 +129,7 @@ def not_connected(address: str, details: str = "", *, timed_out: bool = False) -
         error,
         True,
         Certainty.ATTEMPT,
-        reached=_SILENT in details,
+        reached=_NO_HANDSHAKE in details,
         timed_out=timed_out,
         broken=True,
     )
@@ -185,7 +185,7 @@ def credentials_changed() -> FailedAttempt:
 def exchange_failure(details: common.ErrorDetails, code_number: int, address: str) -> FailedAttempt:
     """Translate the error reply to one call of an exchange."""
     if details.reason in REASONS:
-        return refusal_from_details(details, address)
+        return rejection_from_details(details, address)
     code = _CODES_BY_NUMBER.get(code_number, grpc.StatusCode.UNKNOWN)
     return _failure_from_code(code, details.message, address)
 
@@ -195,7 +195,7 @@ def rpc_failure(error: grpc.RpcError, address: str) -> FailedAttempt:
     code = error.code() if isinstance(error, _STATUS_ERRORS) else grpc.StatusCode.UNKNOWN
     details = _details_from(error)
     if details is not None and details.reason in REASONS:
-        return refusal_from_details(details, address)
+        return rejection_from_details(details, address)
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return timed_out(address)
     return _failure_from_code(code, details_of(error), address)
@@ -211,10 +211,10 @@ def _failure_from_code(code: grpc.StatusCode, details: str, address: str) -> Fai
     # gRPC's message is mostly useful for debugging gRPC, so keep one line.
     text = " ".join(details.split())
     cause = mapping.error(f"{address} answered {code.name}: {text:.200}")
-    return FailedAttempt(cause, mapping.retry, mapping.certainty, broken=code in _BROKEN)
+    return FailedAttempt(cause, mapping.retry, mapping.certainty, broken=code in _CONNECTION_ERRORS)
 
 
-def refusal_from_details(details: common.ErrorDetails, address: str) -> FailedAttempt:
+def rejection_from_details(details: common.ErrorDetails, address: str) -> FailedAttempt:
     """Translate a rejection with one of REASONS."""
     mapping = REASONS[details.reason]
     return FailedAttempt(

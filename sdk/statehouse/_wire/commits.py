@@ -23,8 +23,8 @@ def key_address(namespace: str, agent_id: str, key: str) -> bytes:
         return _key_address(namespace, agent_id, key)
     except TypeError:
         # An unhashable argument is not a string. Validation reports which one it is.
-        for what, name in {"namespace": namespace, "agent_id": agent_id, "key": key}.items():
-            checked_name(name, what)
+        for argument, name in {"namespace": namespace, "agent_id": agent_id, "key": key}.items():
+            checked_name(name, argument)
         raise
 
 

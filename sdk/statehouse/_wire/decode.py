@@ -54,10 +54,10 @@ def value_of(message: common_pb2.Value) -> values.StateValue:
     if text:
         return values.decode(text, True)
     # JSON text is never empty, so an explanation uses empty text for omitted values.
-    return message.raw or _rare_value_of(message)
+    return message.raw or _uncommon_value_of(message)
 
 
-def _rare_value_of(message: common_pb2.Value) -> values.StateValue:
+def _uncommon_value_of(message: common_pb2.Value) -> values.StateValue:
     kind = message.WhichOneof("kind")
     if kind != "preview":
         return b"" if kind == "raw" else None
@@ -197,17 +197,17 @@ def system_change_of(message: state_pb2.Mark) -> SystemChange:
 
 def status_of(status: cluster_pb2.StatusResponse, address: str) -> cluster.NodeStatus:
     """Decode the status of the node at this address."""
-    return to_model(cluster.NodeStatus, status, address=address, role=_enum_word(status, "role"))
+    return to_model(cluster.NodeStatus, status, address=address, role=_enum_name(status, "role"))
 
 
 def progress_of(progress: cluster_pb2.AddMemberResponse) -> cluster.AddProgress:
     """Decode one progress report of adding a member."""
-    phase = _enum_word(progress, "phase")
+    phase = _enum_name(progress, "phase")
     member = as_read(progress.member) if progress.HasField("member") else None
     return to_model(cluster.AddProgress, progress, phase=phase, member=member)
 
 
-def _enum_word(message: Message, field: str) -> str:
+def _enum_name(message: Message, field: str) -> str:
     """Convert `ROLE_LEADER` to `leader`. An unknown number from a newer server stays a number."""
     number, kind = getattr(message, field), message.DESCRIPTOR.fields_by_name[field].enum_type
     if kind is None or number not in kind.values_by_number:

@@ -25,60 +25,64 @@ _UINT64_MAX = 2**64 - 1
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 
 
-def checked_text(text: Any, what: str) -> str:
+def checked_text(text: Any, argument: str) -> str:
     """Return `text` if it is a string that can be encoded as UTF-8."""
     if not isinstance(text, str):
-        raise InvalidRequestError(f"{what} is {text!r:.60}; it must be a string")
+        raise InvalidRequestError(f"{argument} is {text!r:.60}; it must be a string")
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise InvalidRequestError(f"{what} {text!r:.60} contains an unpaired surrogate") from None
+        raise InvalidRequestError(
+            f"{argument} {text!r:.60} contains an unpaired surrogate"
+        ) from None
     return text
 
 
-def checked_name(name: Any, what: str, *, empty: bool = False) -> str:
+def checked_name(name: Any, argument: str, *, empty: bool = False) -> str:
     """Return `name` if it is a valid namespace, agent id, key or prefix."""
-    text = checked_text(name, what)
+    text = checked_text(name, argument)
     if not text and not empty:
-        raise InvalidRequestError(f"{what} is empty; pass a non-empty string")
+        raise InvalidRequestError(f"{argument} is empty; pass a non-empty string")
     if (control := _CONTROL.search(text)) is not None:
         raise InvalidRequestError(
-            f"{what} {text!r:.60} contains the control character {control.group()!r}; remove it"
+            f"{argument} {text!r:.60} contains the control character {control.group()!r}; remove it"
         )
     size = len(text.encode())
     if size > NAME_BYTES_MAX:
-        found = f"{what} takes {size} bytes"
+        found = f"{argument} is {size} bytes"
         raise TooLargeError.for_limit("name_bytes_max", NAME_BYTES_MAX, size, found, "shorten it")
     return text
 
 
-def checked_number(number: Any, what: str) -> int:
+def checked_number(number: Any, argument: str) -> int:
     """Return `number` if it is a valid version, commit_ts or count."""
     if not isinstance(number, int) or isinstance(number, bool) or not 0 <= number <= _UINT64_MAX:
-        raise InvalidRequestError(f"{what} is {number!r:.60}; it must be a non-negative integer")
+        raise InvalidRequestError(
+            f"{argument} is {number!r:.60}; it must be a non-negative integer"
+        )
     return number
 
 
-def checked_us(duration: Any, what: str, minimum_us: int, maximum_us: int) -> int:
+def checked_us(duration: Any, argument: str, minimum_us: int, maximum_us: int) -> int:
     """Convert seconds or a timedelta to microseconds, and check the bounds."""
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     if not isinstance(seconds, int | float) or isinstance(seconds, bool):
-        raise InvalidRequestError(f"{what} is {duration!r:.60}; pass seconds or a timedelta")
+        raise InvalidRequestError(f"{argument} is {duration!r:.60}; pass seconds or a timedelta")
     if not minimum_us / 1e6 <= seconds <= maximum_us / 1e6:
         raise InvalidRequestError(
-            f"{what} is {seconds!r:.20} s; it must be between {minimum_us // 10**6} and"
+            f"{argument} is {seconds!r:.20} s; it must be between {minimum_us // 10**6} and"
             f" {maximum_us // 10**6:,} s ({maximum_us // 86_400_000_000:,} d)"
         )
     return round(seconds * 1e6)
 
 
-def checked_wait_s(duration: Any, what: str = "timeout") -> float:
+def checked_wait_s(duration: Any, argument: str = "timeout") -> float:
     """Validate a timeout given in seconds or as a timedelta; infinity becomes the longest wait."""
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     # Written as "not >= 0" so that NaN is rejected too.
     if not isinstance(seconds, int | float) or isinstance(seconds, bool) or not seconds >= 0:
         raise InvalidRequestError(
-            f"{what} is {duration!r:.60}; pass seconds or a timedelta, 0 or more"
+            f"{argument} is {duration!r:.60}; pass seconds or a timedelta, 0 or more"
         )
     return min(seconds, WAIT_S_MAX)
 
@@ -130,7 +134,7 @@ def _looks_like_a_point(text: str) -> bool:
     return False
 
 
-def point(at: At | None, what: str = "at") -> common.Point | None:
+def point(at: At | None, argument: str = "at") -> common.Point | None:
     """Encode a point in history. None, meaning now, stays None."""
     if at is None:
         return None
@@ -140,9 +144,9 @@ def point(at: At | None, what: str = "at") -> common.Point | None:
         return common.Point(label=checked_label(at))
     if not isinstance(at, int) or isinstance(at, bool):
         raise InvalidRequestError(
-            f"{what} is {at!r:.60}; pass a commit_ts (int), an aware datetime, or a label (str)"
+            f"{argument} is {at!r:.60}; pass a commit_ts (int), an aware datetime, or a label (str)"
         )
-    return common.Point(commit_ts=checked_number(at, what))
+    return common.Point(commit_ts=checked_number(at, argument))
 
 
 # -- Requests
@@ -159,18 +163,18 @@ def build(kind: Callable[..., Request], *, stale: bool = False, **fields: Any) -
     return kind(**fields | checked)
 
 
-def _count(number: int | None, what: str) -> int:
-    return checked_number(number or 0, what)
+def _count(number: int | None, argument: str) -> int:
+    return checked_number(number or 0, argument)
 
 
-def _preview_bytes(number: int | None, what: str) -> int | None:
-    return None if number is None else min(checked_number(number, what), 2**32 - 1)
+def _preview_bytes(number: int | None, argument: str) -> int | None:
+    return None if number is None else min(checked_number(number, argument), 2**32 - 1)
 
 
-def _keys(keys: Iterable[str], what: str) -> list[str]:
+def _keys(keys: Iterable[str], argument: str) -> list[str]:
     """Validate the keys and remove duplicates, preserving their order."""
     if isinstance(keys, str):
-        raise InvalidRequestError(f"{what} is the string {keys!r:.60}; pass a list of keys")
+        raise InvalidRequestError(f"{argument} is the string {keys!r:.60}; pass a list of keys")
     unique = list(dict.fromkeys(checked_name(key, "key") for key in keys))
     count, maximum = len(unique), GET_MANY_KEYS_MAX
     if count > maximum:
@@ -179,11 +183,11 @@ def _keys(keys: Iterable[str], what: str) -> list[str]:
     return unique
 
 
-def _verified(head: bool | Head, what: str) -> common.Verified | None:
+def _verified(head: bool | Head, argument: str) -> common.Verified | None:
     if isinstance(head, Head):
         return common.Verified(commit_ts=head.commit_ts, chain_hash=head.chain_hash)
     if not isinstance(head, bool):
-        raise InvalidRequestError(f"{what} is {head!r:.60}; pass True, or a Head")
+        raise InvalidRequestError(f"{argument} is {head!r:.60}; pass True, or a Head")
     return common.Verified() if head else None
 
 

@@ -65,8 +65,8 @@ def recent_runs(settings: Settings, **options: Any) -> None:
 
 
 def _run_row(run: RecentRun) -> tuple[object, ...]:
-    when = format_ts(run.last.committed_at)
-    return run.run_id, run.first.commit_ts, run.last.commit_ts, when, ", ".join(run.agents)
+    timestamp = format_ts(run.last.committed_at)
+    return run.run_id, run.first.commit_ts, run.last.commit_ts, timestamp, ", ".join(run.agents)
 
 
 def _show_next_page(before: int | None) -> None:

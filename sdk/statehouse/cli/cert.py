@@ -141,13 +141,15 @@ def renew(names: tuple[str, ...], directory: Path, days: int) -> None:
     Copy the new files over the old ones. Nodes and clients reload them without a restart.
     """
     with _open_ca(directory, days) as ca:
-        known = list(dict.fromkeys([*ca.nodes(), *ca.users()]))
+        names_in_ca = list(dict.fromkeys([*ca.nodes(), *ca.users()]))
         for name in names:
-            if name not in known:
-                raise click.ClickException(f"{directory} has no {name}; it has {', '.join(known)}")
-        for name in names or known:
+            if name not in names_in_ca:
+                raise click.ClickException(
+                    f"{directory} has no {name}; it has {', '.join(names_in_ca)}"
+                )
+        for name in names or names_in_ca:
             ca.renew(name)
-    _print_destinations(directory, names or known)
+    _print_destinations(directory, names or names_in_ca)
     if ca.early_expiry:
         output.note(f"these certificates expire with the CA on {ca.early_expiry}: cert rotate-ca")
 

@@ -94,7 +94,7 @@ def show_status(
         output.json_document(summary | {"nodes": members})
     else:
         output.line(f"Cluster: {first.cluster_id}\nLeader: {', '.join(leaders) or 'none'}")
-        output.line(f"Feature level: {first.level}{_held_back(first)}")
+        output.line(f"Feature level: {first.level}{_outdated_members_hint(first)}")
         _show_nodes(first, nodes)
     for fault in (leader.expiry_fault for leader in leading if leader.expiry_fault):
         output.note(fault)
@@ -202,14 +202,14 @@ def _days_left(node: NodeStatus | None) -> str:
     return f"{int(left_s // 86_400)} days" if left_s > 0 else "expired"
 
 
-def _held_back(status: NodeStatus) -> str:
+def _outdated_members_hint(status: NodeStatus) -> str:
     """Name the members that keep the cluster from reaching a higher feature level."""
     known = max(member.level for member in status.members) if status.members else 0
-    behind = [member.name for member in status.members if member.level < known]
+    outdated = [member.name for member in status.members if member.level < known]
     # Until a node has heard from a peer, it assumes that the peer has the lowest level.
-    if known <= status.level or not behind or not status.leader_name:
+    if known <= status.level or not outdated or not status.leader_name:
         return ""
-    return f", held back by {', '.join(behind)}: upgrade them for level {known}"
+    return f", held back by {', '.join(outdated)}: upgrade them for level {known}"
 
 
 def _status_at(settings: Settings, address: str, unreachable: dict[str, str]) -> NodeStatus | None:

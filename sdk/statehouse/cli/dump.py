@@ -86,8 +86,10 @@ def dump(
     text = _text(snapshot) if file_format == "text" else _json(snapshot)
     with _open_output(target) as file:
         file.write(text + "\n")
-    where = f", in {target}" if target else ""
-    output.note(f"{len(snapshot.records)} keys of {agent} at commit_ts {snapshot.commit_ts}{where}")
+    destination = f", in {target}" if target else ""
+    output.note(
+        f"{len(snapshot.records)} keys of {agent} at commit_ts {snapshot.commit_ts}{destination}"
+    )
 
 
 @contextmanager

@@ -99,7 +99,7 @@ def _parse_strategies(strategies: Iterable[str]) -> dict[str, Word]:
 
 def _summary(merged: Merge, dry_run: bool) -> Iterator[str]:
     for key in merged.written:
-        yield f"  {key.key}  {_format_value(key.value, 'deleted')}  ({key.how})"
+        yield f"  {key.key}  {_format_value(key.value, 'deleted')}  ({key.resolution})"
     if merged.commit_ts is not None:
         text = f"merged {len(merged.written)} keys of {merged.source} into {merged.target}, "
         text += f"commit_ts {merged.commit_ts}"

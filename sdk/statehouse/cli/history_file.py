@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from datetime import datetime
 from typing import IO, Any, NamedTuple
 
-from statehouse._verify import leaves_out
+from statehouse._verify import omits_operations
 from statehouse.models.diff import same
 from statehouse.models.events import (
     CHANGE_TYPES,
@@ -84,7 +84,7 @@ def read(file: IO[str]) -> tuple[Header, Iterator[ReplayEvent]]:
 
 def _events(file: IO[str], header: dict[str, Any]) -> Iterator[ReplayEvent]:
     count = 0
-    named: set[str] = set()
+    agent_ids: set[str] = set()
     parents: dict[str, str] = {}
     for number, line in enumerate(file, 2):
         row = _parse(number, line)
@@ -94,7 +94,7 @@ def _events(file: IO[str], header: dict[str, Any]) -> Iterator[ReplayEvent]:
             if next(iter(file), ""):
                 raise HistoryFileError(f"unexpected data after the end marker on line {number}")
             agent_id = header["agent_id"]
-            for other in _unrelated_agents(agent_id, named, parents):
+            for other in _unrelated_agents(agent_id, agent_ids, parents):
                 raise HistoryFileError(f"the history of agent {agent_id!r} has events of {other!r}")
             return
         try:
@@ -102,22 +102,22 @@ def _events(file: IO[str], header: dict[str, Any]) -> Iterator[ReplayEvent]:
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise HistoryFileError(f"line {number} is not a valid event: {error!r}") from None
         for operation in event.operations:
-            named.add(operation.agent_id)
+            agent_ids.add(operation.agent_id)
             if isinstance(operation.system_change, ForkChange):
                 parents[operation.agent_id] = str(operation.system_change.parent_id)
-        if leaves_out(event):
+        if omits_operations(event):
             raise HistoryFileError(f"line {number} omits part of commit {event.commit_ts}")
         yield event
         count += 1
     raise HistoryFileError(f"the file is truncated after {count} events")
 
 
-def _unrelated_agents(agent_id: str, named: set[str], parents: dict[str, str]) -> list[str]:
-    """Return the agents in `named` that are neither `agent_id` nor its ancestors."""
+def _unrelated_agents(agent_id: str, agent_ids: set[str], parents: dict[str, str]) -> list[str]:
+    """Return the agents in `agent_ids` that are neither `agent_id` nor its ancestors."""
     lineage = {agent_id}
     while (agent_id := parents.get(agent_id, agent_id)) not in lineage:
         lineage.add(agent_id)
-    return sorted(named - lineage)
+    return sorted(agent_ids - lineage)
 
 
 def _write_line(file: IO[str], row: dict[str, Any]) -> None:

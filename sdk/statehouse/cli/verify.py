@@ -23,7 +23,7 @@ HashAt = Callable[[str, int], bytes]
 """Returns the chain hash that the node at an address has at a commit_ts."""
 
 
-class Verdict(NamedTuple):
+class NodeResult(NamedTuple):
     """The result for one node. `fault` is empty if the node passed."""
 
     name: str
@@ -84,27 +84,36 @@ def _verify_cluster(settings: Settings, agent: str) -> None:
     members = client.cluster.status().members
     if not members:
         raise click.ClickException("the node has not joined a cluster yet; connect to another one")
-    verdicts = [check_node(client, agent, node.name, node.client_address) for node in members]
+    node_results = [check_node(client, agent, node.name, node.client_address) for node in members]
     report(
-        settings, verdicts, lambda address, at: client.head(at, address=address).chain_hash, agent
+        settings,
+        node_results,
+        lambda address, at: client.head(at, address=address).chain_hash,
+        agent,
     )
 
 
-def report(settings: Settings, verdicts: list[Verdict], hash_at: HashAt, agent: str = "") -> None:
+def report(
+    settings: Settings, node_results: list[NodeResult], hash_at: HashAt, agent: str = ""
+) -> None:
     """Compare the nodes that passed their own check, print all results, and exit 1 on a fault."""
-    passed = [verdict.checked for verdict in verdicts if verdict.checked and not verdict.fault]
+    passed = [
+        node_result.checked
+        for node_result in node_results
+        if node_result.checked and not node_result.fault
+    ]
     through = min((checked.through for checked in passed), default=0)
     # A lagging node must not keep the others from being compared beyond its last commit.
     for commit_ts in sorted({checked.through for checked in passed}):
-        verdicts = _compare(hash_at, verdicts, commit_ts)
-    failed = [verdict for verdict in verdicts if verdict.fault]
+        node_results = _compare(hash_at, node_results, commit_ts)
+    failed = [node_result for node_result in node_results if node_result.fault]
     if agent and not failed and not any(checked.events for checked in passed):
         settings.require_agent(agent)
     if settings.json:
-        nodes = [verdict.to_dict() for verdict in verdicts]
+        nodes = [node_result.to_dict() for node_result in node_results]
         output.json_document({"ok": not failed, "compared_at": through, "nodes": nodes})
     else:
-        rows = [_row(verdict) for verdict in verdicts]
+        rows = [_row(node_result) for node_result in node_results]
         output.table(("NAME", "ADDRESS", "EVENTS", "THROUGH", "CHAIN", "RESULT"), rows)
         if not failed:
             trimmed = max(checked.trimmed for checked in passed)
@@ -114,14 +123,21 @@ def report(settings: Settings, verdicts: list[Verdict], hash_at: HashAt, agent: 
             )
     if failed:
         output.fail(
-            "\n".join(f"{verdict.name} at {verdict.address}: {verdict.fault}" for verdict in failed)
+            "\n".join(
+                f"{node_result.name} at {node_result.address}: {node_result.fault}"
+                for node_result in failed
+            )
         )
-    _note_trimmed(verdicts)
+    _note_trimmed(node_results)
 
 
-def _note_trimmed(verdicts: list[Verdict]) -> None:
+def _note_trimmed(node_results: list[NodeResult]) -> None:
     """Warn of nodes that have trimmed more than others. All should converge on the same count."""
-    counts = {verdict.name: verdict.checked.trimmed for verdict in verdicts if verdict.checked}
+    counts = {
+        node_result.name: node_result.checked.trimmed
+        for node_result in node_results
+        if node_result.checked
+    }
     ahead = [name for name, count in counts.items() if count > min(counts.values())]
     if ahead:
         output.note(
@@ -131,7 +147,7 @@ def _note_trimmed(verdicts: list[Verdict]) -> None:
         )
 
 
-def check_node(client: Statehouse, agent: str, name: str, address: str) -> Verdict:
+def check_node(client: Statehouse, agent: str, name: str, address: str) -> NodeResult:
     """Ask one node to verify its own history."""
     last: Verification | None = None
     try:
@@ -139,53 +155,55 @@ def check_node(client: Statehouse, agent: str, name: str, address: str) -> Verdi
             for last in client.verify(agent, address=address):
                 show(f"{name}: {last.events} events checked, up to commit_ts {last.through}")
     except StatehouseError as error:
-        return Verdict(name, address, last, f"not verified: {error}")
+        return NodeResult(name, address, last, f"not verified: {error}")
     if last is None or not last.finished:
-        return Verdict(name, address, last, "verification ended early")
+        return NodeResult(name, address, last, "verification ended early")
     if last.bad_commit_ts is not None:
         fault = f"commit_ts {last.bad_commit_ts}: {last.fault}"
-        return Verdict(name, address, last, fault, last.bad_commit_ts)
-    return Verdict(name, address, last, "")
+        return NodeResult(name, address, last, fault, last.bad_commit_ts)
+    return NodeResult(name, address, last, "")
 
 
-def _compare(hash_at: HashAt, verdicts: list[Verdict], through: int) -> list[Verdict]:
+def _compare(hash_at: HashAt, node_results: list[NodeResult], through: int) -> list[NodeResult]:
     """Fail each remaining node whose chain hash at `through` differs from the most common one."""
     hashes = {
-        verdict.name: hash_at(verdict.address, through)
-        for verdict in verdicts
-        if not verdict.fault and verdict.checked and verdict.checked.through >= through
+        node_result.name: hash_at(node_result.address, through)
+        for node_result in node_results
+        if not node_result.fault and node_result.checked and node_result.checked.through >= through
     }
     if len(set(hashes.values())) <= 1:
-        return verdicts
+        return node_results
     most_common_hash, _ = Counter(hashes.values()).most_common(1)[0]
     reference = next(
-        verdict for verdict in verdicts if hashes.get(verdict.name) == most_common_hash
+        node_result
+        for node_result in node_results
+        if hashes.get(node_result.name) == most_common_hash
     )
     return [
-        verdict
-        if hashes.get(verdict.name, most_common_hash) == most_common_hash
-        else _find_divergence(hash_at, verdict, reference, through)
-        for verdict in verdicts
+        node_result
+        if hashes.get(node_result.name, most_common_hash) == most_common_hash
+        else _find_divergence(hash_at, node_result, reference, through)
+        for node_result in node_results
     ]
 
 
 def _find_divergence(
-    hash_at: HashAt, verdict: Verdict, reference: Verdict, through: int
-) -> Verdict:
+    hash_at: HashAt, node_result: NodeResult, reference: NodeResult, through: int
+) -> NodeResult:
     # Bisect: each hash covers all earlier events, so chains that have diverged never match again.
     same, other = 0, through
     while other - same > 1:
         middle = (same + other) // 2
-        hashes = {hash_at(node.address, middle) for node in (verdict, reference)}
+        hashes = {hash_at(node.address, middle) for node in (node_result, reference)}
         same, other = (middle, other) if len(hashes) == 1 else (same, middle)
     fault = f"commit_ts {other} differs from the event on {reference.name}"
-    return verdict._replace(fault=fault, bad_commit_ts=other)
+    return node_result._replace(fault=fault, bad_commit_ts=other)
 
 
-def _row(verdict: Verdict) -> tuple[object, ...]:
-    result = "failed" if verdict.fault else "ok"
-    checked = verdict.checked
+def _row(node_result: NodeResult) -> tuple[object, ...]:
+    result = "failed" if node_result.fault else "ok"
+    checked = node_result.checked
     if checked is None:
-        return (verdict.name, verdict.address, "-", "-", "-", result)
+        return (node_result.name, node_result.address, "-", "-", "-", result)
     chain = checked.chain_hash.hex()[:12]
-    return (verdict.name, verdict.address, checked.events, checked.through, chain, result)
+    return (node_result.name, node_result.address, checked.events, checked.through, chain, result)

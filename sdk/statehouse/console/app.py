@@ -19,7 +19,7 @@ from statehouse import (
     StatehouseError,
 )
 from statehouse.console.auth import HEADERS, AuthMiddleware
-from statehouse.console.live import ChangeFeed, moved_since
+from statehouse.console.live import ChangeFeed, changes_since
 from statehouse.console.pages import (
     agent,
     agents,
@@ -66,10 +66,10 @@ async def events(context: RequestContext) -> Response:
     return StreamingResponse(messages, media_type="text/event-stream", headers=headers)
 
 
-async def moved(context: RequestContext) -> Response:
+async def changes_since_render(context: RequestContext) -> Response:
     """Return the changes between rendering a page and the start of its event stream."""
     since = context.number("since") or 0
-    return JSONResponse(await moved_since(context.console.client, context.namespace, since))
+    return JSONResponse(await changes_since(context.console.client, context.namespace, since))
 
 
 def application(console: Console, token: str, port: int, public_url: str = "") -> ASGIApp:
@@ -111,7 +111,7 @@ def application(console: Console, token: str, port: int, public_url: str = "") -
         routes=[
             *routes,
             Route("/events", endpoint(events)),
-            Route("/moved", endpoint(moved)),
+            Route("/changes", endpoint(changes_since_render)),
             Route("/verify", endpoint(cluster.verify), methods=["POST"]),
             Mount("/static", StaticFiles(packages=[("statehouse.console", "static")])),
         ],

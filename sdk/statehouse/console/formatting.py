@@ -32,8 +32,8 @@ def visible(html: str) -> str:
     return re.sub(r">[^<]*", lambda text: _INVISIBLE.sub(_escape_character, text[0]), html)
 
 
-def _escape_character(mark: re.Match[str]) -> str:
-    return f"\\u{ord(mark[0]):04x}"
+def _escape_character(match: re.Match[str]) -> str:
+    return f"\\u{ord(match[0]):04x}"
 
 
 def line(value: Any, width: int = LINE_WIDTH) -> Markup:
@@ -75,8 +75,11 @@ def _parts(value: Any, width: int) -> Iterator[tuple[bool, str]]:
             yield from _parts(inner, width)
         yield False, "]"
     elif isinstance(value, str):
-        cut = value[:width]
-        yield False, json.dumps(cut, ensure_ascii=False) if cut == value else f'"{cut}…'
+        truncated = value[:width]
+        yield (
+            False,
+            json.dumps(truncated, ensure_ascii=False) if truncated == value else f'"{truncated}…',
+        )
     else:
         yield False, json.dumps(value)
 
@@ -88,12 +91,12 @@ def text(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False, indent=2)
 
 
-def whole(value: Any) -> str:
+def full_value(value: Any) -> str:
     """Format a value for its own page, truncated to `TEXT_LENGTH_MAX`."""
     content = value.start if isinstance(value, Preview) else value
     content = content if isinstance(value, Preview) and isinstance(content, str) else text(content)
-    is_cut = isinstance(value, Preview) or len(content) > TEXT_LENGTH_MAX
-    return content[:TEXT_LENGTH_MAX] + ("…" if is_cut else "")
+    is_truncated = isinstance(value, Preview) or len(content) > TEXT_LENGTH_MAX
+    return content[:TEXT_LENGTH_MAX] + ("…" if is_truncated else "")
 
 
 def size_bytes(value: Any) -> int:
@@ -172,7 +175,7 @@ def headline(event: ReplayEvent) -> str:
     if event.metadata.reason:
         return event.metadata.reason
     if not event.operations:
-        return "wrote nothing here"
+        return "no changes to this agent"
     first, more = event.operations[0], len(event.operations) - 1
     verb = "deleted" if first.deleted else "wrote"
     label = str(first.system_change) if first.system_change else f"{verb} {first.key}"

@@ -1,7 +1,7 @@
 """Live updates: one watch per namespace, fanned out to all browsers as commit counts per agent.
 
 Counts are coalesced, so a slow browser needs no buffer; it refetches what it displays. An empty
-message tells the browser that the watch has started. `moved_since` covers the gap between
+message tells the browser that the watch has started. `changes_since` covers the gap between
 rendering a page and that message.
 """
 
@@ -28,7 +28,7 @@ class Listener:
     def __init__(self) -> None:
         self._commits: Counter[str] = Counter()
         self._changed = asyncio.Event()
-        self.is_over = False
+        self.is_closed = False
 
     def note(self, event: ReplayEvent) -> None:
         """Count an event for each agent that it wrote to."""
@@ -39,14 +39,14 @@ class Listener:
         """Trigger a message, even an empty one."""
         self._changed.set()
 
-    def nudge(self) -> None:
+    def invalidate_all(self) -> None:
         """Report that any agent may have changed."""
         self._commits["*"] = 1
         self._changed.set()
 
     def end(self) -> None:
         """End this listener's stream."""
-        self.is_over = True
+        self.is_closed = True
         self._changed.set()
 
     async def wait(self) -> bool:
@@ -89,7 +89,7 @@ class ChangeFeed:
         try:
             yield "retry: 1000\n\n"
             last_health = None
-            while not listener.is_over:
+            while not listener.is_closed:
                 if last_health != (last_health := health()):
                     yield f"event: health\ndata: {json.dumps(last_health)}\n\n"
                 if await listener.wait():
@@ -129,13 +129,13 @@ class ChangeFeed:
                 # Without permission to watch the whole namespace, fall back to polling.
                 await asyncio.sleep(POLL_INTERVAL_S)
                 for listener in self._listeners:
-                    listener.nudge()
+                    listener.invalidate_all()
             except StatehouseError:
                 # The cluster is unreachable, which the pages already show.
                 await asyncio.sleep(RETRY_S)
 
 
-async def moved_since(client: AsyncStatehouse, namespace: str, commit_ts: int) -> dict[str, int]:
+async def changes_since(client: AsyncStatehouse, namespace: str, commit_ts: int) -> dict[str, int]:
     """Return commit counts per agent since `commit_ts`, or `{"*": 1}` if there are too many."""
     listener = Listener()
     options: dict[str, Any] = {"namespace": namespace, "stale": True, "limit": COUNTED_MAX}

@@ -14,7 +14,7 @@ class Reason:
 
     commit: ExplainedCommit
     depth: int
-    how: str
+    relation: str
     is_repeated: bool
     """Whether the commit was already expanded earlier in the list."""
 
@@ -24,8 +24,8 @@ def reasons(explanation: Explanation) -> list[Reason]:
     entries: list[Reason] = []
     expanded: set[int] = set()
 
-    def add(commit: ExplainedCommit, depth: int, how: str) -> None:
-        entries.append(Reason(commit, depth, how, commit.commit_ts in expanded))
+    def add(commit: ExplainedCommit, depth: int, relation: str) -> None:
+        entries.append(Reason(commit, depth, relation, commit.commit_ts in expanded))
         if commit.commit_ts in expanded or depth == DEPTH_MAX:
             return
         expanded.add(commit.commit_ts)

@@ -64,7 +64,7 @@ class Input:
     operation: Operation | None
 
     @property
-    def is_kept(self) -> bool:
+    def is_retained(self) -> bool:
         """Whether the version that was read is still in the history."""
         return self.operation is not None or not self.read.version
 
@@ -122,7 +122,7 @@ class NamespaceView:
 
     async def selection(self, agent_id: str, at: int) -> Selection | None:
         """Select the agent's last event at or before a commit, if any."""
-        selected, old, new, then, now = await asyncio.gather(
+        selected, old, new, older_record, now = await asyncio.gather(
             self.events(agent_id, end_ts=at, last=1, with_reads=True, with_before=True),
             # Fetch the previous event without values: only its commit_ts is needed.
             self.events(agent_id, end_ts=at, last=2, preview_bytes=0),
@@ -134,7 +134,7 @@ class NamespaceView:
             return None
         older = old[0].commit_ts if len(old) > 1 else None
         newer = new[0].commit_ts if new else None
-        return Selection(selected[0], older, newer, then.events, now.events)
+        return Selection(selected[0], older, newer, older_record.events, now.events)
 
     async def inputs(self, event: ReplayEvent) -> list[Input]:
         """Return the keys that a commit read, with the commits that had set them."""

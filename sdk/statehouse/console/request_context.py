@@ -42,7 +42,7 @@ def _templates() -> Environment:
         lstrip_blocks=True,
     )
     environment.globals |= {"ABSENT": ABSENT, "KEYS_SHOWN": formatting.KEYS_SHOWN}
-    environment.tests["inside"] = str.startswith
+    environment.tests["startswith"] = str.startswith
     for function in (
         before,
         formatting.fields,
@@ -53,7 +53,7 @@ def _templates() -> Environment:
         formatting.span,
         formatting.text,
         formatting.trace_id,
-        formatting.whole,
+        formatting.full_value,
         timeline.bars_path,
     ):
         environment.globals[function.__name__] = function

@@ -98,10 +98,10 @@ async def _serve(
         await console.nodes.poll()
         await console.nodes.poll()  # The first call only discovered the members.
         if not console.nodes.up:
-            where = f"{settings.url} " if settings.url else ""
+            location = f"{settings.url} " if settings.url else ""
             warn(
-                f"The cluster {where}is unreachable: {console.nodes.members[0].problem}. Check that"
-                " statehoused is running and that STATEHOUSE_URL is correct. The console keeps"
+                f"The cluster {location}is unreachable: {console.nodes.members[0].problem}. Check"
+                " that statehoused is running and that STATEHOUSE_URL is correct. The console keeps"
                 " running, and its pages load once a node responds."
             )
         app = application(console, token, port, settings.public_url)

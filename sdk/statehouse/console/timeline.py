@@ -69,10 +69,10 @@ class Timeline:
         """Whether the time labels need to show seconds."""
         return bool(self.end and self.end - self.hours[0][1] < timedelta(minutes=10))
 
-    def flags(self, marks: Sequence[tuple[str, str, int]]) -> list[Flag]:
+    def flags(self, markers: Sequence[tuple[str, str, int]]) -> list[Flag]:
         """Group sorted (kind, name, commit_ts) markers into flags, dropping overlapping text."""
         groups: dict[tuple[str, int], Flag] = {}
-        for kind, name, at in marks:
+        for kind, name, at in markers:
             column = self.column(at)
             groups.setdefault((kind, column), Flag(kind, [], at, "")).names.append(name)
         flags, free = [], {kind: 0.0 for kind, _ in groups}
@@ -110,7 +110,9 @@ def bars_path(bars: Sequence[tuple[int, int]], height: int) -> str:
     """Draw (column, count) pairs as an SVG path with its baseline at `height`."""
     peak = max((count for _, count in bars), default=1)
     heights = ((column, 2 + (height - 2) * (count / peak) ** 0.5) for column, count in bars)
-    return "".join(f"M{column} {height}v-{tall:.1f}h.8V{height}z" for column, tall in heights)
+    return "".join(
+        f"M{column} {height}v-{bar_height:.1f}h.8V{height}z" for column, bar_height in heights
+    )
 
 
 def time_buckets(overview: Activity) -> list[TimeBucket]:

@@ -193,12 +193,12 @@ def _view(files: Files, command: Any) -> str:
 
 def _listing(files: Files, directory: str, name: str) -> str:
     """List a directory two levels deep, with sizes."""
-    inside = _files_under(files, directory)
-    if not inside and directory != _ROOT:
+    contained_files = _files_under(files, directory)
+    if not contained_files and directory != _ROOT:
         raise ToolError(f"The path {name} does not exist. Please provide a valid path.")
     sizes: dict[tuple[str, ...], int] = {}
     directories = set()
-    for path in inside:
+    for path in contained_files:
         parts = tuple(path.removeprefix(f"{directory}/").split("/"))
         if any(part.startswith(".") for part in parts):
             continue

@@ -160,10 +160,10 @@ def verifying(client: Client, head_file: HeadFile | None = None) -> Client:
 
     With `head_file`, reads outside transactions also check that history contains the saved commit.
     """
-    return cast("Client", _Verifying(client, head_file))
+    return cast("Client", _VerifyingClient(client, head_file))
 
 
-class _Verifying:
+class _VerifyingClient:
     def __init__(self, client: object, head_file: HeadFile | None) -> None:
         self._client = client
         self._head_file = head_file

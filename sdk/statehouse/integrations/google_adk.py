@@ -96,12 +96,12 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         tx = self._client.begin_transaction(actor=_ACTOR, reason="session created")
         agent_id = _agent_id(app_name, user_id, session_id)
         # A new session must not adopt what a partial erasure left of an earlier one.
-        head, *remains = await tx.read(
+        head, *leftovers = await tx.read(
             Get(agent_id, "session"),
             Scan(agent_id, "event/", limit=1),
             Scan(agent_id, "state/", limit=1),
         )
-        if any(remains) and not head.exists:
+        if any(leftovers) and not head.exists:
             raise AlreadyExistsError(
                 f"Session with id {session_id} was partly erased. Delete it to reuse its id."
             )

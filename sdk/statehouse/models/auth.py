@@ -212,12 +212,14 @@ class RevocationChange(Model):
     issued_before_s: int = 0
 
     def __str__(self) -> str:
-        what = f"certificate {self.serial}"
+        subject = f"certificate {self.serial}"
         if self.owner:
             cutoff = datetime_of_us(self.issued_before_s * 10**6)
-            when = f" issued before {cutoff:%Y-%m-%d %H:%M:%SZ}" if self.issued_before_s else ""
-            what = f"certificates of {self.owner}{when}"
-        return f"{what} {'unrevoked' if self.deleted else 'revoked'}"
+            time_clause = (
+                f" issued before {cutoff:%Y-%m-%d %H:%M:%SZ}" if self.issued_before_s else ""
+            )
+            subject = f"certificates of {self.owner}{time_clause}"
+        return f"{subject} {'unrevoked' if self.deleted else 'revoked'}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,7 +63,7 @@ class NodeStatus(Model):
         expiry_fault: Why values with a TTL are not expiring. Reported only by the leader.
         epoch: The first component of fencing tokens. It is 0 until a restore or recovery.
         restored_from: The id of the cluster that this one was restored from.
-        restored_at: The last commit taken over from that cluster.
+        restored_at: The last commit inherited from that cluster.
         certificate_issuer: The CA that signed the node's certificate, or empty without TLS.
         certificate_expires_at: When that certificate expires.
     """

@@ -212,8 +212,8 @@ class RuleChange(Model):
     deleted: bool = False
 
     def __str__(self) -> str:
-        kept = "deleted" if self.deleted else f"{self.versions} versions, {self.duration_us} us"
-        return f"rule for {self.agent_prefix}*/{self.key_prefix}*: {kept}"
+        policy = "deleted" if self.deleted else f"{self.versions} versions, {self.duration_us} us"
+        return f"rule for {self.agent_prefix}*/{self.key_prefix}*: {policy}"
 
 
 SystemChange = (
@@ -528,15 +528,15 @@ def format_event_verbose(event: ReplayEvent) -> Iterator[str]:
         fields += [f"by={operation.action}"] if operation.action else []
         fields += [f"v={operation.version}", f"txn={event.txn_id}", f"event={index}", *cause]
         line = "  ".join(fields)
-        is_gone = operation.deleted or operation.erased or operation.trimmed
-        has_value = operation.system_change is None and not is_gone
+        is_absent = operation.deleted or operation.erased or operation.trimmed
+        has_value = operation.system_change is None and not is_absent
         yield f"{line}\n{_payload(operation.value)}" if has_value else line
 
 
 def format_metadata(metadata: Metadata) -> list[str]:
     """Return `actor: reason`, the run and the tool call, omitting those that are not set."""
-    who = ": ".join(part for part in (metadata.actor, metadata.reason) if part)
-    fields = [one_line(who)] if who else []
+    attribution = ": ".join(part for part in (metadata.actor, metadata.reason) if part)
+    fields = [one_line(attribution)] if attribution else []
     fields += [f"run={one_line(metadata.run_id)}"] if metadata.run_id else []
     fields += [f"tool={one_line(metadata.tool_call_id)}"] if metadata.tool_call_id else []
     return fields
@@ -546,8 +546,8 @@ def _header(event: ReplayEvent, operation: Operation) -> list[str]:
     namespace = event.namespace or operation.namespace
     agent_id = event.agent_id or operation.agent_id
     scope = [] if namespace == "default" else [f"ns={namespace}"]
-    when = [format_ts(event.committed_at), f"ts={event.commit_ts}"]
-    return [*when, *scope, f"agent={one_line(agent_id)}"]
+    time_fields = [format_ts(event.committed_at), f"ts={event.commit_ts}"]
+    return [*time_fields, *scope, f"agent={one_line(agent_id)}"]
 
 
 def _value_text(operation: Operation) -> str:

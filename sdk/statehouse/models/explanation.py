@@ -110,9 +110,9 @@ _WRITES_SHOWN: Final = 4
 class _Branch(NamedTuple):
     """A line of the tree that has not been printed yet."""
 
-    lead: str
+    indent: str
     """The line's indentation. `below` is that of its children."""
-    below: str
+    child_indent: str
     label: str
     commit_ts: int | None
     """None for a leaf."""
@@ -129,7 +129,7 @@ def _lines(explanation: Explanation) -> Iterator[str]:
     pending = [_Branch("", "", f"{location} was set by ", explanation.root.commit_ts)]
     while pending:
         branch = pending.pop()
-        line = branch.lead + branch.label
+        line = branch.indent + branch.label
         if branch.commit_ts is None:
             yield line
             continue
@@ -141,31 +141,31 @@ def _lines(explanation: Explanation) -> Iterator[str]:
         else:
             shown.add(commit.commit_ts)
             yield line + _commit_line(commit, explanation)
-            pending += reversed(_branches(commit, branch.below))
+            pending += reversed(_branches(commit, branch.child_indent))
     if explanation.truncated:
         yield "... and earlier commits: set a higher limit to see them"
 
 
-def _branches(commit: ExplainedCommit, below: str) -> list[_Branch]:
+def _branches(commit: ExplainedCommit, child_indent: str) -> list[_Branch]:
     edges: list[tuple[str, int | None]] = [
         ("caused by ", cause) for cause in commit.metadata.caused_by
     ]
-    edges += [(one_line(f"had listed {scan} at {scan.commit_ts}"), None) for scan in commit.ranges]
+    edges += [(one_line(f"scanned {scan} at {scan.commit_ts}"), None) for scan in commit.ranges]
     by_commit: dict[int, list[Read]] = {}
     for read in commit.reads:
         is_trimmed = read.version > 0 and not read.commit_ts
         by_commit.setdefault(-1 if is_trimmed else read.commit_ts, []).append(read)
     for commit_ts, reads in by_commit.items():
-        named = ", ".join(_read_text(read) for read in reads)
+        read_list = ", ".join(_read_text(read) for read in reads)
         if commit_ts < 0:
-            edges.append((f"read {named} (trimmed)", None))
+            edges.append((f"read {read_list} (trimmed)", None))
         else:
-            edges.append((f"read {named} " + ("of " if commit_ts else ""), commit_ts))
+            edges.append((f"read {read_list} " + ("of " if commit_ts else ""), commit_ts))
     last = len(edges) - 1
     return [
         _Branch(
-            below + ("└─ " if index == last else "├─ "),
-            below + ("   " if index == last else "│  "),
+            child_indent + ("└─ " if index == last else "├─ "),
+            child_indent + ("   " if index == last else "│  "),
             label,
             commit_ts,
         )

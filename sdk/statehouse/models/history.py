@@ -227,7 +227,7 @@ class VerificationResult(Model):
         chain_hash: The hash chain's value at that commit.
         bad_commit_ts: The first event that failed verification, or None.
         fault: A description of that failure.
-        trimmed: With `whole=True`, the number of events that retention removed.
+        trimmed: With `complete=True`, the number of events that retention removed.
     """
 
     events: int

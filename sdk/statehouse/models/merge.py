@@ -28,18 +28,18 @@ class MergedKey(Model):
     Attributes:
         key: The key.
         value: Its new value, or `ABSENT` if it is deleted.
-        how: `source` if only the source changed it. For a conflict, `chosen source`, `union` or
-            `resolved`.
+        resolution: `source` if only the source changed it. For a conflict, `chosen source`, `union`
+            or `resolved`.
     """
 
     key: str
     value: Any
-    how: str
+    resolution: str
 
     def to_dict(self) -> dict[str, Any]:
-        """Return `key`, `how` and `deleted`, and the value if there is one."""
+        """Return `key`, `resolution` and `deleted`, and the value if there is one."""
         deleted = self.value is ABSENT
-        result = {"key": self.key, "how": self.how, "deleted": deleted}
+        result = {"key": self.key, "resolution": self.resolution, "deleted": deleted}
         return result if deleted else result | value_to_dict(self.value)
 
 

@@ -17,7 +17,7 @@ _SCRYPT_COST: Final = 2**13
 
 
 def new_salt() -> str:
-    """Returns the salt for a new run."""
+    """Return the salt for a new run."""
     return token_hex(16)
 
 
@@ -29,11 +29,11 @@ class Digests:
         self._placeholders: dict[str, str] = {}
 
     def of_bytes(self, content: bytes) -> str:
-        """Returns the HMAC-SHA-256 of the content, in hexadecimal."""
+        """Return the HMAC-SHA-256 of the content, in hexadecimal."""
         return hmac.digest(self._salt, content, "sha256").hex()
 
     def placeholder(self, secret: Any) -> str:
-        """Returns what is stored instead of a JSON value; a placeholder stands for itself.
+        """Return what is stored instead of a JSON value; a placeholder is returned unchanged.
 
         It holds 65 bits of the value's scrypt digest (RFC 7914).
         """

@@ -52,7 +52,7 @@ class Encoder:
         self._unserialized: list[Any] = []
 
     def encode(self, value: Any, path: str) -> Any:
-        """Returns the value as JSON. Never raises: recording must not break the application."""
+        """Return the value as JSON. Never raises: recording must not break the application."""
         inner = Encoder(self._digests)
         try:
             encoded = inner._encode(value, path)

@@ -180,7 +180,7 @@ class _ResponseBuffer:
 
     def __init__(self, pending: PendingCall) -> None:
         self.recorder = pending.recorder
-        self._asked = pending
+        self._pending_call = pending
         self._response: dict[str, Any] = {}
         self._chunks: list[bytes] = []
         self._has_ended = False
@@ -194,18 +194,18 @@ class _ResponseBuffer:
         }
         if request_id := next(filter(None, map(headers.get, REQUEST_IDS)), None):
             self._response["request_id"] = request_id
-        self._asked.note(status=response.status_code)
+        self._pending_call.note(status=response.status_code)
 
     def add(self, chunk: bytes) -> None:
         if not self._chunks:
-            self._asked.note(first_byte_ms=self._asked.elapsed_ms())
+            self._pending_call.note(first_byte_ms=self._pending_call.elapsed_ms())
         self._chunks.append(chunk)
 
     def abandon(self) -> Future[None] | None:
         """Record a response that the application stopped reading."""
         # OpenAI's SDK stops at this marker, so such a response is complete.
         if not self._has_ended and b"[DONE]" not in b"".join(self._chunks[-2:]):
-            self._asked.note(left=True)
+            self._pending_call.note(left=True)
         return self.end()
 
     def end(self, error: BaseException | None = None) -> Future[None] | None:
@@ -221,7 +221,7 @@ class _ResponseBuffer:
             kind = f"{type(error).__module__}.{type(error).__name__}"
             response["error"] = {"type": kind, "text": without_keys(str(error))}
             error_text = described(error)
-        return self._asked.end(response, error_text)
+        return self._pending_call.end(response, error_text)
 
 
 class _Stream:
@@ -283,7 +283,7 @@ class _AsyncStream:
 
 
 class _BrokenStream:
-    """Replays a response that was cut short by a broken connection or a cancellation."""
+    """Replays a response that was truncated by a broken connection or a cancellation."""
 
     def __init__(self, content: bytes, error: Exception, call: Call, recorder: Recorder) -> None:
         self._content = content

@@ -138,8 +138,8 @@ class Recorder:
             call_request: The request, without credentials.
             as_format_1: Builds the same request as earlier releases stored it.
             retry: How many times the provider's SDK has already sent it.
-            placeholders: Those among the arguments. If one stands for a secret in a recorded
-                response, the call must not really be made.
+            placeholders: The placeholders among the arguments. If one stands for a secret in a
+                recorded response, the call must not be executed.
         """
         call_request = self._redacted(call_request)
         format_1 = self._format_1(call_request, as_format_1()) if self._tape.has_format_1 else None
@@ -252,7 +252,7 @@ class Recorder:
         if error is not None and not (isinstance(error, SystemExit) and not error.code):
             ended["state"] = FAILED
             ended["error"] = self._redaction.of(described(error))[:ERROR_MAX]
-        if left_out := self._left_out():
+        if left_out := self._unrepeated_calls():
             ended["left_out"] = left_out
         with self._lock:
             self._writer.write({"": self._info | ended}, f"run {ended['state']}")
@@ -268,7 +268,7 @@ class Recorder:
             if self._writer:
                 self._writer.write(rows_of(call))
 
-    def _left_out(self) -> list[int]:
+    def _unrepeated_calls(self) -> list[int]:
         """Return the calls of earlier attempts that this one did not repeat, even within a tool."""
         repeated, left_out = set(self._tape.served), []
         for call in self._earlier:

@@ -124,7 +124,7 @@ def _redacted(redact: Redact, text: str) -> str:
     try:
         return redact(text)
     except Exception:
-        LOG.exception("redact= failed, so a text is not recorded")
+        LOG.exception("redact= failed, so a string is not recorded")
         return "<not recorded: redact= failed>"
 
 
@@ -168,9 +168,9 @@ class Redaction:
         for event in events.values():
             _collect(event, (), fragments)
         for group in fragments.values():
-            whole = "".join(holder[name] for holder, name in group)
-            redacted = self.of(whole)
-            if redacted != whole:
+            joined = "".join(holder[name] for holder, name in group)
+            redacted = self.of(joined)
+            if redacted != joined:
                 for holder, name in group:
                     holder[name], redacted = redacted, ""
         for number, event in events.items():

@@ -25,19 +25,19 @@ class Conversations:
         base, keep = 0, dict[str, int]()
         hashes = {name: _hashes(value) for name, value in body.items()}
         for earlier, other in self._recent:
-            kept = {
+            shared_fields = {
                 name: _common_length(value, hashes[name], other.get(name))
                 for name, value in body.items()
             }
-            if sum(kept.values()) >= max(sum(keep.values()), 1):
-                base, keep = earlier, {name: size for name, size in kept.items() if size}
+            if sum(shared_fields.values()) >= max(sum(keep.values()), 1):
+                base, keep = earlier, {name: size for name, size in shared_fields.items() if size}
         self._recent.append((number, hashes))
         if not keep:
             return request
-        rest = {
+        own_fields = {
             name: value[keep[name] :] if name in keep else value for name, value in body.items()
         }
-        return request | {"body": rest, "base": {"call": base, "keep": keep}}
+        return request | {"body": own_fields, "base": {"call": base, "keep": keep}}
 
 
 def restore(row: dict[str, Any], requests: dict[int, dict[str, Any]]) -> dict[str, Any]:

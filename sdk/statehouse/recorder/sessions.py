@@ -40,7 +40,7 @@ from statehouse.recorder.writer import RunWriter
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
 
-_here: ContextVar[Recorder | None] = ContextVar("statehouse recorder", default=None)
+_current_recorder: ContextVar[Recorder | None] = ContextVar("statehouse recorder", default=None)
 _open: list[Recorder] = []
 if hasattr(os, "register_at_fork"):
     # A forked child does not inherit the writer threads.
@@ -52,7 +52,7 @@ def current() -> Recorder | None:
 
     An active replay also captures all other calls, so that none reaches a model by accident.
     """
-    recorder = _here.get()
+    recorder = _current_recorder.get()
     # Code that outlives a recording runs normally, but a replay never makes real calls.
     if recorder is not None and (recorder.is_replay or recorder in _open):
         return recorder
@@ -67,15 +67,15 @@ def current() -> Recorder | None:
 
 def _bind_to_run(function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
     """Bind a function to the current run and tool call."""
-    recorder, call = _here.get(), within.get()
+    recorder, call = _current_recorder.get(), within.get()
 
     def run(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
-        here, inside = _here.set(recorder), within.set(call)
+        recorder_token, call_token = _current_recorder.set(recorder), within.set(call)
         try:
             return function(*args, **kwargs)
         finally:
-            within.reset(inside)
-            _here.reset(here)
+            within.reset(call_token)
+            _current_recorder.reset(recorder_token)
 
     return run
 
@@ -91,7 +91,7 @@ def _patch_threads() -> None:
 
     @wraps(start)
     def start_in_run(thread: Thread) -> None:
-        if _here.get() is not None:
+        if _current_recorder.get() is not None:
             run = _bind_to_run(thread.run)
             # Keep it a bound method: Sentry calls the underlying function with the thread.
             method = MethodType(lambda _: run(), thread)
@@ -100,15 +100,15 @@ def _patch_threads() -> None:
 
     @wraps(submit)
     def submit_in_run(pool: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if _here.get() is None:
+        if _current_recorder.get() is None:
             return submit(pool, function, *args, **kwargs)
         function = _bind_to_run(function)
         # A worker thread that the pool starts now is shared, so it must not inherit the run.
-        token = _here.set(None)
+        token = _current_recorder.set(None)
         try:
             return submit(pool, function, *args, **kwargs)
         finally:
-            _here.reset(token)
+            _current_recorder.reset(token)
 
     Thread.start = start_in_run  # type: ignore[method-assign, assignment]  # likewise
     ThreadPoolExecutor.submit = submit_in_run  # type: ignore[method-assign]  # likewise
@@ -168,7 +168,7 @@ class Session:
         return run
 
     def _outer(self) -> Recorder | None:
-        outer = _here.get() if self._joins else None
+        outer = _current_recorder.get() if self._joins else None
         if outer not in _open:
             return None
         self._entered.append(None)
@@ -177,7 +177,7 @@ class Session:
     def _enter(self, recorder: Recorder) -> Recorder:
         _patch_threads()
         _open.append(recorder)
-        self._entered.append((recorder, _here.set(recorder)))
+        self._entered.append((recorder, _current_recorder.set(recorder)))
         return recorder
 
     def _leave(self) -> Recorder | None:
@@ -189,7 +189,7 @@ class Session:
             return None
         # Some test frameworks tear down a fixture in a different context than they set it up in.
         with suppress(ValueError):
-            _here.reset(token)
+            _current_recorder.reset(token)
         _open.remove(recorder)
         return recorder
 
@@ -359,12 +359,12 @@ def _start_recording(
         raise InvalidRequestError(
             f"run {run_id!r} of agent {agent_id!r} is complete: replay it, or record another one"
         )
-    good = [call for call in before.calls if call.has_response and call.is_reusable]
+    reusable = [call for call in before.calls if call.has_response and call.is_reusable]
     last_number = max((call.number for call in before.calls), default=0)
     options = options | {"since": before.commit_ts, "last_number": last_number}
     options["earlier"] = without_retries(before.calls)
     info = {name: value for name, value in before.info.items() if name != "left_out"}
-    tape = Tape(good, live=True, resuming=True)
+    tape = Tape(reusable, live=True, resuming=True)
     return _recording(client, names, tape, info, "run resumed", **options)
 
 
@@ -382,7 +382,7 @@ def _take_over(client: Statehouse, names: tuple[str, str], claim: Claim | None) 
         else:
             tx.abort()
 
-    client.transact(take, actor="recorder", reason="run is taken over", run_id=run_id)
+    client.transact(take, actor="recorder", reason="run taken over", run_id=run_id)
 
 
 def _start_fork(

@@ -23,7 +23,7 @@ from statehouse.recorder.calls import (
 )
 
 CHANGES_SHOWN: Final = 12
-NEIGHBOURS: Final = 16
+NEIGHBORS: Final = 16
 """How many remaining calls are compared in order to report the most similar one."""
 
 
@@ -89,7 +89,7 @@ class Tape:
 
     @property
     def is_resuming(self) -> bool:
-        """Whether any call that does not match is simply made."""
+        """Whether any call that does not match is executed."""
         return self._resuming
 
     def take(
@@ -132,23 +132,23 @@ class Tape:
         """Build the error for an unexpected request, or for an early end if it is None."""
         if call_request is None or not self._remaining:
             call = next(iter(self._remaining.values()), None)
-            where = f"at call {call.number}" if call else "after its last call"
+            location = f"at call {call.number}" if call else "after its last call"
             return DivergenceError(
-                f"the application diverged from its recorded run {where}:"
+                f"the application diverged from its recorded run {location}:"
                 f"\n  recorded {call.call_request if call else 'no more calls'}"
                 f"\n  actual   {call_request or 'no more calls'}",
                 call,
                 call_request,
             )
-        nearby = self.remaining[: 1 if self._in_order else NEIGHBOURS]
+        nearby = self.remaining[: 1 if self._in_order else NEIGHBORS]
         compared = [
             (self._changes(call, _for_call(call, call_request, format_1)), call) for call in nearby
         ]
         changes, call = min(
             compared, key=lambda pair: (pair[1].kind != call_request.kind, len(pair[0]))
         )
-        where = f"at call {call.number}, {call.call_request}"
-        lines = [f"the application diverged from its recorded run {where}:"]
+        location = f"at call {call.number}, {call.call_request}"
+        lines = [f"the application diverged from its recorded run {location}:"]
         lines += [f"  {line}" for line in _format_changes(changes)]
         if opaque := call_request.request.get(OPAQUE):
             lines.append(
@@ -225,15 +225,15 @@ class Tape:
 
 def without_retries(calls: Iterable[Call]) -> list[Call]:
     """Drop the failed attempts that the provider's SDK retried."""
-    kept: list[Call] = []
+    retained: list[Call] = []
     for call in calls:
         if retry := call.info.get("retry", 0):
-            for index, earlier in reversed(list(enumerate(kept))):
+            for index, earlier in reversed(list(enumerate(retained))):
                 if earlier.info.get("retry", 0) == retry - 1 and earlier.request == call.request:
-                    del kept[index]
+                    del retained[index]
                     break
-        kept.append(call)
-    return kept
+        retained.append(call)
+    return retained
 
 
 def _digest(call_request: CallRequest) -> bytes:
@@ -248,7 +248,7 @@ def _for_call(call: Call, call_request: CallRequest, format_1: CallRequest | Non
 def _annotation_changes(
     recorded: CallRequest, actual: CallRequest
 ) -> Iterator[tuple[str, FieldChange]]:
-    """Yields where two requests differ, or may differ, although their JSON is equal."""
+    """Yield where two requests differ, or may differ, although their JSON is equal."""
     for annotation in ANNOTATIONS:
         before, after = recorded.request.get(annotation, {}), actual.request.get(annotation, {})
         # A text that needs no redaction now was served from the record, already redacted.

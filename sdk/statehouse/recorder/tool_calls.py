@@ -22,7 +22,7 @@ _VALUE_FIELDS: Final = ("stringValue", "numberValue")
 
 
 def without_tool_credentials(response: dict[str, Any], hide: Hide) -> dict[str, Any]:
-    """Returns the response as it may be stored; it is equal to `response` if nothing is hidden."""
+    """Return the response as it may be stored; it is equal to `response` if nothing is hidden."""
     if "body" in response:
         body = json.loads(json.dumps(response["body"]))
         _Redactor(hide).redact([body])
@@ -48,7 +48,7 @@ def _data_of(event: str) -> str:
 
 
 def _redact_blocks(blocks: list[str], payloads: list[str], hide: Hide) -> str:
-    """Joins the blocks again, with a new payload in those that held a credential."""
+    """Rejoin the blocks, with a new payload in those that held a credential."""
     events, redacted = {}, list(blocks)
     for index, payload in enumerate(payloads):
         try:
@@ -170,6 +170,6 @@ def _joined(fragments: Fragments) -> str:
 
 
 def _replace(fragments: Fragments, text: str) -> None:
-    """Puts the text into the first fragment, and empties the others."""
+    """Put the text into the first fragment, and empty the others."""
     for node, name in fragments:
         node[name], text = text, ""

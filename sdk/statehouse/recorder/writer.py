@@ -123,7 +123,7 @@ class RunWriter:
             try:
                 written.result(WAIT_TIMEOUT_S)
             except TimeoutError:
-                self._fall_behind()
+                self._start_buffering()
 
     async def wait_async(self, written: Future[None]) -> None:
         """The async version of `wait`."""
@@ -135,7 +135,7 @@ class RunWriter:
             try:
                 await asyncio.wait_for(asyncio.shield(asyncio.wrap_future(written)), WAIT_TIMEOUT_S)
             except TimeoutError:
-                self._fall_behind()
+                self._start_buffering()
 
     def close(self) -> None:
         """Flush and stop the thread. Rows that cannot be committed are saved to a file."""
@@ -158,10 +158,10 @@ class RunWriter:
     def _work(self) -> None:
         while batch := self._next():
             try:
-                self._commit_until_known(batch)
+                self._commit_until_resolved(batch)
             except Exception as error:
                 if not self._is_abandoned:
-                    LOG.error("%s is no longer recorded: %s", self, error)
+                    LOG.error("%s is no longer being recorded: %s", self, error)
                 with self._changed:
                     self._is_behind = True
                     for entry in [*batch, *self._entries]:
@@ -194,7 +194,7 @@ class RunWriter:
                 self._batch.append(self._entries.popleft())
             return list(self._batch)
 
-    def _commit_until_known(self, batch: list[Entry]) -> None:
+    def _commit_until_resolved(self, batch: list[Entry]) -> None:
         """Commit rows, and rewrite them if a long outage left the outcome permanently unknown."""
         try:
             self._commit(batch)
@@ -202,7 +202,7 @@ class RunWriter:
             if not error.is_final:
                 raise
             self.resume(self._recorder)
-            self._commit_until_known(batch)
+            self._commit_until_resolved(batch)
 
     def _commit(self, batch: list[Entry]) -> None:
         agent_id, _, run_key = self._names
@@ -268,10 +268,10 @@ class RunWriter:
                 is_stopped = self._is_abandoned or not self._thread.is_alive()
                 if is_final or is_stopped or not is_unavailable:
                     raise
-            self._fall_behind()
+            self._start_buffering()
             time.sleep(RETRY_S)
 
-    def _fall_behind(self) -> None:
+    def _start_buffering(self) -> None:
         with self._changed:
             if self._is_behind:
                 return

@@ -157,7 +157,7 @@ def test_base_with_a_missing_dependency_is_rejected(ctl, tmp_path):
     monday.rename(tmp_path / "elsewhere")
     result = ctl("backup", "--since", tuesday, wednesday)
     assert (result.code, wednesday.exists()) == (1, False)
-    assert f"{monday} is missing; put it there" in result.err
+    assert f"{monday} is missing; copy it to that path" in result.err
 
 
 def test_corrupt_base_is_rejected(ctl, tmp_path):

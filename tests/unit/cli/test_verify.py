@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 from statehouse.cli.settings import Settings
-from statehouse.cli.verify import Verdict, check_node, report
+from statehouse.cli.verify import NodeResult, check_node, report
 from statehouse.errors import UnavailableError
 from statehouse.models.history import Verification
 
@@ -14,7 +14,7 @@ from statehouse import Statehouse
 
 def passed(name, through=20, trimmed=0):
     checked = Verification(name, through, through, b"hash", finished=True, trimmed=trimmed)
-    return Verdict(name, name, checked, "")
+    return NodeResult(name, name, checked, "")
 
 
 def chains(**diverged_at):

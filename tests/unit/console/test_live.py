@@ -2,7 +2,7 @@ import asyncio
 import json
 from types import SimpleNamespace
 
-from statehouse.console.live import ChangeFeed, moved_since
+from statehouse.console.live import ChangeFeed, changes_since
 
 from statehouse import Operation, ReplayEvent, StatehouseError
 
@@ -71,9 +71,9 @@ def test_streams_end_when_the_console_does():
 def test_moved_since_counts_commits_before_the_stream_started(monkeypatch):
     cluster = Cluster(6)
     cluster.starts.append(0)  # this stream does not break
-    assert asyncio.run(moved_since(cluster, "default", 3)) == {"a": 2, "b": 1}
+    assert asyncio.run(changes_since(cluster, "default", 3)) == {"a": 2, "b": 1}
     monkeypatch.setattr("statehouse.console.live.COUNTED_MAX", 2)
-    assert asyncio.run(moved_since(cluster, "default", 3)) == {"*": 1}
+    assert asyncio.run(changes_since(cluster, "default", 3)) == {"*": 1}
 
 
 def test_empty_message_signals_that_the_watch_has_started():

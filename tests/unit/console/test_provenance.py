@@ -22,7 +22,8 @@ def explanation(*commits):
 def test_lists_every_relation_to_a_commit():
     entries = reasons(explanation(commit(5, 4, 3, caused_by=(4,)), commit(4, 3), commit(3)))
     rows = [
-        (entry.commit.commit_ts, entry.depth, entry.how, entry.is_repeated) for entry in entries
+        (entry.commit.commit_ts, entry.depth, entry.relation, entry.is_repeated)
+        for entry in entries
     ]
     assert rows == [
         (5, 0, "", False),
@@ -44,7 +45,7 @@ def test_missing_key_has_no_entries():
 def test_redacted_read_is_labelled():
     hidden = Read("default", "hidden", "hidden", 0, 4)
     root = ExplainedCommit(5, NOON, "t", Metadata(), (), (hidden,), distance=0)
-    assert [entry.how for entry in reasons(explanation(root, commit(4)))] == [
+    assert [entry.relation for entry in reasons(explanation(root, commit(4)))] == [
         "",
         "read a redacted key",
     ]

@@ -48,7 +48,7 @@ def test_nothing_outside_the_directory_is_read(tools, path):
 
 
 def test_errors_are_returned_as_results(tools):
-    assert "there is no tool" in tools.run("launch", {})["error"]
+    assert "unknown tool" in tools.run("launch", {})["error"]
     assert "error" in tools.run("count", {"nonsense": 1})
     assert "error" in tools.run("read_file", {"path": "nowhere"})
 

@@ -295,7 +295,7 @@ def test_thread_patch_is_compatible_with_sentry(monkeypatch, travel_agent):
     monkeypatch.setattr(Thread, "start", start_watched)
     monkeypatch.setattr(ThreadPoolExecutor, "submit", ThreadPoolExecutor.submit)
     sessions._patch_threads.__wrapped__()
-    monkeypatch.setattr(sessions, "_here", ContextVar("here", default="a run"))
+    monkeypatch.setattr(sessions, "_current_recorder", ContextVar("here", default="a run"))
     thread = Thread(target=travel_agent.calls.append, args=["Rome"])
     thread.start()
     thread.join()
@@ -449,7 +449,7 @@ def test_unencodable_values_do_not_break_the_application(client, agent_id):
         assert tool(lambda argument: table)(cyclic) is table
     (call,) = Run.load(agent_id, "trip", client).calls
     assert (call.request, call.response) == (
-        {"arguments": {"given": "<list>"}, "opaque": {"arguments.given": "list"}},
+        {"arguments": {"argument": "<list>"}, "opaque": {"arguments.argument": "list"}},
         {"result": "<Table>"},
     )
 

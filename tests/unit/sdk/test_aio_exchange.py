@@ -147,7 +147,7 @@ class TestMessages:
     async def test_first_batch_sends_again_while_later_replies_are_delivered(
         self, stream, monkeypatch
     ):
-        monkeypatch.setattr(exchange_module, "TURN_READS_MIN", 2)
+        monkeypatch.setattr(exchange_module, "READ_BATCH_SIZE_MIN", 2)
 
         async def ask_twice():
             await stream.start_get()

@@ -119,7 +119,7 @@ def test_incremental_backup_requires_its_base(tmp_path):
         writer.finish(Manifest(**MANIFEST_FIELDS, files=(replace(table, backup="monday"), current)))
     assert verify(later) == 4010
     (tmp_path / "monday").rename(tmp_path / "elsewhere")
-    assert "monday is missing; put it there" in error_message(later)
+    assert "monday is missing; copy it to that path" in error_message(later)
     write(tmp_path / "monday", b"other rows")
     assert "not the expected base backup" in error_message(later)
 

@@ -83,7 +83,7 @@ class TestFindingTheLeader:
             put(client)
             # A leader change alone triggers a refresh of the member list.
             monkeypatch.setattr(session, "MEMBERS_AGE_S_MAX", 3600.0)
-            monkeypatch.setattr(session, "MEMBERS_AGE_IN_DOUBT_S_MAX", 0.0)
+            monkeypatch.setattr(session, "MEMBERS_AGE_AFTER_FAILURE_S_MAX", 0.0)
             fake.nodes += [FakeNode(fake, "n4"), FakeNode(fake, "n5")]
             fake.elect(fake.nodes[3])
             assert client.get_state("a", "k").value == 1

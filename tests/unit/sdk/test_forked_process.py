@@ -109,9 +109,9 @@ def test_fork_waits_for_grpc_threads_to_exit(tmp_path, monkeypatch, closes):
     comm = tmp_path / "7" / "comm"
     comm.write_text("event_engine\n")
     monkeypatch.setattr(process, "_THREADS", tmp_path)
-    monkeypatch.setattr(forked_process, "_ENDING_S_MAX", 60)
+    monkeypatch.setattr(forked_process, "_SHUTDOWN_S_MAX", 60)
     monkeypatch.setattr(forked_process, "_users", WeakSet())
-    monkeypatch.setattr(forked_process, "_left_at_s", float("-inf"))
+    monkeypatch.setattr(forked_process, "_last_closed_s", float("-inf"))
     user = Exchange.__new__(Exchange)
     forked_process.opened(user)
     if closes:

@@ -261,7 +261,7 @@ def test_deleted_merge_label_is_set_again(merge_on):
         await write(client, "s", a=1)
         await client.merge("s", "t")
         async with client.begin_transaction() as tx:
-            tx._mark("t", LabelChange("merged/s", 0))
+            tx._buffer_system_change("t", LabelChange("merged/s", 0))
         await write(client, "s", b=1)
         await client.merge("s", "t")
         assert [label.version for label in await client.list_labels("t")] == [3]

@@ -165,7 +165,7 @@ class TestFirstContact:
         retry = retry_state(Rule.READ, contacted=False)
         retry.next_delay_s(BUSY, 1.0)
         assert retry.next_delay_s(UNREACHABLE, FIRST_CONTACT_S) >= 0
-        assert retry.patience_s(10.0) == 20.0
+        assert retry.time_until_give_up_s(10.0) == 20.0
 
 
 # -- After a conflict

@@ -140,5 +140,5 @@ def test_limit_error_has_its_numbers():
         message="too large",
         limit=common.LimitExceeded(name="value_bytes_max", maximum=5, actual=9),
     )
-    error = status_codes.refusal_from_details(details, "n1").error
+    error = status_codes.rejection_from_details(details, "n1").error
     assert (error.limit_name, error.maximum, error.actual) == ("value_bytes_max", 5, 9)

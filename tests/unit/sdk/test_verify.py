@@ -15,11 +15,11 @@ from statehouse._verify import (
     GENESIS,
     BodyError,
     Chain,
-    begins,
     body_of,
     check_event,
     check_events,
-    leaves_out,
+    has_commit_ts,
+    omits_operations,
 )
 from statehouse.models.events import (
     CursorChange,
@@ -102,8 +102,8 @@ def test_body_decodes_as_the_server_encoded_it(body):
         (row.namespace, row.agent_id, row.key, row.version, row.kind, row.digest)
         for row in body.operations
     ]
-    assert begins(data, body.commit_ts)
-    assert not begins(data, (body.commit_ts + 1) % 2**64)
+    assert has_commit_ts(data, body.commit_ts)
+    assert not has_commit_ts(data, (body.commit_ts + 1) % 2**64)
 
 
 @given(st.binary(max_size=80))
@@ -223,27 +223,27 @@ def record(level=2):
 @pytest.mark.parametrize("level", [1, 2])
 def test_intact_history_verifies(level):
     events = record(level)
-    checked = check_events(events, whole=True)
+    checked = check_events(events, complete=True)
     assert checked.ok, checked
     assert (checked.events, checked.through, checked.chain_hash) == (8, 8, events[-1].hash)
 
 
 def test_events_of_one_agent_need_not_be_consecutive():
     assert check_events(record()[::2]).ok
-    assert check_events(record()[::2], whole=True).bad_commit_ts == 3
-    assert check_events(record()[2:], whole=True).ok
+    assert check_events(record()[::2], complete=True).bad_commit_ts == 3
+    assert check_events(record()[2:], complete=True).ok
 
 
 def test_omitted_operation_is_detected():
     events = record()
-    assert not any(map(leaves_out, events))
+    assert not any(map(omits_operations, events))
     (first, *_), proof = events[0].operations, events[0].proof
     proof = replace(proof, stored=proof.stored[:1], salts=proof.salts[:1])
     events[0] = replace(events[0], operations=[first], proof=proof)
     assert check_event(events[0]) is None, "so it comes from a replay with a prefix"
-    assert leaves_out(events[0])
-    assert leaves_out(replace(events[0], operations=[]))
-    assert check_events(events, whole=True).bad_commit_ts == 1
+    assert omits_operations(events[0])
+    assert omits_operations(replace(events[0], operations=[]))
+    assert check_events(events, complete=True).bad_commit_ts == 1
 
 
 def first_operation(event, **changes):
@@ -318,7 +318,7 @@ def test_reordered_or_repeated_events_are_detected():
 
 def test_spliced_history_is_detected():
     events = record()
-    assert check_events([events[0], *events[2:]], whole=True).bad_commit_ts == 3
+    assert check_events([events[0], *events[2:]], complete=True).bad_commit_ts == 3
     body = events[1].proof.body
     joined = replace(
         events[1],
@@ -381,6 +381,6 @@ def test_every_system_record_type_verifies_in_a_full_replay():
         with client.claim("a"):
             client.erase("a", key="k", reason="she asked for it")
         client.remove_agent("b")
-        checked = check_events(client.replay(everything=True, with_proof=True), whole=True)
+        checked = check_events(client.replay(everything=True, with_proof=True), complete=True)
         assert checked.ok, checked
         assert checked.through == client.head().commit_ts > 10

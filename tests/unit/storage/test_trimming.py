@@ -121,15 +121,16 @@ def test_full_scan_distinguishes_trimmed_events_from_lost_ones(history):
     messages = state_pb2.ReplayResponse.FromString(fields).events
     events = [event_of(event, "", "", with_proof=True) for event in messages]
     assert [event.commit_ts for event in events] == [1, 7, 8, 9]
-    checked = check_events(events, whole=True)
+    checked = check_events(events, complete=True)
     assert checked.ok, checked
     assert (checked.events, checked.trimmed) == (4, 5)
     for lost in (1, 2):
         assert (
-            check_events(events[:lost] + events[lost + 1 :], whole=True).bad_commit_ts == lost + 7
+            check_events(events[:lost] + events[lost + 1 :], complete=True).bad_commit_ts
+            == lost + 7
         )
     events[1].proof = replace(events[1].proof, hash_before_trimmed=bytes(32))
-    assert "do not follow" in check_events(events, whole=True).fault
+    assert "do not follow" in check_events(events, complete=True).fault
 
 
 def test_event_needed_by_another_key_is_kept_without_the_trimmed_value(history):

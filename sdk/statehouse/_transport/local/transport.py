@@ -161,7 +161,7 @@ class LocalTransport:
         """Fetch the node's status. Raises FailedAttempt."""
         return self.call(address, _STATUS, cluster.StatusRequest(), timeout_s)
 
-    def doubt(self, address: str) -> None:
+    def require_recheck(self, address: str) -> None:
         """Do nothing: every new connection is checked, and none reconnects by itself."""
 
     def _encode(self, address: str, method: Method, request: Any) -> bytes:

@@ -35,7 +35,7 @@ async def show(context: RequestContext) -> Response:
         calls=_by_column(timeline, [call for call in calls if first <= call.commit_ts <= last]),
         follows=at is None,
         lineage=lineage,
-        marks=[mark for mark in _marks(labels, lineage) if first <= mark[2] <= last],
+        markers=[marker for marker in _markers(labels, lineage) if first <= marker[2] <= last],
         log=list(zip(log, _pauses(log), strict=True)),
         timeline=timeline,
         zoomed_from=start or 0,
@@ -82,11 +82,11 @@ def _by_column(timeline: Timeline, calls: list[Call]) -> dict[int, list[Call]]:
     return columns
 
 
-def _marks(labels: list[Label], lineage: Lineage) -> list[tuple[str, str, int]]:
+def _markers(labels: list[Label], lineage: Lineage) -> list[tuple[str, str, int]]:
     """Return the (kind, name, commit_ts) of the labels and forks to mark on the timeline."""
-    named = [("label", label.name, label.commit_ts) for label in labels]
+    label_markers = [("label", label.name, label.commit_ts) for label in labels]
     forks = [("fork", fork.agent_id, fork.commit_ts) for fork in lineage.forks]
-    return sorted(named[-12:] + forks[-12:], key=lambda mark: mark[2])
+    return sorted(label_markers[-12:] + forks[-12:], key=lambda marker: marker[2])
 
 
 def _pauses(events: list[ReplayEvent]) -> list[float]:

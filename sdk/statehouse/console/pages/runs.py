@@ -58,21 +58,21 @@ class Call:
     agent_id: str
     key: str
     info: CallInfo
-    asked_at: datetime
+    started_at: datetime
     latency_ms: float
     commit_ts: int
     """The commit of its last update, which is the response if there is one."""
 
     @property
-    def took(self) -> str:
+    def duration(self) -> str:
         """The formatted latency, such as `230 ms` or `1.4 s`."""
         is_short = self.latency_ms < 1000
         return f"{self.latency_ms:.0f} ms" if is_short else f"{self.latency_ms / 1000:.1f} s"
 
     @property
-    def answered_at(self) -> datetime:
+    def finished_at(self) -> datetime:
         """When the response was complete."""
-        return self.asked_at + timedelta(milliseconds=self.latency_ms)
+        return self.started_at + timedelta(milliseconds=self.latency_ms)
 
 
 async def show_all(context: RequestContext) -> Response:
@@ -97,13 +97,13 @@ async def show(context: RequestContext) -> Response:
     )
     calls = [call for _, agent_calls in recorded for call in agent_calls]
     times = [event.committed_at for event in events if event.committed_at]
-    times += [timestamp for call in calls for timestamp in (call.asked_at, call.answered_at)]
+    times += [timestamp for call in calls for timestamp in (call.started_at, call.finished_at)]
     return context.page(
         "run.html",
         axis=Axis(min(times), max(times)),
         calls=calls,
         events=events[::-1],
-        is_cut=len(events) == EVENTS,
+        is_truncated=len(events) == EVENTS,
         lanes=list(lanes.items())[:LANES_MAX],
         run_id=run_id,
         runs=[run for run, _ in recorded if run],
@@ -182,12 +182,12 @@ def _call(agent_id: str, key: str, info: Any, commit_ts: int) -> Call | None:
     if not isinstance(info, dict):
         return None
     try:
-        asked_at = datetime.fromisoformat(info.get("asked_at", ""))
+        started_at = datetime.fromisoformat(info.get("asked_at", ""))
     except (TypeError, ValueError):
         return None
-    if asked_at.tzinfo is None or asked_at.year > YEAR_MAX:
+    if started_at.tzinfo is None or started_at.year > YEAR_MAX:
         return None
     match info.get("latency_ms"):
         case int() | float() as latency_ms if 0 <= latency_ms < LATENCY_MS_MAX:
-            return Call(agent_id, key, CallInfo(info), asked_at, latency_ms, commit_ts)
-    return Call(agent_id, key, CallInfo(info), asked_at, 0.0, commit_ts)
+            return Call(agent_id, key, CallInfo(info), started_at, latency_ms, commit_ts)
+    return Call(agent_id, key, CallInfo(info), started_at, 0.0, commit_ts)

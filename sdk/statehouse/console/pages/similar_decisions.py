@@ -18,7 +18,7 @@ from statehouse.console.request_context import RequestContext
 ROWS: Final = 14
 EVENTS_SEARCHED: Final = 100
 COLUMNS_MAX: Final = 8
-MARKS_PASSED: Final = 10
+SKIPPED_COMMITS_MAX: Final = 10
 """How many label and fork commits to skip while looking for a commit that wrote a key."""
 
 
@@ -26,7 +26,7 @@ async def show(context: RequestContext) -> Response:
     """Render the commits up to `at` that resemble the commit at `at`."""
     agent_id, view = context.text("id"), await context.view()
     at = min(context.number("at") or view.head, view.head)
-    latest = await view.events(agent_id, end_ts=at, last=MARKS_PASSED)
+    latest = await view.events(agent_id, end_ts=at, last=SKIPPED_COMMITS_MAX)
     latest = [event for event in latest if _written(event)]
     if not latest:
         raise NotFoundError(
@@ -75,7 +75,7 @@ class Cell:
     """How many other keys with the same prefix the commit read."""
     changes: tuple[FieldChange, ...] | None = None
     """Changes since the previous row, or None if that row read another key or none."""
-    is_marked: bool = False
+    is_highlighted: bool = False
 
     @property
     def value(self) -> Any:
@@ -111,7 +111,7 @@ def rows(commits: Sequence[tuple[ReplayEvent, Operation, Sequence[Input]]]) -> l
             row.cells[name] for row in table if name in row.cells and row.cells[name].changes
         ]
         for cell in changed:
-            cell.is_marked = len(changed) * 3 <= len(table)
+            cell.is_highlighted = len(changed) * 3 <= len(table)
     return table
 
 
@@ -120,7 +120,7 @@ def _changes(before: Cell | None, now: Input) -> tuple[FieldChange, ...] | None:
         return None
     if before.input.read.version == now.read.version:
         return ()
-    if not (before.input.is_kept and now.is_kept):
+    if not (before.input.is_retained and now.is_retained):
         return None
     return json_diff(before.value, now.value)
 

@@ -3,34 +3,34 @@
 const main = document.querySelector("main");
 const part = (name, within = document) => within.querySelector(`[data-part="${name}"]`);
 const timeline = part("timeline"), selection = part("selection"), agent = main?.dataset.agent;
-const shown = () => selection.querySelector(".event");
+const selectedEvent = () => selection.querySelector(".event");
 
-// -- Fetching: element request at a time, then only the latest of those queued. Aborting requests would
+// -- Fetching: one request at a time, then only the latest of those queued. Aborting requests would
 // not save server work, and a long drag would show nothing until it ended.
-function lastOnly(ask) {
-  let waiting = null, busy = false;
-  return async (...given) => {
-    waiting = given;
+function latestOnly(run) {
+  let queued = null, busy = false;
+  return async (...args) => {
+    queued = args;
     if (busy) return;
     busy = true;
     try {
-      while (waiting) {
-        const now = waiting;
-        waiting = null;
-        await ask(...now);
+      while (queued) {
+        const next = queued;
+        queued = null;
+        await run(...next);
       }
     } finally { busy = false; }
   };
 }
 
-async function read(address) {
+async function fetchPage(address) {
   const response = await fetch(address);
   if (!response.ok) throw new Error(`${response.status} ${address}`);
   return new DOMParser().parseFromString(await response.text(), "text/html");
 }
 
 // Shown instead of a commit that failed to load.
-function excuse(error) {
+function errorPage(error) {
   const page = document.implementation.createHTMLDocument(), notice = page.createElement("p");
   notice.className = "error";
   notice.textContent = `This commit cannot be shown now: ${error.message}`;
@@ -48,41 +48,41 @@ function fill(container, nodes) {
 }
 
 function replace(name, from) {
-  const old = part(name), now = part(name, from);
-  if (!old || !now) return;
-  for (const [key, value] of Object.entries(now.dataset)) old.dataset[key] = value;
-  fill(old, now.childNodes);
+  const old = part(name), fresh = part(name, from);
+  if (!old || !fresh) return;
+  for (const [key, value] of Object.entries(fresh.dataset)) old.dataset[key] = value;
+  fill(old, fresh.childNodes);
 }
 
 // -- Changing the selected commit.
-const ahead = new Map();  // prefetched pages of the next and previous commit, by URL
-const show = lastOnly(async (address, { push = true } = {}) => {
-  clearTimeout(resting);  // otherwise a slow response would start loading the log during a drag
+const prefetched = new Map();  // prefetched pages of the next and previous commit, by URL
+const show = latestOnly(async (address, { push = true } = {}) => {
+  clearTimeout(prefetchTimer);  // otherwise a slow response would start loading the log during a drag
   const { search: query, searchParams } = new URL(address, location);
-  const page = await ahead.get(query) ?? await read(`/selection${query}`).catch(excuse);
-  ahead.clear();
+  const page = await prefetched.get(query) ?? await fetchPage(`/selection${query}`).catch(errorPage);
+  prefetched.clear();
   fill(selection, page.body.childNodes);
   if (push) {
     history.replaceState(null, "", `/agent${query}`);
     document.querySelector(".follow").ariaCurrent = `${!searchParams.has("at")}`;
   }
-  mark();
-  rest();
+  highlightSelection();
+  schedulePrefetch();
 });
 
-// When the pointer rests, load the log around the selection and prefetch its neighbors.
-let resting;
-function rest() {
-  clearTimeout(resting);
-  resting = setTimeout(async () => {
-    if (!part("log").querySelector(`[data-at="${shown()?.dataset.at}"]`)) {
-      const page = await read(location.href);
+// When the pointer stops, load the log around the selection and prefetch its neighbors.
+let prefetchTimer;
+function schedulePrefetch() {
+  clearTimeout(prefetchTimer);
+  prefetchTimer = setTimeout(async () => {
+    if (!part("log").querySelector(`[data-at="${selectedEvent()?.dataset.at}"]`)) {
+      const page = await fetchPage(location.href);
       for (const name of ["log", "calls"]) replace(name, page);
-      mark();
+      highlightSelection();
     }
     for (const link of selection.querySelectorAll("[rel][href]")) {
       const { search } = new URL(link.href);
-      ahead.set(search, read(`/selection${search}`).catch(() => null));
+      prefetched.set(search, fetchPage(`/selection${search}`).catch(() => null));
     }
   }, 150);
 }
@@ -90,35 +90,35 @@ function rest() {
 // -- The timeline. Each bar is a column and the last commit in it.
 const bars = () => timeline.dataset.bars.trim().split(" ").map((bar) => bar.split(",").map(Number));
 
-function mark() {
-  const event = shown(), slider = timeline.querySelector("[role=slider]");
+function highlightSelection() {
+  const event = selectedEvent(), slider = timeline.querySelector("[role=slider]");
   if (!event) return;
   const { at, number, events } = event.dataset, all = bars();
   const bar = +at >= +timeline.dataset.from && all.find(([, last]) => last >= +at);
-  timeline.querySelector(".cursor").classList.toggle("away", !bar);
-  if (bar) point(bar[0]);
+  timeline.querySelector(".cursor").classList.toggle("out-of-view", !bar);
+  if (bar) moveCursor(bar[0]);
   slider.ariaValueNow = number;
   slider.ariaValueText = `commit ${number} of ${events}`;
   // The log is a single tab stop; the arrow keys move within it.
-  const log = part("log"), inside = log.contains(document.activeElement);
+  const log = part("log"), hasFocus = log.contains(document.activeElement);
   for (const item of log.querySelectorAll("li:not(.pause)")) {
-    const here = item.firstElementChild.dataset.at === at;
-    item.classList.toggle("here", here);
-    item.firstElementChild.tabIndex = here ? 0 : -1;
-    item.firstElementChild.ariaCurrent = `${here}`;
-    if (here && inside) item.firstElementChild.focus({ preventScroll: true });
+    const isSelected = item.firstElementChild.dataset.at === at;
+    item.classList.toggle("selected", isSelected);
+    item.firstElementChild.tabIndex = isSelected ? 0 : -1;
+    item.firstElementChild.ariaCurrent = `${isSelected}`;
+    if (isSelected && hasFocus) item.firstElementChild.focus({ preventScroll: true });
   }
-  reveal(log, log.querySelector(".here"));
+  reveal(log, log.querySelector(".selected"));
 }
 
 // Scrolls the log, never the page.
-function reveal(log, here) {
+function reveal(log, selected) {
   const from = log.scrollTop, height = log.clientHeight;
-  if (!here || (here.offsetTop >= from && here.offsetTop + here.offsetHeight <= from + height)) return;
-  log.scrollTop = [...log.children].find((item) => item.offsetTop > here.offsetTop - height / 2).offsetTop;
+  if (!selected || (selected.offsetTop >= from && selected.offsetTop + selected.offsetHeight <= from + height)) return;
+  log.scrollTop = [...log.children].find((item) => item.offsetTop > selected.offsetTop - height / 2).offsetTop;
 }
 
-const point = (column) => timeline.querySelector(".cursor").setAttribute("x", `${(column + .4) / timeline.dataset.columns * 100}%`);
+const moveCursor = (column) => timeline.querySelector(".cursor").setAttribute("x", `${(column + .4) / timeline.dataset.columns * 100}%`);
 
 function drag(event) {
   const { left, width } = timeline.getBoundingClientRect(), all = bars();
@@ -126,7 +126,7 @@ function drag(event) {
   const [nearest, at] = all.reduce((best, bar) => Math.abs(bar[0] - column) < Math.abs(best[0] - column) ? bar : best);
   if (nearest === drag.column) return;
   drag.column = nearest;
-  point(nearest);
+  moveCursor(nearest);
   const address = new URL(location.href);
   address.searchParams.set("at", at);
   show(address);
@@ -144,44 +144,44 @@ if (timeline) {
     const link = event.target.closest("a");
     if (!link || event.metaKey || event.ctrlKey || event.shiftKey || event.button) return;
     const address = new URL(link.href.baseVal ?? link.href, location), { searchParams } = address;
-    if (address.pathname !== "/agent" || searchParams.get("id") !== agent || !searchParams.has("at") || link.matches(".whole")) return;
+    if (address.pathname !== "/agent" || searchParams.get("id") !== agent || !searchParams.has("at") || link.matches(".zoom-reset")) return;
     event.preventDefault();
     // Expanding a key group does not change the selected commit.
     if (link.dataset.open && document.querySelector(".follow").ariaCurrent === "true") searchParams.delete("at");
     for (const name of ["from", "to"]) if (timeline.dataset[name] > 0) searchParams.set(name, timeline.dataset[name]);
     show(address);
   });
-  mark();
-  rest();
+  highlightSelection();
+  schedulePrefetch();
 }
 
 // The wheel, + and - zoom in around the pointer or the selection, and back out the same way.
 const zooms = [];
-const zoom = lastOnly(async (from, to) => {
+const zoom = latestOnly(async (from, to) => {
   const address = new URL(location.href), { searchParams } = address;
   for (const [name, at] of [["from", from], ["to", to]]) if (at > 0) searchParams.set(name, at); else searchParams.delete(name);
-  const page = await read(address);
+  const page = await fetchPage(address);
   for (const name of ["timeline", "calls"]) replace(name, page);
   history.replaceState(null, "", address);
-  mark();
+  highlightSelection();
 });
 const zoomOut = () => zoom(...zooms.pop() ?? []);
 
 function zoomIn(x) {
   const { left, width } = timeline.getBoundingClientRect(), columns = +timeline.dataset.columns;
-  const all = bars(), here = (x - left) / width * columns;
-  const inside = all.filter(([column]) => Math.abs(column - here) <= columns / 4);
-  if (!inside.length || inside.length === all.length) return;
-  const before = all[all.indexOf(inside[0]) - 1], { from, to } = timeline.dataset;
+  const all = bars(), center = (x - left) / width * columns;
+  const visible = all.filter(([column]) => Math.abs(column - center) <= columns / 4);
+  if (!visible.length || visible.length === all.length) return;
+  const before = all[all.indexOf(visible[0]) - 1], { from, to } = timeline.dataset;
   zooms.push([from, to]);
-  zoom(before ? before[1] + 1 : +from || 1, inside.at(-1)[1]);
+  zoom(before ? before[1] + 1 : +from || 1, visible.at(-1)[1]);
 }
 
-let scrolled = 0;
-document.addEventListener("scroll", () => { scrolled = Date.now(); }, { capture: true, passive: true });
+let lastScrollAt = 0;
+document.addEventListener("scroll", () => { lastScrollAt = Date.now(); }, { capture: true, passive: true });
 timeline?.addEventListener("wheel", (event) => {
   // Do not zoom when the pointer only passes over the timeline while the page scrolls.
-  if (event.ctrlKey || !event.deltaY || Date.now() - scrolled < 400) return;
+  if (event.ctrlKey || !event.deltaY || Date.now() - lastScrollAt < 400) return;
   event.preventDefault();
   if (event.deltaY > 0) zoomOut();
   else zoomIn(event.clientX);
@@ -203,9 +203,9 @@ document.addEventListener("keydown", (event) => {
 
 // Jumps to the nearest commit of another run. The log is sorted newest first.
 function stepRun(forward) {
-  const items = [...part("log").querySelectorAll("li:not(.pause)")], here = items.findIndex((item) => item.matches(".here"));
-  const way = forward ? items.slice(0, here).reverse() : items.slice(here + 1);
-  (way.find((item) => item.dataset.run !== items[here]?.dataset.run) ?? way.at(-1))?.firstElementChild.click();
+  const items = [...part("log").querySelectorAll("li:not(.pause)")], index = items.findIndex((item) => item.matches(".selected"));
+  const candidates = forward ? items.slice(0, index).reverse() : items.slice(index + 1);
+  (candidates.find((item) => item.dataset.run !== items[index]?.dataset.run) ?? candidates.at(-1))?.firstElementChild.click();
 }
 
 // -- Forms open as dialogs. Without JavaScript they are separate pages.
@@ -213,71 +213,71 @@ document.addEventListener("click", async (event) => {
   const link = event.target.closest("a[data-dialog]");
   if (!link || event.metaKey || event.ctrlKey || event.shiftKey) return;
   event.preventDefault();
-  const form = (await read(link.href)).querySelector("form.change");
+  const form = (await fetchPage(link.href)).querySelector("form.change");
   if (!form) { location.assign(link.href); return; }
   const dialog = document.createElement("dialog");
   dialog.ariaLabel = form.querySelector("h1").textContent;
   dialog.append(form);
   document.body.append(dialog);
   dialog.addEventListener("close", () => dialog.remove());
-  dialog.addEventListener("click", (inside) => {
-    if (inside.target !== dialog && !inside.target.closest("[data-close]")) return;
-    inside.preventDefault();
+  dialog.addEventListener("click", (click) => {
+    if (click.target !== dialog && !click.target.closest("[data-close]")) return;
+    click.preventDefault();
     dialog.close();
   });
   dialog.showModal();
 });
 
-// -- The board is defined by its URL; the last element is kept in local storage.
+// -- The board is defined by its URL; the last one is kept in local storage.
 const board = "board" in (main?.dataset ?? {});
 if (board && location.search) localStorage.setItem("board", location.search);
 if (board && !location.search) localStorage.removeItem("board");
 const pins = localStorage.getItem("board") ?? "";
 for (const link of document.querySelectorAll('.top a[href^="/board"]')) if (pins && !board) link.search = pins;
 document.querySelector("[data-pin]")?.addEventListener("click", (event) => {
-  const link = event.currentTarget, all = new URLSearchParams(pins), element = new URLSearchParams(link.search);
-  const keys = all.getAll("key"), known = all.getAll("agent").some((name, index) => name === element.get("agent") && keys[index] === element.get("key"));
-  if (!known) for (const [name, value] of element) all.append(name, value);
+  const link = event.currentTarget, all = new URLSearchParams(pins), pin = new URLSearchParams(link.search);
+  const keys = all.getAll("key"), isPinned = all.getAll("agent").some((name, index) => name === pin.get("agent") && keys[index] === pin.get("key"));
+  if (!isPinned) for (const [name, value] of pin) all.append(name, value);
   link.search = all;
 });
 
-// -- Live updates. All tabs share element stream, because browsers allow only six connections per host.
+// -- Live updates. All tabs share one stream, because browsers allow only six connections per host.
 // The tab that holds the lock relays the messages; another takes over when it closes.
-const space = document.body.dataset.ns, heard = new BroadcastChannel(`live ${space}`);
-const onMessage = ({ type, data }) => (type === "health" ? tellHealth : moved)(JSON.parse(data));
-const alone = (work) => navigator.locks ? navigator.locks.request(`live ${space}`, work) : work();
-alone(() => new Promise(() => {
-  const stream = new EventSource(`/events?ns=${encodeURIComponent(space)}`);
+const namespace = document.body.dataset.ns, channel = new BroadcastChannel(`live ${namespace}`);
+const onMessage = ({ type, data }) => (type === "health" ? showHealth : onCommits)(JSON.parse(data));
+const withLock = (work) => navigator.locks ? navigator.locks.request(`live ${namespace}`, work) : work();
+withLock(() => new Promise(() => {
+  const stream = new EventSource(`/events?ns=${encodeURIComponent(namespace)}`);
   for (const type of ["message", "health"]) stream.addEventListener(type, ({ data }) => {
-    heard.postMessage({ type, data });
+    channel.postMessage({ type, data });
     onMessage({ type, data });
   });
   stream.addEventListener("error", () => onMessage({ type: "health", data: '["The console is unreachable", false]' }));
 }));
-heard.onmessage = ({ data }) => onMessage(data);
+channel.onmessage = ({ data }) => onMessage(data);
 
-function tellHealth([text, well]) {
-  part("health").classList.toggle("unhealthy", !well);
+function showHealth([text, isHealthy]) {
+  part("health").classList.toggle("unhealthy", !isHealthy);
   part("health").querySelector("span").textContent = text;
 }
 
 const title = document.title, live = main?.dataset.live;
-const follows = live === "*" ? () => true : ((names) => (name) => names.includes(name))(JSON.parse(live ?? "[]"));
-let unseen = 0, names = new Set(), calm = true;
+const isFollowed = live === "*" ? () => true : ((names) => (name) => names.includes(name))(JSON.parse(live ?? "[]"));
+let unseen = 0, names = new Set(), canRefresh = true;
 
 // A commit may arrive after the page was rendered but before the stream started.
 async function catchUp() {
   const { ns, head } = document.body.dataset;
   if (!live || !+head) return;
-  const commits = await (await fetch(`/moved?ns=${encodeURIComponent(ns)}&since=${head}`)).json();
-  if (Object.keys(commits).length) moved(commits);
+  const commits = await (await fetch(`/changes?ns=${encodeURIComponent(ns)}&since=${head}`)).json();
+  if (Object.keys(commits).length) onCommits(commits);
 }
 catchUp().catch(() => null);
 
-function moved(commits) {
+function onCommits(commits) {
   if (!Object.keys(commits).length) { catchUp().catch(() => null); return; }
   if (commits["*"] && live && !document.hidden && document.querySelector(".follow")?.ariaCurrent !== "false") reload().catch(() => null);
-  for (const [name, count] of Object.entries(commits).filter(([name]) => follows(name))) {
+  for (const [name, count] of Object.entries(commits).filter(([name]) => isFollowed(name))) {
     unseen += count;
     names.add(name);
   }
@@ -289,12 +289,12 @@ if (main?.dataset.retry) setTimeout(() => location.replace(location.href), +main
 if (main?.dataset.every) setInterval(() => { if (!document.hidden) reload().catch(() => null); }, +main.dataset.every);
 
 async function reload() {
-  const asked = location.href, page = await read(asked);
-  if (location.href !== asked) return;  // the user has navigated in the meantime
+  const requestedUrl = location.href, page = await fetchPage(requestedUrl);
+  if (location.href !== requestedUrl) return;  // the user has navigated in the meantime
   document.body.dataset.head = page.body.dataset.head;
   if (agent && !selection && part("selection", page)) location.reload();
   for (const name of ["rows", "timeline", "log", "selection", "value", "versions", "cards", "lanes", "calls"]) replace(name, page);
-  if (selection) mark();
+  if (selection) highlightSelection();
 }
 
 // At most once a second, and only while visible. A list is not refreshed under the pointer.
@@ -304,26 +304,26 @@ async function refresh() {
     part("unseen").textContent = `, ${unseen} new`;
     return;
   }
-  if (!calm) return;
-  calm = false;
+  if (!canRefresh) return;
+  canRefresh = false;
   if (!part("rows")?.matches(":hover")) {
-    const notice = names;
+    const updatedNames = names;
     [unseen, names, document.title] = [0, new Set(), title];
     await reload().catch(() => { unseen += 1; });
-    for (const row of document.querySelectorAll("tr[data-agent]")) row.classList.toggle("moved", notice.has(row.dataset.agent));
+    for (const row of document.querySelectorAll("tr[data-agent]")) row.classList.toggle("updated", updatedNames.has(row.dataset.agent));
   }
-  setTimeout(() => { calm = true; if (unseen) refresh(); }, 1000);
+  setTimeout(() => { canRefresh = true; if (unseen) refresh(); }, 1000);
 }
 
 // -- Times, in the browser's time zone.
-const span = (s) => s < 60 ? `${Math.floor(s)} s` : s < 7200 ? `${Math.floor(s / 60)} min` : s < 172800 ? `${Math.floor(s / 3600)} h` : `${Math.floor(s / 86400)} d`;
+const formatDuration = (s) => s < 60 ? `${Math.floor(s)} s` : s < 7200 ? `${Math.floor(s / 60)} min` : s < 172800 ? `${Math.floor(s / 3600)} h` : `${Math.floor(s / 86400)} d`;
 const hours = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
 function updateTimes(within) {
   const now = new Date();
   for (const element of within.querySelectorAll("time")) {
-    const then = new Date(element.dateTime);
-    const clock = then.toDateString() === now.toDateString() ? { ...hours, second: "2-digit" } : { ...hours, day: "numeric", month: "short" };
-    const text = element.dataset.as === "ago" ? `${span(Math.max(0, now - then) / 1000)} ago` : then.toLocaleString("en-GB", clock).replace(",", "");
+    const time = new Date(element.dateTime);
+    const clock = time.toDateString() === now.toDateString() ? { ...hours, second: "2-digit" } : { ...hours, day: "numeric", month: "short" };
+    const text = element.dataset.as === "ago" ? `${formatDuration(Math.max(0, now - time) / 1000)} ago` : time.toLocaleString("en-GB", clock).replace(",", "");
     if (element.textContent !== text) element.textContent = text;
   }
   for (const element of within.querySelectorAll("text[data-us]")) {

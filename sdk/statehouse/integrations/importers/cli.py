@@ -57,7 +57,7 @@ def main(source: str) -> None:
         raise click.ClickException(str(error)) from None
     except expected as error:
         raise click.ClickException(
-            f"{error}; what was copied stays: fix the cause and repeat the import to resume"
+            f"{error}; copied data is kept: fix the cause and repeat the import to resume"
         ) from None
     sys.exit(0 if is_complete else 1)
 
@@ -175,7 +175,7 @@ def _skip_invalid(name: str, counts: Counts) -> Iterator[None]:
     try:
         yield
     except ValueError as error:
-        counts.skipped.append(f"{name}: not all of it was copied: {error}")
+        counts.skipped.append(f"{name}: only partially copied: {error}")
 
 
 def _with_progress(items: Iterable[Any], length: int | None = None) -> Any:

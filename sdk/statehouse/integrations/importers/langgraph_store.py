@@ -61,7 +61,7 @@ def copy_item(client: Statehouse, row: Any, counts: Counts) -> None:
 
 
 def _is_same(first: Any, second: Any) -> bool:
-    """Compares as JSON, where true is not 1."""
+    """Compare as JSON, where true is not 1."""
     return json.dumps(first, sort_keys=True) == json.dumps(second, sort_keys=True)
 
 

@@ -23,7 +23,7 @@ from statehouse.integrations.langgraph.records import WHOLE_CHECKPOINT, GraphKey
 from statehouse.integrations.langgraph.writer import Checkpoint
 
 _SPLITTABLE: Final[dict[str, Any]] = {"json": msgspec.json, "msgpack": msgspec.msgpack}
-_SENDS_IN_A_CHANNEL: Final = 4
+_SENDS_CHANNEL_FORMAT: Final = 4
 """The first checkpoint format that stores pending sends as a channel."""
 
 _IN_PLACE: Final = "thread_id = ? AND checkpoint_ns = ?"
@@ -104,7 +104,7 @@ class SaverTables:
             *(json.dumps(versions), graph.thread, graph.ns),
         )
         values |= {name: _serialized(kind, data) for name, kind, data in blobs}
-        if fields["v"] < _SENDS_IN_A_CHANNEL:
+        if fields["v"] < _SENDS_CHANNEL_FORMAT:
             if sends := self._pending_sends(graph, fields.get("pending_sends"), parent_id):
                 values[TASKS], versions[TASKS] = sends, max(versions.values(), default=1)
             if "pending_sends" in fields:
@@ -131,22 +131,24 @@ def _serialized(kind: str | None, data: bytes | str | None) -> Serialized:
     return Serialized(kind, data.encode() if isinstance(data, str) else bytes(data or b""))
 
 
-def _split(whole: Serialized, checkpoint_id: str) -> dict[str, Any]:
+def _split(serialized: Serialized, checkpoint_id: str) -> dict[str, Any]:
     """The fields of a SQLite checkpoint, with each channel's bytes as they were."""
-    if whole.kind in _SPLITTABLE:
-        decode, raw_map = _SPLITTABLE[whole.kind].decode, dict[str, msgspec.Raw]
-        if whole.kind == "json":
+    if serialized.kind in _SPLITTABLE:
+        decode, raw_map = _SPLITTABLE[serialized.kind].decode, dict[str, msgspec.Raw]
+        if serialized.kind == "json":
             # Python's parser accepts NaN, which msgspec rejects; anything else is corruption.
-            json.loads(whole.data)
+            json.loads(serialized.data)
         else:
-            decode(whole.data, type=msgspec.Raw)
+            decode(serialized.data, type=msgspec.Raw)
         with suppress(KeyError, TypeError, ValueError, RecursionError):
-            raw = decode(whole.data, type=raw_map)
+            raw = decode(serialized.data, type=raw_map)
             values = decode(raw.pop("channel_values"), type=raw_map)
             fields = {name: decode(part) for name, part in raw.items()}
             # Pending sends are objects, which only the application's serializer can restore.
             if not fields.get("pending_sends") and json.loads(json.dumps(fields)) == fields:
-                split = {name: Serialized(whole.kind, bytes(part)) for name, part in values.items()}
+                split = {
+                    name: Serialized(serialized.kind, bytes(part)) for name, part in values.items()
+                }
                 return {**fields, "channel_values": split}
-    values = {WHOLE_CHECKPOINT: whole}
+    values = {WHOLE_CHECKPOINT: serialized}
     return {"id": checkpoint_id, "channel_versions": {}, "channel_values": values}

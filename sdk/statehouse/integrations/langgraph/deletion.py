@@ -94,15 +94,15 @@ async def delete_for_runs(
             # This verified read also covers the thread's events, which the replay did not verify.
             records: list[Any] = await client.scan_prefix(thread, CHECKPOINTS)
             to_delete = run_keys.intersection(record.key for record in records)
-            kept = set[str]()
+            retained = set[str]()
             for record in records:
                 graph, _ = GraphKeys.of_checkpoint(thread, record.key)
                 parent = graph.checkpoint(record.value["parent"] or "-")
                 if parent in to_delete and record.key not in to_delete:
-                    kept |= await _dependencies(client, codec, graph, record)
+                    retained |= await _dependencies(client, codec, graph, record)
             if erase:
                 await check_no_copies(client, thread)
-            await _delete(client, begin, thread, to_delete - kept, f"run {run_id}")
+            await _delete(client, begin, thread, to_delete - retained, f"run {run_id}")
             if erase:
                 await erase_deleted(client, codec, begin, thread)
 
@@ -114,13 +114,13 @@ async def prune(
     keys = await client.list_keys(thread, prefix=CHECKPOINTS)
     # The keys are sorted, so each graph's latest checkpoint wins.
     newest = {GraphKeys.of_checkpoint(thread, key)[0]: key for key in keys}
-    kept = set(newest.values())
+    retained = set(newest.values())
     for graph, key in newest.items():
         record = await client.get_state(thread, key)
-        kept |= await _dependencies(client, codec, graph, record)
+        retained |= await _dependencies(client, codec, graph, record)
     if erase:
         await check_no_copies(client, thread)
-    await _delete(client, begin, thread, set(keys) - kept, "pruning")
+    await _delete(client, begin, thread, set(keys) - retained, "pruning")
     if erase:
         await erase_deleted(client, codec, begin, thread)
 

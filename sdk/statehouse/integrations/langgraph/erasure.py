@@ -53,7 +53,7 @@ async def copies_of(client: AsyncStatehouse, thread: str) -> set[str]:
         return set()
     copies = {fork.agent for fork in preview.forks}
     copies |= {copy.agent for copy in preview.remaining if copy.relation == "fork"}
-    # The dry run leaves out an unchanged copy whose name an unrelated agent had before.
+    # The dry run omits an unchanged copy whose name an unrelated agent had before.
     return copies | {fork.agent_id for fork in (await client.lineage(thread)).forks}
 
 

@@ -72,7 +72,7 @@ def read_channels(
             continue
         keys = chunk_keys(graph.channel(name), descriptor)
         if any(key not in parts for key in keys):
-            raise _lost(graph, record, f"channel {name}")
+            raise _lost_value_error(graph, record, f"channel {name}")
         value, data = join(descriptor, keys, [parts[key] for key in keys])
         channels[name] = value, codec.loads(value.kind, data)
     return channels
@@ -87,7 +87,7 @@ async def load_channel(
             graph.thread, f"{graph.channel(name)}/", at=record.commit_ts
         )
     except TrimmedError as error:
-        raise _lost(graph, record, f"channel {name}") from error
+        raise _lost_value_error(graph, record, f"channel {name}") from error
     return read_channels(codec, graph, record, rows, [name])[name][1]
 
 
@@ -98,7 +98,7 @@ async def load(
     try:
         channels, writes = await client.read(*_scans(graph, record))
     except TrimmedError as error:
-        raise _lost(graph, record, "a value") from error
+        raise _lost_value_error(graph, record, "a value") from error
     return _decode(codec, graph, record, channels, writes)
 
 
@@ -154,7 +154,7 @@ def _bytes_max(matches: Match) -> int:
     return (1 + sum(counts)) * CHUNK_BYTES_MAX
 
 
-def _lost(graph: GraphKeys, record: Any, description: str) -> LostValueError:
+def _lost_value_error(graph: GraphKeys, record: Any, description: str) -> LostValueError:
     return LostValueError(
         f"thread {graph.thread}: {description} of checkpoint {record.value['id']} was erased or"
         " trimmed; continue from another checkpoint"
@@ -226,8 +226,10 @@ async def ancestors(
         key = graph.checkpoint(record.value["parent"])
         if key not in prefetched:
             # Ids increase over time, so most ancestors sort just before this key.
-            below = Scan(graph.thread, graph.checkpoints, ANCESTOR_BATCH_SIZE, True, after=key)
-            parent, others = await client.read(Get(graph.thread, key), below)
+            earlier_scan = Scan(
+                graph.thread, graph.checkpoints, ANCESTOR_BATCH_SIZE, True, after=key
+            )
+            parent, others = await client.read(Get(graph.thread, key), earlier_scan)
             prefetched = {row.key: row for row in (parent, *others) if row.exists}
         if key not in prefetched:
             return Ancestors(matches, seeds, is_broken=True)
@@ -235,25 +237,25 @@ async def ancestors(
         matches.append(record)
         stored = record.value["values"]
         if WHOLE_CHECKPOINT in stored:
-            stored = await _whole_values(client, codec, graph, record)
+            stored = await _unsplit_values(client, codec, graph, record)
         seeds |= dict.fromkeys(remaining.intersection(stored), record)
         remaining.difference_update(stored)
     return Ancestors(matches, seeds, is_broken=False)
 
 
-async def _whole_values(
+async def _unsplit_values(
     client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any
 ) -> Any:
     """Load the channel values of a checkpoint that is stored as a single value."""
-    whole = await load_channel(client, codec, graph, record, WHOLE_CHECKPOINT)
-    return whole["channel_values"]
+    unsplit = await load_channel(client, codec, graph, record, WHOLE_CHECKPOINT)
+    return unsplit["channel_values"]
 
 
 async def _seed(
     client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any, name: str
 ) -> Any:
     if WHOLE_CHECKPOINT in record.value["values"]:
-        return (await _whole_values(client, codec, graph, record))[name]
+        return (await _unsplit_values(client, codec, graph, record))[name]
     return await load_channel(client, codec, graph, record, name)
 
 
@@ -277,7 +279,7 @@ async def delta_history(
     records, seeds, is_broken = await ancestors(client, codec, graph, target, history)
     deltas = set(delta_channels(codec.metadata(target.value["metadata"])))
     if is_broken and (incomplete := (remaining & deltas) - seeds.keys()):
-        raise _lost(graph, target, f"the history of channel {min(incomplete)}")
+        raise _lost_value_error(graph, target, f"the history of channel {min(incomplete)}")
     for start in range(0, len(records), ANCESTOR_BATCH_SIZE):
         batch = records[start : start + ANCESTOR_BATCH_SIZE]
         scans = [Scan(graph.thread, graph.writes(ancestor.value["id"])) for ancestor in batch]

@@ -99,9 +99,13 @@ async def put(
     for append in appends:
         tx.write(thread, append.key, append.record, if_version=append.version)
     # Retention may trim deleted keys, and later checkpoints need those of delta channels.
-    known = {} if state is None else state.channels
-    kept = {name: known[name] for name in delta_channels(new.metadata) if name in known} | channels
-    orphaned = _orphaned_keys(graph, state, kept)
+    previous_channels = {} if state is None else state.channels
+    retained = {
+        name: previous_channels[name]
+        for name in delta_channels(new.metadata)
+        if name in previous_channels
+    } | channels
+    orphaned = _orphaned_keys(graph, state, retained)
     for key in orphaned[:DELETES_MAX]:
         tx.delete(thread, key)
         if state is not None and key.startswith(WRITES):
@@ -111,7 +115,7 @@ async def put(
     _require(tx, thread, required)
     await tx.commit()
     remaining, read_at = tuple(orphaned[DELETES_MAX:]), 0 if state is None else state.read_at
-    return tx, GraphState(checkpoint_id, tx.versions[0], kept, remaining, read_at)
+    return tx, GraphState(checkpoint_id, tx.versions[0], retained, remaining, read_at)
 
 
 async def put_writes(
@@ -153,12 +157,17 @@ def _split_changed(
     before = {} if state is None else state.channels
     channels, chunks = {}, dict[str, bytes]()
     for name, content in values.items():
-        version, known = versions.get(name), before.get(name)
-        if known and name not in new.changed and version is not None and known[0] == version:
-            channels[name] = known
+        version, previous_channels = versions.get(name), before.get(name)
+        if (
+            previous_channels
+            and name not in new.changed
+            and version is not None
+            and previous_channels[0] == version
+        ):
+            channels[name] = previous_channels
             continue
         kind, data = codec.serde.dumps_typed(content)
-        value, parts = split(kind, data, known and known[1], suffix)
+        value, parts = split(kind, data, previous_channels and previous_channels[1], suffix)
         channels[name] = version, value
         if parts:
             keys = value.keys(graph.channel(name))[-len(parts) :]

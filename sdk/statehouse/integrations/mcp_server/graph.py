@@ -164,8 +164,10 @@ class Graph:
                 graph.entity(relation["to"])
             return self._add_new(tx, graph, relations)
 
-        ends = [(name,) for relation in relations for name in (relation["from"], relation["to"])]
-        needed = _one_of([*ends, *map(identity_of, relations)])
+        endpoints = [
+            (name,) for relation in relations for name in (relation["from"], relation["to"])
+        ]
+        needed = _one_of([*endpoints, *map(identity_of, relations)])
         return {"relations": await self._transact(create, needed)}
 
     async def add_observations(self, observations: list[Additions]) -> dict[str, Any]:
@@ -193,30 +195,32 @@ class Graph:
 
     async def delete_observations(self, deletions: list[Deletions]) -> dict[str, Any]:
         """Delete observations of entities. The result says whether history keeps them."""
-        unwanted: dict[Identity, set[str]] = {}
+        to_remove: dict[Identity, set[str]] = {}
         for deletion in deletions:
-            unwanted.setdefault((deletion["entityName"],), set()).update(deletion["observations"])
+            to_remove.setdefault((deletion["entityName"],), set()).update(deletion["observations"])
         past_keys = await self._keys_to_erase(
             lambda identity, record: (
-                identity in unwanted and not unwanted[identity].isdisjoint(record["observations"])
+                identity in to_remove and not to_remove[identity].isdisjoint(record["observations"])
             )
         )
 
         def delete(tx: AsyncTransaction, graph: _Snapshot) -> int:
             count, keys = 0, set(past_keys)
-            for identity in unwanted.keys() & graph.records.keys():
+            for identity in to_remove.keys() & graph.records.keys():
                 entity = graph.records[identity]
-                kept = [text for text in entity["observations"] if text not in unwanted[identity]]
+                remaining = [
+                    text for text in entity["observations"] if text not in to_remove[identity]
+                ]
                 # The erasure removes all earlier versions, so rewrite the current one.
-                if kept != entity["observations"] or not keys.isdisjoint(graph.keys[identity]):
-                    count += len(entity["observations"]) - len(kept)
-                    graph.write(tx, self._agent_id, entity | {"observations": kept})
+                if remaining != entity["observations"] or not keys.isdisjoint(graph.keys[identity]):
+                    count += len(entity["observations"]) - len(remaining)
+                    graph.write(tx, self._agent_id, entity | {"observations": remaining})
                     keys.update(graph.keys[identity])
             if self._erase_on_delete:
                 schedule_erasure(tx, self._agent_id, keys=sorted(keys))
             return count
 
-        count = await self._transact(delete, _one_of(unwanted))
+        count = await self._transact(delete, _one_of(to_remove))
         await self._finish_erasures()
         requested = sum(len(deletion["observations"]) for deletion in deletions)
         return self._deleted(count, requested, "observations")
@@ -277,7 +281,7 @@ class Graph:
         imported = Imported()
         for number, record in batch:
             identity = identity_of(record)
-            where = f"line {number}, {' '.join(identity)!r:.80}"
+            location = f"line {number}, {' '.join(identity)!r:.80}"
             stored = graph.records.get(identity)
             merged = deepcopy(record | (stored or {}))
             added = _add_observations(merged, record.get("observations", []))
@@ -285,13 +289,13 @@ class Graph:
                 if merged != stored:
                     graph.write(tx, self._agent_id, merged)
             except (InvalidValueError, TooLargeError) as error:
-                imported.skipped.append(f"{where}: {error}")
+                imported.skipped.append(f"{location}: {error}")
                 continue
             imported.observations += len(added)
             imported.entities += stored is None and len(identity) == 1
             imported.relations += stored is None and len(identity) > 1
             imported.skipped += [
-                f"{where}: {name} {value!r:.80}, because it is {merged[name]!r:.80} already"
+                f"{location}: {name} {value!r:.80}, because it is {merged[name]!r:.80} already"
                 for name, value in record.items()
                 if name != "observations" and merged[name] != value
             ]
@@ -365,9 +369,9 @@ class Graph:
         history = "erased from history too" if self._erase_on_delete else "history keeps them"
         return {"success": True, "message": f"Deleted {count} of {requested} {noun}; {history}"}
 
-    async def _select(self, wanted: Callable[[Record], bool]) -> dict[str, Any]:
+    async def _select(self, predicate: Callable[[Record], bool]) -> dict[str, Any]:
         graph = await self.read_graph()
-        entities = [entity for entity in graph["entities"] if wanted(entity)]
+        entities = [entity for entity in graph["entities"] if predicate(entity)]
         names = {entity["name"] for entity in entities}
         relations = [
             relation

@@ -70,15 +70,21 @@ class NameIndex:
         self._name_of = name_of
         self._scanned = tuple(scanned)
         self._scans = [Scan(agent_id, prefix) for prefix in scanned]
-        self._ends = [Scan(agent_id, key + _NUMBERED, limit=1, reverse=True) for key in created]
+        self._last_key_scans = [
+            Scan(agent_id, key + _NUMBERED, limit=1, reverse=True) for key in created
+        ]
         self._names: dict[str, Hashable] = {}
         self._last_event: ReplayEvent | None = None
 
     async def read(self, tx: AsyncTransaction, matches: Callable[[Any], bool]) -> Lookup:
         """Read the items whose names match, in a transaction."""
         # This read comes first, so the index is at least as new as the transaction's snapshot.
-        ends = [_NUMBER.fullmatch(row.key) for rows in await tx.read(*self._ends) for row in rows]
-        next_number = 1 + max((int(end[1], 16) for end in ends if end), default=0)
+        last_ids = [
+            _NUMBER.fullmatch(row.key)
+            for rows in await tx.read(*self._last_key_scans)
+            for row in rows
+        ]
+        next_number = 1 + max((int(end[1], 16) for end in last_ids if end), default=0)
         if not await self._catch_up():
             await self._rebuild()
         keys = [key for key, name in self._names.items() if matches(name)]

@@ -116,14 +116,14 @@ class Memory:
         in history; ask the user first. Backups are not affected.
         """
         erase = erase or self._erase_on_delete
-        past_holders = set()
+        past_storage_keys = set()
         if erase:
             await finish_erasures(self._client, self._agent_id, actor="mcp")
-            past_holders = (await self._replay_fact(key, limit=0))[0]
+            past_storage_keys = (await self._replay_fact(key, limit=0))[0]
 
         async def delete(tx: AsyncTransaction) -> AsyncTransaction:
             holders, target = await self._holders(tx, key)
-            if not holders and not past_holders:
+            if not holders and not past_storage_keys:
                 raise NotFoundError(f"there is no fact {key!r} to delete; recall finds the keys")
             if reason and not erase:
                 tx.write(self._agent_id, target, {"key": key, "reason": reason})
@@ -131,7 +131,7 @@ class Memory:
             for holder in holders:
                 tx.delete(self._agent_id, holder)
             if erase:
-                schedule_erasure(tx, self._agent_id, keys=sorted({*holders, *past_holders}))
+                schedule_erasure(tx, self._agent_id, keys=sorted({*holders, *past_storage_keys}))
             return tx
 
         async with self._lock:
@@ -140,7 +140,7 @@ class Memory:
         if erase:
             await finish_erasures(self._client, self._agent_id, actor="mcp")
             outcome = "erased, also from history; this cannot be undone; backups are not affected"
-            if key in past_holders:
+            if key in past_storage_keys:
                 outcome += "; its key and earlier reasons remain, because they are commit metadata"
         return {"key": key, "change": change, "outcome": outcome}
 

@@ -9,13 +9,13 @@ NOON = datetime(2026, 3, 2, 12, tzinfo=UTC)
 def test_call_is_positioned_on_the_axis():
     call = _call("a", "k", {"asked_at": NOON.isoformat(), "latency_ms": 1500, "name": "gpt-5"}, 1)
     axis = Axis(NOON - timedelta(seconds=1.5), NOON + timedelta(seconds=1.5))
-    assert [axis.percent(at) for at in (call.asked_at, call.answered_at)] == ["50.00%", "100.00%"]
+    assert [axis.percent(at) for at in (call.started_at, call.finished_at)] == ["50.00%", "100.00%"]
 
 
 @pytest.mark.parametrize("latency", [None, "long", -1, 1e300, float("nan"), True])
 def test_invalid_latency_is_ignored(latency):
     call = _call("a", "k", {"asked_at": NOON.isoformat(), "latency_ms": latency}, 1)
-    assert call.answered_at - NOON <= timedelta(milliseconds=1)
+    assert call.finished_at - NOON <= timedelta(milliseconds=1)
 
 
 @pytest.mark.parametrize(

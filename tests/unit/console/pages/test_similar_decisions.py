@@ -32,7 +32,7 @@ def test_only_rare_changes_are_highlighted():
         (row.outcome.key, name)
         for row in table
         for name, cell in row.cells.items()
-        if cell.is_marked
+        if cell.is_highlighted
     ]
     assert highlighted == [("decision/5", "policy")]
     (change,) = table[4].cells["policy"].changes
@@ -53,4 +53,4 @@ def test_trimmed_input_is_not_a_change():
     trimmed = Input(Read("default", "a", "policy", 1, 1), None, None)
     table = rows([decision(1, trimmed), decision(2, read_input("policy", {"limit": 1}, 2))])
     assert table[1].cells["policy"].changes is None
-    assert not table[0].cells["policy"].input.is_kept
+    assert not table[0].cells["policy"].input.is_retained
