@@ -252,7 +252,7 @@ def test_wrong_decision_can_be_found_and_fixed(open_console, client, agent_id):
 
     shop, retry = agent_id, f"{agent_id}-retry"
     client.put(shop, "policy", {"limit": 100, "currency": "EUR"}, reason="as the board decided")
-    client.put(shop, "request/7", {"customer": "Ada", "amount": 800}, reason="mail of Monday")
+    client.put(shop, "request/7", {"customer": "Ada", "amount": 800}, reason="customer email")
     client.label(shop, "before-import")
     client.put(shop, "policy", {"limit": 1000, "currency": "EUR"}, reason="import of policy.csv")
     client.transact(lambda tx: decide(tx, shop), actor="clerk", reason="request 7 was open")

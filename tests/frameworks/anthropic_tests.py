@@ -63,7 +63,7 @@ def test_memory_matches_the_filesystem_tool(statehouse, seed, tmp_path, on_page)
         for directory in sorted((tmp_path / "memories").rglob("*"), reverse=True):
             if directory.is_dir() and not any(directory.iterdir()):
                 directory.rmdir()  # Ours has no empty directories.
-    on_page("anthropic", "random steps as on `BetaLocalFilesystemMemoryTool`", passed=STEPS)
+    on_page("anthropic", "differential test with `BetaLocalFilesystemMemoryTool`", passed=STEPS)
 
 
 def test_async_tool_shares_the_memory(statehouse):

@@ -15,7 +15,7 @@ from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse import AsyncStatehouse, InvalidRequestError
 
 CONTRACTS = 14
-SUITE = "its contracts for session stores"
+SUITE = "session store contract tests"
 KEY = {"project_key": "-home-ada/ü", "session_id": "s/1"}
 SUBAGENT = {**KEY, "subpath": "subagents/agent-1"}
 

@@ -102,7 +102,7 @@ def test_service_matches_the_in_memory_service(statehouse, seed, on_page):
                 assert await ours.get_user_state(**user) == await theirs.get_user_state(**user)
 
     asyncio.run(run())
-    on_page("google-adk", "random steps as on `InMemorySessionService`", passed=STEPS)
+    on_page("google-adk", "differential test with `InMemorySessionService`", passed=STEPS)
 
 
 NAMES = {"app_name": "shop", "user_id": "ada", "session_id": "s"}

@@ -60,7 +60,7 @@ def test_random_operations_match_the_in_memory_store(url, on_page):
             operations = [operation(chance) for _ in range(chance.randint(1, 4))]
             expected = theirs.batch(operations)
             assert plain(ours.batch(operations)) == plain(expected), operations
-    on_page("langgraph", "random steps as on `InMemoryStore`", passed=STEPS)
+    on_page("langgraph", "differential test with `InMemoryStore`", passed=STEPS)
 
 
 def test_update_keeps_created_at_and_sorts_first(url):

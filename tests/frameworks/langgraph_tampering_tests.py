@@ -35,7 +35,7 @@ from statehouse_server.storage.database import Database
 
 from statehouse import HistoryRewrittenError
 
-SUITE = f"agent-memory-integrity {version('agent-memory-integrity')}: edits that were refused"
+SUITE = f"agent-memory-integrity {version('agent-memory-integrity')}: tampering detected"
 EDITS = 9
 VALUE_AT = codec.RECORD_HEADER_BYTES + codec.SALT_BYTES
 THREAD, OTHER = "thread", "other-thread"

@@ -54,7 +54,7 @@ def test_session_matches_the_sqlite_session(statehouse, seed, on_page):
             theirs.close()
 
     asyncio.run(run())
-    on_page("openai-agents", "random steps as on `SQLiteSession`", passed=STEPS)
+    on_page("openai-agents", "differential test with `SQLiteSession`", passed=STEPS)
 
 
 def test_concurrent_pops_return_each_item_once(statehouse):

@@ -94,7 +94,7 @@ def test_store_matches_the_in_memory_store(statehouse, seed, on_page):
                 assert results[0] == results[1], (number, kind, name, at)
 
     asyncio.run(run())
-    on_page("pydantic-ai-slim", "random steps as on `InMemoryConversationStore`", passed=STEPS)
+    on_page("pydantic-ai-slim", "differential test with `InMemoryConversationStore`", passed=STEPS)
 
 
 def test_one_of_two_concurrent_saves_is_rejected(statehouse):

@@ -334,13 +334,13 @@ class Recorder:
         except RuntimeError:
             task = 0
         line = self._lines.setdefault((threading.get_ident(), task), len(self._lines))
-        asked_at = wall_clock().isoformat(timespec="microseconds")
+        started_at = wall_clock().isoformat(timespec="microseconds")
         info: dict[str, Any] = {
             "kind": call_request.kind,
             "name": call_request.name,
             "state": ASKED,
         }
-        info |= {"asked_at": asked_at, "line": line, "format": FORMAT}
+        info |= {"asked_at": started_at, "line": line, "format": FORMAT}
         return info | ({"within": tool} if (tool := within.get()) else {})
 
 

@@ -186,7 +186,7 @@ class Run:
         ]
         return None if None in costs else round(sum(cost for cost in costs if cost), 9)
 
-    def correct(self, prices: Prices, client: Statehouse | str | None = None) -> Run:
+    def reprice(self, prices: Prices, client: Statehouse | str | None = None) -> Run:
         """Recompute and store the run's costs from a corrected price list.
 
         Args:
@@ -201,7 +201,7 @@ class Run:
         """
         if not isinstance(client, Statehouse):
             with connect(client) as own:
-                return self.correct(prices, own)
+                return self.reprice(prices, own)
         calls: list[Call] = []
         zero_totals: dict[str, Any] = {"calls": {}, "tokens": {}, "cost": None, "unpriced_calls": 0}
         info = self.info | zero_totals

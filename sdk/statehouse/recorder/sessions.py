@@ -352,7 +352,7 @@ def _start_recording(
         # A conflict means that another process has just started it.
         with suppress(ConflictError):
             tape = Tape((), live=True)
-            return _recording(client, names, tape, _new_run(), "run begins", **options)
+            return _recording(client, names, tape, _new_run(), "run started", **options)
     _take_over(client, names, options["claim"])
     before = Run.load(agent_id, run_id, client)
     if before.info["state"] == DONE:

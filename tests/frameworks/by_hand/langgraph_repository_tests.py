@@ -13,7 +13,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 REPOSITORY = "https://github.com/langchain-ai/langgraph"
 COMMIT = "f09cfe8ff"
 DIRECTORY = "libs/checkpoint-conformance/langgraph/checkpoint/conformance/spec"
-SUITE = f"delta channels, of LangGraph's repository at {COMMIT}"
+SUITE = f"delta channel tests from LangGraph's repository at {COMMIT}"
 TESTS = 8
 
 

@@ -80,7 +80,7 @@ def test_replay_does_not_call_tools(client, agent_id, travel_agent, tmp_path):
         ("tool", "done"),
     ]
     events = client.replay(agent_id, run_id="trip")
-    assert {"run begins", "run done"} < {event.metadata.reason for event in events}
+    assert {"run started", "run done"} < {event.metadata.reason for event in events}
 
 
 def test_replay_stops_at_the_first_divergence(client, agent_id, travel_agent):
@@ -486,7 +486,7 @@ def test_two_processes_cannot_record_one_run(
         travel_agent.work("Rome")
         Context().run(record(agent_id, "trip", client=client)(travel_agent.work), "Rome", "Paris")
         travel_agent.work("Oslo")
-    assert "no longer recorded" in caplog.text
+    assert "no longer being recorded" in caplog.text
     assert [call.info["asked"] for call in Run.load(agent_id, "trip", client).calls] == [
         '{"city": "Rome"}',
         '{"city": "Paris"}',
@@ -538,7 +538,7 @@ def test_a_client_closed_during_a_commit_is_not_waited_for(
         client.close()
     cluster.node(1).signal(signal.SIGCONT)
     # The writer thread logs this, unless it was abandoned.
-    assert "no longer recorded" in caplog.text
+    assert "no longer being recorded" in caplog.text
     (leftover,) = tmp_path.glob("statehouse-run-*.json")
     with cluster.client() as client:
         recover(leftover, client)
@@ -589,10 +589,10 @@ def test_prices_are_corrected_afterwards(client, agent_id):
     run = Run.load(agent_id, "trip", client)
     assert run.cost() == 1.0
     assert run.cost({"m": {"input": 1}}) is None
-    corrected = run.correct({"m": {"input": 1e5, "output": 2e5}}, client)
+    corrected = run.reprice({"m": {"input": 1e5, "output": 2e5}}, client)
     assert (corrected.cost(), corrected.info["cost"]) == (2.0, 2.0)
     with pytest.raises(ConflictError):
-        run.correct({}, client)
+        run.reprice({}, client)
 
 
 def test_missing_run_and_newer_format_are_rejected(client, agent_id, tmp_path):

@@ -37,7 +37,7 @@ assert convert.value_of(again.operations[0].value) == value
 assert convert.metadata_of(again.metadata).extra == {"x": "y"}
 assert again.operations[0].value.WhichOneof("kind") == "json"
 assert set(faults.REASONS) == set(common.Reason.values()) - {0}
-assert convert._enum_word(common.ErrorDetails(reason=3), "reason") == "not_leader"
+assert convert._enum_name(common.ErrorDetails(reason=3), "reason") == "not_leader"
 for service in (V1_SERVICE, STATE_SERVICE, CLUSTER_SERVICE):
     for method in methods(service).values():
         assert method.request().SerializeToString() == b""
