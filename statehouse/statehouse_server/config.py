@@ -300,6 +300,7 @@ def load(
     Raises:
         ConfigError: A setting is invalid.
     """
+    # Not click's `envvar`: in click 8.2, STATEHOUSE_INSECURE=false would turn the flag on.
     for former, current in _RENAMED_VARIABLES.items():
         if environment.get(former):
             raise ConfigError(f"{former} was renamed to {current}")

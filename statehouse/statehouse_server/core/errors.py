@@ -102,5 +102,10 @@ class RequestError(Exception):
         """For OVERLOADED: when to retry, if known."""
 
 
+def invalid_argument(message: str) -> RequestError:
+    """The error for a malformed request. `message` names the field and says how to fix it."""
+    return RequestError(Reason.INVALID_ARGUMENT, message)
+
+
 class InvariantViolation(Exception):
     """A broken invariant; the node must stop without serving another request."""

@@ -11,7 +11,7 @@ from functools import lru_cache
 import msgspec
 
 from statehouse_server.core import access, codec, limits, system_records
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError, invalid_argument
 from statehouse_server.core.model import (
     Action,
     Expectation,
@@ -65,7 +65,7 @@ def check_page(prefix: str, after: str) -> None:
         return
     check_name(after, "page.after")
     if not after.startswith(prefix):
-        raise _invalid(
+        raise invalid_argument(
             f"page.after is {after!r:.60}, which does not begin with the prefix {prefix!r:.60}; "
             "give the last name of the previous page"
         )
@@ -98,7 +98,7 @@ def check_transaction(
         _check_preconditions(transaction, system_indexes)
     problem = system_records.validation_error(transaction) if system_indexes else None
     if problem is not None:
-        raise _invalid(problem)
+        raise invalid_argument(problem)
     check_metadata(transaction.metadata)
     encoded = codec.encode_transaction(transaction)
     if len(encoded) > limits.TRANSACTION_BYTES_MAX:
@@ -125,12 +125,12 @@ def check_operation(operation: Operation, field: str = "") -> None:
 def check_value(kind: int, value: bytes, field: str = "value") -> None:
     """Checks the size of a value, and that JSON is valid."""
     if kind not in _KINDS:
-        raise _invalid(f"{field} has kind {kind}; it must be one of {sorted(_KINDS)}")
+        raise invalid_argument(f"{field} has kind {kind}; it must be one of {sorted(_KINDS)}")
     if len(value) > limits.VALUE_BYTES_MAX:
         raise _too_large(field, "value_bytes_max", len(value))
     if kind == _TOMBSTONE:
         if value:
-            raise _invalid(f"{field} has {len(value)} bytes, but the operation deletes")
+            raise invalid_argument(f"{field} has {len(value)} bytes, but the operation deletes")
     elif kind == _JSON:
         _check_json(value, field)
 
@@ -147,7 +147,7 @@ def check_metadata(metadata: Metadata) -> None:
         raise _too_large("metadata", "metadata_bytes_max", total_bytes)
     names = [name for name, _ in metadata.extra]
     if names != sorted(set(names)):
-        raise _invalid("metadata.extra must be sorted by name, each name once")
+        raise invalid_argument("metadata.extra must be sorted by name, each name once")
     if len(metadata.caused_by) > limits.METADATA_CAUSES_MAX:
         raise _too_large(
             "the number of metadata.caused_by", "metadata_causes_max", len(metadata.caused_by)
@@ -228,7 +228,7 @@ def decode_int64(kind: int, value: bytes) -> int | None:
 
 def _check_op_id(transaction: Transaction) -> None:
     if len(transaction.client_id) != CLIENT_ID_BYTES:
-        raise _invalid(
+        raise invalid_argument(
             f"op_id.client_id has {len(transaction.client_id)} bytes; it must be "
             f"{CLIENT_ID_BYTES} random bytes"
         )
@@ -247,7 +247,7 @@ def _check_system_record(operation: Operation, field: str) -> None:
             operation.agent_id, operation.key, operation.kind, operation.value
         )
     except ValueError as error:
-        raise _invalid(f"{field}mark: {error}") from None
+        raise invalid_argument(f"{field}mark: {error}") from None
     if isinstance(system_record, system_records.Rule):
         check_name(
             (system_record.agent_prefix + system_record.key_prefix) or "all", field, "mark.rule"
@@ -280,13 +280,13 @@ def check_erasure(erasure: system_records.Erasure, field: str) -> None:
         if name:
             check_name(name, field, f"erasure.{part}")
     if erasure.key and erasure.prefix:
-        raise _invalid(f"{field}erasure has a key and a prefix; give one of them")
+        raise invalid_argument(f"{field}erasure has a key and a prefix; give one of them")
 
 
 def _check_action(operation: Operation, field: str, operations: int) -> None:
     problem = action_error(operation, operations)
     if problem is not None:
-        raise _invalid(f"{field}key {operation.key!r} {problem}")
+        raise invalid_argument(f"{field}key {operation.key!r} {problem}")
     if operation.action == Action.APPEND:
         check_name(operation.key + _APPENDED, field, "key")
 
@@ -299,7 +299,7 @@ def _check_ranges(ranges: Sequence[KeyRange]) -> None:
             if name:
                 check_name(name, field, part)
             if name and not name.startswith(key_range.prefix):
-                raise _invalid(
+                raise invalid_argument(
                     f"{field}{part} is {name!r:.60}, which does not begin with the prefix "
                     f"{key_range.prefix!r:.60}"
                 )
@@ -317,7 +317,7 @@ def _check_precondition(precondition: Precondition, field: str, is_system: bool)
     elif not is_system:
         _check_key(precondition.namespace, precondition.agent_id, precondition.key, field)
     if precondition.expectation not in _EXPECTATIONS:
-        raise _invalid(f"{field}expectation {precondition.expectation} is unknown")
+        raise invalid_argument(f"{field}expectation {precondition.expectation} is unknown")
     _check_number(precondition.number, 0, f"{field}number")
 
 
@@ -340,20 +340,24 @@ def check_name(name: str, path: str, field: str = "") -> None:
     if _ordinary(name):
         return
     if not name:
-        raise _invalid(f"{path}{field} is empty; give a name")
+        raise invalid_argument(f"{path}{field} is empty; give a name")
     size_bytes = _text_bytes(name, path + field)
     if size_bytes > limits.NAME_BYTES_MAX:
         raise _too_large(path + field, "name_bytes_max", size_bytes)
     match = _CONTROL.search(name)
     if match is not None:
-        raise _invalid(f"{path}{field} contains the control character {match.group()!r}; remove it")
+        raise invalid_argument(
+            f"{path}{field} contains the control character {match.group()!r}; remove it"
+        )
 
 
 def _text_bytes(text: str, field: str) -> int:
     try:
         return len(text.encode())
     except UnicodeEncodeError:
-        raise _invalid(f"{field} contains a lone surrogate, which is not valid Unicode") from None
+        raise invalid_argument(
+            f"{field} contains a lone surrogate, which is not valid Unicode"
+        ) from None
 
 
 def _check_json(value: bytes, field: str) -> None:
@@ -365,7 +369,7 @@ def _check_json(value: bytes, field: str) -> None:
     try:
         msgspec.json.decode(value)
     except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
-        raise _invalid(f"{field} is not JSON: {error}") from None
+        raise invalid_argument(f"{field} is not JSON: {error}") from None
 
 
 def _json_depth(value: bytes) -> int:
@@ -381,11 +385,7 @@ def _json_depth(value: bytes) -> int:
 
 def _check_number(number: int, minimum: int, field: str) -> None:
     if not minimum <= number <= _U63_MAX:
-        raise _invalid(f"{field} is {number}; it must be between {minimum} and {_U63_MAX}")
-
-
-def _invalid(message: str) -> RequestError:
-    return RequestError(Reason.INVALID_ARGUMENT, message)
+        raise invalid_argument(f"{field} is {number}; it must be between {minimum} and {_U63_MAX}")
 
 
 def _too_large(subject: str, limit: str, actual: int) -> RequestError:

@@ -12,7 +12,13 @@ from statehouse_proto.v2.state_pb2 import CommitRequest
 
 from statehouse_server.core import access, system_records
 from statehouse_server.core.apply.retention.pins import MERGED, merged_agent
-from statehouse_server.core.errors import Denied, LimitExceeded, Reason, RequestError
+from statehouse_server.core.errors import (
+    Denied,
+    LimitExceeded,
+    Reason,
+    RequestError,
+    invalid_argument,
+)
 from statehouse_server.core.model import Operation, Transaction
 from statehouse_server.core.query_results import CursorRow
 from statehouse_server.logs import Log
@@ -395,10 +401,9 @@ class KnownCaller(Caller):
         """Require the first rule to make the caller an admin, so that the cluster has one."""
         for operation in transaction.operations:
             if operation.agent_id == access.AGENT and operation.key != access.USERS + self.user:
-                raise RequestError(
-                    Reason.INVALID_ARGUMENT,
+                raise invalid_argument(
                     f"the first rule must make you the first admin: "
-                    f"statehousectl user set {self.user} --role {access.ADMIN}",
+                    f"statehousectl user set {self.user} --role {access.ADMIN}"
                 )
 
 

@@ -12,7 +12,7 @@ from statehouse_server.core.access import (
     Role,
     User,
 )
-from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.errors import invalid_argument
 from statehouse_server.rpc.auth.authorization import Caller
 from statehouse_server.rpc.auth.permissions import Requirement
 from statehouse_server.rpc.backend import Backend, StateView
@@ -52,9 +52,8 @@ class AccessService:
         self, request: access_pb2.CheckAccessRequest, caller: Caller
     ) -> access_pb2.CheckAccessResponse:
         if request.verb not in VERBS:
-            raise RequestError(
-                Reason.INVALID_ARGUMENT,
-                f"unknown verb {request.verb!r:.40}; use one of {', '.join(VERBS)}",
+            raise invalid_argument(
+                f"unknown verb {request.verb!r:.40}; use one of {', '.join(VERBS)}"
             )
         name = request.user or caller.user
         exact = bool(request.agent_id)

@@ -10,7 +10,7 @@ from typing import Any
 from statehouse_proto.v2 import history_pb2
 
 from statehouse_server.core import validation
-from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.errors import invalid_argument
 from statehouse_server.core.query_results import ActiveAgent, ActiveRun, NextPage
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.filtering import redact_author
@@ -36,9 +36,8 @@ class RecentActivity:
         names = request.namespace, request.agent_id
         validation.check_scope(*names, "")
         if not 1 <= request.columns <= _COLUMNS_MAX:
-            raise RequestError(
-                Reason.INVALID_ARGUMENT,
-                f"columns is {request.columns}; it must be between 1 and {_COLUMNS_MAX}",
+            raise invalid_argument(
+                f"columns is {request.columns}; it must be between 1 and {_COLUMNS_MAX}"
             )
         async with self._reads.view(request, request.start, request.end) as view:
             response = history_pb2.ActivityResponse(served_at=view.commit_ts)

@@ -7,7 +7,7 @@ from statehouse_cluster import addresses
 from statehouse_proto.v2 import cluster_pb2
 
 from statehouse_server.core.codec import HASH_BYTES
-from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.errors import invalid_argument
 from statehouse_server.rpc.backend import Backend
 from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.wire import cluster
@@ -57,9 +57,7 @@ class ClusterService:
         self, request: cluster_pb2.CopyStateRequest
     ) -> AsyncGenerator[cluster_pb2.CopyStateResponse, None]:
         if any(len(fingerprint) != HASH_BYTES for fingerprint in request.known):
-            raise RequestError(
-                Reason.INVALID_ARGUMENT, f"known: each fingerprint must be {HASH_BYTES} bytes"
-            )
+            raise invalid_argument(f"known: each fingerprint must be {HASH_BYTES} bytes")
         read = self._pacer.start()
         async with aclosing(self._backend.copy_state(frozenset(request.known))) as parts:
             async for part in parts:
@@ -75,14 +73,13 @@ def check_address(field: str, address: str) -> None:
     try:
         addresses.parse(address)
     except ValueError as error:
-        raise RequestError(
-            Reason.INVALID_ARGUMENT,
-            f"{field}: {str(error)[:200]}; give the address where the node listens for its peers",
+        raise invalid_argument(
+            f"{field}: {str(error)[:200]}; give the address where the node listens for its peers"
         ) from None
 
 
 def _check_member_name(name: str, *, required: bool) -> None:
     if required and not name:
-        raise RequestError(Reason.INVALID_ARGUMENT, "name is empty; name the member, such as n2")
+        raise invalid_argument("name is empty; name the member, such as n2")
     if len(name) > _MEMBER_NAME_CHARACTERS_MAX or not name.isprintable():
-        raise RequestError(Reason.INVALID_ARGUMENT, "name is too long or not printable")
+        raise invalid_argument("name is too long or not printable")

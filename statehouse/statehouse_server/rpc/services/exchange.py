@@ -20,7 +20,7 @@ from statehouse_proto.services import STATE_SERVICE, methods
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError, invalid_argument
 from statehouse_server.core.model import Committed, Submission
 from statehouse_server.rpc.auth.authentication import AccessController
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
@@ -367,4 +367,4 @@ def _read_of(call_id: int, kind: str | None, call: state_pb2.Call, started_s: fl
     if kind == "get_many":
         point_reads.check_get_many(call.get_many)
         return _Read(call_id, kind, call.get_many, started_s)
-    raise RequestError(Reason.INVALID_ARGUMENT, f"call {call_id} is of an unknown kind")
+    raise invalid_argument(f"call {call_id} is of an unknown kind")

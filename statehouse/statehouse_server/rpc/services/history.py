@@ -17,7 +17,7 @@ from statehouse_proto.v2 import history_pb2, state_pb2
 from statehouse_server.core import limits, validation
 from statehouse_server.core.apply.retention.pins import MERGE_PREFIXES
 from statehouse_server.core.apply.retention.trimming import Trimmed
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError, invalid_argument
 from statehouse_server.core.query_results import (
     CursorRow,
     DiffRow,
@@ -167,7 +167,7 @@ class HistoryService:
         names = request.namespace, request.agent_id, request.key
         validation.check_names(*names)
         if request.version and request.HasField("at"):
-            raise RequestError(Reason.INVALID_ARGUMENT, "version and at are mutually exclusive")
+            raise invalid_argument("version and at are mutually exclusive")
         remaining = _explained_limit(request.limit)
         async with self._reads.view(request, request.at) as view:
             scope = LabelScope(request.namespace, request.agent_id)
@@ -344,16 +344,14 @@ def _versions(
 def _check_verify(request: history_pb2.VerifyRequest) -> None:
     if not request.agent_id:
         if request.namespace:
-            raise RequestError(
-                Reason.INVALID_ARGUMENT,
-                "agent_id is empty; name an agent, or omit the namespace too to verify everything",
+            raise invalid_argument(
+                "agent_id is empty; name an agent, or omit the namespace too to verify everything"
             )
         return
     validation.check_scope(request.namespace, request.agent_id, "")
     if request.after:
-        raise RequestError(
-            Reason.INVALID_ARGUMENT,
-            "after and agent_id are mutually exclusive: an agent is verified from its first event",
+        raise invalid_argument(
+            "after and agent_id are mutually exclusive: an agent is verified from its first event"
         )
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from statehouse_proto.v2 import common_pb2, state_pb2
 
 from statehouse_server.core import limits, validation
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError, invalid_argument
 from statehouse_server.core.model import Record
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.services import point_resolution
@@ -20,10 +20,7 @@ _CONSISTENCIES = (common_pb2.CONSISTENCY_LINEARIZABLE, _STALE)
 def is_stale(consistency: int) -> bool:
     """Whether the request accepts a stale read. Rejects an unknown consistency level."""
     if consistency not in _CONSISTENCIES:
-        raise RequestError(
-            Reason.INVALID_ARGUMENT,
-            f"consistency {consistency} is unknown; use linearizable or stale",
-        )
+        raise invalid_argument(f"consistency {consistency} is unknown; use linearizable or stale")
     return consistency == _STALE
 
 
@@ -31,7 +28,7 @@ def check_get(request: state_pb2.GetRequest) -> None:
     """Reject invalid names, and a request with both `version` and `at`."""
     validation.check_names(request.namespace, request.agent_id, request.key)
     if request.version and request.HasField("at"):
-        raise RequestError(Reason.INVALID_ARGUMENT, "version and at are mutually exclusive")
+        raise invalid_argument("version and at are mutually exclusive")
 
 
 def get(

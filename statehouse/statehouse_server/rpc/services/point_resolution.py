@@ -7,7 +7,7 @@ from typing import NamedTuple
 from statehouse_proto.v2 import common_pb2
 
 from statehouse_server.core import validation
-from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.errors import Reason, RequestError, invalid_argument
 from statehouse_server.rpc.backend import StateView
 
 NowUs = Callable[[], int]
@@ -67,9 +67,8 @@ def check_reached(commit_ts: int, view: StateView) -> None:
 
 def _commit_ts(point: common_pb2.Point) -> int:
     if point.WhichOneof("point") is None:
-        raise RequestError(
-            Reason.INVALID_ARGUMENT,
-            "the point is empty; set commit_ts, time_us or label, or omit the point",
+        raise invalid_argument(
+            "the point is empty; set commit_ts, time_us or label, or omit the point"
         )
     return point.commit_ts
 
@@ -85,9 +84,8 @@ def _at_commit(commit_ts: int, view: StateView) -> int:
 
 def _time_us(point: common_pb2.Point) -> int:
     if not 0 <= point.time_us <= _TIME_US_MAX:
-        raise RequestError(
-            Reason.INVALID_ARGUMENT,
-            f"time_us is {point.time_us}; it must be between the years 1970 and 9999",
+        raise invalid_argument(
+            f"time_us is {point.time_us}; it must be between the years 1970 and 9999"
         )
     return point.time_us
 
@@ -116,9 +114,8 @@ def _at_time(time_us: int, view: StateView) -> int:
 
 def _at_label(name: str, view: StateView, scope: LabelScope) -> int:
     if not (scope.namespace and scope.agent_id):
-        raise RequestError(
-            Reason.INVALID_ARGUMENT,
-            f"the label {name!r} belongs to an agent: name the namespace and the agent_id",
+        raise invalid_argument(
+            f"the label {name!r} belongs to an agent: name the namespace and the agent_id"
         )
     validation.check_scope(scope.namespace, scope.agent_id, "")
     commit_ts = view.label(scope.namespace, scope.agent_id, name)

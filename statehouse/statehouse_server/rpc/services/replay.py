@@ -7,7 +7,7 @@ from dataclasses import replace
 from statehouse_proto.v2 import access_pb2, state_pb2
 
 from statehouse_server.core import access, limits, validation
-from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.errors import invalid_argument
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure.scheduler import QUIET_S
@@ -175,7 +175,7 @@ def _scope_of(request: state_pb2.ReplayRequest) -> EventScope:
         validation.check_name(request.prefix, "prefix")
     _check_filters(request)
     if request.last and request.limit:
-        raise _invalid("last and limit are mutually exclusive")
+        raise invalid_argument("last and limit are mutually exclusive")
     return EventScope(
         request.namespace or None,
         request.agent_id or None,
@@ -193,23 +193,23 @@ def _scope_of(request: state_pb2.ReplayRequest) -> EventScope:
 
 def _check_filters(request: state_pb2.ReplayRequest) -> None:
     if request.run_id and request.caused_by:
-        raise _invalid("run_id and caused_by are mutually exclusive")
+        raise invalid_argument("run_id and caused_by are mutually exclusive")
     if request.run_id and not request.namespace:
-        raise _invalid("run_id requires a namespace")
+        raise invalid_argument("run_id requires a namespace")
     if request.HasField("preview_bytes") and (request.with_proof or request.proof_only):
-        raise _invalid("a proof needs whole values: omit preview_bytes")
+        raise invalid_argument("a proof needs whole values: omit preview_bytes")
     has_filter = request.namespace or request.prefix or request.caused_by or request.last
     if request.proof_only and (has_filter or request.follow):
-        raise _invalid(
+        raise invalid_argument(
             "proof_only covers all events: omit the namespace, the agent, prefix, run_id, "
             "caused_by, last and follow"
         )
     if not request.follow:
         return
     if request.HasField("end") or request.limit:
-        raise _invalid("follow has no end: omit end and limit")
+        raise invalid_argument("follow has no end: omit end and limit")
     if request.run_id or request.caused_by:
-        raise _invalid("run_id and caused_by cannot be followed: omit follow")
+        raise invalid_argument("run_id and caused_by cannot be followed: omit follow")
 
 
 def _range(
@@ -227,7 +227,3 @@ def _range(
         else view.commit_ts
     )
     return start, end
-
-
-def _invalid(message: str) -> RequestError:
-    return RequestError(Reason.INVALID_ARGUMENT, message)

@@ -12,7 +12,7 @@ import msgspec
 from google.protobuf import struct_pb2
 from google.protobuf.struct_pb2 import Struct
 
-from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.errors import RequestError, invalid_argument
 from statehouse_server.core.model import Kind
 
 _INTEGER_MAX = 2**53
@@ -53,9 +53,8 @@ def _plain(message: struct_pb2.Value, path: str) -> object:
 
 def _number(number: float, path: str) -> int | float:
     if not math.isfinite(number):
-        raise RequestError(
-            Reason.INVALID_ARGUMENT,
-            f"{path[:200]} is {number}, which is not valid in JSON: store a string or null",
+        raise invalid_argument(
+            f"{path[:200]} is {number}, which is not valid in JSON: store a string or null"
         )
     is_integer = abs(number) < _INTEGER_MAX and number.is_integer()
     # Negative zero stays a float: an integer would lose its sign.
@@ -118,8 +117,7 @@ def _double(number: float, key: str) -> float:
 
 
 def _unsupported(key: str, description: str) -> RequestError:
-    return RequestError(
-        Reason.INVALID_ARGUMENT,
+    return invalid_argument(
         f'key "{key[:200]}" holds {description}, which the v1 protocol cannot carry; '
-        "read it through statehouse.v2",
+        "read it through statehouse.v2"
     )

@@ -7,7 +7,7 @@ from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
 from statehouse_server.core import system_records as core_records
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError, invalid_argument
 from statehouse_server.core.model import (
     Committed,
     Expectation,
@@ -96,17 +96,15 @@ def _operation(index: int, message: state_pb2.Operation) -> tuple[Operation, boo
         ), is_system_record
     if is_system_record:
         if message.action or message.ttl_us:
-            raise RequestError(
-                Reason.INVALID_ARGUMENT,
-                f"operations[{index}] sets a mark, which has no action and no ttl: omit them",
+            raise invalid_argument(
+                f"operations[{index}] sets a mark, which has no action and no ttl: omit them"
             )
         return system_records.operation_from_wire(f"operations[{index}]", message), True
     if not message.HasField("value"):
         action, ttl_us = message.action, message.ttl_us
         return Operation(namespace, agent_id, key, _TOMBSTONE, b"", action, ttl_us), False
-    raise RequestError(
-        Reason.INVALID_ARGUMENT,
-        f"operations[{index}].value holds neither json nor raw; to delete, omit value",
+    raise invalid_argument(
+        f"operations[{index}].value holds neither json nor raw; to delete, omit value"
     )
 
 
@@ -115,9 +113,8 @@ def _system_record_precondition(
 ) -> Precondition | None:
     """The expected version of the system record, if the request gives one."""
     if message.HasField("value"):
-        raise RequestError(
-            Reason.INVALID_ARGUMENT,
-            f"operations[{index}] has a value and a mark; they are two operations",
+        raise invalid_argument(
+            f"operations[{index}] has a value and a mark; they are two operations"
         )
     return system_records.precondition_from_wire(f"operations[{index}]", message.mark, operation)
 
@@ -135,16 +132,14 @@ def _precondition(index: int, message: state_pb2.Precondition) -> Precondition:
         held = Expectation.HELD.value
         return Precondition(message.namespace, message.agent_id, key, held, message.lease)
     else:
-        raise RequestError(
-            Reason.INVALID_ARGUMENT,
+        raise invalid_argument(
             f"preconditions[{index}] expects nothing; "
-            "set version, absent (to true), unchanged_since or lease",
+            "set version, absent (to true), unchanged_since or lease"
         )
     if core_records.is_system_record(message.agent_id, message.key):
         # Only valid if the transaction writes that system record, and then it is redundant.
-        raise RequestError(
-            Reason.INVALID_ARGUMENT,
-            f"preconditions[{index}] names a key with a control character; remove it",
+        raise invalid_argument(
+            f"preconditions[{index}] names a key with a control character; remove it"
         )
     return Precondition(message.namespace, message.agent_id, message.key, expectation.value, number)
 

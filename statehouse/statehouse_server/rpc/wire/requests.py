@@ -11,7 +11,7 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
+from statehouse_server.core.errors import LimitExceeded, Reason, RequestError, invalid_argument
 
 _SMALL_BYTES = 2 * limits.REQUEST_FIELDS_MAX
 """An encoded field takes at least two bytes."""
@@ -29,9 +29,7 @@ def decoded(kind: type[Message], payload: bytes) -> Any:
     except RequestError:
         raise
     except Exception:  # protobuf raises several types for invalid bytes
-        raise RequestError(
-            Reason.INVALID_ARGUMENT, f"the request is not a valid {kind.DESCRIPTOR.full_name}"
-        ) from None
+        raise invalid_argument(f"the request is not a valid {kind.DESCRIPTOR.full_name}") from None
 
 
 @cache

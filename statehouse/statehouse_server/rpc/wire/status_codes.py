@@ -1,6 +1,7 @@
 """Converts failures to gRPC codes and error details, and back."""
 
 from collections.abc import Iterable, Mapping
+from dataclasses import asdict
 
 import grpc
 from statehouse_proto.v2 import common_pb2
@@ -81,20 +82,11 @@ def details_message(failure: RequestError) -> common_pb2.ErrorDetails:
     )
     details.reason = common_pb2.Reason.ValueType(failure.reason)
     if failure.leader is not None:
-        hint = failure.leader
-        details.leader.CopyFrom(
-            common_pb2.LeaderHint(name=hint.name, address=hint.address, term=hint.term)
-        )
+        details.leader.CopyFrom(common_pb2.LeaderHint(**asdict(failure.leader)))
     if failure.limit is not None:
-        limit = failure.limit
-        details.limit.CopyFrom(
-            common_pb2.LimitExceeded(name=limit.name, maximum=limit.maximum, actual=limit.actual)
-        )
+        details.limit.CopyFrom(common_pb2.LimitExceeded(**asdict(failure.limit)))
     if failure.denied is not None:
-        denied = failure.denied
-        details.denied.CopyFrom(
-            common_pb2.Denied(user=denied.user, verb=denied.verb, scope=denied.scope)
-        )
+        details.denied.CopyFrom(common_pb2.Denied(**asdict(failure.denied)))
     _add_conflicts(details, failure.conflicts)
     return details
 

@@ -1,5 +1,7 @@
 """Converts system records, which the protocol calls marks, to and from messages."""
 
+from typing import Any
+
 from msgspec import structs, to_builtins
 from statehouse_proto.v2 import state_pb2
 
@@ -14,7 +16,7 @@ from statehouse_server.core.access import (
     Token,
     User,
 )
-from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.errors import invalid_argument
 from statehouse_server.core.model import (
     Action,
     EventOperation,
@@ -34,27 +36,42 @@ from statehouse_server.core.system_records import (
     SystemRecord,
 )
 
+_FLAT_RECORDS = {
+    Cursor: "cursor",
+    Erasure: "erasure",
+    Fork: "fork",
+    Label: "label",
+    Lease: "lease",
+    Removal: "removal",
+    Rule: "rule",
+}
+"""The field of `Mark` for each record whose attributes are fields of its message."""
+
 
 def operation_from_wire(field: str, message: state_pb2.Operation) -> Operation:
     """The operation that stores a system record. Errors refer to the message as `field`."""
     if message.key:
-        raise _invalid(f"{field}.key is {message.key!r}, but a mark has no key: leave it empty")
+        raise invalid_argument(
+            f"{field}.key is {message.key!r}, but a mark has no key: leave it empty"
+        )
     field_name = message.mark.WhichOneof("mark")
     if field_name is None:
-        raise _invalid(f"{field}.mark is empty; set one of its fields")
+        raise invalid_argument(f"{field}.mark is empty; set one of its fields")
     if field_name in ("user", "role", "ban"):
         if message.namespace or message.agent_id:
-            raise _invalid(
+            raise invalid_argument(
                 f"{field} names a namespace or an agent, but a {field_name} belongs to none"
             )
     elif field_name in ("cursor", "rule"):
         if message.agent_id:
-            raise _invalid(
+            raise invalid_argument(
                 f"{field}.agent_id is {message.agent_id!r}, but a {field_name} belongs to its "
                 f"namespace: leave it empty, and select the agents in mark.{field_name}"
             )
     elif not message.agent_id:
-        raise _invalid(f"{field}.agent_id is empty; name the agent that the {field_name} is for")
+        raise invalid_argument(
+            f"{field}.agent_id is empty; name the agent that the {field_name} is for"
+        )
     if field_name == "lease" and message.mark.lease.renew:
         return _renewal(message)
     return system_records.operation_of(
@@ -82,7 +99,7 @@ def precondition_from_wire(
             message.if_version,
         )
     if message.if_version:
-        raise _invalid(f"{field}.mark.if_version is set, but requires if_version_given")
+        raise invalid_argument(f"{field}.mark.if_version is set, but requires if_version_given")
     return None
 
 
@@ -93,7 +110,9 @@ def _record_from_wire(message: state_pb2.Mark) -> SystemRecord:
         return Fork(message.fork.parent_id, message.fork.commit_ts)
     if message.HasField("erasure"):
         if message.erasure.through:
-            raise _invalid("mark.erasure.through is only set in replays; use before instead")
+            raise invalid_argument(
+                "mark.erasure.through is only set in replays; use before instead"
+            )
         return Erasure(message.erasure.key, message.erasure.prefix, message.erasure.before)
     if message.HasField("removal"):
         return Removal()
@@ -143,37 +162,14 @@ def names_to_wire(agent_id: str, key: str) -> tuple[str, str]:
 
 
 def _record_to_wire(record: SystemRecord) -> state_pb2.Mark:
-    if isinstance(record, Label):
-        label = state_pb2.LabelMark(name=record.name, commit_ts=record.commit_ts)
-        return state_pb2.Mark(label=label)
-    if isinstance(record, Fork):
-        fork = state_pb2.ForkMark(parent_id=record.parent_id, commit_ts=record.commit_ts)
-        return state_pb2.Mark(fork=fork)
-    if isinstance(record, Erasure):
-        erasure = state_pb2.ErasureMark(key=record.key, prefix=record.prefix, before=record.before)
-        return state_pb2.Mark(erasure=erasure)
-    if isinstance(record, Removal):
-        return state_pb2.Mark(removal=state_pb2.RemovalMark())
-    if isinstance(record, Lease):
-        lease = state_pb2.LeaseMark(name=record.name, holder=record.holder, ttl_us=record.ttl_us)
-        return state_pb2.Mark(lease=lease)
-    if isinstance(record, Rule):
-        return state_pb2.Mark(rule=rule_to_wire(record))
     if isinstance(record, User):
         return state_pb2.Mark(user=user_to_wire(record))
-    if isinstance(record, Revocation):
-        return state_pb2.Mark(ban=revocation_to_wire(record))
     if isinstance(record, Role):
         return state_pb2.Mark(role=role_to_wire(record))
-    return state_pb2.Mark(
-        cursor=state_pb2.CursorMark(
-            name=record.name,
-            through=record.through,
-            deleted=record.deleted,
-            agent_id=record.agent_id,
-            prefix=record.prefix,
-        )
-    )
+    if isinstance(record, Revocation):
+        return state_pb2.Mark(ban=revocation_to_wire(record))
+    fields: dict[str, Any] = {_FLAT_RECORDS[type(record)]: structs.asdict(record)}
+    return state_pb2.Mark(**fields)
 
 
 def rule_from_wire(rule: state_pb2.RuleMark) -> Rule:
@@ -207,7 +203,3 @@ def revocation_to_wire(revocation: Revocation) -> state_pb2.BanMark:
         owner=revocation.owner,
         began_before_s=revocation.issued_before_s,
     )
-
-
-def _invalid(message: str) -> RequestError:
-    return RequestError(Reason.INVALID_ARGUMENT, message)
