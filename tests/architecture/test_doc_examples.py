@@ -17,6 +17,7 @@ GUIDES = sorted(
     for path in ROOT.glob(pattern)
 )
 PAGES = ("README.md", "docs/cli.md", *GUIDES)
+SLOW_PAGES = ("docs/cli.md",)
 
 # The example addresses in the pages, which are replaced by the test cluster's. Longest first.
 EXAMPLE_ENDPOINTS = (
@@ -42,7 +43,13 @@ NOT_RUN = [
 
 # A page may start a hundred processes, each of which takes a second on a busy machine.
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("page", EXISTING_PAGES)
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(page, marks=pytest.mark.slow) if page in SLOW_PAGES else page
+        for page in EXISTING_PAGES
+    ],
+)
 def test_examples_run(page, cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)
     # Pages reuse the same agent IDs, so each gets its own namespace.

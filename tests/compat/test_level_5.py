@@ -20,7 +20,9 @@ EXPECTED = expected("engine")
 EXPECTED["answers"]["support-copy"]["events"] += EXPECTED["answers"]["support"]["events"][-3:-1]
 
 
-@pytest.mark.parametrize("source", ["data directory", "backup"])
+@pytest.mark.parametrize(
+    "source", ["data directory", pytest.param("backup", marks=pytest.mark.slow)]
+)
 def test_old_data_gives_the_same_results_and_accepts_writes(source, tmp_path):
     with ShiftedNode(tmp_path) as node:
         unpack(tmp_path)

@@ -7,6 +7,7 @@ import random
 from collections.abc import Callable, Coroutine
 from typing import TypeVar
 
+import pytest
 from statehouse.testing import LocalCluster
 
 from statehouse import (
@@ -126,6 +127,7 @@ def test_large_and_small_values_are_sent_concurrently(cluster: LocalCluster, age
     run_scenario(cluster, scenario)
 
 
+@pytest.mark.slow
 def test_calls_beyond_the_servers_concurrency_limit_all_complete(
     cluster: LocalCluster, agent_id: str
 ) -> None:

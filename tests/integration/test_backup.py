@@ -24,6 +24,7 @@ def machines(tmp_path_factory):
     hosts.kill(*hosts.pids())
 
 
+@pytest.mark.slow
 def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
     machines.run_section("Growing from one node to three")
     with machines.client() as client:

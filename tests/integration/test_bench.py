@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from scripts.bench.results import Results
 from scripts.bench.workloads import QUICK
 
@@ -19,6 +21,7 @@ def _run(*arguments):
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=240)
 
 
+@pytest.mark.slow
 def test_short_run_measures_everything_and_cleans_up(tmp_path):
     file, directory = tmp_path / "results.json", tmp_path / "data"
     directory.mkdir()

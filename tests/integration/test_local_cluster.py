@@ -33,6 +33,7 @@ def _run(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=240)
 
 
+@pytest.mark.slow
 def test_cluster_lifecycle_from_the_command_line(tmp_path):
     data = tmp_path / "nodes"
     # free_base_port keeps the ports reserved while the cluster is stopped.

@@ -17,7 +17,13 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    rule,
+    run_state_machine_as_test,
+)
 from msgspec import structs
 from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core import codec, limits
@@ -320,4 +326,9 @@ Histories.TestCase.settings = settings(
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],
 )
-TestHistories = pytest.mark.essential(pytest.mark.timeout(240)(Histories.TestCase))
+TestHistories = pytest.mark.timeout(240)(Histories.TestCase)
+
+
+@pytest.mark.essential
+def test_a_few_histories():
+    run_state_machine_as_test(Histories, settings=settings(TestHistories.settings, max_examples=5))
