@@ -146,6 +146,8 @@ def measure_mixed(quick: bool, directory: Path) -> None:
         print(mixed.HEADER)
         for check in mixed.measure(server.address, measure_s=2 if quick else 10):
             print(check, flush=True)
+        print(mixed.watch_delivery(server.address))
+        print(mixed.commits_with_a_paused_leader(server))
     finally:
         server.stop()
 

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+import timeit
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
+from statistics import median
 from typing import IO, NamedTuple
 
 from scripts.bench.errors import BenchmarkError
 from scripts.bench.mixed_client import KEYS, MANY, Load, LoadResult
+from scripts.bench.servers.interface import Replicated
 from statehouse import Statehouse
 
 _KEYS_PER_COMMIT = 1000
@@ -110,6 +115,37 @@ def measure(address: str, *, measure_s: float, watchers: int = 1000) -> Iterator
         concurrent, _ = run_concurrently(address, _GET, Load(kind), measure_s=measure_s)
         description = f"get, p99.9, with one {kind} (alone: {baseline.p999_ms:.1f} ms)"
         yield BoundCheck(description, concurrent.p999_ms, 100, " ms")
+
+
+def watch_delivery(address: str) -> BoundCheck:
+    """Measure the time from starting a commit until a waiting watcher has its event."""
+    with Statehouse(address) as writer, Statehouse(address) as watcher:
+        events = watcher.watch("watched", after=writer.cluster.status().commit_ts)
+
+        def commit_and_receive() -> None:
+            writer.put("watched", "key", 0)
+            next(events)
+
+        commit_and_receive()  # Opens the stream.
+        latency_ms = _median_ms(commit_and_receive, 200)
+    return BoundCheck("commit and its delivery to a watcher, median", latency_ms, 1000, " ms")
+
+
+def commits_with_a_paused_leader(server: Replicated) -> BoundCheck:
+    """Measure commits while the old leader hangs. Only the first may wait for the election."""
+    with Statehouse(server.addresses) as client:
+        commit = partial(client.put, "paused", "key", 0)
+        commit()
+        number = server.lose_leader(signal.SIGSTOP)
+        try:
+            latency_ms = _median_ms(commit, 20)
+        finally:
+            server.revive(number)
+    return BoundCheck("20 commits after the leader hangs, median", latency_ms, 500, " ms")
+
+
+def _median_ms(call: Callable[[], object], times: int) -> float:
+    return median(timeit.repeat(call, number=1, repeat=times)) * 1000
 
 
 def _lists_with_a_writer(address: str, measure_s: float) -> Iterator[BoundCheck]:
