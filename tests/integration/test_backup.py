@@ -16,6 +16,9 @@ from statehouse import (
 from tests.helpers.machines import Machines
 from tests.helpers.waiting import eventually
 
+# The second test continues with the cluster of the first.
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("backup guide")]
+
 
 @pytest.fixture(scope="module")
 def machines(tmp_path_factory):
@@ -24,7 +27,6 @@ def machines(tmp_path_factory):
     hosts.kill(*hosts.pids())
 
 
-@pytest.mark.slow
 def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
     machines.run_section("Growing from one node to three")
     with machines.client() as client:

@@ -388,6 +388,7 @@ class TestCheckpoint:
             check_chain(view)
 
 
+@pytest.mark.slow
 class TestCrashDuringInstall:
     """After a crash at any step, the next start finds the old state or the new one."""
 
