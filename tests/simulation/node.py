@@ -232,7 +232,7 @@ class SimulatedNode:
             poller=self.inbox,
             gate=None,
             wakeup=None,
-            note=CrashingInstallMarker(note, self.maybe_crash),
+            marker=CrashingInstallMarker(note, self.maybe_crash),
             listener=None,
             report=self.report,
         )
