@@ -138,7 +138,7 @@ def changed(system_op, **fields):
     ("system_op", "words"),
     [
         (changed(label("a", "x", 1), key="k"), "leave it empty"),
-        (changed(label("a", "x", 1), value={"json": b"1"}), "a value and a system record"),
+        (changed(label("a", "x", 1), value={"json": b"1"}), "a value and a mark"),
         (changed(label("a", "x", 1), mark={}), "is empty; set one of its fields"),
         (changed(label("a", "x", 1), namespace=""), "namespace is empty"),
         (label("", "x", 1), "agent_id is empty"),
