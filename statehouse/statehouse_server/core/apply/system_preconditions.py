@@ -1,6 +1,6 @@
 """Checks the system records of a transaction against the current state."""
 
-from statehouse_server.core import limits, system_records
+from statehouse_server.core import access, limits, system_records
 from statehouse_server.core.access import AccessRecord, Role, User
 from statehouse_server.core.apply.agents import Agents
 from statehouse_server.core.apply.commits import Commits
@@ -25,7 +25,6 @@ from statehouse_server.core.system_records import (
     Lease,
     Removal,
     Rule,
-    access,
     decode_system_record,
     is_system_record,
 )

@@ -41,8 +41,9 @@ def key_blame_to_wire(row: KeyBlame) -> history_pb2.KeyBlame:
 
 
 def _field_blame(field: FieldBlame) -> history_pb2.FieldBlame:
-    metadata = state.metadata_to_wire(field.metadata)
-    return history_pb2.FieldBlame(**asdict(field) | {"metadata": metadata})
+    fields = asdict(field)
+    fields["metadata"] = state.metadata_to_wire(field.metadata)
+    return history_pb2.FieldBlame(**fields)
 
 
 def key_blame_bytes(row: KeyBlame) -> int:
