@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from statehouse._sync.subscription import Subscription
     from statehouse._sync.transaction import Transaction
     from statehouse._verify import check_events
+    from statehouse.converter import convert, register_type
     from statehouse.errors import (
         AgentExistsError,
         AgentNotFoundError,
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
         DeadlineExceededError,
         EffectError,
         EffectFailedError,
+        EffectResultError,
         EffectUnknownError,
         ForkedProcessError,
         HistoryReplacedError,
@@ -69,6 +71,7 @@ if TYPE_CHECKING:
         TransactionExpiredError,
         TransactionFinishedError,
         TrimmedError,
+        TypeMismatchError,
         UnavailableError,
         UnrelatedAgentsError,
         UpgradeNeededError,
@@ -155,6 +158,7 @@ __all__ = [
     "EffectContext",
     "EffectError",
     "EffectFailedError",
+    "EffectResultError",
     "EffectUnknownError",
     "ErasureStatus",
     "ExplainedCommit",
@@ -235,6 +239,7 @@ __all__ = [
     "TransactionExpiredError",
     "TransactionFinishedError",
     "TrimmedError",
+    "TypeMismatchError",
     "UnavailableError",
     "UnrelatedAgentsError",
     "UpgradeNeededError",
@@ -242,7 +247,9 @@ __all__ = [
     "Verification",
     "VerificationResult",
     "check_events",
+    "convert",
     "json_diff",
+    "register_type",
     "replay_state",
     "state_hash",
 ]
@@ -251,6 +258,7 @@ if not TYPE_CHECKING:
     # Cheapest first: a lookup imports every module up to the one that has the name.
     _MODULES = (
         "errors",
+        "converter",
         "values",
         "models.state",
         "models.leases",

@@ -130,6 +130,20 @@ class EffectUnknownError(EffectError):
     """The effect started, but its outcome is unknown. Check the external service first."""
 
 
+class EffectResultError(EffectError):
+    """The effect happened and is not run again, but its result cannot be stored or converted.
+
+    Attributes:
+        result: What the action returned, in the call that ran it. In later calls it is the recorded
+            JSON, or None if there is none. It is not pickled.
+    """
+
+    result: Any = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (*self.args, self.effect)
+
+
 class TransactionAbortedError(TransactionError):
     """The commit failed and nothing was written.
 
@@ -193,6 +207,10 @@ class InvalidValueError(InvalidRequestError):
     def __init__(self, message: str = "", path: str = "$") -> None:
         super().__init__(message)
         self.path = path
+
+
+class TypeMismatchError(StatehouseError, ValueError):
+    """A stored value is not valid for the requested `type`. Read it without one to inspect it."""
 
 
 class TooLargeError(InvalidRequestError):

@@ -3,7 +3,8 @@
 JSON values are None, bool, int, float, str, list, and dict with str keys, nested up to
 JSON_DEPTH_MAX levels. Tuples and subclasses such as OrderedDict or StrEnum are stored and read back
 as the base JSON type. Integers are exact up to INTEGER_DIGITS_MAX digits, and floats round-trip.
-Raw values are bytes, bytearray or memoryview, at the top level only. Everything else is rejected
+Raw values are bytes, bytearray or memoryview, at the top level only. Typed values, such as models
+and datetimes, are stored in the JSON form that `converter` gives them. Everything else is rejected
 with its path: nothing is rounded, renamed or dropped.
 """
 
@@ -13,10 +14,12 @@ import json
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from statehouse import converter
 from statehouse.errors import InvalidValueError, ProtocolError, TooLargeError
 from statehouse.limits import INTEGER_DIGITS_MAX, JSON_DEPTH_MAX, VALUE_BYTES_MAX
 
@@ -52,7 +55,8 @@ _RAW: Final = (bytes, bytearray, memoryview)
 
 # Built once, because that takes longer than decoding a short value.
 _DECODER = json.JSONDecoder(parse_constant=_reject_constant)
-_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+_new_encoder = partial(json.JSONEncoder, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+_ENCODER = _new_encoder()
 _PLAIN_ENCODER = msgspec.json.Encoder()
 """Produces the same text for plain values, ten times faster."""
 # An integer with fewer bits has fewer than INTEGER_DIGITS_MAX digits.
@@ -99,12 +103,13 @@ def encode(value: Any) -> Encoded:
     if isinstance(value, _RAW):
         return _bounded(Encoded(bytes(value), False))
     is_plain = _is_plain(value, _PLAIN_LEVELS)
-    if not is_plain:
-        _check(value)
+    encoder = _ENCODER
+    if not is_plain and (converted := _check(_Node(value))):
+        encoder = _new_encoder(default=lambda part: converted[id(part)])
     try:
-        data = _PLAIN_ENCODER.encode(value) if is_plain else _ENCODER.encode(value).encode()
+        data = _PLAIN_ENCODER.encode(value) if is_plain else encoder.encode(value).encode()
     except UnicodeEncodeError:
-        node = next(filter(_holds_surrogate, _walk(value)), _Node(value))
+        node = next(filter(_holds_surrogate, _walk(_Node(value))), _Node(value))
         problem = (
             "contains an unpaired surrogate, which is not valid Unicode; fix it or store bytes"
         )
@@ -141,6 +146,11 @@ def decode(data: bytes, is_json: bool) -> StateValue:
     except (ValueError, RecursionError) as error:
         raise ProtocolError(f"a stored value is not JSON this client can read: {error}") from None
     return decoded
+
+
+def as_stored(value: Any) -> StateValue:
+    """Return what reading the value would give after storing it. Raises like `encode`."""
+    return decode(*encode(value))
 
 
 def _bounded(encoded: Encoded) -> Encoded:
@@ -200,12 +210,12 @@ class _Node(NamedTuple):
         return lineage[::-1]
 
 
-def _walk(value: Any) -> Iterator[_Node]:
+def _walk(root: _Node) -> Iterator[_Node]:
     """Yield every node of a value, containers first.
 
     Iterative, so that the allowed depth does not depend on the caller's stack.
     """
-    levels = [iter((_Node(value),))]
+    levels = [iter((root,))]
     while levels:
         node = next(levels[-1], None)
         if node is None:
@@ -222,8 +232,10 @@ def _children(parent: _Node) -> Iterator[_Node]:
         yield _Node(child, name, parent, parent.depth + 1)
 
 
-def _check(value: Any) -> None:
-    for node in _walk(value):
+def _check(root: _Node) -> dict[int, Any]:
+    """Validate a value, and return the JSON form of each typed part by its `id`."""
+    converted = {}
+    for node in _walk(root):
         part = node.part
         if part is None or isinstance(part, bool | str):
             continue
@@ -239,10 +251,23 @@ def _check(value: Any) -> None:
         elif isinstance(part, _RAW):
             problem = "bytes can only be the entire value, not part of JSON; encode them as base64"
             raise _invalid(node, problem)
+        elif isinstance(part, set | frozenset):
+            raise _invalid(node, "a set is not JSON; store a list, or a model with a set field")
         else:
-            kind = f"{type(part).__module__}.{type(part).__qualname__}"
-            problem = "convert it to dict, list, str, int, float, bool or None"
-            raise _invalid(node, f"{kind} is not a JSON type; {problem}")
+            converted[id(part)] = _converted(node)
+    return converted
+
+
+def _converted(node: _Node) -> Any:
+    try:
+        part = converter.to_json(node.part)
+    except converter.ConversionError as error:
+        for step in error.steps:
+            node = _Node(None, step, node)
+        raise _invalid(node, str(error)) from error.__cause__
+    if not _is_plain(part, min(_PLAIN_LEVELS, JSON_DEPTH_MAX - node.depth)):
+        _check(node._replace(part=part))
+    return part
 
 
 def _check_container(node: _Node) -> None:

@@ -54,6 +54,7 @@ from statehouse._wire.requests import (
     checked_us,
     checked_wait_s,
 )
+from statehouse.converter import Default, Value, from_json
 from statehouse.errors import (
     ConflictError,
     CursorMovedError,
@@ -221,12 +222,51 @@ class AsyncStatehouse:
 
     # -- Reads ------------------------------------------------------------------------------------
 
+    @overload
+    async def get(
+        self,
+        agent_id: str,
+        key: str,
+        *,
+        type: type[Value],
+        at: At | None = None,
+        namespace: str | None = None,
+        stale: bool = False,
+        verified: bool | Head = False,
+    ) -> Value | None: ...
+    @overload
+    async def get(
+        self,
+        agent_id: str,
+        key: str,
+        default: Default,
+        *,
+        type: type[Value],
+        at: At | None = None,
+        namespace: str | None = None,
+        stale: bool = False,
+        verified: bool | Head = False,
+    ) -> Value | Default: ...
+    @overload
     async def get(
         self,
         agent_id: str,
         key: str,
         default: Any = None,
         *,
+        type: Any = None,
+        at: At | None = None,
+        namespace: str | None = None,
+        stale: bool = False,
+        verified: bool | Head = False,
+    ) -> Any: ...
+    async def get(
+        self,
+        agent_id: str,
+        key: str,
+        default: Any = None,
+        *,
+        type: Any = None,
         at: At | None = None,
         namespace: str | None = None,
         stale: bool = False,
@@ -238,6 +278,7 @@ class AsyncStatehouse:
             agent_id: The agent.
             key: The key.
             default: Returned if the key has no value.
+            type: Validate the value and return it as this type, such as `Order` or `list[Order]`.
             at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
             namespace: Overrides the client's namespace.
             stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
@@ -248,6 +289,7 @@ class AsyncStatehouse:
             The value, or `default`. Use `get_state` to get the version as well.
 
         Raises:
+            TypeMismatchError: The value is not valid for `type`.
             PointOutOfRangeError: The point is after the latest commit, or a time before the first.
             LabelNotFoundError: The agent has no such label.
             TrimmedError: Retention has removed the data.
@@ -265,6 +307,8 @@ class AsyncStatehouse:
         result = await self.get_state(
             agent_id, key, namespace, at=at, stale=stale, verified=verified
         )
+        if type is not None and result.exists:
+            return from_json(result.value, type, f"key {key!r} of agent {agent_id!r}")
         return result.value if result.exists else default
 
     async def get_state(
@@ -675,7 +719,7 @@ class AsyncStatehouse:
         Args:
             agent_id: The agent that owns the key. Its first write creates it.
             key: At most 1,024 bytes of UTF-8.
-            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
@@ -743,7 +787,7 @@ class AsyncStatehouse:
         Args:
             agent_id: The agent.
             prefix: The start of the new key; not empty. The commit adds a sequence number to it.
-            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
@@ -831,7 +875,7 @@ class AsyncStatehouse:
         Args:
             agent_id: The agent.
             key: The key.
-            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
@@ -2068,6 +2112,7 @@ class AsyncStatehouse:
 
     # -- Effects ----------------------------------------------------------------------------------
 
+    @overload
     async def effect(
         self,
         agent_id: str,
@@ -2075,6 +2120,38 @@ class AsyncStatehouse:
         name: str,
         action: Action,
         *,
+        type: type[Value],
+        key: str = "",
+        arguments: Any = None,
+        on_unknown: OnUnknown = None,
+        failures: tuple[type[Exception], ...] = (),
+        ttl: float | timedelta = 10.0,
+        namespace: str | None = None,
+    ) -> Value: ...
+    @overload
+    async def effect(
+        self,
+        agent_id: str,
+        run_id: str,
+        name: str,
+        action: Action,
+        *,
+        type: Any = None,
+        key: str = "",
+        arguments: Any = None,
+        on_unknown: OnUnknown = None,
+        failures: tuple[type[Exception], ...] = (),
+        ttl: float | timedelta = 10.0,
+        namespace: str | None = None,
+    ) -> Any: ...
+    async def effect(
+        self,
+        agent_id: str,
+        run_id: str,
+        name: str,
+        action: Action,
+        *,
+        type: Any = None,
         key: str = "",
         arguments: Any = None,
         on_unknown: OnUnknown = None,
@@ -2093,8 +2170,9 @@ class AsyncStatehouse:
             name: What the effect does, such as "charge".
             action: Performs the effect. If it has a required parameter, it receives an
                 `EffectContext`.
+            type: Return the result as this type, such as `Receipt`.
             key: Distinguishes effects with the same name.
-            arguments: A JSON value that is recorded, and must be the same at every attempt.
+            arguments: A JSON or typed value that is recorded, and must be equal at every attempt.
             on_unknown: What to do if an earlier attempt began and recorded no outcome. None raises
                 EffectUnknownError. "retry" runs the action again. A function, called like `action`,
                 returns the result, or None if the effect did not happen.
@@ -2105,10 +2183,11 @@ class AsyncStatehouse:
             namespace: Overrides the client's namespace.
 
         Returns:
-            The result of the action, from this attempt or from the record.
+            The recorded result, which is the same at every call: as `type`, or else as plain JSON.
 
         Raises:
             EffectFailedError: An earlier attempt raised one of `failures`.
+            EffectResultError: It happened, but its result cannot be stored or is not a `type`.
             EffectUnknownError: No outcome is recorded; record one with `resolve_effect`.
             InvalidRequestError: An earlier attempt had other arguments, or `on_unknown` is invalid.
             LeaseHeldError: Another attempt was still running after the client's timeout.
@@ -2176,11 +2255,11 @@ class AsyncStatehouse:
         error: str = "",
         namespace: str | None = None,
     ) -> Effect:
-        """Record the outcome of an effect that has none.
+        """Record the outcome of an effect that has none, or a result that could not be stored.
 
         Args:
             agent_id: The agent that stores the record.
-            effect: From `unknown_effects`, or from an EffectUnknownError.
+            effect: From `unknown_effects`, or from an EffectError.
             result: What later calls of `effect` return.
             error: If not empty, the effect did not happen, and later calls raise EffectFailedError.
             namespace: Overrides the client's namespace.
@@ -2616,12 +2695,39 @@ class AsyncClaim(AsyncLease):
 
         return await self._client.transact(fenced, namespace=self.namespace, **options)
 
+    @overload
     async def effect(
         self,
         run_id: str,
         name: str,
         action: Action,
         *,
+        type: type[Value],
+        key: str = "",
+        arguments: Any = None,
+        on_unknown: OnUnknown = None,
+        failures: tuple[type[Exception], ...] = (),
+    ) -> Value: ...
+    @overload
+    async def effect(
+        self,
+        run_id: str,
+        name: str,
+        action: Action,
+        *,
+        type: Any = None,
+        key: str = "",
+        arguments: Any = None,
+        on_unknown: OnUnknown = None,
+        failures: tuple[type[Exception], ...] = (),
+    ) -> Any: ...
+    async def effect(
+        self,
+        run_id: str,
+        name: str,
+        action: Action,
+        *,
+        type: Any = None,
         key: str = "",
         arguments: Any = None,
         on_unknown: OnUnknown = None,
@@ -2634,8 +2740,9 @@ class AsyncClaim(AsyncLease):
             name: What the effect does, such as "charge".
             action: Performs the effect. If it has a required parameter, it receives an
                 `EffectContext`.
+            type: Return the result as this type, such as `Receipt`.
             key: Distinguishes effects with the same name.
-            arguments: A JSON value that is recorded, and must be the same at every attempt.
+            arguments: A JSON or typed value that is recorded, and must be equal at every attempt.
             on_unknown: What to do if an earlier attempt began and recorded no outcome. None raises
                 EffectUnknownError. "retry" runs the action again. A function, called like `action`,
                 returns the result, or None if the effect did not happen.
@@ -2643,10 +2750,11 @@ class AsyncClaim(AsyncLease):
                 re-raised.
 
         Returns:
-            The result of the action, from this attempt or from the record.
+            The recorded result, which is the same at every call: as `type`, or else as plain JSON.
 
         Raises:
             EffectFailedError: An earlier attempt raised one of `failures`.
+            EffectResultError: It happened, but its result cannot be stored or is not a `type`.
             EffectUnknownError: No outcome is recorded; record one with `resolve_effect`.
             InvalidRequestError: An earlier attempt had other arguments, or `on_unknown` is invalid.
             LeaseHeldError: Another attempt was still running after the client's timeout.
@@ -2655,7 +2763,7 @@ class AsyncClaim(AsyncLease):
         """
         effect, ttl = Effect(run_id, name, key, arguments), min(self.ttl, _EFFECT_TTL_S_MAX)
         store = self._client._effects(self.agent_id, self.namespace, self)
-        return await store.run(effect, action, on_unknown, failures, ttl)
+        return await store.run(effect, action, on_unknown, failures, ttl, type)
 
     async def resolve_effect(
         self, effect: Effect, *, result: Any = None, error: str = ""
@@ -2663,7 +2771,7 @@ class AsyncClaim(AsyncLease):
         """Record the outcome of an effect that has none, under the claim.
 
         Args:
-            effect: From `unknown_effects`, or from an EffectUnknownError.
+            effect: From `unknown_effects`, or from an EffectError.
             result: What later calls of `effect` return.
             error: If not empty, the effect did not happen, and later calls raise EffectFailedError.
 
@@ -2689,7 +2797,7 @@ class AsyncClaim(AsyncLease):
 
         Args:
             key: The key.
-            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             **metadata: Stored with the commit: `actor`, `reason` and so on; see
@@ -2803,8 +2911,38 @@ class AsyncAsOf:
         """That commit with the hash of all history up to it."""
         return self._head
 
+    @overload
     async def get(
-        self, agent_id: str, key: str, default: Any = None, *, namespace: str | None = None
+        self, agent_id: str, key: str, *, type: type[Value], namespace: str | None = None
+    ) -> Value | None: ...
+    @overload
+    async def get(
+        self,
+        agent_id: str,
+        key: str,
+        default: Default,
+        *,
+        type: type[Value],
+        namespace: str | None = None,
+    ) -> Value | Default: ...
+    @overload
+    async def get(
+        self,
+        agent_id: str,
+        key: str,
+        default: Any = None,
+        *,
+        type: Any = None,
+        namespace: str | None = None,
+    ) -> Any: ...
+    async def get(
+        self,
+        agent_id: str,
+        key: str,
+        default: Any = None,
+        *,
+        type: Any = None,
+        namespace: str | None = None,
     ) -> Any:
         """Read the value of a key.
 
@@ -2812,16 +2950,18 @@ class AsyncAsOf:
             agent_id: The agent.
             key: The key.
             default: Returned if the key has no value.
+            type: Validate the value and return it as this type, such as `Order` or `list[Order]`.
             namespace: Overrides the view's namespace.
 
         Returns:
             The value, or `default`.
 
         Raises:
+            TypeMismatchError: The value is not valid for `type`.
             TrimmedError: Retention has removed the data since the view was created.
             UnavailableError: The cluster did not respond within the client's timeout.
         """
-        return await self._client.get(agent_id, key, default, **self._pinned(namespace))
+        return await self._client.get(agent_id, key, default, type=type, **self._pinned(namespace))
 
     async def get_state(
         self, agent_id: str, key: str, *, namespace: str | None = None

@@ -16,7 +16,7 @@ from typing import Any, Final, Literal
 
 from statehouse_proto.v2 import history_pb2 as wire
 
-from statehouse import values
+from statehouse import converter, values
 from statehouse._async.leases import AsyncLease
 from statehouse._async.transaction import AsyncTransaction
 from statehouse._calls import history, leases, reads
@@ -25,9 +25,11 @@ from statehouse._wire import commits, requests
 from statehouse.errors import (
     ConflictError,
     EffectFailedError,
+    EffectResultError,
     EffectUnknownError,
     InvalidRequestError,
     StatehouseError,
+    TypeMismatchError,
 )
 from statehouse.models.effects import BEGUN, DONE, FAILED, LOST, Effect, EffectContext
 from statehouse.models.history import Lineage
@@ -39,6 +41,8 @@ OnUnknown = Literal["retry"] | Action | None
 
 STATE_METADATA: Final = "effect.state"
 """A metadata key in each commit of an attempt. Commits that only copy the record lack it."""
+
+_ERROR_CHARACTERS_MAX: Final = 500
 
 
 class EffectStore:
@@ -63,32 +67,40 @@ class EffectStore:
         on_unknown: OnUnknown,
         failures: tuple[type[Exception], ...],
         ttl: float | timedelta,
+        result_type: Any,
     ) -> Any:
         """Run the action unless the effect has an outcome, and return its result."""
         if not (on_unknown is None or on_unknown == "retry" or callable(on_unknown)):
             raise InvalidRequestError(
                 f'on_unknown must be None, "retry" or a function, got {on_unknown!r}'
             )
+        if result_type is not None:
+            converter.validator_for(result_type)  # Reject an unsupported type before the action.
+        # A copy, because the action may mutate the original.
+        effect = replace(effect, arguments=values.as_stored(effect.arguments))
         effect = effect.in_agent(self._namespace, self._agent_id)
         record = await self._read(effect)
         recorded = await self._reconstruct(effect, record) if record.exists else None
         if recorded is not None and recorded.has_ended:
             _check_arguments(recorded, effect)
-            return _outcome_of(recorded)
+            return _outcome_of(recorded, result_type, recorded.result)
         lease = AsyncLease(self._session, self._namespace, self._agent_id, effect.record_key, ttl)
         await lease.acquire()
         try:
             with self._session.keep_alive(leases.renew, lease, *self._claims):
-                return await self._attempt(effect, action, on_unknown, failures, lease)
+                ended, result = await self._attempt(effect, action, on_unknown, failures, lease)
         finally:
             with suppress(StatehouseError):
                 await lease.release()
+        return _outcome_of(ended, result_type, result)
 
     async def resolve(self, effect: Effect, result: Any, error: str) -> Effect:
         """Record an outcome, unless another attempt began or ended since `effect` was read."""
         recorded, read_at = await self.find(effect)
         is_superseded = recorded is not None and recorded.commit_ts != effect.commit_ts
-        if recorded is not None and (
+        if recorded is not None and recorded.state == DONE and recorded.error and not error:
+            effect = recorded  # It is known to have happened, and only lacks its result.
+        elif recorded is not None and (
             recorded.has_ended or (is_superseded and recorded.state != LOST)
         ):
             raise _taken_over_error(recorded)
@@ -163,12 +175,13 @@ class EffectStore:
         on_unknown: OnUnknown,
         failures: tuple[type[Exception], ...],
         lease: HeldLease,
-    ) -> Any:
+    ) -> tuple[Effect, Any]:
+        """Return the final record, and the result before it was encoded."""
         recorded, read_at = await self.find(effect)
         if recorded is not None:
             _check_arguments(recorded, effect)
             if recorded.has_ended:
-                return _outcome_of(recorded)
+                return recorded, recorded.result
             # In a fork, the attempt that is being retried may have been the parent's.
             key = recorded.idempotency_key or effect.idempotency_key
             effect, recorded = (replace(state, idempotency_key=key) for state in (effect, recorded))
@@ -177,8 +190,7 @@ class EffectStore:
                 callable(on_unknown)
                 and (found := await self._call(on_unknown, context)) is not None
             ):
-                await self._write(replace(effect, state=DONE, result=found), read_at)
-                return found
+                return await self._write(_done(effect, found), read_at), found
             if on_unknown is None or recorded.state == LOST:
                 raise _outcome_unknown(recorded)
         intent = await self._write(effect, read_at, lease)
@@ -188,25 +200,25 @@ class EffectStore:
         except failures as error:
             await self._finish(replace(intent, state=FAILED, error=str(error)))
             raise
-        await self._finish(replace(intent, state=DONE, result=result))
-        return result
+        return await self._finish(_done(intent, result)), result
 
     async def _call(self, function: Action, context: EffectContext) -> Any:
         return await self._session.outcome_of(context.call(function))
 
-    async def _finish(self, ended: Effect) -> None:
+    async def _finish(self, ended: Effect) -> Effect:
         """Record the outcome of our attempt. It does not need the lease: the action has run."""
         try:
-            await self._write(ended, ended.commit_ts)
+            return await self._write(ended, ended.commit_ts)
         except EffectUnknownError:
             recorded, read_at = await self.find(ended)
             if recorded is not None and recorded.state == LOST:
-                return  # Writing would restore erased arguments. A lost effect never reruns.
+                # Writing would restore erased arguments. A lost effect never reruns.
+                return ended
             if recorded is not None and (
                 recorded.has_ended or recorded.commit_ts != ended.commit_ts
             ):
                 raise _taken_over_error(recorded) from None
-            await self._write(ended, read_at)
+            return await self._write(ended, read_at)
 
     async def _write(self, effect: Effect, read_at: int, *required: HeldLease) -> Effect:
         """Record a new state, unless the key changed after `read_at`."""
@@ -238,20 +250,38 @@ def _more_definite(earlier: Effect | None, later: Effect | None) -> Effect | Non
 
 
 def _check_arguments(recorded: Effect, effect: Effect) -> None:
-    # Compare after a JSON round trip, which turns tuples into lists.
-    arguments = values.decode(*values.encode(effect.arguments))
-    if recorded.state != LOST and recorded.arguments != arguments:
+    if recorded.state != LOST and recorded.arguments != effect.arguments:
         raise InvalidRequestError(
             f"{effect} was started with the arguments {recorded.arguments!r:.100}, not with "
             f"{effect.arguments!r:.100}; use a different key= for different arguments"
         )
 
 
-def _outcome_of(effect: Effect) -> Any:
-    """Return the result of an effect that has ended, or raise EffectFailedError."""
+def _done(effect: Effect, result: Any) -> Effect:
+    """Return the record of an effect that happened, even if its result cannot be stored."""
+    done = replace(effect, state=DONE, result=result)
+    try:
+        record: Any = values.as_stored(done.to_record())
+    except InvalidRequestError as error:
+        problem = str(error)[:_ERROR_CHARACTERS_MAX].encode(errors="replace").decode()
+        return replace(done, result=None, error=problem)
+    return replace(done, result=record["result"])
+
+
+def _outcome_of(effect: Effect, result_type: Any, original: Any) -> Any:
+    """Return the recorded result of an effect that has ended, or raise an EffectError."""
     if effect.state == FAILED:
         raise EffectFailedError(f"{effect} failed: {effect.error}", effect)
-    return effect.result
+    if effect.error:
+        problem = f"its result was not stored; record one with `resolve_effect` ({effect.error})"
+    else:
+        try:
+            return converter.from_json(effect.result, result_type, "its recorded result")
+        except TypeMismatchError as mismatch:
+            problem = str(mismatch)
+    error = EffectResultError(f"{effect} happened and will not run again, but {problem}", effect)
+    error.result = original
+    raise error
 
 
 def _outcome_unknown(effect: Effect) -> EffectUnknownError:

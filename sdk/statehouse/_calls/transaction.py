@@ -144,7 +144,7 @@ class BaseTransaction:
         Args:
             agent_id: The agent that owns the key. Its first write creates it.
             key: At most 1,024 bytes of UTF-8.
-            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             if_version: Commit only if the key has this version; 0 means never written.
@@ -217,7 +217,7 @@ class BaseTransaction:
         Args:
             agent_id: The agent.
             prefix: The start of the new key; not empty.
-            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             namespace: Overrides the transaction's namespace.
@@ -286,7 +286,7 @@ class BaseTransaction:
         Args:
             agent_id: The agent.
             key: The key.
-            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             namespace: Overrides the transaction's namespace.

@@ -54,6 +54,7 @@ from statehouse._wire.requests import (
     checked_us,
     checked_wait_s,
 )
+from statehouse.converter import Default, Value, from_json
 from statehouse.errors import (
     ConflictError,
     CursorMovedError,
@@ -221,12 +222,51 @@ class Statehouse:
 
     # -- Reads ------------------------------------------------------------------------------------
 
+    @overload
+    def get(
+        self,
+        agent_id: str,
+        key: str,
+        *,
+        type: type[Value],
+        at: At | None = None,
+        namespace: str | None = None,
+        stale: bool = False,
+        verified: bool | Head = False,
+    ) -> Value | None: ...
+    @overload
+    def get(
+        self,
+        agent_id: str,
+        key: str,
+        default: Default,
+        *,
+        type: type[Value],
+        at: At | None = None,
+        namespace: str | None = None,
+        stale: bool = False,
+        verified: bool | Head = False,
+    ) -> Value | Default: ...
+    @overload
     def get(
         self,
         agent_id: str,
         key: str,
         default: Any = None,
         *,
+        type: Any = None,
+        at: At | None = None,
+        namespace: str | None = None,
+        stale: bool = False,
+        verified: bool | Head = False,
+    ) -> Any: ...
+    def get(
+        self,
+        agent_id: str,
+        key: str,
+        default: Any = None,
+        *,
+        type: Any = None,
         at: At | None = None,
         namespace: str | None = None,
         stale: bool = False,
@@ -238,6 +278,7 @@ class Statehouse:
             agent_id: The agent.
             key: The key.
             default: Returned if the key has no value.
+            type: Validate the value and return it as this type, such as `Order` or `list[Order]`.
             at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
             namespace: Overrides the client's namespace.
             stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
@@ -248,6 +289,7 @@ class Statehouse:
             The value, or `default`. Use `get_state` to get the version as well.
 
         Raises:
+            TypeMismatchError: The value is not valid for `type`.
             PointOutOfRangeError: The point is after the latest commit, or a time before the first.
             LabelNotFoundError: The agent has no such label.
             TrimmedError: Retention has removed the data.
@@ -263,6 +305,8 @@ class Statehouse:
             ```
         """
         result = self.get_state(agent_id, key, namespace, at=at, stale=stale, verified=verified)
+        if type is not None and result.exists:
+            return from_json(result.value, type, f"key {key!r} of agent {agent_id!r}")
         return result.value if result.exists else default
 
     def get_state(
@@ -673,7 +717,7 @@ class Statehouse:
         Args:
             agent_id: The agent that owns the key. Its first write creates it.
             key: At most 1,024 bytes of UTF-8.
-            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
@@ -741,7 +785,7 @@ class Statehouse:
         Args:
             agent_id: The agent.
             prefix: The start of the new key; not empty. The commit adds a sequence number to it.
-            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
@@ -829,7 +873,7 @@ class Statehouse:
         Args:
             agent_id: The agent.
             key: The key.
-            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
@@ -2060,6 +2104,7 @@ class Statehouse:
 
     # -- Effects ----------------------------------------------------------------------------------
 
+    @overload
     def effect(
         self,
         agent_id: str,
@@ -2067,6 +2112,38 @@ class Statehouse:
         name: str,
         action: Action,
         *,
+        type: type[Value],
+        key: str = "",
+        arguments: Any = None,
+        on_unknown: OnUnknown = None,
+        failures: tuple[type[Exception], ...] = (),
+        ttl: float | timedelta = 10.0,
+        namespace: str | None = None,
+    ) -> Value: ...
+    @overload
+    def effect(
+        self,
+        agent_id: str,
+        run_id: str,
+        name: str,
+        action: Action,
+        *,
+        type: Any = None,
+        key: str = "",
+        arguments: Any = None,
+        on_unknown: OnUnknown = None,
+        failures: tuple[type[Exception], ...] = (),
+        ttl: float | timedelta = 10.0,
+        namespace: str | None = None,
+    ) -> Any: ...
+    def effect(
+        self,
+        agent_id: str,
+        run_id: str,
+        name: str,
+        action: Action,
+        *,
+        type: Any = None,
         key: str = "",
         arguments: Any = None,
         on_unknown: OnUnknown = None,
@@ -2085,8 +2162,9 @@ class Statehouse:
             name: What the effect does, such as "charge".
             action: Performs the effect. If it has a required parameter, it receives an
                 `EffectContext`.
+            type: Return the result as this type, such as `Receipt`.
             key: Distinguishes effects with the same name.
-            arguments: A JSON value that is recorded, and must be the same at every attempt.
+            arguments: A JSON or typed value that is recorded, and must be equal at every attempt.
             on_unknown: What to do if an earlier attempt began and recorded no outcome. None raises
                 EffectUnknownError. "retry" runs the action again. A function, called like `action`,
                 returns the result, or None if the effect did not happen.
@@ -2097,10 +2175,11 @@ class Statehouse:
             namespace: Overrides the client's namespace.
 
         Returns:
-            The result of the action, from this attempt or from the record.
+            The recorded result, which is the same at every call: as `type`, or else as plain JSON.
 
         Raises:
             EffectFailedError: An earlier attempt raised one of `failures`.
+            EffectResultError: It happened, but its result cannot be stored or is not a `type`.
             EffectUnknownError: No outcome is recorded; record one with `resolve_effect`.
             InvalidRequestError: An earlier attempt had other arguments, or `on_unknown` is invalid.
             LeaseHeldError: Another attempt was still running after the client's timeout.
@@ -2164,11 +2243,11 @@ class Statehouse:
         error: str = "",
         namespace: str | None = None,
     ) -> Effect:
-        """Record the outcome of an effect that has none.
+        """Record the outcome of an effect that has none, or a result that could not be stored.
 
         Args:
             agent_id: The agent that stores the record.
-            effect: From `unknown_effects`, or from an EffectUnknownError.
+            effect: From `unknown_effects`, or from an EffectError.
             result: What later calls of `effect` return.
             error: If not empty, the effect did not happen, and later calls raise EffectFailedError.
             namespace: Overrides the client's namespace.
@@ -2600,12 +2679,39 @@ class Claim(Lease):
 
         return self._client.transact(fenced, namespace=self.namespace, **options)
 
+    @overload
     def effect(
         self,
         run_id: str,
         name: str,
         action: Action,
         *,
+        type: type[Value],
+        key: str = "",
+        arguments: Any = None,
+        on_unknown: OnUnknown = None,
+        failures: tuple[type[Exception], ...] = (),
+    ) -> Value: ...
+    @overload
+    def effect(
+        self,
+        run_id: str,
+        name: str,
+        action: Action,
+        *,
+        type: Any = None,
+        key: str = "",
+        arguments: Any = None,
+        on_unknown: OnUnknown = None,
+        failures: tuple[type[Exception], ...] = (),
+    ) -> Any: ...
+    def effect(
+        self,
+        run_id: str,
+        name: str,
+        action: Action,
+        *,
+        type: Any = None,
         key: str = "",
         arguments: Any = None,
         on_unknown: OnUnknown = None,
@@ -2618,8 +2724,9 @@ class Claim(Lease):
             name: What the effect does, such as "charge".
             action: Performs the effect. If it has a required parameter, it receives an
                 `EffectContext`.
+            type: Return the result as this type, such as `Receipt`.
             key: Distinguishes effects with the same name.
-            arguments: A JSON value that is recorded, and must be the same at every attempt.
+            arguments: A JSON or typed value that is recorded, and must be equal at every attempt.
             on_unknown: What to do if an earlier attempt began and recorded no outcome. None raises
                 EffectUnknownError. "retry" runs the action again. A function, called like `action`,
                 returns the result, or None if the effect did not happen.
@@ -2627,10 +2734,11 @@ class Claim(Lease):
                 re-raised.
 
         Returns:
-            The result of the action, from this attempt or from the record.
+            The recorded result, which is the same at every call: as `type`, or else as plain JSON.
 
         Raises:
             EffectFailedError: An earlier attempt raised one of `failures`.
+            EffectResultError: It happened, but its result cannot be stored or is not a `type`.
             EffectUnknownError: No outcome is recorded; record one with `resolve_effect`.
             InvalidRequestError: An earlier attempt had other arguments, or `on_unknown` is invalid.
             LeaseHeldError: Another attempt was still running after the client's timeout.
@@ -2639,13 +2747,13 @@ class Claim(Lease):
         """
         effect, ttl = Effect(run_id, name, key, arguments), min(self.ttl, _EFFECT_TTL_S_MAX)
         store = self._client._effects(self.agent_id, self.namespace, self)
-        return store.run(effect, action, on_unknown, failures, ttl)
+        return store.run(effect, action, on_unknown, failures, ttl, type)
 
     def resolve_effect(self, effect: Effect, *, result: Any = None, error: str = "") -> Effect:
         """Record the outcome of an effect that has none, under the claim.
 
         Args:
-            effect: From `unknown_effects`, or from an EffectUnknownError.
+            effect: From `unknown_effects`, or from an EffectError.
             result: What later calls of `effect` return.
             error: If not empty, the effect did not happen, and later calls raise EffectFailedError.
 
@@ -2671,7 +2779,7 @@ class Claim(Lease):
 
         Args:
             key: The key.
-            value: A JSON-compatible value or bytes, at most 1 MiB encoded.
+            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             **metadata: Stored with the commit: `actor`, `reason` and so on; see
@@ -2783,8 +2891,38 @@ class AsOf:
         """That commit with the hash of all history up to it."""
         return self._head
 
+    @overload
     def get(
-        self, agent_id: str, key: str, default: Any = None, *, namespace: str | None = None
+        self, agent_id: str, key: str, *, type: type[Value], namespace: str | None = None
+    ) -> Value | None: ...
+    @overload
+    def get(
+        self,
+        agent_id: str,
+        key: str,
+        default: Default,
+        *,
+        type: type[Value],
+        namespace: str | None = None,
+    ) -> Value | Default: ...
+    @overload
+    def get(
+        self,
+        agent_id: str,
+        key: str,
+        default: Any = None,
+        *,
+        type: Any = None,
+        namespace: str | None = None,
+    ) -> Any: ...
+    def get(
+        self,
+        agent_id: str,
+        key: str,
+        default: Any = None,
+        *,
+        type: Any = None,
+        namespace: str | None = None,
     ) -> Any:
         """Read the value of a key.
 
@@ -2792,16 +2930,18 @@ class AsOf:
             agent_id: The agent.
             key: The key.
             default: Returned if the key has no value.
+            type: Validate the value and return it as this type, such as `Order` or `list[Order]`.
             namespace: Overrides the view's namespace.
 
         Returns:
             The value, or `default`.
 
         Raises:
+            TypeMismatchError: The value is not valid for `type`.
             TrimmedError: Retention has removed the data since the view was created.
             UnavailableError: The cluster did not respond within the client's timeout.
         """
-        return self._client.get(agent_id, key, default, **self._pinned(namespace))
+        return self._client.get(agent_id, key, default, type=type, **self._pinned(namespace))
 
     def get_state(self, agent_id: str, key: str, *, namespace: str | None = None) -> StateResult:
         """Read a key with its version and commit.

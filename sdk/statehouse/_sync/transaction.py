@@ -4,10 +4,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Self
+from typing import Any, Self, overload
 
 from statehouse._calls.transaction import BaseTransaction
 from statehouse._session.drivers import BlockingSession
+from statehouse.converter import Default, Value, from_json
 from statehouse.models.state import Get, Scan, StateResult
 
 
@@ -45,8 +46,38 @@ class Transaction(BaseTransaction):
         self._verified = verified
         self._session = session
 
+    @overload
     def get(
-        self, agent_id: str, key: str, default: Any = None, *, namespace: str | None = None
+        self, agent_id: str, key: str, *, type: type[Value], namespace: str | None = None
+    ) -> Value | None: ...
+    @overload
+    def get(
+        self,
+        agent_id: str,
+        key: str,
+        default: Default,
+        *,
+        type: type[Value],
+        namespace: str | None = None,
+    ) -> Value | Default: ...
+    @overload
+    def get(
+        self,
+        agent_id: str,
+        key: str,
+        default: Any = None,
+        *,
+        type: Any = None,
+        namespace: str | None = None,
+    ) -> Any: ...
+    def get(
+        self,
+        agent_id: str,
+        key: str,
+        default: Any = None,
+        *,
+        type: Any = None,
+        namespace: str | None = None,
     ) -> Any:
         """Read the value of a key. The commit fails if the key has changed since.
 
@@ -54,16 +85,20 @@ class Transaction(BaseTransaction):
             agent_id: The agent.
             key: The key.
             default: Returned if the key has no value.
+            type: Validate the value and return it as this type, such as `Order` or `list[Order]`.
             namespace: Overrides the transaction's namespace.
 
         Returns:
             The value, or `default`. Use `get_state` to get the version as well.
 
         Raises:
+            TypeMismatchError: The value is not valid for `type`.
             InvalidRequestError: This transaction has called `increment` or `create` on the key.
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
         result = self.get_state(agent_id, key, namespace=namespace)
+        if type is not None and result.exists:
+            return from_json(result.value, type, f"key {key!r} of agent {agent_id!r}")
         return result.value if result.exists else default
 
     def get_state(self, agent_id: str, key: str, *, namespace: str | None = None) -> StateResult:

@@ -32,7 +32,8 @@ class Effect(Model):
         state: `begun`, `done`, `failed`, or `lost` if the record was erased or trimmed, in which
             case the effect may have finished.
         result: The action's result, if the state is `done`.
-        error: The failure message, if the state is `failed`.
+        error: The failure message if the state is `failed`. If the state is `done`, it is empty or
+            says why the result could not be stored.
         commit_ts: The commit that recorded this state.
         idempotency_key: The key passed to the action. Empty in records from earlier releases.
     """
@@ -73,7 +74,7 @@ class Effect(Model):
             record["idempotency_key"] = self.idempotency_key
         if self.state == DONE:
             record["result"] = self.result
-        elif self.state == FAILED:
+        if self.state == FAILED or self.error:
             record["error"] = self.error
         return record
 

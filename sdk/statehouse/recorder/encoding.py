@@ -1,6 +1,7 @@
 """Encodes the arguments and results of tools as plain JSON, and notes what the encoding loses.
 
-Scalars have the form that msgspec and Pydantic read. Type names are only compared, never imported.
+Unlike `statehouse.converter`, it accepts every value and masks secrets. Its output must not change,
+because replays compare it with old recordings. Type names are only compared, never imported.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from uuid import UUID
 
 import msgspec
 
+from statehouse import converter
 from statehouse.recorder.digests import PLACEHOLDER, Digests
 from statehouse.recorder.redaction import without_credentials
 
@@ -106,6 +108,10 @@ class Encoder:
 
     def _object(self, value: Any, path: str) -> Any:
         kind = type(value)
+        if hooks := converter.hooks_for(kind):
+            encoded = self._encode(hooks.encode(value), path)
+            self.types[path] = kind.__qualname__
+            return encoded
         if isinstance(value, _MSGSPEC_SCALARS):
             try:
                 return msgspec.to_builtins(value)

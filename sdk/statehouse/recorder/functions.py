@@ -10,9 +10,10 @@ from datetime import datetime
 from functools import partial, wraps
 from random import Random
 from secrets import randbits
-from typing import Any, Final, TypeVar, overload
+from types import SimpleNamespace
+from typing import Any, Final, TypeVar, get_type_hints, overload
 
-from statehouse import InvalidRequestError, StatehouseError
+from statehouse import InvalidRequestError, StatehouseError, converter, values
 from statehouse.recorder import format1
 from statehouse.recorder.calls import (
     CLOCK,
@@ -69,11 +70,12 @@ def tool(
 
     Outside a run, the function behaves as before.
 
-    A recorded result is served only for arguments that are known to be equal.
+    A recorded result is served only for arguments that are known to be equal. It is rebuilt as the
+    function's return annotation, such as a Pydantic model or `list[Order]`.
 
     Args:
         function: The tool.
-        load: Rebuilds a result from its JSON, such as `Weather.model_validate` or `Decimal`.
+        load: Rebuilds a result from its JSON, instead of the return annotation.
         ignore: Parameters that are neither recorded nor compared, such as a connection or "self".
 
     Returns:
@@ -227,19 +229,45 @@ class _Tool:
     def response(self, pending: PendingCall, result: Any) -> dict[str, Any]:
         encoder = Encoder(pending.recorder.digests)
         stored = encoder.encode(result, "result")
-        if self.load is None and not _is_equal(stored, result):
-            LOG.warning(
-                "%s returned %.100r: a replay returns %.100r; see load=", self.name, result, stored
+        is_exact = _is_equal(stored, result)
+        can_be_typed = self.load is None and not encoder.has_secret
+        if can_be_typed and (encoder.types or not is_exact) and (typed := self.typed(result)):
+            return typed
+        if self.load is None and not is_exact:
+            message = (
+                "%s returned %.100r: a replay returns %.100r; annotate its result, or see load="
             )
+            LOG.warning(message, self.name, result, stored)
         if encoder.has_secret or (encoder.opaque and self.load is None):
             pending.note(incomplete=True)
         return {"result": stored}
+
+    def typed(self, result: Any) -> dict[str, Any] | None:
+        """Return a typed response, if the return annotation rebuilds an equal result from it."""
+        try:
+            stored: Any = values.as_stored({"result": result, "typed": True})
+            rebuilt = converter.convert(stored["result"], self.result_type)
+        except Exception:  # No usable annotation, or a result that does not match it.
+            return None
+        return stored if _is_equal(rebuilt, result) else None
+
+    @property
+    def result_type(self) -> Any:
+        """The return annotation, or Any. Those of the parameters need not be resolvable."""
+        function = inspect.unwrap(self.inner)
+        hint = getattr(function, "__annotations__", {}).get("return", Any)
+        holder = SimpleNamespace(__annotations__={"return": hint})
+        namespace = getattr(function, "__globals__", {})
+        return get_type_hints(holder, namespace, include_extras=True)["return"]
 
     def recorded(self, call: Call) -> Any:
         """Return the recorded result, or raise the recorded exception."""
         response = call.response or {}
         if "error" in response:
             raise _error(response["error"])
+        if self.load is None and response.get("typed"):
+            subject = f"the recorded result of {self.name}"
+            return converter.from_json(response["result"], self.result_type, subject)
         return self.load(response["result"]) if self.load else response["result"]
 
 

@@ -66,7 +66,7 @@ ANY_VALUE = st.recursive(
 @given(ANY_VALUE)
 def test_fast_path_agrees_with_full_validation(value):
     if values._is_plain(value, values._PLAIN_LEVELS):
-        values._check(value)
+        values._check(values._Node(value))
         assert values.encode(value).data == values._ENCODER.encode(value).encode()
 
 
@@ -115,21 +115,21 @@ CYCLE.append({"again": CYCLE})
         ({"a": [1, math.inf]}, "$.a[1]", "inf is not JSON"),
         ({"a": {1: 2}}, "$.a", "has the key 1"),
         ({None: 2}, "$", "has the key None"),
-        ({"when": datetime.date(2026, 1, 1)}, "$.when", "datetime.date is not a JSON type"),
-        ([{1, 2}], "$[0]", "builtins.set is not a JSON type"),
+        ({"when": datetime.UTC}, "$.when", "datetime.timezone is not a supported type"),
+        ([{1, 2}], "$[0]", "a set is not JSON"),
         ({"odd name": b"x"}, '$["odd name"]', "bytes can only be the entire value"),
         (CYCLE, "$[0].again", "contains itself"),
         (["fine", "\ud800"], "$[1]", "surrogate"),
         ({"k": {"\udfff": 1}}, "$.k", "surrogate"),
         ({"n": [10**INTEGER_DIGITS_MAX]}, "$.n[0]", "digits"),
-        ([1j], "$[0]", "builtins.complex is not a JSON type"),
+        ([1j], "$[0]", "builtins.complex is not a supported type"),
     ],
     ids=[
         "nan",
         "infinity in a list",
         "integer key",
         "None as key",
-        "date",
+        "time zone",
         "set",
         "bytes inside",
         "cycle",
