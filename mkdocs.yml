@@ -71,6 +71,7 @@ nav:
   - How-to guides:
       - Python SDK:
           - sdk/reading.md
+          - sdk/typed-values.md
           - sdk/transactions.md
           - sdk/history.md
           - sdk/watches.md

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
         ForkedProcessError,
         HistoryReplacedError,
         HistoryRewrittenError,
+        IdempotencyKeyError,
         InvalidRequestError,
         InvalidValueError,
         LabelNotFoundError,
@@ -112,6 +113,7 @@ if TYPE_CHECKING:
     )
     from statehouse.models.leases import LeaseHolder, LeaseToken
     from statehouse.models.merge import Merge, MergedKey
+    from statehouse.models.queue import DeadLetter
     from statehouse.models.retention import (
         ErasureStatus,
         RemainingCopy,
@@ -152,6 +154,7 @@ __all__ = [
     "Cursor",
     "CursorMovedError",
     "DataDirectoryError",
+    "DeadLetter",
     "DeadlineExceededError",
     "Diff",
     "Effect",
@@ -172,6 +175,7 @@ __all__ = [
     "Head",
     "HistoryReplacedError",
     "HistoryRewrittenError",
+    "IdempotencyKeyError",
     "InvalidRequestError",
     "InvalidValueError",
     "KeyBlame",
@@ -270,6 +274,7 @@ if not TYPE_CHECKING:
         "models.diff",
         "models.effects",
         "models.merge",
+        "models.queue",
         "models.retention",
         "models.events",
         "_verify",

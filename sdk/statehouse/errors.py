@@ -110,6 +110,20 @@ class NotAnIntegerError(TransactionError):
         self.kind = kind
 
 
+class IdempotencyKeyError(TransactionError):
+    """The idempotency key has already committed, and that commit cannot stand in for this one.
+
+    Its operations were different, or its results can no longer be read. This call wrote nothing.
+
+    Attributes:
+        commit_ts: The commit that used the key.
+    """
+
+    def __init__(self, message: str = "", commit_ts: int = 0) -> None:
+        super().__init__(message)
+        self.commit_ts = commit_ts
+
+
 class EffectError(StatehouseError):
     """An effect has no result.
 

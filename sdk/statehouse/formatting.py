@@ -1,8 +1,10 @@
 """Human-readable formatting of values and timestamps."""
 
+import html
 import json
+import re
 from datetime import UTC, datetime
-from typing import Final
+from typing import Any, Final
 
 from statehouse.values import JsonValue, Preview, StateValue
 
@@ -10,8 +12,61 @@ SUMMARY_WIDTH_MAX: Final = 120
 VALUE_WIDTH_MAX: Final = 60
 _STRING_MARGIN: Final = 6
 
+AGE: Final = re.compile(r"([0-9].*) ago")
+"""A point that the CLI reads as relative to now, and that therefore cannot name a new label."""
+
 
 _ESCAPES: Final = str.maketrans({"\n": "\\n", "\r": "\\r", "\t": "\\t"})
+
+
+_C0 = [code for code in range(32) if code != 9]  # tabs are allowed
+_UNSAFE = [
+    *range(0x7F, 0xA0),  # DEL and the C1 controls: some terminals treat U+009B as "ESC ["
+    *(0x061C, 0x200E, 0x200F, *range(0x202A, 0x202F), *range(0x2066, 0x206A)),  # text direction
+    *(0x2028, 0x2029),  # line and paragraph separators
+    *range(0xD800, 0xE000),  # lone surrogates, which UTF-8 cannot encode
+]
+JSON_ESCAPES = {code: f"\\u{code:04x}" for code in _UNSAFE}
+_TEXT_ESCAPES = JSON_ESCAPES | {code: f"\\x{code:02x}" for code in (*_C0, *range(0x7F, 0xA0))}
+
+
+def escape(text: str) -> str:
+    """Escape control characters, including newlines."""
+    return text.translate(_TEXT_ESCAPES)
+
+
+class Printable:
+    """Base class of results that display as lines of text: in `print`, IPython and Jupyter.
+
+    The lines contain stored data, so control characters and HTML are escaped.
+    """
+
+    __slots__: tuple[str, ...] = ()
+
+    def _display_lines(self) -> list[str]:
+        """Return a heading, then the details."""
+        raise NotImplementedError
+
+    def __str__(self) -> str:
+        return "\n".join(map(escape, self._display_lines()))
+
+    def _repr_pretty_(self, printer: Any, cycle: bool) -> None:
+        printer.text(str(self))
+
+    def _repr_html_(self) -> str:
+        heading, *details = (html.escape(escape(line)) for line in self._display_lines())
+        lines = [f"<strong>{heading}</strong>", *map(_colored, details)]
+        # MathJax and Jupyter's own typesetting skip <pre>, so stored dollar signs stay as they are.
+        return '<pre style="white-space: pre-wrap">' + "\n".join(lines) + "</pre>"
+
+
+_SIGN_COLORS: Final = {"+ ": "#2da44e", "- ": "#e5534b", "~ ": "#bf8700"}
+"""Readable on light and on dark backgrounds."""
+
+
+def _colored(line: str) -> str:
+    color = _SIGN_COLORS.get(line.lstrip()[:2])
+    return f'<span style="color: {color}">{line}</span>' if color else line
 
 
 def format_ts(committed_at: datetime | None) -> str:

@@ -9,6 +9,9 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from dataclasses import dataclass
+from decimal import Decimal
+from functools import partial
 from threading import Event
 
 import pytest
@@ -17,6 +20,7 @@ from statehouse._calls import leases
 from statehouse import (
     AsyncStatehouse,
     EffectFailedError,
+    EffectResultError,
     EffectUnknownError,
     InvalidRequestError,
     LeaseLostError,
@@ -462,3 +466,40 @@ def test_process_killed_at_every_stage_charges_each_order_once(cluster, client, 
 def test_unknown_effects_ignores_application_keys_under_the_same_prefix(client, agent_id):
     client.put(agent_id, "effects/sound", 1)
     assert client.unknown_effects(agent_id) == []
+
+
+@dataclass
+class Receipt:
+    amount: Decimal
+
+
+def test_typed_result_is_the_same_at_every_call(client, agent_id):
+    receipt = Receipt(Decimal("1.10"))
+    charge = partial(client.effect, agent_id, "r", "charge", [receipt].pop, arguments=receipt)
+    assert charge() == {"amount": "1.10"}
+    assert charge(type=Receipt) == receipt
+    with pytest.raises(EffectResultError, match="not a valid int"):
+        charge(type=int)
+
+
+@pytest.mark.parametrize("result", [object(), "x" * 2**20], ids=["unsupported", "too large"])
+def test_effect_whose_result_cannot_be_stored_is_not_run_again(client, agent_id, result):
+    charge = partial(client.effect, agent_id, "r", "charge", [result].pop, on_unknown="retry")
+    for expected in (result, None):
+        with pytest.raises(EffectResultError, match="happened") as caught:
+            charge()
+        assert caught.value.result is expected
+    assert client.unknown_effects(agent_id) == []
+    with pytest.raises(EffectUnknownError):
+        client.resolve_effect(agent_id, caught.value.effect, error="it did not happen")
+    client.resolve_effect(agent_id, caught.value.effect, result="receipt")
+    assert charge() == "receipt"
+    client.rollback(agent_id, caught.value.effect.commit_ts)
+    assert charge() == "receipt"
+
+
+def test_unsupported_type_is_rejected_before_the_action(client, agent_id):
+    bank = Bank()
+    with pytest.raises(InvalidRequestError, match="not supported"):
+        client.effect(agent_id, "r", "charge", bank.charge, type="Receipt")
+    assert bank.charges == []

@@ -6,12 +6,22 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
+from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 
-from statehouse import LeaseLostError, NoLeaderError, Queue, Statehouse
+from statehouse import (
+    ConflictError,
+    LeaseLostError,
+    NoLeaderError,
+    NotFoundError,
+    Queue,
+    Statehouse,
+)
 
 
 @pytest.fixture(scope="module")
@@ -107,3 +117,82 @@ def test_task_of_a_dead_worker_is_redelivered(cluster, client, agent_id):
     assert (dead.stdout, dead.returncode) == ("important\n", -signal.SIGKILL)
     task = queue.claim(timeout=60)
     assert (task.value, task.attempt) == ("important", 2)
+
+
+@pytest.fixture
+def advance(monkeypatch):
+    """Freeze the queue's wall clock, and return a function that advances it by seconds."""
+    now_ns = [time.time_ns()]
+    clock = SimpleNamespace(time_ns=lambda: now_ns[-1], monotonic=time.monotonic)
+    monkeypatch.setattr("statehouse._sync.queue.time", clock)
+    return lambda seconds: now_ns.append(now_ns[-1] + int(seconds * 1e9))
+
+
+def fail_next(queue):
+    task = queue.claim()
+    with pytest.raises(RuntimeError), task:
+        raise RuntimeError("rate limit \ud800")
+    return task
+
+
+def test_failing_task_backs_off_then_is_dead_lettered_and_requeued(client, agent_id, advance):
+    queue = Queue(client, agent_id, attempts=4, backoff=10, backoff_max=25)
+    key, error = queue.put("job"), "RuntimeError: rate limit \\ud800"
+    for ceiling_s in (10, 20, 25):
+        assert fail_next(queue).key == key
+        advance(ceiling_s / 2 - 0.1)
+        assert queue.claim() is None
+        advance(ceiling_s / 2 + 0.2)
+    assert fail_next(queue).last_error == error
+    [letter] = queue.list_dead_letters()
+    assert (letter.key, letter.value, letter.attempts, letter.error) == (key, "job", 4, error)
+    assert queue.list_dead_letters(after=key) == []
+    queue.requeue(key)
+    with pytest.raises(NotFoundError):
+        queue.requeue(key)
+    with queue.claim() as task:
+        assert (task.key, task.attempt) == (key, 1)
+
+
+def test_delayed_task_does_not_block_others_and_keeps_its_key(client, agent_id, advance):
+    queue = Queue(client, agent_id)
+    later, now = queue.put("later", delay=timedelta(hours=1)), queue.put("now")
+    with queue.claim() as first:
+        assert first.key == now
+        assert queue.claim() is None
+        advance(3601)
+        with queue.claim() as second:
+            assert (second.key, second.value) == (later, "later")
+
+
+def test_error_after_completion_does_not_bring_the_task_back(client, agent_id):
+    queue = Queue(client, agent_id)
+    queue.put("job")
+    with suppress(RuntimeError), queue.claim() as task:
+        client.transact(task.done)
+        raise RuntimeError
+    assert client.list_keys(agent_id) == []
+
+
+def test_late_completion_fails_once_the_task_was_moved_for_a_retry(client, agent_id, monkeypatch):
+    queue = Queue(client, agent_id)
+    queue.put("job")
+    late = client.begin_transaction()
+    with monkeypatch.context() as patch, suppress(RuntimeError), queue.claim() as task:
+        task.done(late)
+        patch.setattr(task.lease, "release", lambda: None)
+        raise RuntimeError
+    with pytest.raises(ConflictError):
+        late.commit()
+    task.lease.release()
+
+
+def test_typed_queue_skips_a_task_that_does_not_match(client, agent_id):
+    queue = Queue(client, agent_id, type=timedelta, attempts=1)
+    queue.put("soon")
+    queue.put(timedelta(days=1))
+    with queue.claim() as task:
+        assert task.value == timedelta(days=1)
+    [letter] = queue.list_dead_letters()
+    assert letter.value == "soon"
+    assert "not a valid timedelta" in letter.error

@@ -80,6 +80,7 @@ from statehouse.models.events import (
     ReplayEvent,
     RuleChange,
     TransactionFields,
+    WriteFields,
     format_event_pretty,
     format_event_verbose,
 )
@@ -712,7 +713,7 @@ class AsyncStatehouse:
         *,
         namespace: str | None = None,
         ttl: float | timedelta | None = None,
-        **metadata: Unpack[MetadataFields],
+        **metadata: Unpack[WriteFields],
     ) -> int:
         """Write one key and commit.
 
@@ -723,7 +724,7 @@ class AsyncStatehouse:
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
                 `AsyncStatehouse.begin_transaction`.
 
         Returns:
@@ -750,7 +751,7 @@ class AsyncStatehouse:
         key: str,
         *,
         namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
+        **metadata: Unpack[WriteFields],
     ) -> int:
         """Delete one key and commit. Its earlier versions stay in history; see `erase`.
 
@@ -758,7 +759,7 @@ class AsyncStatehouse:
             agent_id: The agent.
             key: The key.
             namespace: Overrides the client's namespace.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
                 `AsyncStatehouse.begin_transaction`.
 
         Returns:
@@ -780,7 +781,7 @@ class AsyncStatehouse:
         *,
         namespace: str | None = None,
         ttl: float | timedelta | None = None,
-        **metadata: Unpack[MetadataFields],
+        **metadata: Unpack[WriteFields],
     ) -> str:
         """Write a value to a new key that sorts after all earlier appends to the prefix.
 
@@ -791,7 +792,7 @@ class AsyncStatehouse:
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
                 `AsyncStatehouse.begin_transaction`.
 
         Returns:
@@ -821,7 +822,7 @@ class AsyncStatehouse:
         *,
         namespace: str | None = None,
         ttl: float | timedelta | None = None,
-        **metadata: Unpack[MetadataFields],
+        **metadata: Unpack[WriteFields],
     ) -> int:
         """Atomically add to a 64-bit counter. A missing key starts at 0.
 
@@ -832,7 +833,7 @@ class AsyncStatehouse:
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
                 `AsyncStatehouse.begin_transaction`.
 
         Returns:
@@ -868,7 +869,7 @@ class AsyncStatehouse:
         *,
         namespace: str | None = None,
         ttl: float | timedelta | None = None,
-        **metadata: Unpack[MetadataFields],
+        **metadata: Unpack[WriteFields],
     ) -> bool:
         """Write a key only if it has no value.
 
@@ -879,7 +880,7 @@ class AsyncStatehouse:
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
                 `AsyncStatehouse.begin_transaction`.
 
         Returns:
@@ -913,6 +914,7 @@ class AsyncStatehouse:
         caused_by: int | Sequence[int] = (),
         extra: Mapping[str, str] | None = None,
         verified: bool = False,
+        idempotency_key: str | None = None,
     ) -> AsyncTransaction:
         """Start a transaction. Nothing is sent until it reads or commits.
 
@@ -931,6 +933,9 @@ class AsyncStatehouse:
             caused_by: The commit_ts of one, or up to 64, earlier commits that led to this one.
             extra: Arbitrary string pairs. All metadata together is limited to 16 KiB.
             verified: Check everything that the transaction reads against the hash chain.
+            idempotency_key: Commit at most once with this key in the namespace, from any process.
+                A repeat reads what the original read, writes nothing, and gets its commit_ts and
+                results. With different writes, `commit` raises an IdempotencyKeyError.
 
         Returns:
             The open transaction.
@@ -952,7 +957,12 @@ class AsyncStatehouse:
             timeout_ms = math.ceil(1000 * checked_wait_s(timeout))
         metadata = requests.metadata(actor, reason, run_id, tool_call_id, caused_by, extra)
         return AsyncTransaction(
-            self._session, self._namespace(namespace), timeout_ms, metadata, verified
+            self._session,
+            self._namespace(namespace),
+            timeout_ms,
+            metadata,
+            verified,
+            idempotency_key,
         )
 
     async def transact(
@@ -2207,9 +2217,8 @@ class AsyncStatehouse:
             ```
         """
         store = self._effects(agent_id, namespace)
-        return await store.run(
-            Effect(run_id, name, key, arguments), action, on_unknown, failures, ttl
-        )
+        effect = Effect(run_id, name, key, arguments)
+        return await store.run(effect, action, on_unknown, failures, ttl, type)
 
     async def unknown_effects(
         self, agent_id: str, run_id: str | None = None, *, namespace: str | None = None
@@ -2791,7 +2800,7 @@ class AsyncClaim(AsyncLease):
         value: Any,
         *,
         ttl: float | timedelta | None = None,
-        **metadata: Unpack[MetadataFields],
+        **metadata: Unpack[WriteFields],
     ) -> int:
         """Write one key of the claimed agent and commit.
 
@@ -2800,7 +2809,7 @@ class AsyncClaim(AsyncLease):
             value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
                 `AsyncStatehouse.begin_transaction`.
 
         Returns:
@@ -2816,12 +2825,12 @@ class AsyncClaim(AsyncLease):
             tx.put(self.agent_id, key, value, ttl=ttl)
         return tx.commit_ts
 
-    async def delete(self, key: str, **metadata: Unpack[MetadataFields]) -> int:
+    async def delete(self, key: str, **metadata: Unpack[WriteFields]) -> int:
         """Delete one key of the claimed agent and commit.
 
         Args:
             key: The key.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
                 `AsyncStatehouse.begin_transaction`.
 
         Returns:

@@ -18,6 +18,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse import errors, limits, values
 from statehouse._calls import reads
 from statehouse._calls.commit import PendingCommit
+from statehouse._calls.idempotency import IdempotencyKey
 from statehouse._session.session import Session
 from statehouse._wire import commits, requests
 from statehouse.models.events import (
@@ -83,6 +84,11 @@ class BaseTransaction:
     """The sequence number of the commit; None until it has committed."""
     committed_at_us: int | None = None
     """The time of the commit, in microseconds since the Unix epoch; None until then."""
+    is_duplicate = False
+    """Whether this repeated an earlier commit with its idempotency key, and so wrote nothing."""
+    _idempotency_key: IdempotencyKey | None = None
+    _original: StateResult | None = None
+    """The record of the idempotency key, if it had already committed before the first read."""
     _state = _OPEN
     _commit_attempted = False
     _expires_s: float | None = None
@@ -382,6 +388,7 @@ class BaseTransaction:
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
         self._check_usable()
+        self._check_unkeyed("remove_agent")
         self._buffer_system_change(agent_id, RemovalChange())
 
     def acknowledge(self, subscription: Subscriber, event: ReplayEvent | int) -> None:
@@ -399,6 +406,7 @@ class BaseTransaction:
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
         self._check_usable()
+        self._check_unkeyed("acknowledge")
         position = subscription._position_for(event)
         own = [change.position for _, other, change in self._acknowledged if other is subscription]
         if position is not None and position > max(own, default=-1):
@@ -438,11 +446,16 @@ class BaseTransaction:
         self._commit_attempted = True
         if not self._is_in_doubt():
             self._check_usable()
+        if self._idempotency_key is not None:
+            return self._record_commit(await self._send_once(session, self._idempotency_key))
+        return self._record_commit(await self._send(session))
+
+    async def _send(self, session: Session) -> state.CommitResponse:
         pending = self._pending
         if pending is None:
             pending = self._pending = PendingCommit(session, self._fields())
         try:
-            response = await pending.send()
+            return await pending.send()
         except errors.TransactionError as error:
             if isinstance(error, errors.OutcomeUnknownError):
                 error.transaction = self
@@ -453,7 +466,55 @@ class BaseTransaction:
                 self._pending = None
             self._check_cursors(error)
             raise
-        return self._record_commit(response)
+
+    async def _send_once(self, session: Session, key: IdempotencyKey) -> state.CommitResponse:
+        """Commit, or return the response of the transaction that has used the key."""
+        rejection = None
+        if self._original is None:
+            try:
+                response = await self._send(session)
+            except errors.TransactionError as error:
+                if isinstance(error, errors.OutcomeUnknownError | errors.TransactionAbortedError):
+                    raise
+                # Any rejection may hide a duplicate, such as a lease that the original released.
+                rejection = error
+            else:
+                del response.versions[-1]  # That of the key's record.
+                return response
+        try:
+            return await self._find_original(session, key, rejection)
+        except errors.TransactionError:
+            self._end(_ABORTED)
+            raise
+        except errors.StatehouseError as error:
+            self._state = _OPEN  # This transaction has not committed, so it may be sent again.
+            message = f"this call wrote nothing, and the idempotency key was not checked: {error}"
+            raise errors.TransactionAbortedError(message, error) from None
+
+    async def _find_original(
+        self, session: Session, key: IdempotencyKey, rejection: errors.TransactionError | None
+    ) -> state.CommitResponse:
+        record = self._original or await key.read(session)
+        # If the original committed after our first read, it may have read something else. The
+        # conflict makes the caller start again, and then it reads what the original read.
+        if rejection is not None and (not record.exists or self._read_at is not None):
+            raise rejection
+        if not key.matches(record, self._operations):
+            raise key.used_error(record, "with different writes")
+        response = await key.original_response(session, record, self._operations)
+        self.is_duplicate = True
+        return response
+
+    async def _choose_snapshot(self, session: Session, key: IdempotencyKey) -> None:
+        """Make a repeat read what the original read, so that it computes the same writes."""
+        record = await key.read(session)
+        if self._read_at is None:
+            self._original = record if record.exists else None
+            self._read_at = record.commit_ts - 1 if record.exists else record.served_at
+
+    def _check_unkeyed(self, method: str) -> None:
+        if self._idempotency_key is not None:
+            raise errors.InvalidRequestError(f"{method}() cannot be combined with idempotency_key")
 
     def _record_commit(self, response: state.CommitResponse) -> int:
         if self._results is not None:
@@ -564,7 +625,8 @@ class BaseTransaction:
         self._acknowledged += ((len(self._operations) - 1, subscription, change),)
 
     def _check_operation_limit(self) -> None:
-        if len(self._operations) >= limits.TRANSACTION_OPERATIONS_MAX:
+        reserved = self._idempotency_key is not None
+        if len(self._operations) + reserved >= limits.TRANSACTION_OPERATIONS_MAX:
             raise _too_many("operations", limits.TRANSACTION_OPERATIONS_MAX)
 
     def _add_conditions(
@@ -587,9 +649,11 @@ class BaseTransaction:
         self._preconditions.append(precondition)
 
     def _fields(self) -> list[bytes]:
-        """Encode the commit request, except for its idempotency key."""
+        """Encode the commit request, except for its op id."""
         txn_id = commits.TXN_ID + self.txn_id.encode()
         fields = [*self._operations, *self._preconditions, txn_id, *self._ranges]
+        if self._idempotency_key is not None:
+            fields += self._idempotency_key.fields(self._operations)
         if self._read:
             fields.append(
                 commits.earliest_read(min(read.served_at for read in self._read.values()))
@@ -632,7 +696,7 @@ class BaseTransaction:
 
     def _end(self, state: str) -> None:
         self._state = state
-        # This also releases its idempotency key.
+        # This also releases its op id.
         self._pending = None
 
     # -- Reads ------------------------------------------------------------------------------------
@@ -646,6 +710,8 @@ class BaseTransaction:
             return self._own_write(address, key)
         if address in self._read:
             return self._read[address]
+        if self._idempotency_key is not None and self._read_at is None:
+            await self._choose_snapshot(session, self._idempotency_key)
         read = partial(reads.get_by_address, session, address, key, verified=self._verified)
         result = await read(self._read_at)
         if self._read_at is None:
@@ -815,6 +881,8 @@ class BaseTransaction:
         return own
 
     async def _read_at_snapshot(self, session: Session, read: ReadCall, request: Any) -> list[Any]:
+        if self._idempotency_key is not None and self._read_at is None:
+            await self._choose_snapshot(session, self._idempotency_key)
         if self._read_at is not None:
             request.at.commit_ts = self._read_at
         results, served_at = await read(session, request)

@@ -80,6 +80,7 @@ from statehouse.models.events import (
     ReplayEvent,
     RuleChange,
     TransactionFields,
+    WriteFields,
     format_event_pretty,
     format_event_verbose,
 )
@@ -710,7 +711,7 @@ class Statehouse:
         *,
         namespace: str | None = None,
         ttl: float | timedelta | None = None,
-        **metadata: Unpack[MetadataFields],
+        **metadata: Unpack[WriteFields],
     ) -> int:
         """Write one key and commit.
 
@@ -721,7 +722,7 @@ class Statehouse:
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
                 `Statehouse.begin_transaction`.
 
         Returns:
@@ -748,7 +749,7 @@ class Statehouse:
         key: str,
         *,
         namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
+        **metadata: Unpack[WriteFields],
     ) -> int:
         """Delete one key and commit. Its earlier versions stay in history; see `erase`.
 
@@ -756,7 +757,7 @@ class Statehouse:
             agent_id: The agent.
             key: The key.
             namespace: Overrides the client's namespace.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
                 `Statehouse.begin_transaction`.
 
         Returns:
@@ -778,7 +779,7 @@ class Statehouse:
         *,
         namespace: str | None = None,
         ttl: float | timedelta | None = None,
-        **metadata: Unpack[MetadataFields],
+        **metadata: Unpack[WriteFields],
     ) -> str:
         """Write a value to a new key that sorts after all earlier appends to the prefix.
 
@@ -789,7 +790,7 @@ class Statehouse:
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
                 `Statehouse.begin_transaction`.
 
         Returns:
@@ -819,7 +820,7 @@ class Statehouse:
         *,
         namespace: str | None = None,
         ttl: float | timedelta | None = None,
-        **metadata: Unpack[MetadataFields],
+        **metadata: Unpack[WriteFields],
     ) -> int:
         """Atomically add to a 64-bit counter. A missing key starts at 0.
 
@@ -830,7 +831,7 @@ class Statehouse:
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
                 `Statehouse.begin_transaction`.
 
         Returns:
@@ -866,7 +867,7 @@ class Statehouse:
         *,
         namespace: str | None = None,
         ttl: float | timedelta | None = None,
-        **metadata: Unpack[MetadataFields],
+        **metadata: Unpack[WriteFields],
     ) -> bool:
         """Write a key only if it has no value.
 
@@ -877,7 +878,7 @@ class Statehouse:
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
                 `Statehouse.begin_transaction`.
 
         Returns:
@@ -911,6 +912,7 @@ class Statehouse:
         caused_by: int | Sequence[int] = (),
         extra: Mapping[str, str] | None = None,
         verified: bool = False,
+        idempotency_key: str | None = None,
     ) -> Transaction:
         """Start a transaction. Nothing is sent until it reads or commits.
 
@@ -929,6 +931,9 @@ class Statehouse:
             caused_by: The commit_ts of one, or up to 64, earlier commits that led to this one.
             extra: Arbitrary string pairs. All metadata together is limited to 16 KiB.
             verified: Check everything that the transaction reads against the hash chain.
+            idempotency_key: Commit at most once with this key in the namespace, from any process.
+                A repeat reads what the original read, writes nothing, and gets its commit_ts and
+                results. With different writes, `commit` raises an IdempotencyKeyError.
 
         Returns:
             The open transaction.
@@ -950,7 +955,12 @@ class Statehouse:
             timeout_ms = math.ceil(1000 * checked_wait_s(timeout))
         metadata = requests.metadata(actor, reason, run_id, tool_call_id, caused_by, extra)
         return Transaction(
-            self._session, self._namespace(namespace), timeout_ms, metadata, verified
+            self._session,
+            self._namespace(namespace),
+            timeout_ms,
+            metadata,
+            verified,
+            idempotency_key,
         )
 
     def transact(
@@ -2199,7 +2209,8 @@ class Statehouse:
             ```
         """
         store = self._effects(agent_id, namespace)
-        return store.run(Effect(run_id, name, key, arguments), action, on_unknown, failures, ttl)
+        effect = Effect(run_id, name, key, arguments)
+        return store.run(effect, action, on_unknown, failures, ttl, type)
 
     def unknown_effects(
         self, agent_id: str, run_id: str | None = None, *, namespace: str | None = None
@@ -2773,7 +2784,7 @@ class Claim(Lease):
         value: Any,
         *,
         ttl: float | timedelta | None = None,
-        **metadata: Unpack[MetadataFields],
+        **metadata: Unpack[WriteFields],
     ) -> int:
         """Write one key of the claimed agent and commit.
 
@@ -2782,7 +2793,7 @@ class Claim(Lease):
             value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
                 `Statehouse.begin_transaction`.
 
         Returns:
@@ -2798,12 +2809,12 @@ class Claim(Lease):
             tx.put(self.agent_id, key, value, ttl=ttl)
         return tx.commit_ts
 
-    def delete(self, key: str, **metadata: Unpack[MetadataFields]) -> int:
+    def delete(self, key: str, **metadata: Unpack[WriteFields]) -> int:
         """Delete one key of the claimed agent and commit.
 
         Args:
             key: The key.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
                 `Statehouse.begin_transaction`.
 
         Returns:

@@ -123,7 +123,7 @@ class EffectStore:
         if record.exists and (recorded := Effect.of(record)).state == DONE:
             # Any other outcome may be a fork's, which a merge wrote over this agent's own.
             own = effect.in_agent(self._namespace, self._agent_id)
-            if recorded.idempotency_key == own.idempotency_key:
+            if recorded.idempotency_key == own.idempotency_key and not recorded.error:
                 return recorded
         found, end_ts = None, record.served_at
         while end_ts:

@@ -1,28 +1,56 @@
 # Generated from _async/queue.py by scripts/tools/generate_sync.py; do not edit.
-"""A task queue, built only on the public API: appends, leases and transactions."""
+"""A task queue, built only on the public API: appends, leases and transactions.
+
+A task keeps its key for life, and is stored in exactly one of three places:
+
+    tasks/<id>                     ready or leased, in FIFO order
+    delayed/<due time>/tasks/<id>  waiting, in order of due time, so `claim` never scans them
+    failed/tasks/<id>              a dead letter
+
+Clocks decide only when a delayed task becomes ready. Leases and transactions decide who owns it.
+"""
 
 from __future__ import annotations
 
+import logging
 import time
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, Final, Self
+from random import SystemRandom
+from traceback import format_exception_only
+from typing import Any, Final, Generic, Self, overload
 
 from statehouse._sync.client import Statehouse
 from statehouse._sync.leases import Lease
 from statehouse._sync.transaction import Transaction
 from statehouse._wire.requests import checked_wait_s
-from statehouse.errors import LeaseHeldError, StatehouseError
+from statehouse.converter import Value, from_json, validator_for
+from statehouse.errors import (
+    LeaseHeldError,
+    NotFoundError,
+    StatehouseError,
+    TypeMismatchError,
+)
+from statehouse.models.queue import DeadLetter
+
+_LOG: Final = logging.getLogger("statehouse")
+
+_READY: Final = "tasks/"
+_DELAYED: Final = "delayed/"
+_FAILED: Final = "failed/"
 
 _PAGE_SIZE: Final = 32
 _POLL_INTERVAL_S: Final = 0.25
+_ERROR_CHARACTERS_MAX: Final = 2000
+_DOUBLINGS_MAX: Final = 64
+"""Keeps the backoff of a task with thousands of attempts from overflowing a float."""
 
 
-class Queue:
+class Queue(Generic[Value]):
     """A FIFO queue, stored in one agent, that leases each task to one worker at a time.
 
-    If a worker dies, its task becomes available again when the lease expires. A task that has used
-    up its attempts is moved to the prefix `failed/`, the dead-letter queue.
+    A task that raises is retried with exponential backoff. If a worker dies, its task becomes
+    available again when the lease expires. A task that has used up its attempts is a dead letter.
 
     Example:
         ```python
@@ -35,44 +63,87 @@ class Queue:
         ```
     """
 
+    @overload
     def __init__(
         self,
         client: Statehouse,
         agent_id: str,
         *,
+        type: type[Value],
         ttl: float | timedelta = 10.0,
         attempts: int = 5,
+        backoff: float | timedelta = 5.0,
+        backoff_max: float | timedelta = 600.0,
+    ) -> None: ...
+    @overload
+    def __init__(
+        self: Queue[Any],
+        client: Statehouse,
+        agent_id: str,
+        *,
+        type: Any = None,
+        ttl: float | timedelta = 10.0,
+        attempts: int = 5,
+        backoff: float | timedelta = 5.0,
+        backoff_max: float | timedelta = 600.0,
+    ) -> None: ...
+    def __init__(
+        self,
+        client: Statehouse,
+        agent_id: str,
+        *,
+        type: Any = None,
+        ttl: float | timedelta = 10.0,
+        attempts: int = 5,
+        backoff: float | timedelta = 5.0,
+        backoff_max: float | timedelta = 600.0,
     ) -> None:
         """Open the queue, without contacting the cluster.
 
         Args:
             client: The client. The queue is in its default namespace.
             agent_id: The agent that stores the tasks.
+            type: Return tasks as this type. An attempt at one that does not match it fails.
             ttl: The TTL of a task's lease, in seconds or as a timedelta.
-            attempts: How many times a task is handed out before it is moved to `failed/`.
+            attempts: How many times a task is handed out before it becomes a dead letter.
+            backoff: The longest wait after a task's first error, in seconds or as a timedelta. It
+                doubles with each attempt. The actual wait is random, and at least half of it.
+            backoff_max: The limit of that doubling.
+
+        Raises:
+            InvalidRequestError: A duration is invalid, or the type is not supported.
         """
+        if type is not None:
+            validator_for(type)
         self.client = client
         self.agent_id = agent_id
+        self._type = type
         self._ttl = ttl
         self._attempts = attempts
+        self._backoff_s = checked_wait_s(backoff, "backoff")
+        self._backoff_max_s = checked_wait_s(backoff_max, "backoff_max")
 
-    def put(self, task: Any) -> str:
+    def put(self, task: Value, *, delay: float | timedelta = 0.0) -> str:
         """Add a task to the end of the queue.
 
         Args:
-            task: A JSON-compatible value.
+            task: A JSON value or a typed value.
+            delay: Do not hand it out for this long, in seconds or as a timedelta.
 
         Returns:
             The key of the task.
 
         Raises:
-            InvalidRequestError: The value is invalid or too large.
+            InvalidRequestError: The value or the delay is invalid, or the value is too large.
             OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
             TransactionError: The commit failed for another reason. Nothing was written.
         """
-        return self.client.append(self.agent_id, "tasks/", {"task": task, "attempts": 0})
+        prefix = _prefix_after(checked_wait_s(delay, "delay"))
+        record = {"task": task, "attempts": 0}
+        key = self.client.append(self.agent_id, prefix + _READY, record)
+        return key.removeprefix(prefix)
 
-    def claim(self, timeout: float | timedelta = 0.0) -> Task | None:
+    def claim(self, timeout: float | timedelta = 0.0) -> Task[Value] | None:
         """Lease the oldest available task.
 
         Args:
@@ -91,11 +162,93 @@ class Queue:
             time.sleep(min(_POLL_INTERVAL_S, wait_s))
         return task
 
-    def _next(self) -> Task | None:
+    def list_dead_letters(self, *, limit: int | None = None, after: str = "") -> list[DeadLetter]:
+        """List the tasks that have used up their attempts.
+
+        Args:
+            limit: Return at most this many.
+            after: Start after this key: the last one of the previous page.
+
+        Returns:
+            The dead letters, in the order in which the tasks were added.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        records = self.client.scan_prefix(
+            self.agent_id, _FAILED + _READY, limit=limit, after=after and _FAILED + after
+        )
+        return [
+            DeadLetter(
+                key=record.key.removeprefix(_FAILED),
+                value=record.value["task"],
+                attempts=record.value["attempts"],
+                error=record.value.get("error", ""),
+                failed_at=record.committed_at,
+            )
+            for record in records
+        ]
+
+    def requeue(self, key: str) -> None:
+        """Return a dead letter to its place in the queue, with a full set of attempts.
+
+        Args:
+            key: The task's key.
+
+        Raises:
+            NotFoundError: There is no such dead letter. It may have been requeued already.
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+            TransactionError: The commit failed for another reason. Nothing was written.
+        """
+        if not self._move(_FAILED + key, key, "requeue a dead letter", attempts=0):
+            raise NotFoundError(f"queue {self.agent_id!r} has no dead letter {key!r}")
+
+    def _move(self, source: str, target: str, reason: str, *leases: Lease, **changes: Any) -> bool:
+        """Move and update a task's record, and return whether there was one."""
+
+        def move(tx: Transaction) -> bool:
+            record = tx.get(self.agent_id, source)
+            if record is None:
+                tx.abort()
+                return False
+            for lease in leases:
+                tx.require(lease)
+            if source != target:
+                tx.delete(self.agent_id, source)
+            tx.put(self.agent_id, target, record | changes)
+            return True
+
+        return self.client.transact(move, reason=reason)
+
+    def _promote_due_tasks(self) -> None:
+        now = _prefix_at(time.time_ns() // 1000)
+        for key in self.client.list_keys(self.agent_id, prefix=_DELAYED, limit=_PAGE_SIZE):
+            if key > now:
+                break
+            self._move(key, key[len(now) :], "a delayed task is due")
+
+    def _record_failure(self, key: str, attempt: int, lease: Lease, error: Exception) -> None:
+        """Store the error, and delay the task or make it a dead letter, unless it is done."""
+        # "Equal jitter", from Marc Brooker's "Exponential Backoff and Jitter" (AWS, 2015).
+        ceiling_s = min(
+            self._backoff_s * 2 ** min(attempt - 1, _DOUBLINGS_MAX), self._backoff_max_s
+        )
+        wait_s = SystemRandom().uniform(ceiling_s / 2, ceiling_s)
+        prefix = _FAILED if attempt >= self._attempts else _prefix_after(wait_s)
+        text = "".join(format_exception_only(error)).strip()[:_ERROR_CHARACTERS_MAX]
+        text = text.encode(errors="backslashreplace").decode()
+        try:
+            self._move(key, prefix + key, f"attempt {attempt} failed", lease, error=text)
+        except StatehouseError as failure:
+            # Raising would replace the task's own exception. The task is retried without a wait.
+            _LOG.warning("could not record the error of task %r: %s", key, failure)
+
+    def _next(self) -> Task[Value] | None:
+        self._promote_due_tasks()
         held = {lease.name for lease in self.client.list_leases(self.agent_id)}
         after = ""
         while page := self.client.list_keys(
-            self.agent_id, prefix="tasks/", limit=_PAGE_SIZE, after=after
+            self.agent_id, prefix=_READY, limit=_PAGE_SIZE, after=after
         ):
             for key in page:
                 if key not in held and (task := self._try_claim(key)) is not None:
@@ -103,7 +256,7 @@ class Queue:
             after = page[-1]
         return None
 
-    def _try_claim(self, key: str) -> Task | None:
+    def _try_claim(self, key: str) -> Task[Value] | None:
         lease = self.client.lease(self.agent_id, key, ttl=self._ttl, timeout=0)
         try:
             lease.acquire()
@@ -119,8 +272,8 @@ class Queue:
                     lease.release()
         return task
 
-    def _start_attempt(self, key: str, lease: Lease) -> Task | None:
-        """Count the attempt. Return None if the task is already done or has no attempts left."""
+    def _start_attempt(self, key: str, lease: Lease) -> Task[Value] | None:
+        """Count the attempt. Return None if the task is done, out of attempts or invalid."""
         record = self.client.get(self.agent_id, key)
         if record is None:
             return None
@@ -129,27 +282,45 @@ class Queue:
             tx.require(lease)
             if attempts > self._attempts:
                 tx.delete(self.agent_id, key)
-                tx.put(self.agent_id, f"failed/{key}", record)
+                tx.put(self.agent_id, _FAILED + key, record)
             else:
                 tx.put(self.agent_id, key, record | {"attempts": attempts})
         if attempts > self._attempts:
             return None
-        return Task(self, key, record["task"], attempts, lease)
+        try:
+            value = from_json(record["task"], self._type, "the task")
+        except TypeMismatchError as error:
+            self._record_failure(key, attempts, lease, error)
+            return None
+        return Task(self, key, value, attempts, lease, tx.versions[0], record.get("error", ""))
 
 
-class Task:
+class Task(Generic[Value]):
     """A task that is leased to this worker, returned by `Queue.claim`.
 
     As a context manager it releases the lease, so that a task that is not done can be retried.
+    If the block raises an exception, it also stores the error and delays the next attempt.
     """
 
-    def __init__(self, queue: Queue, key: str, value: Any, attempt: int, lease: Lease) -> None:
+    def __init__(
+        self,
+        queue: Queue[Value],
+        key: str,
+        value: Value,
+        attempt: int,
+        lease: Lease,
+        version: int,
+        last_error: str,
+    ) -> None:
         self.key = key
-        """The key under which the task is stored."""
+        """Identifies the task in its queue. It is the same at every attempt."""
         self.value = value
-        """What was passed to `Queue.put`."""
+        """What was passed to `Queue.put`: as the queue's type, or else as plain JSON."""
         self.attempt = attempt
         """The number of this attempt, starting at 1."""
+        self.last_error = last_error
+        """The last exception that an earlier attempt raised, or empty."""
+        self._version = version
         self._queue = queue
         self.lease = lease
         """Require this lease in any transaction that writes before the task is done."""
@@ -164,12 +335,26 @@ class Task:
             LeaseLostError: The lease is known to be lost.
         """
         tx.require(self.lease)
-        tx.delete(self._queue.agent_id, self.key)
+        # A commit that timed out must not succeed after the task was moved for a retry.
+        tx.delete(self._queue.agent_id, self.key, if_version=self._version)
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        # Even if the lease was lost, the task is now either done or available again.
-        with suppress(StatehouseError):
-            self.lease.release()
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        try:
+            if isinstance(error, Exception):
+                self._queue._record_failure(self.key, self.attempt, self.lease, error)
+        finally:
+            # Even if the lease was lost, the task is now either done or available again.
+            with suppress(StatehouseError):
+                self.lease.release()
+
+
+def _prefix_after(delay_s: float) -> str:
+    """Return what precedes the key of a task that is due after this long."""
+    return _prefix_at(time.time_ns() // 1000 + round(delay_s * 1e6)) if delay_s else ""
+
+
+def _prefix_at(due_us: int) -> str:
+    return f"{_DELAYED}{due_us:016}/"

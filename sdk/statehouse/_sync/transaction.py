@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Self, overload
 
+from statehouse._calls.idempotency import IdempotencyKey
 from statehouse._calls.transaction import BaseTransaction
 from statehouse._session.drivers import BlockingSession
 from statehouse.converter import Default, Value, from_json
@@ -41,8 +42,11 @@ class Transaction(BaseTransaction):
         timeout_ms: int | None,
         metadata: bytes | None,
         verified: bool = False,
+        idempotency_key: str | None = None,
     ) -> None:
         super().__init__(namespace, timeout_ms, metadata)
+        if idempotency_key is not None:
+            self._idempotency_key = IdempotencyKey(namespace, idempotency_key)
         self._verified = verified
         self._session = session
 
@@ -226,6 +230,7 @@ class Transaction(BaseTransaction):
         Raises:
             ConflictError: A precondition failed, or something that was read has changed. Nothing
                 was written; begin a new transaction.
+            IdempotencyKeyError: Its key has committed with other writes. Nothing was written.
             TransactionAbortedError: Nothing was written; `cause` is the reason. If that is an
                 UnavailableError, you can call `commit` again.
             OutcomeUnknownError: It may have committed. Call `commit` again to find out; that never

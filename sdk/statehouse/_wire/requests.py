@@ -14,6 +14,7 @@ from statehouse._merge.ancestry import MERGED, MERGED_KEYS
 from statehouse._wire.decode import WIRE_NAMES
 from statehouse.config import WAIT_S_MAX
 from statehouse.errors import InvalidRequestError, TooLargeError
+from statehouse.formatting import AGE
 from statehouse.limits import GET_MANY_KEYS_MAX, NAME_BYTES_MAX
 from statehouse.models.events import CursorChange, SystemChange
 from statehouse.models.history import Head
@@ -116,6 +117,8 @@ def checked_label(name: Any) -> str:
 def checked_own_label(name: Any) -> str:
     """Like `checked_label`, but also reject the names that merge() reserves."""
     label = checked_label(name)
+    if AGE.fullmatch(label):
+        raise InvalidRequestError(f"label {label!r} looks like a time; choose another name")
     if label.startswith((MERGED, MERGED_KEYS)):
         raise InvalidRequestError(
             f"label {label!r}: names that start with {MERGED} or {MERGED_KEYS} are reserved for"

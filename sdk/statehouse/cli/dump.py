@@ -26,6 +26,7 @@ from statehouse.cli.settings import (
     Settings,
     at_option,
     command,
+    connection_options,
     namespace_option,
     reason_option,
 )
@@ -56,6 +57,7 @@ BATCH_BYTES_MAX = 1024 * 1024
 )
 @at_option("Export at this point")
 @click.option("--history", is_flag=True, help="Export all events with proofs, for `verify --file`.")
+@connection_options
 @click.pass_obj
 def dump(
     settings: Settings,

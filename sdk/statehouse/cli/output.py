@@ -18,22 +18,10 @@ from typing import Any, NoReturn
 import click
 from statehouse_platform.files import sync
 
+from statehouse.formatting import JSON_ESCAPES
+from statehouse.formatting import escape as escape
+
 EXIT_FAILED = 1
-
-_C0 = [code for code in range(32) if code != 9]  # tabs are allowed
-_UNSAFE = [
-    *range(0x7F, 0xA0),  # DEL and the C1 controls: some terminals treat U+009B as "ESC ["
-    *(0x061C, 0x200E, 0x200F, *range(0x202A, 0x202F), *range(0x2066, 0x206A)),  # text direction
-    *(0x2028, 0x2029),  # line and paragraph separators
-    *range(0xD800, 0xE000),  # lone surrogates, which UTF-8 cannot encode
-]
-_JSON_ESCAPES = {code: f"\\u{code:04x}" for code in _UNSAFE}
-_TEXT_ESCAPES = _JSON_ESCAPES | {code: f"\\x{code:02x}" for code in (*_C0, *range(0x7F, 0xA0))}
-
-
-def escape(text: str) -> str:
-    """Escape control characters, including newlines."""
-    return text.translate(_TEXT_ESCAPES)
 
 
 def line(text: str = "") -> None:
@@ -100,7 +88,7 @@ def json_text(value: Any, *, indent: int | None = None) -> str:
     is_ascii = codecs.lookup(sys.stdout.encoding or "utf-8").name != "utf-8"
     text = json.dumps(value, ensure_ascii=is_ascii, default=methodcaller("to_dict"), **layout)
     # These characters occur only inside JSON strings, where escaping them preserves the value.
-    return text.translate(_JSON_ESCAPES)
+    return text.translate(JSON_ESCAPES)
 
 
 def json_document(value: Any) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from statehouse.cli import output
-from statehouse.cli.settings import Settings
+from statehouse.cli.settings import Settings, connection_options
 
 
 @click.command()
@@ -18,6 +18,7 @@ from statehouse.cli.settings import Settings
     required=True,
     help="Unix socket to listen on. Only your user can connect to it.",
 )
+@connection_options
 @click.pass_obj
 def proxy(settings: Settings, path: Path) -> None:
     """Proxy a local socket to the cluster, with your credentials.

@@ -78,7 +78,7 @@ def replay(
 ) -> None:
     """Show the events of AGENT in commit order.
 
-    A POINT is a commit_ts, an ISO 8601 timestamp or a label.
+    A POINT is a commit_ts, an ISO 8601 date or time, an age such as "1h ago", or a label.
     """
     if step and verify:
         raise click.UsageError("--step and --verify are mutually exclusive")

@@ -1,14 +1,15 @@
 """Options, the client and output helpers shared by all commands.
 
-The root command creates the settings. `--namespace` and `-o` may also follow a subcommand.
+The root command creates the settings. Its options may also follow a subcommand.
 """
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from itertools import chain
 from pathlib import Path
@@ -20,6 +21,7 @@ from statehouse import config
 from statehouse.cli import output
 from statehouse.config import DEFAULT_NAMESPACE, DEFAULT_TIMEOUT_S
 from statehouse.errors import InvalidRequestError, NotFoundError
+from statehouse.formatting import AGE
 
 if TYPE_CHECKING:
     from statehouse._sync.client import Statehouse
@@ -139,11 +141,11 @@ def command(
 ) -> Callable[[Callable[..., None]], click.Command]:
     """Define a command that receives the settings and the named positional arguments.
 
-    The command accepts `-o`, and also `--namespace` if `namespaced` is true.
+    It accepts `-o` and the connection options, and also `--namespace` if `namespaced` is true.
     """
 
     def decorate(function: Callable[..., None]) -> click.Command:
-        function = output_option(click.pass_obj(function))
+        function = connection_options(output_option(click.pass_obj(function)))
         if namespaced:
             function = namespace_option(function)
         for argument in reversed(arguments):
@@ -173,27 +175,67 @@ output_option = _setting(
 reason_option = _setting("--reason", help="Reason to record with the commit.")
 
 
+def connection_options(function: Function) -> Function:
+    """Accept the root command's connection options. Only the root command's help lists them."""
+    for option in (
+        _setting("--address", "--url", "url", hidden=True),
+        _setting("--credentials", type=click.Path(dir_okay=False), hidden=True),
+        _setting("--timeout", "timeout_s", type=click.FloatRange(0, min_open=True), hidden=True),
+    ):
+        function = option(function)
+    return function
+
+
 def point(text: str) -> Point:
-    """Parse a commit_ts, an ISO 8601 timestamp with a time zone, or a label (a click type)."""
+    """Parse a commit_ts, an ISO 8601 date or time, an age such as "1h ago", or a label.
+
+    It is a click type. As in journalctl, the default time zone is the local one, and a date means
+    its first instant.
+    """
+    if not text:
+        raise click.BadParameter("expected a commit_ts, a timestamp or a label")
     if text.isascii() and text.isdigit():
         return int(text)
     try:
-        timestamp = datetime.fromisoformat(text)
-    except ValueError:
-        if not text:
-            raise click.BadParameter("expected a commit_ts, a timestamp or a label") from None
-        return text
-    if timestamp.tzinfo is None:
-        raise click.BadParameter(f"{text!r} has no time zone; for UTC use {timestamp.isoformat()}Z")
-    return timestamp
+        if age := AGE.fullmatch(text):
+            return datetime.now(UTC) - timedelta(seconds=_seconds(age[1]))
+        try:
+            timestamp = datetime.fromisoformat(text)
+        except ValueError:
+            return text
+        return timestamp if timestamp.tzinfo else timestamp.astimezone()
+    except (OverflowError, OSError, ValueError):
+        raise click.BadParameter(f"{text!r} is out of range") from None
 
 
-_UNITS_S = {"h": 3600, "d": 24 * 3600, "w": 7 * 24 * 3600}
+_UNITS_S = {
+    name: seconds
+    for names, seconds in {
+        "s sec secs second seconds": 1,
+        "m min mins minute minutes": 60,
+        "h hr hrs hour hours": 3600,
+        "d day days": 24 * 3600,
+        "w week weeks": 7 * 24 * 3600,
+    }.items()
+    for name in names.split()
+}
+_DURATION_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?) *([a-z]+) *")
+
+
+def _seconds(text: str) -> float:
+    """Parse a duration such as "90s", "1h30m" or "2 days"."""
+    parts = _DURATION_PART.findall(text.lower())
+    if _DURATION_PART.sub("", text.lower()) or not all(unit in _UNITS_S for _, unit in parts):
+        raise click.BadParameter(f"{text!r} is not a valid duration; examples: 90s, 1h30m, 2 days")
+    return sum(float(number) * _UNITS_S[unit] for number, unit in parts)
 
 
 def duration(text: str) -> int:
-    """Parse a duration such as 12h, 30d or 8w into seconds (a click type)."""
-    if text[:-1].isdigit() and text[-1:] in _UNITS_S:
+    """Parse a duration such as 12h, 30d or 8w into seconds (a click type).
+
+    It rejects shorter units: in a retention rule, "6m" could be meant as months.
+    """
+    if text[:-1].isdigit() and text[-1:] in ("h", "d", "w"):
         return int(text[:-1]) * _UNITS_S[text[-1]]
     raise click.BadParameter(f"{text!r} is not a valid duration; examples: 12h, 30d, 8w")
 
@@ -201,7 +243,7 @@ def duration(text: str) -> int:
 def at_option(description: str) -> Callable[[Function], Function]:
     """Define the `--at` option, whose help text starts with `description`."""
     return click.option(
-        "--at", type=point, help=f"{description}: a commit_ts, an ISO 8601 timestamp or a label."
+        "--at", type=point, help=f'{description}: a commit_ts, a date, a time, "1h ago" or a label.'
     )
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, Literal
 
-from statehouse.formatting import format_value_summary, one_line
+from statehouse.formatting import Printable, format_value_summary, one_line
 from statehouse.models.state import Model, StateResult, value_to_dict
 from statehouse.values import step_text
 
@@ -170,7 +170,7 @@ class KeyChange(Model):
 
 
 @dataclass(frozen=True, slots=True)
-class Diff(Model):
+class Diff(Model, Printable):
     """The differences between two states. It is truthy if there are any.
 
     Attributes:
@@ -210,6 +210,10 @@ class Diff(Model):
     def lines(self) -> list[str]:
         """Return readable lines: `+ key`, `- key`, or `~ key` followed by its changed fields."""
         return [line for change in self.keys for line in _key_lines(change)]
+
+    def _display_lines(self) -> list[str]:
+        heading = f"{self.agent_id} at {self.a} -> {self.other or self.agent_id} at {self.b}"
+        return [heading, *(self.lines() or ["no differences"])]
 
     def to_json(self) -> str:
         """Return `to_dict()` as JSON text."""

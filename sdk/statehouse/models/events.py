@@ -63,8 +63,14 @@ class MetadataFields(TypedDict, total=False):
     extra: Mapping[str, str] | None
 
 
-class TransactionFields(MetadataFields, total=False):
-    """`MetadataFields` and the other options of `begin_transaction`."""
+class WriteFields(MetadataFields, total=False):
+    """The keyword arguments of the methods that write one key."""
+
+    idempotency_key: str | None
+
+
+class TransactionFields(WriteFields, total=False):
+    """`WriteFields` and the other options of `begin_transaction`."""
 
     timeout_ms: int | None
     verified: bool

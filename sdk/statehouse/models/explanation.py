@@ -5,7 +5,13 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
-from statehouse.formatting import VALUE_WIDTH_MAX, format_ts, format_value_summary, one_line
+from statehouse.formatting import (
+    VALUE_WIDTH_MAX,
+    Printable,
+    format_ts,
+    format_value_summary,
+    one_line,
+)
 from statehouse.models.events import Metadata, Operation, Read, ReadRange, format_metadata
 from statehouse.models.state import Model
 
@@ -44,8 +50,8 @@ class ExplainedCommit(Model):
 
 
 @dataclass(frozen=True, slots=True)
-class Explanation:
-    """The commits that directly or indirectly led to a key's value.
+class Explanation(Printable):
+    """The commits that directly or indirectly led to a key's value. It prints as a tree.
 
     Attributes:
         namespace: The agent's namespace.
@@ -99,6 +105,9 @@ class Explanation:
             "truncated": self.truncated,
             "commits": [commit.to_dict() for commit in self.commits.values()],
         }
+
+    def _display_lines(self) -> list[str]:
+        return self.tree()
 
     def _commit(self, commit: ExplainedCommit | int) -> ExplainedCommit:
         return self.commits[commit] if isinstance(commit, int) else commit

@@ -2,6 +2,7 @@
 
 import dataclasses
 import inspect
+import json
 import logging
 import sys
 from collections.abc import Callable, Collection, Coroutine
@@ -13,7 +14,7 @@ from secrets import randbits
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar, get_type_hints, overload
 
-from statehouse import InvalidRequestError, StatehouseError, converter, values
+from statehouse import InvalidRequestError, StatehouseError, converter
 from statehouse.recorder import format1
 from statehouse.recorder.calls import (
     CLOCK,
@@ -245,11 +246,13 @@ class _Tool:
     def typed(self, result: Any) -> dict[str, Any] | None:
         """Return a typed response, if the return annotation rebuilds an equal result from it."""
         try:
-            stored: Any = values.as_stored({"result": result, "typed": True})
-            rebuilt = converter.convert(stored["result"], self.result_type)
-        except Exception:  # No usable annotation, or a result that does not match it.
+            if self.result_type is Any:
+                return None
+            stored = json.loads(json.dumps(converter.to_json(result), allow_nan=False))
+            rebuilt = converter.convert(stored, self.result_type)
+        except Exception:  # An unusable annotation, or a result that does not match it.
             return None
-        return stored if _is_equal(rebuilt, result) else None
+        return {"result": stored, "typed": True} if _is_equal(rebuilt, result) else None
 
     @property
     def result_type(self) -> Any:

@@ -11,6 +11,7 @@ from typing import Any, Final, Self
 from urllib.parse import quote
 
 from statehouse import Get, InvalidRequestError, NotFoundError, Scan, Statehouse
+from statehouse.formatting import Printable
 from statehouse.recorder.calls import FORMAT, Call
 from statehouse.recorder.connection import connect
 from statehouse.recorder.prices import Prices, check, cost_of, totals_with
@@ -52,7 +53,7 @@ def rows_of(call: Call) -> Rows:
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class Run(Printable):
     """A recorded run. Printing it lists its calls.
 
     Attributes:
@@ -221,12 +222,12 @@ class Run:
             writer.commit(rows | {"": info}, "prices corrected")
         return self.load(self.agent_id, self.run_id, client)
 
-    def __str__(self) -> str:
+    def _display_lines(self) -> list[str]:
         info = self.info
         summary = [f"run {self.run_id} of agent {self.agent_id}: {info['state']}"]
         if "error" in info:
             summary.append(info["error"])
-        return "\n".join([", ".join(summary), *map(str, self.calls)])
+        return [", ".join(summary), *map(str, self.calls)]
 
 
 def _check_format(info: dict[str, Any], source: str) -> None:

@@ -77,7 +77,7 @@ def test_suggestion_for_a_naive_timestamp_is_valid(ctl):
         ("get", "a", "k", "--nonsense"),
         ("-o", "xml", "health"),
         ("get", "a", "k", "--at", ""),
-        ("get", "a", "k", "--at", "2031-05-01T12:00:00"),
+        ("get", "a", "k", "--at", "1 fortnight ago"),
         ("get", "a", "k", "--at", "1", "--version", "1"),
         ("--timeout", "0", "health"),
         ("put", "a", "k"),

@@ -684,3 +684,21 @@ def test_erasure_of_a_run_names_or_reaches_its_forks(client, agent_id, travel_ag
         assert "Rome" not in history
         assert "Paris" not in history
         assert Run.find(agent, "trip", client) is None
+
+
+def test_return_annotation_rebuilds_the_result(client, agent_id, caplog):
+    @tool
+    def find(name: NotImported) -> list[Place]:  # noqa: F821
+        return [Place(name)]
+
+    @tool
+    def misannotated() -> int:
+        return Place("Oslo")
+
+    with record(agent_id, "trip", client=client):
+        find("Rome")
+        assert not caplog.text
+        misannotated()
+    with replay(Run.load(agent_id, "trip", client)):
+        assert find("Rome") == [Place("Rome")]
+        assert misannotated() == {"name": "Oslo"}

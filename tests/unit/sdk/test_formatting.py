@@ -5,8 +5,9 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
+from statehouse.recorder import Run
 
-from statehouse import formatting
+from statehouse import Diff, Explanation, KeyChange, StateResult, formatting
 
 TIMESTAMP = datetime(2026, 3, 4, 5, 6, 7, 890, tzinfo=UTC)
 
@@ -42,3 +43,25 @@ def test_timestamps_are_formatted_in_utc():
 def test_a_summary_is_one_short_line(value, expected):
     assert formatting.format_value_summary(value) == expected
     assert "\n" not in expected
+
+
+HOSTILE = "<script>\x1b[2J\u202e"
+
+
+@pytest.mark.parametrize(
+    "result",
+    [
+        Diff("n", "a", "a", 1, 2, (KeyChange("k", None, StateResult(HOSTILE, 1, 2, True)),)),
+        Explanation("n", "a", HOSTILE, None, {}, False, 1),
+        Run("a", "r", {"state": "failed", "error": HOSTILE}, ()),
+    ],
+    ids=["diff", "explanation", "run"],
+)
+def test_results_display_stored_data_escaped(result):
+    assert "<script>\\x1b[2J\\u202e" in str(result)
+    assert "&lt;script&gt;\\x1b[2J\\u202e" in result._repr_html_()
+    assert "<script" not in result._repr_html_()
+
+
+def test_empty_diff_says_so():
+    assert str(Diff("n", "a", "b", 1, 2, ())) == "a at 1 -> b at 2\nno differences"

@@ -1,0 +1,161 @@
+"""A transaction commits at most once per idempotency key, whichever client repeats it."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from uuid import uuid4
+
+import pytest
+from statehouse._calls.idempotency import IdempotencyKey
+
+from statehouse import (
+    AsyncStatehouse,
+    ConflictError,
+    IdempotencyKeyError,
+    InvalidRequestError,
+    NoLeaderError,
+    Statehouse,
+    TransactionAbortedError,
+)
+
+
+@pytest.fixture
+def client(cluster):
+    with Statehouse(cluster.endpoints, uuid4().hex) as client:
+        yield client
+
+
+@pytest.fixture
+def other(cluster, client):
+    with Statehouse(cluster.endpoints, client.namespace) as other:
+        yield other
+
+
+def withdraw(tx):
+    balance = tx.get("bank", "balance")
+    assert balance >= 60
+    tx.put("bank", "balance", balance - 60)
+    return balance - 60
+
+
+def test_repeat_gets_the_original_results_and_writes_nothing(client, other):
+    def commit(connection):
+        with connection.begin_transaction(idempotency_key="k") as tx:
+            tx.create("a", "taken", 2)
+            tx.append("b", "log/", "x")
+            tx.increment("a", "count", 2**62, ttl=600)
+            tx.delete("a", "taken")
+            tx.create("a", "taken", 3)
+            tx.label("a", "paid")
+            tx.create("c", "taken", 2)
+        return tx
+
+    client.put("a", "taken", 1)
+    client.put("c", "taken", 1)
+    first = commit(client)
+    last_ts = client.put("a", "count", 0)
+    second = commit(other)
+    assert (first.is_duplicate, second.is_duplicate) == (False, True)
+    for name in ("commit_ts", "committed_at_us", "results"):
+        assert getattr(second, name) == getattr(first, name)
+    assert second.versions == [0, *first.versions[1:-1], 0]
+    assert [event.commit_ts for event in client.replay("a")][-1] == last_ts
+
+
+def test_different_writes_are_rejected_and_namespaces_are_separate(client):
+    commit_ts = client.put("a", "k", 1, idempotency_key="k")
+    assert client.put("a", "k", 1, idempotency_key="k", reason="metadata may differ") == commit_ts
+    for agent_id, value in (("a", 2), ("b", 1)):
+        with pytest.raises(IdempotencyKeyError, match="different writes") as caught:
+            client.put(agent_id, "k", value, idempotency_key="k")
+        assert caught.value.commit_ts == commit_ts
+    assert (client.get("a", "k"), client.get("b", "k")) == (1, None)
+    assert client.put("a", "k", 2, idempotency_key="k", namespace=uuid4().hex) > commit_ts
+
+
+def test_repeat_reads_what_the_original_read(client, other):
+    client.put("bank", "balance", 100)
+    assert client.transact(withdraw, idempotency_key="k") == 40
+    assert other.transact(withdraw, idempotency_key="k") == 40
+    with other.begin_transaction(idempotency_key="k") as tx:
+        assert [record.value for record in tx.scan_prefix("bank", "")] == [100]
+        tx.abort()
+    assert client.get("bank", "balance") == 40
+
+
+def test_original_that_commits_during_the_repeat_causes_a_rerun(client, other):
+    def overtaken(tx):
+        remaining = withdraw(tx)
+        if remaining == 40:
+            other.put("bank", "balance", 200)
+            other.transact(withdraw, idempotency_key="k")
+        return remaining
+
+    client.put("bank", "balance", 100)
+    assert client.transact(overtaken, idempotency_key="k") == 140
+    assert client.get("bank", "balance") == 140
+
+
+def test_concurrent_clients_commit_once(cluster, client):
+    async def increment():
+        async with AsyncStatehouse(cluster.endpoints, client.namespace) as own:
+            return await own.increment("a", "count", idempotency_key="k")
+
+    with ThreadPoolExecutor(4) as pool:
+        assert list(pool.map(lambda _: asyncio.run(increment()), range(4))) == [1] * 4
+    assert client.get("a", "count") == 1
+
+
+def test_failed_transaction_does_not_use_the_key(client):
+    tx = client.begin_transaction(idempotency_key="k")
+    tx.put("a", "k", 1, if_version=7)
+    with pytest.raises(ConflictError):
+        tx.commit()
+    assert client.increment("a", "k", idempotency_key="k") == 1
+
+
+def test_key_stays_used_after_rollback_erasure_and_removal(client):
+    start = client.put("a", "k", 0)
+    key = client.append("a", "log/", "x", idempotency_key="k")
+    for undo in (lambda _: client.rollback("a", start), client.erase, client.remove_agent):
+        undo("a")
+        assert client.append("a", "log/", "x", idempotency_key="k") == key
+    assert client.list_keys("a") == []
+
+
+def test_results_that_cannot_be_read_are_never_guessed(client):
+    client.put("parent", "k", 0)
+    assert client.create("a", "k", 1, idempotency_key="create")
+    commit_ts = client.put("a", "k", 2, idempotency_key="put")
+    client.remove_agent("a")
+    client.fork("parent", "a")
+    assert client.put("a", "k", 2, idempotency_key="put") == commit_ts
+    with pytest.raises(IdempotencyKeyError, match="results"):
+        client.create("a", "k", 1, idempotency_key="create")
+    assert client.get("a", "k") == 0
+
+
+def test_inbox_of_a_claimed_agent_accepts_a_keyed_write(client, other):
+    with client.claim("a"):
+        keys = {other.append("a", "inbox/", "hi", idempotency_key="k") for _ in range(2)}
+    assert client.list_keys("a") == list(keys)
+
+
+def test_commit_can_be_retried_if_the_lookup_fails(client, monkeypatch):
+    async def fail(*_):
+        raise NoLeaderError("an election")
+
+    commit_ts = client.put("a", "k", 1, idempotency_key="k")
+    tx = client.begin_transaction(idempotency_key="k")
+    tx.put("a", "k", 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(IdempotencyKey, "read", fail)
+        with pytest.raises(TransactionAbortedError, match="election"):
+            tx.commit()
+    assert tx.commit() == commit_ts
+
+
+def test_invalid_uses_are_rejected(client):
+    with pytest.raises(InvalidRequestError, match="idempotency_key"):
+        client.begin_transaction(idempotency_key="")
+    with pytest.raises(InvalidRequestError, match="cannot be combined"):
+        client.begin_transaction(idempotency_key="k").remove_agent("a")
