@@ -155,7 +155,8 @@ class EffectResultError(EffectError):
     result: Any = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (*self.args, self.effect)
+        state = {name: value for name, value in vars(self).items() if name != "result"}
+        return type(self), self.args, state
 
 
 class TransactionAbortedError(TransactionError):

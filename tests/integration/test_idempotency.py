@@ -2,6 +2,7 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from uuid import uuid4
 
 import pytest
@@ -116,7 +117,8 @@ def test_failed_transaction_does_not_use_the_key(client):
 def test_key_stays_used_after_rollback_erasure_and_removal(client):
     start = client.put("a", "k", 0)
     key = client.append("a", "log/", "x", idempotency_key="k")
-    for undo in (lambda _: client.rollback("a", start), client.erase, client.remove_agent):
+    rollback, erase = partial(client.rollback, at=start), partial(client.erase, everything=True)
+    for undo in (rollback, erase, client.remove_agent):
         undo("a")
         assert client.append("a", "log/", "x", idempotency_key="k") == key
     assert client.list_keys("a") == []

@@ -84,7 +84,7 @@ DIGITS = "0.12345678901234567890123456789012345678900"
             {"tags": sorted(LETTERS), "scan": "/w==", "lines": {"1": "1.10"}},
         ),
         (Cat(LETTERS), Cat, {"type": "Cat", "nickNames": sorted(LETTERS)}),
-        (Dog(LETTERS), Cat | Dog, ["Dog", sorted(LETTERS)]),
+        (Dog(LETTERS), Dog, ["Dog", sorted(LETTERS)]),
         (b"raw", bytes, b"raw"),
         (1, Annotated[int, ["unhashable"]], 1),
     ],
