@@ -530,3 +530,13 @@ def test_console_shows_only_what_the_user_may_read(secure):
         assert "may not read default/bob" in board
         denied = browser.get("/agent?id=bob")
         assert (denied.status, "may not read default/bob" in denied.text) == (403, True)
+
+
+def test_idempotency_key_needs_access_to_its_records(secure):
+    grants = Grant.on("keyed/a", "write"), Grant.on("keyed/.idempotency-keys", "read", "write")
+    secure.create_user("webhook", *grants)
+    with secure.client("clerk") as clerk, secure.client("webhook") as webhook:
+        error = denied(clerk.put, "bill-keyed", "k", 1, idempotency_key="k")
+        assert error.endswith("default/.idempotency-keys")
+        put = partial(webhook.put, "a", "k", 1, namespace="keyed", idempotency_key="k")
+        assert put() == put()

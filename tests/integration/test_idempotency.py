@@ -17,6 +17,8 @@ from statehouse import (
     Statehouse,
     TransactionAbortedError,
 )
+from tests.helpers.shifted_node import ShiftedNode
+from tests.helpers.waiting import eventually
 
 
 @pytest.fixture
@@ -161,3 +163,33 @@ def test_invalid_uses_are_rejected(client):
         client.begin_transaction(idempotency_key="")
     with pytest.raises(InvalidRequestError, match="cannot be combined"):
         client.begin_transaction(idempotency_key="k").remove_agent("a")
+
+
+@pytest.mark.slow
+def test_keys_after_a_restore_and_after_trimming(tmp_path):
+    with ShiftedNode(tmp_path) as node:
+        node.start()
+        with Statehouse(node.url) as client:
+            client.set_retention(versions=1)
+            commit_ts = client.put("a", "count", 10, idempotency_key="put")
+            client.increment("a", "count", idempotency_key="kept")
+            client.increment("a", "count")
+            node.ctl("backup", "backup")
+            client.increment("a", "count", idempotency_key="lost")
+        node.kill()
+        node.restore("backup", "restored")
+        node.clock_offset_s = 25 * 3600
+        node.start()
+        with Statehouse(node.url) as client:
+            for _ in range(2):
+                assert client.increment("a", "count", idempotency_key="lost") == 13
+
+            def is_trimmed():
+                client.put("clock", "tick", 1)
+                return not any(version.value == 11 for version in client.history("a", "count"))
+
+            eventually(is_trimmed, timeout_s=60)
+            assert client.put("a", "count", 10, idempotency_key="put") == commit_ts
+            with pytest.raises(IdempotencyKeyError, match="results"):
+                client.increment("a", "count", idempotency_key="kept")
+            assert client.get("a", "count") == 13
