@@ -177,7 +177,7 @@ def test_keys_after_a_restore_and_after_trimming(tmp_path):
             node.ctl("backup", "backup")
             client.increment("a", "count", idempotency_key="lost")
         node.kill()
-        node.restore("backup", "restored")
+        node.restore("backup", "restored", "--no-erasures")
         node.clock_offset_s = 25 * 3600
         node.start()
         with Statehouse(node.url) as client:

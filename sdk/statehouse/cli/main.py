@@ -165,6 +165,8 @@ def cli(
 ) -> None:
     """Read, write, replay and administer a Statehouse cluster.
 
+    The connection options may also follow the command.
+
     Exit codes: 0 success; 1 failure or not found; 2 usage error; 130 interrupted.
     """
     context.obj = Settings(url, credentials, namespace, timeout_s, output)

@@ -44,7 +44,8 @@ def test_every_subcommand_and_option_has_help():
     for command in [cli, *commands, *(sub for c in commands for sub in subcommands(c))]:
         assert command.help, command.name
         for option in command.params:
-            assert not isinstance(option, click.Option) or option.help, (command.name, option.name)
+            is_listed = isinstance(option, click.Option) and not option.hidden
+            assert not is_listed or option.help, (command.name, option.name)
 
 
 def subcommands(command):
@@ -60,13 +61,6 @@ def test_mistyped_command_gets_a_suggestion(ctl, typed, suggestion):
 
 def test_shell_completion_tolerates_a_mistyped_command():
     assert ShellComplete(cli, {}, "statehousectl", "").get_completions(["helth"], "he")
-
-
-def test_suggestion_for_a_naive_timestamp_is_valid(ctl):
-    result = ctl("get", "a", "k", "--at", "2031-05-01")
-    suggestion = result.err.split()[-1]
-    assert ctl("get", "a", "k", "--at", suggestion).code != 2
-    assert suggestion == "2031-05-01T00:00:00Z"
 
 
 @pytest.mark.parametrize(

@@ -74,7 +74,9 @@ def test_docstrings_describe_parameters_and_results(name):
         documented = re.findall(r"^    \**(\w+): ", arguments, re.MULTILINE)
         assert documented == list(signature.parameters)[1:], method.__qualname__
         has_result = "Returns:" in docstring or "Yields:" in docstring
-        assert has_result == (signature.return_annotation != "None"), method.__qualname__
+        assert has_result == (signature.return_annotation not in (None, "None")), (
+            method.__qualname__
+        )
 
 
 @pytest.mark.parametrize("name", CLIENT_CLASSES)

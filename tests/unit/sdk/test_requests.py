@@ -117,7 +117,7 @@ def test_metadata_typed_dict_matches_the_accepted_fields():
     assert list(MetadataFields.__annotations__) == accepted
     parameters = inspect.signature(CLIENT.begin_transaction).parameters
     assert set(TransactionFields.__annotations__) == parameters.keys() - {"namespace", "timeout"}
-    assert "MetadataFields" in inspect.signature(CLIENT.put).parameters["metadata"].annotation
+    assert "WriteFields" in inspect.signature(CLIENT.put).parameters["metadata"].annotation
 
 
 def test_unknown_metadata_is_a_programming_error():
