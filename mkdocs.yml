@@ -106,6 +106,7 @@ nav:
       - configuration.md
       - metrics.md
       - limits.md
+      - platforms.md
       - conformance.md
   - Operations:
       - operations.md

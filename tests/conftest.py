@@ -12,7 +12,10 @@ from typing import Protocol
 
 import pytest
 from statehouse.testing import LocalCluster
+from statehouse_platform import IS_POSIX
+from statehouse_platform.process import raise_descriptor_limit
 
+from tests.helpers.platforms import IS_LINUX
 from tests.helpers.seeds import configure_hypothesis
 
 TESTS = Path(__file__).resolve().parent
@@ -21,6 +24,7 @@ TESTS = Path(__file__).resolve().parent
 FAST_DIRECTORIES = ("unit/core", "unit/storage", "unit/rpc", "unit/node")
 CPU_BOUND_DIRECTORIES = ("oracle",)
 EXTENDED_DIRECTORIES = ("chaos", "crashpoints", "fuzz", "administration")
+LINUX_DIRECTORIES = ("chaos", "crashpoints", "fuzz", "administration")
 EXTENDED_MARKERS = ("slow", "serial", "cpu_bound")
 
 # With a single shared cluster, its pytest-xdist worker would finish long after the others.
@@ -29,6 +33,9 @@ SHARED_CLUSTER_GROUPS = ("shared cluster: integration", "shared cluster: docs an
 _agent_numbers = itertools.count(1)
 
 configure_hypothesis()
+# macOS allows only 256 open files by default.
+if IS_POSIX:
+    raise_descriptor_limit(1024)
 
 
 class StartCluster(Protocol):
@@ -63,6 +70,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if _is_in(item.path, CPU_BOUND_DIRECTORIES):
             item.add_marker(pytest.mark.cpu_bound)
+        needs_linux = _is_in(item.path, LINUX_DIRECTORIES) or item.get_closest_marker("linux")
+        if needs_linux and not IS_LINUX:
+            item.add_marker(pytest.mark.skip(reason="needs Linux"))
     tier = config.getoption("--tier")
     if tier is None:
         return

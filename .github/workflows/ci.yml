@@ -15,8 +15,12 @@ concurrency:
 jobs:
   # The command that contributors run, without root or system packages.
   test:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 20
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-24.04, macos-15]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 30
     steps:
       - uses: actions/checkout@v5
         with:
@@ -27,6 +31,26 @@ jobs:
           cache: pip
           cache-dependency-path: requirements-dev.lock
       - run: scripts/test
+
+  # Only the client runs on Windows, so its tests use a fake cluster.
+  windows:
+    runs-on: windows-2025
+    timeout-minutes: 20
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: pip install --requirement requirements-dev.lock ./sdk
+      - run: statehousectl --help && statehousectl console --help
+      - run: >-
+          python -m pytest tests/unit/sdk/test_client.py tests/unit/sdk/test_async_client.py
+          tests/unit/sdk/test_shared_loop.py tests/unit/console/test_formatting.py
 
   # Everything. The chaos tests need root for network namespaces.
   full:

@@ -47,7 +47,7 @@ from statehouse_server.node.disk import NodeFiles
 from statehouse_server.node.monitor import Monitor
 from statehouse_server.node.monitoring.http import Authenticator, HttpServer
 from statehouse_server.node.node import Node, bounds
-from statehouse_server.rpc.server import BindError, RpcServer
+from statehouse_server.rpc.server import BindError, RpcServer, check_safe_to_expose
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
 
 EXIT_STARTUP_FAILED = 1
@@ -129,6 +129,8 @@ def main(file: Path | None, print_config: bool, parent_pid: int | None, **flags:
 async def _serve(settings: NodeConfig, parent: int | None) -> None:
     """Run one node until it is signalled or its parent process exits."""
     stop = _stop_signal(parent)
+    if not addresses.is_local(settings.listen):
+        check_safe_to_expose(settings.listen)
     settings = cli.secured(settings)
     certificates = cli.certificates(settings)
     server = RpcServer(

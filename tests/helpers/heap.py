@@ -11,11 +11,9 @@ class _Mallinfo(ctypes.Structure):
     _fields_ = tuple((name, ctypes.c_size_t) for name in _FIELDS.split())
 
 
-_libc = ctypes.CDLL("libc.so.6")
-_libc.mallinfo2.restype = _Mallinfo
-
-
 def allocated_bytes():
     """Return the bytes currently allocated through glibc's malloc."""
-    info = _libc.mallinfo2()
+    mallinfo = ctypes.CDLL("libc.so.6").mallinfo2
+    mallinfo.restype = _Mallinfo
+    info = mallinfo()
     return info.uordblks + info.hblkhd

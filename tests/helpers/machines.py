@@ -9,10 +9,12 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
 from statehouse.testing import LocalCluster
 
 from statehouse import Statehouse
 from tests.helpers import markdown
+from tests.helpers.platforms import IS_LINUX
 from tests.helpers.waiting import eventually
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/operations.md"
@@ -123,6 +125,10 @@ class Machines:
 
         The working directory is compared because the PID may have been reused.
         """
+        if not IS_LINUX:
+            with suppress(psutil.Error):
+                return Path(psutil.Process(pid).cwd()) == self.directory
+            return False
         for directory in Path(f"/proc/{pid}/task").glob("*/cwd"):
             with suppress(FileNotFoundError, ProcessLookupError):
                 if directory.readlink() == self.directory:

@@ -6,7 +6,10 @@ import contextlib
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.helpers.daemon import DAEMON, running
+from tests.helpers.platforms import IS_LINUX
 from tests.helpers.prerequisites import skip_if
 
 MIB = 1024 * 1024
@@ -22,6 +25,8 @@ def fill(path, size):
 @contextlib.contextmanager
 def small_disk_node(tmp_path, *, mib, daemon=DAEMON):
     """Yield a single node whose data is on a small tmpfs in its own mount namespace."""
+    if not IS_LINUX:
+        pytest.skip("needs Linux")
     disk = tmp_path / "disk"
     disk.mkdir()
     script = f'mount -t tmpfs -o size={mib}m tmpfs "$0" && exec "$@"'

@@ -10,6 +10,10 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Self, TypeVar
 
+import psutil
+
+from tests.helpers.platforms import IS_LINUX
+
 T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.05
@@ -77,6 +81,11 @@ def retry_after_stall(
 
 def _timeslices(pid: int) -> int:
     """Return how often the threads of a process have been scheduled on a CPU."""
+    if not IS_LINUX:
+        try:
+            return sum(psutil.Process(pid).num_ctx_switches())
+        except psutil.NoSuchProcess:
+            return 0
     count = 0
     for thread in Path(f"/proc/{pid}/task").glob("*/schedstat"):
         try:

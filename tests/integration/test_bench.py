@@ -22,6 +22,7 @@ def _run(*arguments):
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_short_run_measures_everything_and_cleans_up(tmp_path):
     file, directory = tmp_path / "results.json", tmp_path / "data"
     directory.mkdir()

@@ -344,3 +344,15 @@ def test_log_lines_can_be_json(tmp_path):
     lines = [line for line in node.output.splitlines() if line.startswith("{")]
     assert {"time", "level", "logger", "message"} <= set(json.loads(lines[0]))
     assert not [line for line in node.output.splitlines() if not line.startswith("{")]
+
+
+def test_vulnerable_grpc_is_not_exposed_to_the_network(tmp_path):
+    program = "from statehouse_server.daemon import main; import grpc; grpc.__version__ = '1.81.2'"
+    # A documentation address, which no host has, in case the node does try to listen.
+    options = ["--listen", "192.0.2.1:50051", "--data", tmp_path / "data"]
+    command = [sys.executable, "-c", f"{program}; main()", *options]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    assert result.returncode == 1
+    assert "with grpcio 1.81.2" in result.stderr
+    assert "install grpcio>=1.84" in result.stderr
+    assert list(tmp_path.iterdir()) == []

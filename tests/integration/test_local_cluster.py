@@ -17,6 +17,7 @@ from pathlib import Path
 from threading import Barrier, BrokenBarrierError
 from types import SimpleNamespace
 
+import psutil
 import pytest
 from statehouse.testing import ClusterError, LocalCluster, processes
 from statehouse.testing.node import Node
@@ -164,7 +165,7 @@ def test_process_that_exits_during_inspection_leaves_no_zombie(tmp_path, monkeyp
 
     monkeypatch.setattr(processes, "_started_ticks", kill_then_read)
     assert not process.is_running("60")
-    assert not Path(f"/proc/{process.pid}").exists()
+    assert not psutil.pid_exists(process.pid)
 
 
 def test_process_that_reuses_the_recorded_pid_is_not_killed(tmp_path):
@@ -175,9 +176,7 @@ def test_process_that_reuses_the_recorded_pid_is_not_killed(tmp_path):
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as unrelated:
         # Until exec completes, only the start time distinguishes it from a node.
         assert unrelated.stdout.readline() == b"\n"
-        started = int(
-            Path(f"/proc/{unrelated.pid}/stat").read_text().rpartition(")")[2].split()[19]
-        )
+        started = processes._started_ticks(unrelated.pid)
         for ticks in (started, started - 1):
             node.record.write_text(json.dumps({"pid": unrelated.pid, "started_ticks": ticks}))
             with pytest.raises(ClusterError, match="is not running"):
@@ -218,7 +217,7 @@ def test_a_killed_node_leaves_no_zombie_behind(fresh_cluster):
     cluster = fresh_cluster(nodes=1)
     pid = cluster.node(1).pid()
     cluster.kill(1)
-    eventually(lambda: not Path(f"/proc/{pid}").exists(), description=f"process {pid} to exit")
+    eventually(lambda: not psutil.pid_exists(pid), description=f"process {pid} to exit")
 
 
 def test_environment_settings_do_not_reach_the_nodes(fresh_cluster, monkeypatch):
@@ -243,7 +242,7 @@ def test_temporary_cluster_survives_a_kill_and_cleans_up():
         os.kill(pids[1], signal.SIGSTOP)
         assert client.get_state("a", "k", stale=True).value == 1
     assert not directory.exists()
-    assert not [pid for pid in pids if Path(f"/proc/{pid}").exists()]
+    assert not [pid for pid in pids if psutil.pid_exists(pid)]
 
 
 def test_temporary_cluster_exits_when_its_parent_is_killed(tmp_path):

@@ -12,6 +12,7 @@ from tests.helpers.stalls import retry_after_stall
 
 @pytest.mark.slow
 @pytest.mark.serial
+@pytest.mark.linux
 def test_concurrent_readers_writers_and_watchers_all_make_progress(fresh_cluster):
     cluster = fresh_cluster(nodes=3)
     fill(cluster.endpoints, long=False)

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -56,12 +57,5 @@ def _files(checkout: Path) -> set[str]:
 
 
 def _processes_using(directory: Path) -> list[str]:
-    processes = []
-    for command_line in Path("/proc").glob("[0-9]*/cmdline"):
-        try:
-            arguments = command_line.read_bytes()
-        except OSError:
-            continue
-        if str(directory).encode() in arguments:
-            processes.append(arguments.decode(errors="replace"))
-    return processes
+    command_lines = (" ".join(p.info["cmdline"] or ()) for p in psutil.process_iter(["cmdline"]))
+    return [line for line in command_lines if str(directory) in line]

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 import grpc
+import psutil
 import pytest
 from statehouse._x509 import KeyPair
 from statehouse_cluster.network.certificates import NodeCertificates
@@ -282,7 +283,7 @@ def test_private_keys_never_appear_in_logs_or_command_lines(machines):
     parts = [file.read_text().rpartition("PRIVATE KEY-----\n")[0] for file in files]
     keys = {part.rpartition("PRIVATE KEY-----\n")[2].splitlines()[0] for part in parts}
     texts = [path.read_text() for path in Path(machines.environment["TMPDIR"]).iterdir()]
-    texts += [Path(f"/proc/{pid}/cmdline").read_text() for pid in machines.pids()]
+    texts += [" ".join(psutil.Process(pid).cmdline()) for pid in machines.pids()]
     assert len(keys) >= 5
     assert any("Node started" in text for text in texts)
     assert not [key for key in keys if any(key in text for text in texts)]

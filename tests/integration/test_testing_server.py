@@ -6,8 +6,8 @@ import os
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
+import psutil
 import pytest
 from statehouse.testing import ClusterError, Server, processes, server
 
@@ -23,6 +23,7 @@ with Server() as server:
 
 TESTS = """
 import pytest
+import psutil
 from statehouse import Statehouse
 
 @pytest.mark.parametrize("number", range(4))
@@ -74,8 +75,8 @@ def test_server_exits_when_its_parent_is_killed(temporary):
 def has_exited(pid):
     """Return whether the process is gone or a zombie."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except (FileNotFoundError, ProcessLookupError):
+        return psutil.Process(int(pid)).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
         return True
 
 

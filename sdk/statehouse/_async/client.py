@@ -111,7 +111,7 @@ _EFFECT_TTL_S_MAX: Final = 10.0
 class AsyncStatehouse:
     """The asyncio client for a Statehouse cluster.
 
-    Create one and share it among the tasks of one event loop. It connects on the first call, finds
+    Create one and share it among all tasks. It connects on the first call, finds
     the leader, and retries during a failover without ever applying a write twice.
 
     - Write one key with `put`, `delete`, `create`, `increment` or `append`.

@@ -5,7 +5,7 @@ import inspect
 import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable
-from contextlib import AbstractContextManager, aclosing, closing, nullcontext
+from contextlib import AbstractContextManager, aclosing, closing, nullcontext, suppress
 from typing import Any, TypeVar, TypeVarTuple
 
 from statehouse._extras import requires_extra
@@ -14,8 +14,10 @@ from statehouse._session.watchdog import Renew, Watchdog
 from statehouse._transport import forked_process
 from statehouse._transport.aio import AsyncTransport
 from statehouse._transport.blocking import Transport
+from statehouse._transport.failure import Certainty
 from statehouse._transport.local.aio import AsyncLocalTransport
 from statehouse._transport.local.blocking import BlockingLocalTransport
+from statehouse._transport.shared_loop import SharedTransport
 from statehouse.config import ClientConfig
 from statehouse.errors import InvalidRequestError, StatehouseError
 from statehouse.models.leases import HeldLease
@@ -134,7 +136,12 @@ def run_inline(work: Coroutine[Any, Any, Result]) -> Result:
 
 
 class AsyncSession(Session):
-    """The session of the asyncio client. It is bound to one event loop."""
+    """The session of the asyncio client, for any event loop in any thread.
+
+    If the first call is made in the main thread, the connections live on its event loop. Once any
+    other loop makes a call, all calls go through a `SharedTransport`, at the cost of two thread
+    switches each.
+    """
 
     def __init__(self, config: ClientConfig) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -143,9 +150,11 @@ class AsyncSession(Session):
             if config.directory is None
             else AsyncLocalTransport(config.directory, config)
         )
+        self._shared: SharedTransport | None = None
         self._repeating: set[asyncio.Task[None]] = set()
         self._config = config
         self._watchdog: Watchdog | None = None
+        self._is_closed = False
         super().__init__(config, self._channels)
 
     def after_fork(self) -> None:
@@ -218,8 +227,19 @@ class AsyncSession(Session):
     async def close(self) -> None:
         """Close the channels. Calls in flight fail."""
         for task in list(self._repeating):
-            task.cancel()
-        await self._channels.close()
+            if task.get_loop() is asyncio.get_running_loop():
+                task.cancel()
+            else:
+                _call_on(task.get_loop(), task.cancel)
+        with self._lock:
+            self._is_closed = True
+        if self._shared is not None:
+            await self._shared.close()
+        loop = self._loop
+        if loop is None or loop is asyncio.get_running_loop() or loop.is_closed():
+            await self._channels.close()
+        else:
+            _call_on(loop, lambda: loop.create_task(self._channels.close()))
 
     def _check_loop(self) -> None:
         try:
@@ -232,11 +252,24 @@ class AsyncSession(Session):
         if loop is self._loop or isinstance(self._channels, AsyncLocalTransport):
             return
         forked_process.check()
-        if self._loop is not None:
-            raise StatehouseError(
-                "this client belongs to another event loop; create one AsyncStatehouse() per loop"
-            )
-        self._loop = loop
+        if self._shared is not None:
+            return
+        with self._lock:
+            if self._is_closed:
+                raise self._channels.client_closed(Certainty.ATTEMPT).error
+            if self._loop is None and threading.current_thread() is threading.main_thread():
+                self._loop = loop
+            elif self._shared is None:
+                # Calls in flight on the first loop keep their connections.
+                channels = AsyncTransport(self._config.credentials)
+                channels.adopt_cluster(self._channels)
+                self._transport = self._shared = SharedTransport(channels)
+
+
+def _call_on(loop: asyncio.AbstractEventLoop, call: Callable[[], object]) -> None:
+    """Make a call on an event loop, from any thread. Does nothing if the loop is closed."""
+    with suppress(RuntimeError):
+        loop.call_soon_threadsafe(call)
 
 
 class InlineSession:

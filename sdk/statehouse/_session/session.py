@@ -29,6 +29,7 @@ from statehouse._transport.channel import CallSpec, ChannelPool
 from statehouse._transport.failure import FailedAttempt
 from statehouse._transport.framing import FIELDS
 from statehouse._transport.local.transport import LocalTransport
+from statehouse._transport.shared_loop import SharedTransport
 from statehouse.config import ClientConfig
 from statehouse.errors import MixedClustersError, OverloadedError, StatehouseError
 
@@ -77,7 +78,7 @@ class Session:
     """Schedules a periodic background call. Subclasses use a thread or an asyncio task."""
 
     def __init__(self, config: ClientConfig, transport: ChannelPool[Any] | LocalTransport) -> None:
-        self._transport = transport
+        self._transport: ChannelPool[Any] | LocalTransport | SharedTransport = transport
         self.op_ids = OpIds()
         self.timeout_s = config.timeout_s
         self._endpoints = Endpoints(config.endpoints)

@@ -82,6 +82,8 @@ class AsyncExchange:
 
     async def close(self) -> None:
         """End the stream. Calls in flight fail."""
+        if self._loop.is_closed():
+            return
         self._end(None)
         await asyncio.gather(self._writing, self._reading, return_exceptions=True)
 

@@ -1,10 +1,10 @@
 """Multiplexes the calls of many threads to one node over one stream."""
 
+import queue
 import threading
 import time
 from collections.abc import Iterator
 from itertools import count
-from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 import grpc
@@ -33,7 +33,8 @@ class Exchange:
 
     def __init__(self, channel: grpc.Channel, metadata: Any = None) -> None:
         self._ids = count(1)
-        self._outgoing: SimpleQueue[bytes | None] = SimpleQueue()
+        # Looked up now, because gevent may have replaced the class since this module was imported.
+        self._outgoing: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._pending: dict[int, _PendingCall] = {}
         self._expected = 0
@@ -89,7 +90,7 @@ class Exchange:
             while len(parts) < EXCHANGE_CALLS_MAX:
                 try:
                     part = self._next_for_batch(hold_until_s)
-                except Empty:
+                except queue.Empty:
                     break
                 if part is None:
                     return
@@ -111,7 +112,7 @@ class Exchange:
             return self._outgoing.get_nowait()
         try:
             return self._outgoing.get(timeout=max(0.0, hold_until_s - time.monotonic()))
-        except Empty:
+        except queue.Empty:
             self._expected = 0
             raise
 
@@ -120,7 +121,7 @@ class Exchange:
         while True:
             try:
                 return self._outgoing.get(timeout=framing.IDLE_S)
-            except Empty:
+            except queue.Empty:
                 with self._lock:
                     if not self._pending and self._outgoing.empty():
                         self.ended = True

@@ -10,7 +10,7 @@ import grpc
 from statehouse_proto.services import CLUSTER_SERVICE, Method, methods
 from statehouse_proto.v2 import cluster_pb2 as cluster
 
-from statehouse._transport import forked_process, status_codes
+from statehouse._transport import forked_process, grpc_setup, status_codes
 from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse._transport.framing import ExchangeClosed, ReplyLost, TooLargeForExchange
 from statehouse.config import Credentials
@@ -61,9 +61,12 @@ def channel_credentials(credentials: Credentials | None) -> grpc.ChannelCredenti
 
 def open_channel(kind: Any, address: str, credentials: grpc.ChannelCredentials | None) -> Any:
     """Open a channel. `kind` is the module `grpc` or `grpc.aio`."""
-    if credentials is None:
-        return kind.insecure_channel(address, options=OPTIONS)
-    return kind.secure_channel(address, credentials, options=OPTIONS)
+    if kind is grpc.aio and grpc_setup.has_gevent():
+        raise StatehouseError("gRPC cannot use asyncio under gevent; use Statehouse() instead")
+    with grpc_setup.opening_channel():
+        if credentials is None:
+            return kind.insecure_channel(address, options=OPTIONS)
+        return kind.secure_channel(address, credentials, options=OPTIONS)
 
 
 Metadata = tuple[tuple[str, str], ...] | None
@@ -356,6 +359,12 @@ class ChannelPool(Generic[C]):
                 channel.metadata = metadata_of(self._credentials)
                 self._channels[address] = channel
             return channel
+
+    def adopt_cluster(self, other: "ChannelPool[Any]") -> None:
+        """Expect the same cluster as `other`, whose calls this pool takes over."""
+        with other._lock:
+            self.cluster_id, self._first_address = other.cluster_id, other._first_address
+            self.is_bound = other.is_bound
 
     def take_all(self) -> list[C]:
         """Remove and return all channels for closing. Later calls are rejected."""

@@ -51,8 +51,8 @@ def check() -> None:
     if _lost:
         raise ForkedProcessError(
             "this process was forked while a Statehouse client was open, which gRPC does not"
-            " support; close clients before the fork and create new ones in the child, or start"
-            " processes with spawn or forkserver"
+            " support; close clients before the fork and create new ones in the child, make the"
+            " first call only after the fork, or start processes with spawn or forkserver"
         )
 
 

@@ -22,7 +22,7 @@ def _parse_address(_: click.Context, __: click.Parameter, text: str) -> tuple[st
 def _login_name() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # In a container the UID may have no name.
+    except (ImportError, KeyError, OSError):  # In a container the UID may have no name.
         return str(os.getuid()) if hasattr(os, "getuid") else "unknown"
 
 

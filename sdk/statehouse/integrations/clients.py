@@ -7,7 +7,6 @@ the same coroutines in their own thread, over the blocking transport, without an
 
 from __future__ import annotations
 
-import asyncio
 import json
 import threading
 from collections.abc import Callable, Coroutine, Sequence
@@ -29,7 +28,7 @@ ClientOrUrl: TypeAlias = Statehouse | AsyncStatehouse | str | PathLike[str] | Se
 
 
 class Clients:
-    """One blocking client for all threads, and one asyncio client per event loop.
+    """One blocking client for all threads, and one asyncio client for all event loops.
 
     A client that the caller passed in serves the calls of its kind and is never closed. The others
     are created on first use, with the same settings.
@@ -49,7 +48,7 @@ class Clients:
         self._options = options
         self._blocking: Statehouse | None = None
         self._inline: AsyncStatehouse | None = None
-        self._by_loop: dict[asyncio.AbstractEventLoop, AsyncStatehouse] = {}
+        self._aio: AsyncStatehouse | None = None
         self._lock = threading.RLock()
 
     @property
@@ -68,21 +67,17 @@ class Clients:
 
     @property
     def aio(self) -> AsyncStatehouse:
-        """The client for the running event loop."""
+        """The client for asyncio callers."""
         if self._borrowed is not None and not isinstance(self._borrowed, Statehouse):
             return verifying(self._borrowed, self._head_file)
-        loop = asyncio.get_running_loop()
         with self._lock:
-            if loop not in self._by_loop:
-                # Drop the clients of finished loops: each asyncio.run() would leak one.
-                for closed in [other for other in self._by_loop if other.is_closed()]:
-                    del self._by_loop[closed]
+            if self._aio is None:
                 if self._borrowed is None:
                     client = AsyncStatehouse(*self._arguments, **self._options)
                 else:
                     client = new_async_client(self._borrowed)
-                self._by_loop[loop] = verifying(client, self._head_file)
-            return self._by_loop[loop]
+                self._aio = verifying(client, self._head_file)
+            return self._aio
 
     def run(
         self,
@@ -104,8 +99,9 @@ class Clients:
             client.close()
 
     async def aclose(self) -> None:
-        """Close this event loop's client and the blocking one, unless the caller passed them in."""
-        client = self._by_loop.pop(asyncio.get_running_loop(), None)
+        """Close both clients, unless the caller passed them in."""
+        with self._lock:
+            client, self._aio = self._aio, None
         if client is not None:
             await client.close()
         self.close()
@@ -125,7 +121,7 @@ class ClientOwner:
         self._clients.close()
 
     async def aclose(self) -> None:
-        """Like `close`, and also close the connections of the running event loop."""
+        """Like `close`, and also close the connections of asyncio calls."""
         await self._clients.aclose()
 
     def __enter__(self) -> Self:

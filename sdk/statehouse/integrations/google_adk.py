@@ -67,7 +67,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
     ) -> None:
         self._clients = Clients(client, **options)
         self._erase_on_delete = erase_on_delete
-        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._locks: WeakValueDictionary[tuple[object, str], asyncio.Lock] = WeakValueDictionary()
 
     async def create_session(
         self,
@@ -242,7 +242,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         agent_id = _agent_id(session.app_name, session.user_id, session.id)
         append = partial(self._append, session=session, event=_as_json(event), salt=new_salt())
         # Tasks that share one `Session` object must not make each other stale.
-        async with self._locks.setdefault(agent_id, asyncio.Lock()):
+        async with self._locks.setdefault((asyncio.get_running_loop(), agent_id), asyncio.Lock()):
             tx, marker = await self._client.transact(
                 append, actor=_ACTOR, run_id=event.invocation_id
             )

@@ -253,6 +253,17 @@ class RpcServer:
         await self._channels.close()
 
 
+def check_safe_to_expose(address: str) -> None:
+    """Raise BindError if a small compressed request can make this gRPC allocate gigabytes."""
+    installed = grpc.__version__
+    if tuple(map(int, installed.split(".")[:2])) < (1, 84):
+        raise BindError(
+            f"refusing to listen on {address} with grpcio {installed}, which lets anyone who can"
+            " connect exhaust this node's memory; install grpcio>=1.84, in a separate environment"
+            " if another package needs the older one, or listen on 127.0.0.1"
+        )
+
+
 def _check_free(host: str, port: int) -> None:
     """Raise BindError if the port is taken: gRPC only logs the reason."""
     try:

@@ -1,5 +1,6 @@
 """Commands sync the files they write, and their directory, before they report success."""
 
+import fcntl
 import os
 import sys
 
@@ -10,13 +11,13 @@ from statehouse.cli import output
 @pytest.fixture
 def synced(monkeypatch):
     """The inodes that were synced, in order."""
-    inodes, fsync = [], os.fsync
+    inodes = []
 
     def record(descriptor):
-        fsync(descriptor)
         inodes.append(os.fstat(descriptor).st_ino)
 
     monkeypatch.setattr(os, "fsync", record)
+    monkeypatch.delattr(fcntl, "F_FULLFSYNC", raising=False)
     return inodes
 
 

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.platforms import IS_LINUX
+
 UNITS = Path(__file__).parents[3] / "deploy" / "systemd"
 EXPOSURE_MAX = 30
 """On the scale of `systemd-analyze security`, up to 100. An unhardened service scores 96."""
@@ -19,6 +21,8 @@ DAY_S = 24 * 60 * 60
 
 @pytest.fixture
 def analyze():
+    if not IS_LINUX:
+        pytest.skip("needs Linux")
     if shutil.which("systemd-analyze") is None:
         reason = "systemd-analyze was not found: install systemd"
         (pytest.fail if os.environ.get("CI") else pytest.skip)(reason)

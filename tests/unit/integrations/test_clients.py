@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import inspect
 import os
-import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -86,17 +84,16 @@ def test_corrupt_head_file_is_rejected(tmp_path):
         HeadFile(tmp_path / "head.json")
 
 
-def test_client_of_a_finished_event_loop_is_released(statehouse):
-    clients = Clients()
+@pytest.mark.parametrize("borrows", [False, True])
+def test_one_asyncio_client_serves_every_event_loop(statehouse, borrows):
+    clients = Clients(AsyncStatehouse() if borrows else None)
 
-    async def use():
-        await clients.aio.get("a", "k")
-        return weakref.ref(clients.aio)
+    async def count():
+        await clients.aio.increment("a", "k")
+        return await clients.aio.get("a", "k")
 
-    first = asyncio.run(use())
-    asyncio.run(use())
-    gc.collect()
-    assert first() is None
+    assert [asyncio.run(count()) for _ in range(3)] == [1, 2, 3]
+    asyncio.run(clients.aio.close())
 
 
 async def read_value(client):

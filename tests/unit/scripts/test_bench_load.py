@@ -99,6 +99,7 @@ def test_failover_guarantee_bounds_the_median_and_the_worst_case():
     assert not meets_guarantee([0.2, 0.2, 4.1])
 
 
+@pytest.mark.linux
 def test_cpu_time_of_a_process_is_read_from_the_kernel():
     usage = processes.Usage([os.getpid()])
     usage.read()

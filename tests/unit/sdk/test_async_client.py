@@ -367,19 +367,17 @@ class TestClosing:
 
 
 class TestEventLoops:
-    def test_use_from_another_event_loop_is_rejected(self, fake):
+    def test_one_client_serves_successive_and_stopped_loops(self, fake):
         client = AsyncStatehouse(fake.url)
         first = asyncio.new_event_loop()
         assert first.run_until_complete(put(client)) == 1
 
-        async def use():
-            with pytest.raises(StatehouseError, match="another event loop"):
-                await client.get_state("a", "k")
-            with pytest.raises(StatehouseError, match="another event loop"):
-                client.replay("a")
+        async def replay():
+            return [event.commit_ts async for event in client.replay("a")]
 
-        asyncio.run(use())
-        assert first.run_until_complete(put(client)) == 2
+        assert asyncio.run(put(client)) == 2
+        assert asyncio.run(replay()) == [1, 2]
+        assert first.run_until_complete(put(client)) == 3
         first.run_until_complete(client.close())
         first.close()
 

@@ -354,6 +354,7 @@ def test_idle_connections_time_out_and_do_not_block_peers(peers, sockets):
     assert second.links._incoming._links.keys() == {"a"}
 
 
+@pytest.mark.linux
 def test_flood_from_one_host_does_not_evict_other_hosts(peers, sockets):
     first, second = peers("a"), peers("b")
     slow = socket.create_connection(("127.0.0.1", second.port))
@@ -420,6 +421,7 @@ def test_connect_timeout(peers, sockets):
     until(lambda: any("connect timed out" in line for line in peer.reports), peer)
 
 
+@pytest.mark.linux
 def test_socket_options(pair):
     dialed = pair[0].links._outgoing["b"]._connection._socket
     assert dialed.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 5000
@@ -573,14 +575,14 @@ def test_three_peers_survive_repeated_restarts_of_one(peers):
 
 
 def test_no_descriptor_leak(peers):
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     first, second = Peer("a"), Peer("b")
     linked(first, second)
     first.close()
     second.turn()
     second.close()
     # Descriptors left by other tests may be closed in the meantime.
-    assert len(os.listdir("/proc/self/fd")) <= before
+    assert len(os.listdir("/dev/fd")) <= before
 
 
 def test_connections_and_handshakes_are_logged_at_debug_level(peers, caplog, monkeypatch):

@@ -206,8 +206,8 @@ def test_offload_waits_for_work_when_serve_raises(poller):
 
 
 def test_no_descriptor_leak():
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     poller = Poller()
     Wakeup(poller, lambda: None).close()
     poller.close()
-    eventually(lambda: len(os.listdir("/proc/self/fd")) <= before)
+    eventually(lambda: len(os.listdir("/dev/fd")) <= before)

@@ -170,6 +170,7 @@ def test_large_commit_is_freed_whether_accepted_or_rejected(tmp_path):
         gc.enable()
 
 
+@pytest.mark.linux
 def test_pending_large_commit_is_held_only_by_the_queue(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:

@@ -582,6 +582,7 @@ def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
     run(scenario)
 
 
+@pytest.mark.linux
 def test_idle_stream_does_not_retain_its_last_message(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):

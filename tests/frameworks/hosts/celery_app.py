@@ -1,0 +1,21 @@
+"""A Celery application with a module-level client. WARM_UP makes it connect on import."""
+
+import os
+
+from celery import Celery
+
+from statehouse import ForkedProcessError, Statehouse
+
+app = Celery(broker=os.environ["REDIS_URL"], backend=os.environ["REDIS_URL"])
+client = Statehouse(timeout=20)
+if os.environ.get("WARM_UP"):
+    client.put("worker", "started", True)
+
+
+@app.task(name="count")
+def count():
+    try:
+        client.increment("worker", "tasks")
+    except ForkedProcessError as error:
+        return str(error)
+    return "ok"

@@ -1,0 +1,244 @@
+"""The client inside programs that fork, start shell commands, or use gevent or many event loops."""
+
+import asyncio
+import gc
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import threading
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import NamedTuple
+from uuid import uuid4
+
+import pytest
+from celery import Celery
+from statehouse.testing.processes import is_listening
+
+from statehouse import AsyncStatehouse, Statehouse
+from tests.helpers.prerequisites import skip_if
+from tests.helpers.waiting import eventually
+
+HOSTS = Path(__file__).parent / "hosts"
+REMEDY = "close clients before the fork"
+
+
+class Target(NamedTuple):
+    url: str
+    survives_fork: bool
+
+
+@pytest.fixture(scope="module", params=["network", "embedded"])
+def target(request, statehouse_server, tmp_path_factory):
+    if request.param == "network":
+        yield Target(statehouse_server.url, survives_fork=False)
+        return
+    directory = str(tmp_path_factory.mktemp("hosts") / "data")
+    with Statehouse(directory) as client:
+        client.health()  # Keeps the node running between tests.
+        yield Target(directory, survives_fork=True)
+
+
+@pytest.fixture
+def client(target, monkeypatch):
+    """A client in a new namespace, which the programs that a test starts use too."""
+    monkeypatch.setenv("STATEHOUSE_URL", target.url)
+    monkeypatch.setenv("STATEHOUSE_NAMESPACE", uuid4().hex)
+    monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT", raising=False)
+    with Statehouse() as client:
+        yield client
+
+
+def output_of(program, *arguments):
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", program, *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=90)
+    assert (result.returncode, result.stderr) == (0, "")
+    return result.stdout.splitlines()
+
+
+@contextmanager
+def running(*command, **options):
+    with subprocess.Popen(command, cwd=HOSTS, **options) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
+
+
+SHELL_TOOL = """
+import asyncio, os, subprocess, pexpect
+from statehouse import AsyncStatehouse
+
+ECHO = "echo hi$GRPC_ENABLE_FORK_SUPPORT"
+
+def report_threads():
+    os.write(1, b"%d " % len(os.listdir("/proc/self/task") if os.path.exists("/proc") else [0]))
+
+async def main():
+    async with AsyncStatehouse() as client:
+        for step in range(10):
+            await client.put("coder", "step", step)
+            child = pexpect.spawn("sh", ["-c", ECHO], preexec_fn=report_threads, encoding="utf-8")
+            print(child.read().strip(), child.wait())
+            done = subprocess.run(ECHO, shell=True, preexec_fn=report_threads, capture_output=True)
+            print(done.stdout.decode().strip(), done.returncode)
+
+asyncio.run(main())
+"""
+
+
+def test_child_processes_are_unaffected(client):
+    """What killed them was a race with threads that gRPC started between fork and exec."""
+    assert output_of(SHELL_TOOL) == ["1 hi 0"] * 20
+
+
+GEVENT = """
+import sys
+if sys.argv[1] == "import first":
+    from statehouse import Statehouse
+from gevent import monkey
+monkey.patch_all()
+import gevent
+from statehouse import Statehouse
+
+with Statehouse(timeout=20) as client:
+    client.put("web", "started", True)
+    # This waits for the other greenlets, so it must not block them.
+    watcher = gevent.spawn(next, client.watch("web", after=client.head().commit_ts))
+    gevent.sleep(0.05)
+    requests = [gevent.spawn(client.increment, "web", "requests") for _ in range(20)]
+    gevent.joinall([watcher, *requests], raise_error=True)
+"""
+
+
+@pytest.mark.parametrize("order", ["patch first", "import first"])
+def test_gevent(client, order):
+    output_of(GEVENT, order)
+    assert client.get("web", "requests") == 20
+
+
+POOL = """
+import multiprocessing, sys
+from statehouse import ForkedProcessError, Statehouse
+
+client = Statehouse(timeout=20)
+
+def work(_):
+    try:
+        client.increment("pool", "jobs")
+    except ForkedProcessError as error:
+        return str(error)
+    return "ok"
+
+if __name__ == "__main__":
+    client.increment("pool", "jobs")
+    with multiprocessing.get_context(sys.argv[1]).Pool(2) as pool:
+        print(*pool.map(work, range(10), chunksize=1), sep="\\n")
+    client.increment("pool", "jobs")
+    client.close()
+"""
+
+
+def check_outcomes(outcomes, count, *, works):
+    """Every call was applied exactly once, or else none was and each named the remedy."""
+    assert len(outcomes) == 10
+    if works:
+        assert (set(outcomes), count) == ({"ok"}, 10)
+    else:
+        assert all(REMEDY in outcome for outcome in outcomes)
+        assert count == 0
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_multiprocessing(client, target, method, tmp_path):
+    (tmp_path / "pool.py").write_text(POOL)
+    command = [sys.executable, tmp_path / "pool.py", method]
+    outcomes = subprocess.check_output(command, text=True, timeout=90).splitlines()
+    works = target.survives_fork or method != "fork"
+    check_outcomes(outcomes, client.get("pool", "jobs") - 2, works=works)
+
+
+@pytest.mark.parametrize(
+    ("worker", "warm_up"), [("sync", ""), ("gevent", ""), ("gthread", "connected before the fork")]
+)
+def test_gunicorn_with_preload(client, target, worker, warm_up, monkeypatch):
+    monkeypatch.setenv("WARM_UP", warm_up)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+        def request(_):
+            with opener.open(url, timeout=60) as response:
+                return response.read().decode()
+
+        options = ["--preload", "--workers=2", f"--worker-class={worker}", "--no-control-socket"]
+        options += ["--graceful-timeout=1", f"--bind=fd://{listener.fileno()}", "web_app"]
+        with (
+            running(sys.executable, "-m", "gunicorn", *options, pass_fds=[listener.fileno()]),
+            ThreadPoolExecutor(5) as pool,
+        ):
+            outcomes = list(pool.map(request, range(10)))
+    works = target.survives_fork or not warm_up
+    check_outcomes(outcomes, client.get("web", "requests", 0), works=works)
+
+
+@pytest.fixture
+def redis_url(monkeypatch):
+    skip_if("" if shutil.which("redis-server") else "the Debian package redis-server is missing")
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    with running("redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""):
+        eventually(lambda: is_listening(f"127.0.0.1:{port}"), description="Redis to listen")
+        monkeypatch.setenv("REDIS_URL", f"redis://127.0.0.1:{port}")
+        yield os.environ["REDIS_URL"]
+
+
+@pytest.mark.parametrize("warm_up", ["", "connected before the fork"])
+def test_celery_prefork_worker(client, target, redis_url, warm_up, monkeypatch):
+    monkeypatch.setenv("WARM_UP", warm_up)
+    options = ["--pool=prefork", "--concurrency=2"]
+    options += ["--without-mingle", "--without-gossip", "--without-heartbeat"]
+    with (
+        running(sys.executable, "-m", "celery", "--app=celery_app", "worker", *options),
+        Celery(broker=redis_url, backend=redis_url) as app,
+    ):
+        results = [app.send_task("count") for _ in range(10)]
+        outcomes = [results.pop().get(timeout=60) for _ in range(10)]
+    works = target.survives_fork or not warm_up
+    check_outcomes(outcomes, client.get("worker", "tasks", 0), works=works)
+
+
+def on_abandoned_loop(work):
+    """Run a coroutine as many Flask applications do: on a new thread and an unclosed event loop."""
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(lambda: asyncio.new_event_loop().run_until_complete(work)).result()
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("kind", ["shared saver", "shared client", "saver per request"])
+def test_abandoned_event_loops_leak_nothing(client, kind):
+    from statehouse.integrations.langgraph import StatehouseSaver
+
+    def resources():
+        gc.collect()
+        return len(os.listdir("/dev/fd")) + threading.active_count()
+
+    aio = AsyncStatehouse()
+    with closing(StatehouseSaver(aio if kind == "shared client" else None)) as shared:
+
+        def request():
+            saver = StatehouseSaver() if kind == "saver per request" else shared
+            assert on_abandoned_loop(saver.aget_tuple({"configurable": {"thread_id": "t"}})) is None
+
+        request()
+        before = resources()
+        for _ in range(20):
+            request()
+        eventually(lambda: resources() <= before, description="descriptors and threads to be freed")
+        asyncio.run(shared.aclose())
+    asyncio.run(aio.close())

@@ -1,0 +1,104 @@
+"""The node on a simulated macOS, and the client's programs on a simulated Windows."""
+
+import json
+import os
+import subprocess
+import sys
+import urllib.request
+from http.cookiejar import CookieJar
+
+import pytest
+
+from statehouse import Statehouse
+from tests.helpers.platforms import python_path
+
+pytestmark = pytest.mark.linux
+
+TEXT = "café ← 水 🙂"
+
+FAILOVER = """
+from statehouse.testing import LocalCluster
+
+with LocalCluster() as cluster, cluster.client(timeout=60) as client:
+    client.increment("a", "count")
+    cluster.kill(int(client.cluster.status().leader_name.removeprefix("n")))
+    client.increment("a", "count")
+    print(client.get("a", "count", verified=True))
+"""
+
+
+@pytest.fixture
+def python(tmp_path):
+    """Run Python on a simulated system, and return the completed process."""
+
+    def run(system, *arguments, check=True):
+        result = subprocess.run(
+            [sys.executable, *arguments],
+            cwd=tmp_path,
+            env=os.environ | {"PYTHONPATH": python_path(system)},
+            capture_output=True,
+            timeout=120,
+        )
+        assert not check or result.returncode == 0, result.stderr.decode()
+        return result
+
+    return run
+
+
+@pytest.mark.slow
+def test_macos_cluster_survives_the_loss_of_its_leader(python):
+    assert python("macos", "-c", FAILOVER).stdout == b"2\n"
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ("-m", "statehouse_server", "--help"),
+        ("-c", "from statehouse.testing import Server; Server().start()"),
+        ("-c", "from statehouse.testing import LocalCluster; LocalCluster('c', nodes=1).start()"),
+    ],
+    ids=["statehoused", "Server", "LocalCluster"],
+)
+def test_windows_node_says_what_to_use_instead(python, arguments):
+    result = python("windows", *arguments, check=False)
+    assert result.returncode == 1
+    assert b"run it in WSL or in a container" in result.stderr.splitlines()[-1]
+
+
+@pytest.mark.slow
+def test_windows_command_line(python, cluster, agent_id, tmp_path):
+    def ctl(*arguments):
+        command = ("-m", "statehouse.cli", "--url", cluster.endpoints, *arguments)
+        return python("windows", *command).stdout
+
+    ctl("put", agent_id, "k", json.dumps(TEXT))
+    assert b"backup" in ctl("--help")
+    assert rb"\u6c34" in ctl("get", agent_id, "k")
+    assert json.loads(ctl("-o", "json", "get", agent_id, "k"))["value"] == TEXT
+    ctl("dump", agent_id, "-o", "dump.json")
+    assert json.loads((tmp_path / "dump.json").read_bytes()) == json.loads(ctl("dump", agent_id))
+    ctl("backup", "full.tar")
+    ctl("backup", "verify", "full.tar")
+    ctl("cert", "init", "n1=10.0.0.1")
+
+
+@pytest.mark.slow
+def test_windows_console(cluster, agent_id):
+    with Statehouse(cluster.endpoints) as client:
+        client.put(agent_id, "k", TEXT)
+    options = ("--url", cluster.endpoints, "console", "--listen", "127.0.0.1:0")
+    with subprocess.Popen(
+        [sys.executable, "-m", "statehouse.cli", *options],
+        env=os.environ | {"PYTHONPATH": python_path("windows")},
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as console:
+        try:
+            url = next(word for line in console.stdout for word in line.split() if "token=" in word)
+            browser = urllib.request.build_opener(
+                urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor(CookieJar())
+            )
+            with browser.open(url, timeout=60) as page:
+                assert b"Statehouse" in page.read()
+        finally:
+            console.kill()
