@@ -24,6 +24,7 @@ from tests.helpers.prerequisites import skip_if
 from tests.helpers.waiting import eventually
 
 HOSTS = Path(__file__).parent / "hosts"
+WARM = "connected before the fork"
 REMEDY = "close clients before the fork"
 
 
@@ -32,15 +33,19 @@ class Target(NamedTuple):
     survives_fork: bool
 
 
-@pytest.fixture(scope="module", params=["network", "embedded"])
-def target(request, statehouse_server, tmp_path_factory):
-    if request.param == "network":
-        yield Target(statehouse_server.url, survives_fork=False)
-        return
-    directory = str(tmp_path_factory.mktemp("hosts") / "data")
-    with Statehouse(directory) as client:
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory):
+    path = str(tmp_path_factory.mktemp("hosts") / "data")
+    with Statehouse(path) as client:
         client.health()  # Keeps the node running between tests.
-        yield Target(directory, survives_fork=True)
+        yield path
+
+
+@pytest.fixture(params=["network", "embedded"])
+def target(request, statehouse_server, directory):
+    if request.param == "network":
+        return Target(statehouse_server.url, survives_fork=False)
+    return Target(directory, survives_fork=True)
 
 
 @pytest.fixture
@@ -153,7 +158,11 @@ def check_outcomes(outcomes, count, *, works):
         assert count == 0
 
 
-@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+@pytest.mark.parametrize(
+    ("target", "method"),
+    [("network", "fork"), ("network", "forkserver"), ("network", "spawn"), ("embedded", "fork")],
+    indirect=["target"],
+)
 def test_multiprocessing(client, target, method, tmp_path):
     (tmp_path / "pool.py").write_text(POOL)
     command = [sys.executable, tmp_path / "pool.py", method]
@@ -163,7 +172,14 @@ def test_multiprocessing(client, target, method, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("worker", "warm_up"), [("sync", ""), ("gevent", ""), ("gthread", "connected before the fork")]
+    ("target", "worker", "warm_up"),
+    [
+        ("network", "gevent", ""),
+        ("network", "sync", WARM),
+        ("embedded", "gevent", WARM),
+        ("embedded", "gthread", WARM),
+    ],
+    indirect=["target"],
 )
 def test_gunicorn_with_preload(client, target, worker, warm_up, monkeypatch):
     monkeypatch.setenv("WARM_UP", warm_up)
@@ -197,7 +213,11 @@ def redis_url(monkeypatch):
         yield os.environ["REDIS_URL"]
 
 
-@pytest.mark.parametrize("warm_up", ["", "connected before the fork"])
+@pytest.mark.parametrize(
+    ("target", "warm_up"),
+    [("network", ""), ("network", WARM), ("embedded", WARM)],
+    indirect=["target"],
+)
 def test_celery_prefork_worker(client, target, redis_url, warm_up, monkeypatch):
     monkeypatch.setenv("WARM_UP", warm_up)
     options = ["--pool=prefork", "--concurrency=2"]

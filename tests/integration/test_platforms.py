@@ -26,6 +26,19 @@ with LocalCluster() as cluster, cluster.client(timeout=60) as client:
     print(client.get("a", "count", verified=True))
 """
 
+REOPEN = """
+import asyncio
+from statehouse import AsyncStatehouse, Statehouse
+
+async def read():
+    async with AsyncStatehouse("./data") as client:
+        return await client.get("a", "k")
+
+with Statehouse("./data") as client:
+    client.put("a", "k", 1)
+print(asyncio.run(read()))
+"""
+
 
 @pytest.fixture
 def python(tmp_path):
@@ -50,14 +63,18 @@ def test_macos_cluster_survives_the_loss_of_its_leader(python):
     assert python("macos", "-c", FAILOVER).stdout == b"2\n"
 
 
+def test_macos_directory_is_written_and_reopened(python):
+    assert python("macos", "-c", REOPEN).stdout == b"1\n"
+
+
 @pytest.mark.parametrize(
     "arguments",
     [
         ("-m", "statehouse_server", "--help"),
         ("-c", "from statehouse.testing import Server; Server().start()"),
-        ("-c", "from statehouse.testing import LocalCluster; LocalCluster('c', nodes=1).start()"),
+        ("-m", "statehouse.cli", "--url", "./data", "get", "a", "k"),
     ],
-    ids=["statehoused", "Server", "LocalCluster"],
+    ids=["statehoused", "Server", "embedded"],
 )
 def test_windows_node_says_what_to_use_instead(python, arguments):
     result = python("windows", *arguments, check=False)

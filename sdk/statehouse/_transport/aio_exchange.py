@@ -29,6 +29,11 @@ READ_BATCH_SIZE_MIN: Final = 16
 WORK_S_MIN: Final = 0.000_001
 """A lower bound on a task's measured CPU time, because a coarse clock may report 0."""
 
+SHUTDOWN_S: Final = 0.01
+"""How long a loop that shuts down with an open exchange waits for gRPC to finish cancelling it.
+gRPC offers nothing to await, and logs an error if it finishes after the loop has closed.
+"""
+
 BLOCKED_S: Final = 0.1
 """If a timer is this late, the event loop was blocked, and gets this long to read replies."""
 
@@ -135,6 +140,8 @@ class AsyncExchange:
             pass
         finally:
             self._end(error)
+        if self._reading.cancelling():
+            await asyncio.sleep(SHUTDOWN_S)
 
     async def _receive(self, message: bytes) -> None:
         pending = self._pending

@@ -25,7 +25,7 @@ class SharedTransport:
     def __init__(self, transport: AsyncTransport) -> None:
         self._transport = transport
         self.sleep = transport.sleep
-        self.doubt = transport.doubt
+        self.require_recheck = transport.require_recheck
         weakref.finalize(self, _close_soon, transport).atexit = False
 
     @property

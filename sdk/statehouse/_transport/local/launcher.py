@@ -7,7 +7,6 @@ import time
 from pathlib import Path
 from typing import Final
 
-from statehouse_platform import IS_POSIX
 from statehouse_proto import frames, local_socket
 
 import statehouse
@@ -27,7 +26,7 @@ def start_node(directory: Path, python: str | None, timeout_s: float) -> None:
         TimeoutError: It is still starting.
     """
     try:
-        if not (python and IS_POSIX):
+        if not python:
             require_server()
     except ImportError as error:
         raise cannot_open(directory, str(error)) from None

@@ -15,6 +15,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, ClassVar, Final, Protocol
 
+from statehouse_platform import IS_POSIX, NODE_NEEDS_POSIX
 from statehouse_proto import frames, local_socket
 from statehouse_proto.services import CLUSTER_SERVICE, Method, methods
 from statehouse_proto.v2 import cluster_pb2 as cluster
@@ -233,6 +234,8 @@ class LocalTransport:
         return connection
 
     def _find_or_start_node(self, deadline_s: float) -> tuple[socket.socket, frames.Hello]:
+        if not IS_POSIX:
+            raise launcher.cannot_open(self._directory, NODE_NEEDS_POSIX)
         starts = 0
         while True:
             if self._closed:
