@@ -110,22 +110,22 @@ def _check_system_record(model, txn):
         if not system_records.is_system_record(*name[1:]):
             continue
         deletes = operation.kind == Kind.TOMBSTONE
-        observed = None if deletes else json.loads(operation.value)
+        value = None if deletes else json.loads(operation.value)
         if operation.key == system_records.FORK:
-            return _check_fork(model, operation, *observed)
+            return _check_fork(model, operation, *value)
         if operation.key == system_records.REMOVED:
             return None if model.current_generations(*name[:2]) else Reason.AGENT_NOT_FOUND
         if operation.key == system_records.ERASED:
             if name[:2] not in model.generations_by_agent:
                 return Reason.AGENT_NOT_FOUND
-            if observed[2] > model.commit_ts:
+            if value[2] > model.commit_ts:
                 return Reason.FUTURE_POINT
         if operation.key.startswith(system_records.LABEL):
             last = model.get(name, model.commit_ts)
             exists = last is not None and last.kind != Kind.TOMBSTONE
             if deletes and not label_exists.get(name, exists):
                 return Reason.LABEL_NOT_FOUND
-            if not deletes and model.commit_ts < observed < system_records.OWN_COMMIT:
+            if not deletes and model.commit_ts < value < system_records.OWN_COMMIT:
                 return Reason.FUTURE_POINT
             written = {name[:2] for name in map(name_of, txn.operations) if name[2][:1] != "\x00"}
             if not deletes and name[:2] not in written and not model.current_generations(*name[:2]):
@@ -134,7 +134,7 @@ def _check_system_record(model, txn):
         if (
             operation.agent_id == system_records.CURSORS
             and not deletes
-            and observed[0] > model.commit_ts
+            and value[0] > model.commit_ts
         ):
             return Reason.FUTURE_POINT
     return None
