@@ -145,7 +145,11 @@ def _agent_results(client, agent, last):
         },
         "events": [
             [event.commit_ts, event.metadata.reason, event.hash.hex()[:16]]
-            + [[op.key, op.version, op.value, op.erased] for op in event.operations if not op.mark]
+            + [
+                [op.key, op.version, op.value, op.erased]
+                for op in event.operations
+                if not op.system_change
+            ]
             for event in client.replay(agent)
         ],
         "labels": {label.name: label.commit_ts for label in client.list_labels(agent)},
