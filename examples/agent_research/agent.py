@@ -36,7 +36,7 @@ class Console:
             line = {"what": kind, "commit_ts": commit_ts, "versions": versions}
             print(json.dumps(line), flush=True)
 
-    def say(self, text: str) -> None:
+    def info(self, text: str) -> None:
         if not self._as_json:
             print(text, flush=True)
 
@@ -57,9 +57,9 @@ class Agent:
     def resume(self) -> int:
         session = self._memory.current()
         if session is None:
-            self._console.say("No question has been asked yet.")
+            self._console.info("No question has been asked yet.")
             return 1
-        self._console.say(f"Session {session.id}, {len(session.steps)} steps: {session.question}")
+        self._console.info(f"Session {session.id}, {len(session.steps)} steps: {session.question}")
         return self._work(session)
 
     def _work(self, session: Session) -> int:
@@ -74,7 +74,7 @@ class Agent:
             except ConflictError:
                 # Another process recorded this step. Continue from its state.
                 session = self._memory.current() or session
-        self._console.say(f"\n{session.answer}")
+        self._console.info(f"\n{session.answer}")
         return 0
 
     def _step(self, session: Session, planner: Planner, tools: Toolbox) -> Session:
@@ -85,7 +85,7 @@ class Agent:
             action = planner.next_action(session.question, steps)
             self._memory.decide(session, len(steps) + 1, action)
         number = len(steps) + 1
-        self._console.say(f"{number:>3}  {action.tool}  {action.why}")
+        self._console.info(f"{number:>3}  {action.tool}  {action.why}")
         done = Step(action, self._execute(session, action, tools))
         self._memory.finish(session, number, done)
         answer = action.arguments["text"] if action.tool == FINAL else None
@@ -128,7 +128,7 @@ def run_command(
             for line in client.replay_pretty(options.agent_id, verbose=options.verbose):
                 print(line)
         case "reset":
-            console.say(f"Deleted {memory.reset()} keys; their history is kept.")
+            console.info(f"Deleted {memory.reset()} keys; their history is kept.")
         case _:
             print(
                 f"unknown command {command!r}: use ask, resume, replay, reset or quit",

@@ -156,22 +156,22 @@ class RulePlanner:
 
 
 def _count_everything(question: str, subject: Subject) -> Script:
-    listed = yield Action("list_files", {"suffix": subject.suffix}, "to find the files")
-    if not listed.get("files"):
+    listing = yield Action("list_files", {"suffix": subject.suffix}, "to find the files")
+    if not listing.get("files"):
         yield _final(f"There are no {subject.files} to look at.")
         return
     counts: dict[str, int] = {}
-    for group in _groups(list(listed["directories"])):
+    for group in _groups(list(listing["directories"])):
         arguments = {"directories": group, "suffix": subject.suffix, "what": subject.what}
         result = yield Action("count", arguments, f"to count in {' and '.join(group)}")
         counts[" and ".join(group)] = result.get("count", 0)
     total = yield Action("calculate", {"expression": " + ".join(map(str, counts.values()))}, "sum")
-    expression = f"{total.get('value', 0)} / {listed['files']}"
+    expression = f"{total.get('value', 0)} / {listing['files']}"
     average = yield Action("calculate", {"expression": expression}, "average per file")
     most = max(counts, key=lambda directory: counts[directory])
     yield Action(NOTE, {"text": f"{most} has the most: {counts[most]}"}, "worth remembering")
     answer = (
-        f"{total.get('value')} {subject.counted} in {listed['files']} {subject.files}, "
+        f"{total.get('value')} {subject.counted} in {listing['files']} {subject.files}, "
         f"{average.get('value', 0):.1f} a file; the most are in {most} ({counts[most]})."
     )
     rows = "\n".join(f"| {directory} | {count} |" for directory, count in counts.items())

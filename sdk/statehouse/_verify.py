@@ -233,19 +233,19 @@ def _check_order(
 ) -> str | None:
     if event.commit_ts <= through:
         return f"it is out of order, after commit_ts {through}"
-    follows = event.commit_ts == through + 1
+    is_consecutive = event.commit_ts == through + 1
     if event.proof is not None and event.proof.trimmed_from:
         # More may have been trimmed since the previous event was read.
         trimmed_after = event.proof.trimmed_from - 1
-        follows = trimmed_after <= through
+        is_consecutive = trimmed_after <= through
         if trimmed_after == through and event.proof.hash_before_trimmed != chain_hash:
             return f"the trimmed events before it do not follow {chain_hash.hex()}"
-        if follows:
+        if is_consecutive:
             return None
-    if complete and not follows and not first:
+    if complete and not is_consecutive and not first:
         return f"the events between commit_ts {through} and it are missing"
-    known = follows and (not first or event.commit_ts == 1)
-    if known and event.proof is not None and event.proof.previous_hash != chain_hash:
+    has_previous_hash = is_consecutive and (not first or event.commit_ts == 1)
+    if has_previous_hash and event.proof is not None and event.proof.previous_hash != chain_hash:
         follows_hash = event.proof.previous_hash.hex()
         return f"it follows {follows_hash}, but the previous event's hash is {chain_hash.hex()}"
     return None

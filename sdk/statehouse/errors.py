@@ -247,10 +247,10 @@ class TooLargeError(InvalidRequestError):
 
     @classmethod
     def for_limit(
-        cls, limit_name: str, maximum: int, actual: int, found: str, advice: str
+        cls, limit_name: str, maximum: int, actual: int, description: str, advice: str
     ) -> TooLargeError:
         """Build an error whose message states what was found, the limit, and the advice."""
-        text = f"{found}, and {limit_name} is {maximum}; {advice}"
+        text = f"{description}, and {limit_name} is {maximum}; {advice}"
         return cls(text, limit_name, maximum, actual)
 
 

@@ -100,21 +100,21 @@ def one_line(text: str) -> str:
 
 
 def _quoted(text: str, width_max: int) -> str:
-    shown = text.replace("\\", "\\\\").replace('"', '\\"').translate(_ESCAPES)
-    return f'"{shown}"' if len(shown) <= width_max else f'"{shown[:width_max]}..."'
+    escaped = text.replace("\\", "\\\\").replace('"', '\\"').translate(_ESCAPES)
+    return f'"{escaped}"' if len(escaped) <= width_max else f'"{escaped[:width_max]}..."'
 
 
 def _list_preview(values: list[JsonValue]) -> str:
-    shown = [_preview(value) for value in values[:2]]
+    escaped = [_preview(value) for value in values[:2]]
     if len(values) > 2:
-        return f"[{', '.join(shown)}, ...] len={len(values)}"
-    return f"[{', '.join(shown)}]"
+        return f"[{', '.join(escaped)}, ...] len={len(values)}"
+    return f"[{', '.join(escaped)}]"
 
 
 def _dict_preview(values: dict[str, JsonValue]) -> str:
-    shown = [f"{_quoted(name, 40)}:..." for name in list(values)[:2]]
+    escaped = [f"{_quoted(name, 40)}:..." for name in list(values)[:2]]
     fields = f" n_fields={len(values)}" if len(values) > 2 else ""
-    return "{" + ", ".join(shown) + "}" + fields
+    return "{" + ", ".join(escaped) + "}" + fields
 
 
 def _preview(value: JsonValue) -> str:

@@ -156,8 +156,8 @@ def as_stored(value: Any) -> StateValue:
 def _bounded(encoded: Encoded) -> Encoded:
     size = len(encoded.data)
     if size > VALUE_BYTES_MAX:
-        found, advice = f"the value is {size} bytes", "split it, or store a reference"
-        raise TooLargeError.for_limit("value_bytes_max", VALUE_BYTES_MAX, size, found, advice)
+        description, advice = f"the value is {size} bytes", "split it, or store a reference"
+        raise TooLargeError.for_limit("value_bytes_max", VALUE_BYTES_MAX, size, description, advice)
     return encoded
 
 

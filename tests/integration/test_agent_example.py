@@ -133,8 +133,8 @@ def test_interactive_prompt_accepts_the_same_commands(cluster, agent_id, example
     assert result.returncode == 0
     assert "3 lines in 2 .py files" in result.stdout
     assert "unknown command" in result.stderr
-    assert "the history stays" in result.stdout
-    assert "Nothing was asked yet" in result.stdout
+    assert "their history is kept" in result.stdout
+    assert "No question has been asked yet" in result.stdout
     with Statehouse(url=cluster.endpoints) as client:
         assert client.list_keys(agent_id) == []
     assert _history(cluster, agent_id)

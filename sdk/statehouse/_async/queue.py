@@ -251,13 +251,13 @@ class AsyncQueue(Generic[Value]):
 
     async def _next(self) -> AsyncTask[Value] | None:
         await self._promote_due_tasks()
-        held = {lease.name for lease in await self.client.list_leases(self.agent_id)}
+        leased_keys = {lease.name for lease in await self.client.list_leases(self.agent_id)}
         after = ""
         while page := await self.client.list_keys(
             self.agent_id, prefix=_READY, limit=_PAGE_SIZE, after=after
         ):
             for key in page:
-                if key not in held and (task := await self._try_claim(key)) is not None:
+                if key not in leased_keys and (task := await self._try_claim(key)) is not None:
                     return task
             after = page[-1]
         return None

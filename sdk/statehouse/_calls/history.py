@@ -167,8 +167,10 @@ async def verify(
                 await session.call("Status", cluster_pb2.StatusRequest(), node, timeout_s)
             async with aclosing(session.stream("Verify", node, request)) as responses:
                 async for response in responses:
-                    bad = response.bad_commit_ts or None
-                    last = decode.to_model(Verification, response, address=node, bad_commit_ts=bad)
+                    bad_commit_ts = response.bad_commit_ts or None
+                    last = decode.to_model(
+                        Verification, response, address=node, bad_commit_ts=bad_commit_ts
+                    )
                     yield (last,)
             if last is None or not last.finished:
                 raise status_codes.stream_ended(node)

@@ -23,7 +23,7 @@ WAIT_S_MAX: Final = 10.0
 RENEWAL_DELAY_S: Final = 0.2
 """Renewals start after this long, so a lease that is released sooner costs only two commits."""
 
-_LATE_S: Final = 0.2
+_RESPONSE_GRACE_S: Final = 0.2
 """How late the response to a wait may arrive."""
 
 _LOST: Final = (errors.LeaseLostError, errors.StaleOwnerError)
@@ -66,20 +66,20 @@ async def _wait_for_end(session: Session, lease: HeldLease, until_s: float) -> N
         timeout_s = request.wait_ms / 1000 + ATTEMPT_TIMEOUT_S
         return await session.call("WaitForLease", request, address, timeout_s)
 
-    while (left_s := until_s - time.monotonic()) > 0:
+    while (remaining_s := until_s - time.monotonic()) > 0:
         # Leave half of the timeout for finding a new leader.
-        request = _wait_request(lease, min(left_s, session.timeout_s / 2))
+        request = _wait_request(lease, min(remaining_s, session.timeout_s / 2))
         response = await session.unary("WaitForLease", request, attempt=attempt)
         if response.ended:
             return
 
 
-def _wait_request(lease: HeldLease, left_s: float) -> state.WaitForLeaseRequest:
+def _wait_request(lease: HeldLease, remaining_s: float) -> state.WaitForLeaseRequest:
     return state.WaitForLeaseRequest(
         namespace=lease.namespace,
         agent_id=lease.agent_id,
         name=lease.name,
-        wait_ms=math.ceil(1000 * min(left_s, WAIT_S_MAX)),
+        wait_ms=math.ceil(1000 * min(remaining_s, WAIT_S_MAX)),
     )
 
 
@@ -89,8 +89,11 @@ async def renew(session: Session, lease: HeldLease) -> float | None:
     Returns the seconds until the next call, or None if the lease is no longer held.
     """
     token, due_s = lease.commit_ts, lease.renewed_s + lease.ttl / 3
-    if not await _has_ended(session, lease, due_s) and (left_s := due_s - time.monotonic()) > 0:
-        return left_s
+    if (
+        not await _has_ended(session, lease, due_s)
+        and (remaining_s := due_s - time.monotonic()) > 0
+    ):
+        return remaining_s
     if not token or lease.commit_ts != token:
         return None  # Released in the meantime.
     sent_s = time.monotonic()
@@ -116,11 +119,13 @@ async def _has_ended(session: Session, lease: HeldLease, until_s: float) -> bool
     Failures return False immediately, so that they cannot delay the renewal.
     """
     retry = session.retry_state("WaitForLease")
-    while (left_s := until_s - time.monotonic()) > 0:
+    while (remaining_s := until_s - time.monotonic()) > 0:
         address = await session.choose_node(retry, leader=True)
-        request = _wait_request(lease, left_s)
+        request = _wait_request(lease, remaining_s)
         try:
-            response = await session.call("WaitForLease", request, address, left_s + _LATE_S)
+            response = await session.call(
+                "WaitForLease", request, address, remaining_s + _RESPONSE_GRACE_S
+            )
         except FailedAttempt as failure:
             # A late response to a long poll does not mean that the node has failed.
             if not failure.timed_out:

@@ -142,21 +142,21 @@ class _MergeState:
 
     def _conflict_error(self, outcome: Outcome) -> errors.MergeConflictError:
         conflicts, request = outcome.conflicts, self._request
-        listed = "; ".join(str(conflict) for conflict in conflicts[:8])
-        more = f"; and {len(conflicts) - 8} more" if len(conflicts) > 8 else ""
+        summary = "; ".join(str(conflict) for conflict in conflicts[:8])
+        overflow_note = f"; and {len(conflicts) - 8} more" if len(conflicts) > 8 else ""
         return errors.MergeConflictError(
             f"{self._progress()}: {request.source!r} and {request.target!r} both changed"
-            f" {listed}{more}; pass strategy= or resolve= to resolve the conflicts",
+            f" {summary}{overflow_note}; pass strategy= or resolve= to resolve the conflicts",
             conflicts,
         )
 
     def trimmed(self, error: errors.TrimmedError) -> errors.TrimmedError:
         """Return the error for a merge that needs a trimmed state."""
         request = self._request
-        needed = "their merge base" + ("" if request.source_at is None else " or source_at")
+        subject = "their merge base" + ("" if request.source_at is None else " or source_at")
         return errors.TrimmedError(
             f"{self._progress()}: merging {request.source!r} into {request.target!r} needs"
-            f" {needed}, which retention has trimmed; compare them with diff and write the keys"
+            f" {subject}, which retention has trimmed; compare them with diff and write the keys"
             " that you want",
             error.earliest,
         )
@@ -263,11 +263,11 @@ class _MergeState:
             namespace = self._request.namespace
             point: dict[str, Any] = {"agent_id": state.agent_id, "at": state.commit_ts}
             request = requests.build(wire.LineageRequest, namespace=namespace, **point)
-            listed = requests.build(
+            summary = requests.build(
                 wire.ListLabelsRequest, namespace=namespace, merges_only=True, **point
             )
             lineage = await reads.model(self._session, request, Lineage)
-            labels = await reads.items(self._session, listed, "labels")
+            labels = await reads.items(self._session, summary, "labels")
             self._ancestries[state] = Ancestry(state, lineage, labels)
         return self._ancestries[state]
 
@@ -309,7 +309,9 @@ class _MergeState:
             erased |= {record.key for record in records if record.erased}
         return erased
 
-    def _without_values(self, at: State, keys: list[str], **more: bool) -> state.GetManyRequest:
+    def _without_values(
+        self, at: State, keys: list[str], **overflow_note: bool
+    ) -> state.GetManyRequest:
         return requests.build(
             state.GetManyRequest,
             namespace=self._request.namespace,
@@ -317,7 +319,7 @@ class _MergeState:
             keys=keys,
             at=at.commit_ts,
             preview_bytes=0,
-            **more,
+            **overflow_note,
         )
 
     async def _diff(self, base: State, side: State) -> Diff:

@@ -147,8 +147,10 @@ def uniform_ranges(keys: KeyRange, *ancestries: Ancestry) -> Iterator[KeyRange]:
 
 def common_states(source: Mapping[str, int], target: Mapping[str, int]) -> list[State]:
     """Return the states that both sides contain, newest first. Some may contain others."""
-    both = [State(name, min(source[name], target[name])) for name in source if name in target]
-    return sorted(both, key=newest_first)
+    shared_states = [
+        State(name, min(source[name], target[name])) for name in source if name in target
+    ]
+    return sorted(shared_states, key=newest_first)
 
 
 def newest_first(state: State) -> tuple[int, str]:

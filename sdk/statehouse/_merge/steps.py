@@ -53,9 +53,9 @@ def merge_steps(
         chunks = _chunks(written, capacity - len(parts), names_bytes + _KEY_OVERHEAD_BYTES)
     steps = []
     before: dict[str, Part] = {}
-    for chunk, following in zip_longest(chunks, chunks[1:]):
-        if following:
-            end = _separator(chunk[-1].key, following[0].key)
+    for chunk, next_key in zip_longest(chunks, chunks[1:]):
+        if next_key:
+            end = _separator(chunk[-1].key, next_key[0].key)
             after = _within(parts.values(), KeyRange(keys.start, end))
             obsolete = [name for name in before if name not in after]
         else:
@@ -112,9 +112,9 @@ def _chunks(
     return [*chunks, written[start:]]
 
 
-def _separator(last: str, following: str) -> str:
-    """Return the shortest prefix of `following` that sorts after `last`."""
-    return next(following[:end] for end in range(1, len(following) + 1) if following[:end] > last)
+def _separator(last: str, next_key: str) -> str:
+    """Return the shortest prefix of `next_key` that sorts after `last`."""
+    return next(next_key[:end] for end in range(1, len(next_key) + 1) if next_key[:end] > last)
 
 
 def _check_capacity(count: int, capacity: int) -> None:

@@ -33,9 +33,9 @@ class Choices:
     def __init__(self, strategy: Strategy | None, resolve: Resolver | None) -> None:
         if strategy is None:
             strategy = {}
-        chosen = strategy if isinstance(strategy, Mapping) else {"": strategy}
-        self._by_prefix: dict[str, Choice] = {"": resolve or "error", **chosen}
-        for prefix, choice in chosen.items():
+        by_prefix = strategy if isinstance(strategy, Mapping) else {"": strategy}
+        self._by_prefix: dict[str, Choice] = {"": resolve or "error", **by_prefix}
+        for prefix, choice in by_prefix.items():
             if not isinstance(prefix, str):
                 raise InvalidRequestError(
                     f"strategy has the prefix {prefix!r:.60}; key prefixes must be strings"
@@ -77,11 +77,11 @@ def merge(keys: Iterable[KeyValues], choices: Choices) -> Outcome:
             written.append(MergedKey(key, source, "source"))
             continue
         conflict = MergeConflict(key, bases[0], source, target)
-        decided = _decide(conflict, choices.of(key))
-        if decided is None:
+        resolution = _decide(conflict, choices.of(key))
+        if resolution is None:
             conflicts.append(conflict)
-        elif not same(decided.value, target):
-            written.append(decided)
+        elif not same(resolution.value, target):
+            written.append(resolution)
     return Outcome(tuple(written), tuple(conflicts))
 
 

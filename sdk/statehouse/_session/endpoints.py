@@ -119,8 +119,8 @@ class Endpoints:
 
     def set_members(self, addresses: Iterable[str]) -> None:
         """Replace the discovered nodes with the cluster's current members."""
-        known = [address for address in (*self.configured, *addresses) if address]
-        self._nodes = {address: self._nodes.get(address) or _Node() for address in known}
+        all_addresses = [address for address in (*self.configured, *addresses) if address]
+        self._nodes = {address: self._nodes.get(address) or _Node() for address in all_addresses}
         if self.proven_leader not in self._nodes:
             self.proven_leader = ""
 

@@ -63,16 +63,22 @@ class Watchdog:
         """Block until leases are overdue and return them. Empty once nothing is watched."""
         with self._changed:
             while self._watched:
-                held = {
+                active_leases = {
                     lease: renew
                     for renew, leases in self._watched.values()
                     for lease in leases
                     if lease.commit_ts
                 }
                 now_s = time.monotonic()
-                left_s = {lease: lease.renewed_s + lease.ttl * _OVERDUE - now_s for lease in held}
-                if overdue := {lease: held[lease] for lease in held if left_s[lease] <= 0}:
+                remaining_s = {
+                    lease: lease.renewed_s + lease.ttl * _OVERDUE - now_s for lease in active_leases
+                }
+                if overdue := {
+                    lease: active_leases[lease]
+                    for lease in active_leases
+                    if remaining_s[lease] <= 0
+                }:
                     return overdue
-                self._changed.wait(min(left_s.values(), default=None))
+                self._changed.wait(min(remaining_s.values(), default=None))
             self._is_running = False
             return {}

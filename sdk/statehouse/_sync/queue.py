@@ -245,13 +245,13 @@ class Queue(Generic[Value]):
 
     def _next(self) -> Task[Value] | None:
         self._promote_due_tasks()
-        held = {lease.name for lease in self.client.list_leases(self.agent_id)}
+        leased_keys = {lease.name for lease in self.client.list_leases(self.agent_id)}
         after = ""
         while page := self.client.list_keys(
             self.agent_id, prefix=_READY, limit=_PAGE_SIZE, after=after
         ):
             for key in page:
-                if key not in held and (task := self._try_claim(key)) is not None:
+                if key not in leased_keys and (task := self._try_claim(key)) is not None:
                     return task
             after = page[-1]
         return None

@@ -63,12 +63,12 @@ class Exchange:
             self._pending[call_id] = pending
             self._outgoing.put(encoded)
         try:
-            in_time = pending.done.acquire(timeout=timeout_s)
+            is_done = pending.done.acquire(timeout=timeout_s)
         finally:
             self._pending.pop(call_id, None)
         if pending.reply is not None:
             return pending.reply
-        if in_time:
+        if is_done:
             raise framing.ReplyLost(self._error)
         raise TimeoutError
 
@@ -144,8 +144,8 @@ class Exchange:
         try:
             for _ in self._call:
                 pass
-        except grpc.RpcError as ended:
-            error = ended
+        except grpc.RpcError as rpc_error:
+            error = rpc_error
         self._end(error)
 
     def _end(self, error: grpc.RpcError | None) -> None:

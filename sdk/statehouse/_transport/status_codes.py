@@ -24,7 +24,7 @@ class ErrorMapping:
     certainty: Certainty
 
 
-_NO = Certainty.NONE
+_UNCERTAIN = Certainty.NONE
 _ATTEMPT = Certainty.ATTEMPT
 _OPERATION = Certainty.OPERATION
 
@@ -37,7 +37,7 @@ REASONS: Final[dict[int, ErrorMapping]] = {
     common.REASON_CONFLICT: ErrorMapping(errors.ConflictError, False, _OPERATION),
     common.REASON_OP_ID_REUSED: ErrorMapping(errors.ProtocolError, False, _ATTEMPT),
     common.REASON_OP_ID_EXPIRED: ErrorMapping(errors.OutcomeUnknownError, False, _ATTEMPT),
-    common.REASON_OUTCOME_UNKNOWN: ErrorMapping(errors.OutcomeUnknownError, True, _NO),
+    common.REASON_OUTCOME_UNKNOWN: ErrorMapping(errors.OutcomeUnknownError, True, _UNCERTAIN),
     common.REASON_OVERLOADED: ErrorMapping(errors.OverloadedError, True, _ATTEMPT),
     common.REASON_STORAGE_FULL: ErrorMapping(errors.StorageFullError, False, _ATTEMPT),
     common.REASON_SHUTTING_DOWN: ErrorMapping(errors.UnavailableError, True, _ATTEMPT),
@@ -51,8 +51,8 @@ REASONS: Final[dict[int, ErrorMapping]] = {
     common.REASON_TRANSACTION_FINISHED: ErrorMapping(
         errors.TransactionFinishedError, False, _ATTEMPT
     ),
-    common.REASON_DEADLINE_EXCEEDED: ErrorMapping(errors.DeadlineExceededError, True, _NO),
-    common.REASON_INTERNAL: ErrorMapping(errors.ServerError, False, _NO),
+    common.REASON_DEADLINE_EXCEEDED: ErrorMapping(errors.DeadlineExceededError, True, _UNCERTAIN),
+    common.REASON_INTERNAL: ErrorMapping(errors.ServerError, False, _UNCERTAIN),
     common.REASON_NOT_READY: ErrorMapping(errors.UnavailableError, True, _ATTEMPT),
     # For a commit, these leave a receipt like a conflict. A read has no effect anyway.
     common.REASON_FUTURE_POINT: ErrorMapping(errors.PointOutOfRangeError, False, _OPERATION),
@@ -74,24 +74,24 @@ REASONS: Final[dict[int, ErrorMapping]] = {
 _NEEDS_NEW_OP_ID: Final = (common.REASON_OP_ID_EXPIRED, common.REASON_OP_ID_REUSED)
 
 CODES: Final[dict[grpc.StatusCode, ErrorMapping]] = {
-    grpc.StatusCode.OK: ErrorMapping(errors.ProtocolError, False, _NO),
-    grpc.StatusCode.CANCELLED: ErrorMapping(errors.UnavailableError, True, _NO),
-    grpc.StatusCode.UNKNOWN: ErrorMapping(errors.ServerError, False, _NO),
+    grpc.StatusCode.OK: ErrorMapping(errors.ProtocolError, False, _UNCERTAIN),
+    grpc.StatusCode.CANCELLED: ErrorMapping(errors.UnavailableError, True, _UNCERTAIN),
+    grpc.StatusCode.UNKNOWN: ErrorMapping(errors.ServerError, False, _UNCERTAIN),
     grpc.StatusCode.INVALID_ARGUMENT: ErrorMapping(errors.InvalidRequestError, False, _ATTEMPT),
-    grpc.StatusCode.DEADLINE_EXCEEDED: ErrorMapping(errors.DeadlineExceededError, True, _NO),
+    grpc.StatusCode.DEADLINE_EXCEEDED: ErrorMapping(errors.DeadlineExceededError, True, _UNCERTAIN),
     grpc.StatusCode.NOT_FOUND: ErrorMapping(errors.NotFoundError, False, _ATTEMPT),
-    grpc.StatusCode.ALREADY_EXISTS: ErrorMapping(errors.ProtocolError, False, _NO),
+    grpc.StatusCode.ALREADY_EXISTS: ErrorMapping(errors.ProtocolError, False, _UNCERTAIN),
     grpc.StatusCode.PERMISSION_DENIED: ErrorMapping(errors.PermissionDeniedError, False, _ATTEMPT),
     grpc.StatusCode.UNAUTHENTICATED: ErrorMapping(errors.NotAuthenticatedError, False, _ATTEMPT),
-    grpc.StatusCode.RESOURCE_EXHAUSTED: ErrorMapping(errors.OverloadedError, True, _NO),
-    grpc.StatusCode.FAILED_PRECONDITION: ErrorMapping(errors.ProtocolError, False, _NO),
-    grpc.StatusCode.ABORTED: ErrorMapping(errors.UnavailableError, True, _NO),
+    grpc.StatusCode.RESOURCE_EXHAUSTED: ErrorMapping(errors.OverloadedError, True, _UNCERTAIN),
+    grpc.StatusCode.FAILED_PRECONDITION: ErrorMapping(errors.ProtocolError, False, _UNCERTAIN),
+    grpc.StatusCode.ABORTED: ErrorMapping(errors.UnavailableError, True, _UNCERTAIN),
     grpc.StatusCode.OUT_OF_RANGE: ErrorMapping(errors.InvalidRequestError, False, _ATTEMPT),
     grpc.StatusCode.UNIMPLEMENTED: ErrorMapping(errors.ProtocolError, False, _ATTEMPT),
     # gRPC itself reports INTERNAL when a connection breaks in the middle of a response.
-    grpc.StatusCode.INTERNAL: ErrorMapping(errors.ServerError, True, _NO),
-    grpc.StatusCode.UNAVAILABLE: ErrorMapping(errors.UnavailableError, True, _NO),
-    grpc.StatusCode.DATA_LOSS: ErrorMapping(errors.ServerError, False, _NO),
+    grpc.StatusCode.INTERNAL: ErrorMapping(errors.ServerError, True, _UNCERTAIN),
+    grpc.StatusCode.UNAVAILABLE: ErrorMapping(errors.UnavailableError, True, _UNCERTAIN),
+    grpc.StatusCode.DATA_LOSS: ErrorMapping(errors.ServerError, False, _UNCERTAIN),
 }
 
 _CODES_BY_NUMBER: Final = {code.value[0]: code for code in CODES}
@@ -234,10 +234,11 @@ def _error_from_details(
     message = details.message or name
     if error_type is errors.ConflictError:
         conflicts = tuple(_conflict(conflict) for conflict in details.conflicts)
-        listed = "; ".join(str(conflict) for conflict in conflicts[:8])
-        more = f"; and {len(conflicts) - 8} more" if len(conflicts) > 8 else ""
+        summary = "; ".join(str(conflict) for conflict in conflicts[:8])
+        overflow_note = f"; and {len(conflicts) - 8} more" if len(conflicts) > 8 else ""
         return errors.ConflictError(
-            f"nothing was committed, read again and retry: {listed or message}{more}", conflicts
+            f"nothing was committed, read again and retry: {summary or message}{overflow_note}",
+            conflicts,
         )
     if error_type is errors.TooLargeError:
         limit = details.limit

@@ -50,8 +50,10 @@ def checked_name(name: Any, argument: str, *, empty: bool = False) -> str:
         )
     size = len(text.encode())
     if size > NAME_BYTES_MAX:
-        found = f"{argument} is {size} bytes"
-        raise TooLargeError.for_limit("name_bytes_max", NAME_BYTES_MAX, size, found, "shorten it")
+        description = f"{argument} is {size} bytes"
+        raise TooLargeError.for_limit(
+            "name_bytes_max", NAME_BYTES_MAX, size, description, "shorten it"
+        )
     return text
 
 
@@ -162,8 +164,8 @@ def build(kind: Callable[..., Request], *, stale: bool = False, **fields: Any) -
     if stale:
         fields["consistency"] = common.CONSISTENCY_STALE
     checks = ((name, _CHECKS.get(name)) for name in fields)
-    checked = {name: check(fields[name], name) for name, check in checks if check is not None}
-    return kind(**fields | checked)
+    valid_fields = {name: check(fields[name], name) for name, check in checks if check is not None}
+    return kind(**fields | valid_fields)
 
 
 def _count(number: int | None, argument: str) -> int:

@@ -71,18 +71,24 @@ def show_status(
         unreachable: Error message for each address that did not respond.
         foreign: Configured endpoints that belong to another cluster.
     """
-    followed = {(node.cluster_id, node.leader_name) for node in nodes.values() if node is not None}
-    leaders = sorted({name for _, name in followed if name})
-    leading = [node for node in nodes.values() if node is not None and node.role == "leader"]
+    reported_leaders = {
+        (node.cluster_id, node.leader_name) for node in nodes.values() if node is not None
+    }
+    leaders = sorted({name for _, name in reported_leaders if name})
+    leader_statuses = [
+        node for node in nodes.values() if node is not None and node.role == "leader"
+    ]
     problems = [*_node_problems(first, nodes, unreachable, leaders), *_divergences(nodes)]
     problems += [_cluster_mismatch(first, node) for node in foreign]
     problems += [
         f"{member.name} cannot install a snapshot: {member.problem}"
-        for leader in leading
+        for leader in leader_statuses
         for member in leader.members
         if member.problem
     ]
-    if not problems and not (len(followed) == 1 and [node.name for node in leading] == leaders):
+    if not problems and not (
+        len(reported_leaders) == 1 and [node.name for node in leader_statuses] == leaders
+    ):
         problems.append("a leader election is in progress: try again in a few seconds")
     healthy = not problems
     if settings.json:
@@ -96,7 +102,7 @@ def show_status(
         output.line(f"Cluster: {first.cluster_id}\nLeader: {', '.join(leaders) or 'none'}")
         output.line(f"Feature level: {first.level}{_outdated_members_hint(first)}")
         _show_nodes(first, nodes)
-    for fault in (leader.expiry_fault for leader in leading if leader.expiry_fault):
+    for fault in (leader.expiry_fault for leader in leader_statuses if leader.expiry_fault):
         output.note(fault)
     if not healthy:
         output.fail(f"the cluster is unhealthy: {'; '.join(problems)}")
@@ -198,8 +204,8 @@ def _show_nodes(first: NodeStatus, nodes: dict[str, NodeStatus | None]) -> None:
 def _days_left(node: NodeStatus | None) -> str:
     if node is None or node.certificate_expires_at is None:
         return "-"
-    left_s = node.certificate_expires_at.timestamp() - time.time_ns() / 1e9
-    return f"{int(left_s // 86_400)} days" if left_s > 0 else "expired"
+    remaining_s = node.certificate_expires_at.timestamp() - time.time_ns() / 1e9
+    return f"{int(remaining_s // 86_400)} days" if remaining_s > 0 else "expired"
 
 
 def _outdated_members_hint(status: NodeStatus) -> str:

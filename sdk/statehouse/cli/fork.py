@@ -74,8 +74,8 @@ def merge(
     except MergeConflictError as error:
         conflicts = error.conflicts
         document = {"source": source, "target": target, "commit_ts": None}
-        listed = [conflict_to_dict(conflict) for conflict in conflicts]
-        settings.show(document | {"conflicts": listed}, "\n".join(_format_conflicts(conflicts)))
+        documents = [conflict_to_dict(conflict) for conflict in conflicts]
+        settings.show(document | {"conflicts": documents}, "\n".join(_format_conflicts(conflicts)))
     else:
         conflicts = merged.conflicts
         settings.show(

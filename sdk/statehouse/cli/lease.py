@@ -18,13 +18,13 @@ def list_leases(settings: Settings, agent: str | None) -> None:
     settings.show_table(
         ("AGENT", "LEASE", "HOLDER", "TTL", "SINCE", "COMMIT_TS"),
         settings.client.list_leases(agent),
-        lambda held: (
-            held.agent_id,
-            held.name or "(claim)",
-            held.holder,
-            f"{held.ttl:g} s",
-            format_ts(held.committed_at),
-            held.commit_ts,
+        lambda holder: (
+            holder.agent_id,
+            holder.name or "(claim)",
+            holder.holder,
+            f"{holder.ttl:g} s",
+            format_ts(holder.committed_at),
+            holder.commit_ts,
         ),
         empty="No active leases.",
     )

@@ -100,8 +100,8 @@ def replay(
         events = settings.client.replay(
             agent, start_ts, end_ts, limit=maximum, run_id=run_id, **options
         )
-        shown = output.stream(islice(settings.entries(events, verbose), maximum))
-        if not shown and not settings.json:
+        count = output.stream(islice(settings.entries(events, verbose), maximum))
+        if not count and not settings.json:
             output.line(f"Agent {agent!r} has no events in that range.")
 
 
@@ -215,9 +215,9 @@ def _step_through(settings: Settings, events: _EventRange) -> None:
     _show_event(settings, events, current)
     if _is_interactive(settings):
         output.note(STEP_HELP)
-    for word, argument in _read_commands(settings):
+    for command_name, argument in _read_commands(settings):
         target: ReplayEvent | None = None
-        match word:
+        match command_name:
             case "" | "n":
                 target = events.first(current.commit_ts + 1)
             case "p":
@@ -231,12 +231,16 @@ def _step_through(settings: Settings, events: _EventRange) -> None:
             case "h":
                 output.note(STEP_HELP)
             case _:
-                output.note(f"unknown command {word!r}; use n, p, g POINT, s, s KEY, q or h")
+                output.note(
+                    f"unknown command {command_name!r}; use n, p, g POINT, s, s KEY, q or h"
+                )
         if target is not None:
             current = target
             _show_event(settings, events, current)
-        elif word in ("", "n", "p"):
-            output.note("this is the first event" if word == "p" else "this is the last event")
+        elif command_name in ("", "n", "p"):
+            output.note(
+                "this is the first event" if command_name == "p" else "this is the last event"
+            )
 
 
 def _read_commands(settings: Settings) -> Iterator[tuple[str, str]]:
@@ -246,10 +250,10 @@ def _read_commands(settings: Settings) -> Iterator[tuple[str, str]]:
         if _is_interactive(settings):
             click.echo("> ", err=True, nl=False)
         line = stdin.readline()
-        word, _, argument = line.strip().partition(" ")
-        if not line or word == "q":
+        command_name, _, argument = line.strip().partition(" ")
+        if not line or command_name == "q":
             return
-        yield word, argument.strip()
+        yield command_name, argument.strip()
 
 
 def _is_interactive(settings: Settings) -> bool:

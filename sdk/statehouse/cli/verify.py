@@ -28,15 +28,15 @@ class NodeResult(NamedTuple):
 
     name: str
     address: str
-    checked: Verification | None
+    verification: Verification | None
     fault: str
     bad_commit_ts: int | None = None
 
     def to_dict(self) -> dict[str, Any]:
-        checked = self.checked.to_dict() if self.checked else {}
+        verification = self.verification.to_dict() if self.verification else {}
         fields = {"name": self.name, "address": self.address, "ok": not self.fault}
         fields |= {
-            name: checked.get(name) for name in ("events", "trimmed", "through", "chain_hash")
+            name: verification.get(name) for name in ("events", "trimmed", "through", "chain_hash")
         }
         return fields | {"bad_commit_ts": self.bad_commit_ts, "fault": self.fault}
 
@@ -62,21 +62,22 @@ def _verify_file(settings: Settings, path: Path) -> None:
     with path.open(encoding="utf-8") as file:
         try:
             header, events = read(file)
-            checked = check_events(events)
+            verification = check_events(events)
         except HistoryFileError as error:
             raise click.ClickException(f"{path}: {error}") from None
         except UnicodeDecodeError:
             raise click.ClickException(
                 f"{path}: not `dump --history` output; to check a backup, use `backup verify`"
             ) from None
-    if settings.json or checked.ok:
+    if settings.json or verification.ok:
         settings.show(
-            {"file": str(path), "agent_id": header.agent_id, "ok": checked.ok} | checked.to_dict(),
-            f"{checked.events} events of {header.agent_id or 'all agents'} up to commit_ts "
+            {"file": str(path), "agent_id": header.agent_id, "ok": verification.ok}
+            | verification.to_dict(),
+            f"{verification.events} events of {header.agent_id or 'all agents'} up to commit_ts "
             f"{header.commit_ts}: all hashes match",
         )
-    if not checked.ok:
-        output.fail(f"{path}: commit_ts {checked.bad_commit_ts}: {checked.fault}")
+    if not verification.ok:
+        output.fail(f"{path}: commit_ts {verification.bad_commit_ts}: {verification.fault}")
 
 
 def _verify_cluster(settings: Settings, agent: str) -> None:
@@ -84,64 +85,53 @@ def _verify_cluster(settings: Settings, agent: str) -> None:
     members = client.cluster.status().members
     if not members:
         raise click.ClickException("the node has not joined a cluster yet; connect to another one")
-    node_results = [check_node(client, agent, node.name, node.client_address) for node in members]
+    results = [check_node(client, agent, node.name, node.client_address) for node in members]
     report(
         settings,
-        node_results,
+        results,
         lambda address, at: client.head(at, address=address).chain_hash,
         agent,
     )
 
 
-def report(
-    settings: Settings, node_results: list[NodeResult], hash_at: HashAt, agent: str = ""
-) -> None:
+def report(settings: Settings, results: list[NodeResult], hash_at: HashAt, agent: str = "") -> None:
     """Compare the nodes that passed their own check, print all results, and exit 1 on a fault."""
-    passed = [
-        node_result.checked
-        for node_result in node_results
-        if node_result.checked and not node_result.fault
+    verifications = [
+        result.verification for result in results if result.verification and not result.fault
     ]
-    through = min((checked.through for checked in passed), default=0)
+    through = min((verification.through for verification in verifications), default=0)
     # A lagging node must not keep the others from being compared beyond its last commit.
-    for commit_ts in sorted({checked.through for checked in passed}):
-        node_results = _compare(hash_at, node_results, commit_ts)
-    failed = [node_result for node_result in node_results if node_result.fault]
-    if agent and not failed and not any(checked.events for checked in passed):
+    for commit_ts in sorted({verification.through for verification in verifications}):
+        results = _compare(hash_at, results, commit_ts)
+    failed = [result for result in results if result.fault]
+    if agent and not failed and not any(verification.events for verification in verifications):
         settings.require_agent(agent)
     if settings.json:
-        nodes = [node_result.to_dict() for node_result in node_results]
+        nodes = [result.to_dict() for result in results]
         output.json_document({"ok": not failed, "compared_at": through, "nodes": nodes})
     else:
-        rows = [_row(node_result) for node_result in node_results]
+        rows = [_row(result) for result in results]
         output.table(("NAME", "ADDRESS", "EVENTS", "THROUGH", "CHAIN", "RESULT"), rows)
         if not failed:
-            trimmed = max(checked.trimmed for checked in passed)
+            trimmed = max(verification.trimmed for verification in verifications)
             suffix = f"; {trimmed} of its events are trimmed" if trimmed else ""
             output.line(
                 f"all {len(rows)} nodes hold the same history up to commit_ts {through}{suffix}"
             )
     if failed:
         output.fail(
-            "\n".join(
-                f"{node_result.name} at {node_result.address}: {node_result.fault}"
-                for node_result in failed
-            )
+            "\n".join(f"{result.name} at {result.address}: {result.fault}" for result in failed)
         )
-    _note_trimmed(node_results)
+    _note_trimmed(results)
 
 
-def _note_trimmed(node_results: list[NodeResult]) -> None:
+def _note_trimmed(results: list[NodeResult]) -> None:
     """Warn of nodes that have trimmed more than others. All should converge on the same count."""
-    counts = {
-        node_result.name: node_result.checked.trimmed
-        for node_result in node_results
-        if node_result.checked
-    }
-    ahead = [name for name, count in counts.items() if count > min(counts.values())]
-    if ahead:
+    counts = {result.name: result.verification.trimmed for result in results if result.verification}
+    outliers = [name for name, count in counts.items() if count > min(counts.values())]
+    if outliers:
         output.note(
-            f"{', '.join(ahead)} has trimmed more events than other nodes; verify again when "
+            f"{', '.join(outliers)} has trimmed more events than other nodes; verify again when "
             "trimming has finished. If the difference remains, events were removed from its files: "
             "replace the node"
         )
@@ -164,46 +154,42 @@ def check_node(client: Statehouse, agent: str, name: str, address: str) -> NodeR
     return NodeResult(name, address, last, "")
 
 
-def _compare(hash_at: HashAt, node_results: list[NodeResult], through: int) -> list[NodeResult]:
+def _compare(hash_at: HashAt, results: list[NodeResult], through: int) -> list[NodeResult]:
     """Fail each remaining node whose chain hash at `through` differs from the most common one."""
     hashes = {
-        node_result.name: hash_at(node_result.address, through)
-        for node_result in node_results
-        if not node_result.fault and node_result.checked and node_result.checked.through >= through
+        result.name: hash_at(result.address, through)
+        for result in results
+        if not result.fault and result.verification and result.verification.through >= through
     }
     if len(set(hashes.values())) <= 1:
-        return node_results
+        return results
     most_common_hash, _ = Counter(hashes.values()).most_common(1)[0]
-    reference = next(
-        node_result
-        for node_result in node_results
-        if hashes.get(node_result.name) == most_common_hash
-    )
+    reference = next(result for result in results if hashes.get(result.name) == most_common_hash)
     return [
-        node_result
-        if hashes.get(node_result.name, most_common_hash) == most_common_hash
-        else _find_divergence(hash_at, node_result, reference, through)
-        for node_result in node_results
+        result
+        if hashes.get(result.name, most_common_hash) == most_common_hash
+        else _find_divergence(hash_at, result, reference, through)
+        for result in results
     ]
 
 
 def _find_divergence(
-    hash_at: HashAt, node_result: NodeResult, reference: NodeResult, through: int
+    hash_at: HashAt, result: NodeResult, reference: NodeResult, through: int
 ) -> NodeResult:
     # Bisect: each hash covers all earlier events, so chains that have diverged never match again.
     same, other = 0, through
     while other - same > 1:
         middle = (same + other) // 2
-        hashes = {hash_at(node.address, middle) for node in (node_result, reference)}
+        hashes = {hash_at(node.address, middle) for node in (result, reference)}
         same, other = (middle, other) if len(hashes) == 1 else (same, middle)
     fault = f"commit_ts {other} differs from the event on {reference.name}"
-    return node_result._replace(fault=fault, bad_commit_ts=other)
+    return result._replace(fault=fault, bad_commit_ts=other)
 
 
-def _row(node_result: NodeResult) -> tuple[object, ...]:
-    result = "failed" if node_result.fault else "ok"
-    checked = node_result.checked
-    if checked is None:
-        return (node_result.name, node_result.address, "-", "-", "-", result)
-    chain = checked.chain_hash.hex()[:12]
-    return (node_result.name, node_result.address, checked.events, checked.through, chain, result)
+def _row(result: NodeResult) -> tuple[object, ...]:
+    outcome = "failed" if result.fault else "ok"
+    verification = result.verification
+    if verification is None:
+        return (result.name, result.address, "-", "-", "-", outcome)
+    chain = verification.chain_hash.hex()[:12]
+    return (result.name, result.address, verification.events, verification.through, chain, outcome)

@@ -76,9 +76,9 @@ class Nodes:
     def is_healthy(self) -> bool:
         """Whether all nodes respond, are serving and agree on the leader."""
         leader = self.leader
-        following = [
+        agreeing_nodes = [
             status
             for status in self.up
             if status.lifecycle == "serving" and status.leader_name == leader
         ]
-        return bool(leader) and len(following) == len(self.members)
+        return bool(leader) and len(agreeing_nodes) == len(self.members)

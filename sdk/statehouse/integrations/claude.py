@@ -201,8 +201,8 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
         if before.exists:
             data = decoded(before.value)
             summary = {"session_id": key["session_id"], "mtime": 0, "data": data}
-        folded = fold_session_summary(summary, key, entries)
-        tx.write(agent_id, "summary", encoded(folded["data"])[0])
+        new_summary = fold_session_summary(summary, key, entries)
+        tx.write(agent_id, "summary", encoded(new_summary["data"])[0])
 
     async def _mark_new(
         self, tx: AsyncTransaction, agent_id: str, prefix: str, batch: list[_MarkedEntry]

@@ -362,8 +362,8 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         if entry.parent_id is None:
             return entry.id, 0
         line, position = await self._find(tx, entry.parent_id, conversation_id)
-        following = await tx.get_state(self._agent_id, _line_key(line, position + 1))
-        return (entry.id, 0) if following.exists else (line, position + 1)
+        next_entry = await tx.get_state(self._agent_id, _line_key(line, position + 1))
+        return (entry.id, 0) if next_entry.exists else (line, position + 1)
 
     async def _find(
         self, tx: AsyncTransaction, entry_id: str, conversation_id: str

@@ -133,7 +133,7 @@ def _lines(explanation: Explanation) -> Iterator[str]:
     if explanation.root is None:
         yield f"{location} was not written by commit_ts {explanation.served_at}"
         return
-    shown: set[int] = set()
+    expanded: set[int] = set()
     # Iterative, because a chain of causes may be longer than the recursion limit.
     pending = [_Branch("", "", f"{location} was set by ", explanation.root.commit_ts)]
     while pending:
@@ -145,10 +145,10 @@ def _lines(explanation: Explanation) -> Iterator[str]:
         commit = explanation.commits.get(branch.commit_ts)
         if commit is None:
             yield line + (f"{branch.commit_ts} (omitted)" if branch.commit_ts else "(absent)")
-        elif commit.commit_ts in shown:
+        elif commit.commit_ts in expanded:
             yield f"{line}{commit.commit_ts} (above)"
         else:
-            shown.add(commit.commit_ts)
+            expanded.add(commit.commit_ts)
             yield line + _commit_line(commit, explanation)
             pending += reversed(_branches(commit, branch.child_indent))
     if explanation.truncated:

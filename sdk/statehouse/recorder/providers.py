@@ -194,10 +194,10 @@ def _text(content: Any, levels: int = 6) -> str:
     for name in ("text", "content", "parts", "output", "response", "tool_calls"):
         if text := _text(content.get(name), levels - 1):
             return text
-    called = _at(content, "function", "name") or _at(content, "functionCall", "name")
+    function_name = _at(content, "function", "name") or _at(content, "functionCall", "name")
     if _at(content, "type") in ("tool_use", "function_call"):
-        called = _at(content, "name")
-    return f"-> {called} " if called else ""
+        function_name = _at(content, "name")
+    return f"-> {function_name} " if function_name else ""
 
 
 def _at(node: Any, *steps: str | int) -> Any:

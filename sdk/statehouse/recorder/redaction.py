@@ -168,11 +168,11 @@ class Redaction:
         for event in events.values():
             _collect(event, (), fragments)
         for group in fragments.values():
-            joined = "".join(holder[name] for holder, name in group)
+            joined = "".join(container[name] for container, name in group)
             redacted = self.of(joined)
             if redacted != joined:
-                for holder, name in group:
-                    holder[name], redacted = redacted, ""
+                for container, name in group:
+                    container[name], redacted = redacted, ""
         for number, event in events.items():
             lines[number] = "data: " + json.dumps(self.of(event), ensure_ascii=False)
         others = (number for number in range(len(lines)) if number not in events)

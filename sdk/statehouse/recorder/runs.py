@@ -23,9 +23,9 @@ RUN_KEY_MAX: Final = 900
 """A key is limited to 1,024 bytes, and the keys of a call's parts add the longest suffix."""
 
 
-def new_run_id(began_at: datetime) -> str:
+def new_run_id(started_at: datetime) -> str:
     """Generate a unique run id. Reusing an id would resume the other run."""
-    return f"{began_at:%Y-%m-%d %H:%M:%S} {token_hex(6)}"
+    return f"{started_at:%Y-%m-%d %H:%M:%S} {token_hex(6)}"
 
 
 def key_of_run(run_id: str) -> str:
@@ -163,8 +163,8 @@ class Run(Printable):
         Returns:
             The calls in order, without those that only earlier attempts made.
         """
-        left_out = set(self.info.get("left_out", ()))
-        return [call for call in self.calls if call.number not in left_out]
+        excluded_calls = set(self.info.get("left_out", ()))
+        return [call for call in self.calls if call.number not in excluded_calls]
 
     def cost(self, prices: Prices | None = None) -> float | None:
         """Compute the cost of the run's model calls.

@@ -399,8 +399,8 @@ def _start_fork(
         raise InvalidRequestError(f"run {run.run_id!r} has no call {number}; print it to see them")
     info = _new_run() | {"salt": run.info.get("salt")}
     info["forked_from"] = {"agent_id": run.agent_id, "run_id": run.run_id, "call": number}
-    if left_out := [skipped for skipped in run.info.get("left_out", ()) if skipped < number]:
-        info["left_out"] = left_out
+    if excluded_calls := [skipped for skipped in run.info.get("left_out", ()) if skipped < number]:
+        info["left_out"] = excluded_calls
     if model is not None:
         info["models"] = {_model_at(run, number): model}
     reason = f"run {run.run_id} from call {number} on"
@@ -438,5 +438,5 @@ def _model_at(run: Run, number: int) -> str:
 
 
 def _new_run() -> dict[str, Any]:
-    began_at = wall_clock().isoformat(timespec="microseconds")
-    return {"began_at": began_at, "calls": {}, "cost": None, "unpriced_calls": 0}
+    started_at = wall_clock().isoformat(timespec="microseconds")
+    return {"began_at": started_at, "calls": {}, "cost": None, "unpriced_calls": 0}

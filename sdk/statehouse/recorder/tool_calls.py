@@ -140,7 +140,7 @@ class _Redactor:
             (allowed,) = allowed.values()
         if allowed != value:
             node.pop("numberValue", None)
-            _replace([(holder, "stringValue") for holder, _ in fragments], allowed)
+            _replace([(container, "stringValue") for container, _ in fragments], allowed)
 
 
 def _holds_arguments(node: dict[str, Any], name: str) -> bool:
@@ -152,10 +152,10 @@ def _holds_arguments(node: dict[str, Any], name: str) -> bool:
     return name in ("arguments", "args", "partial_json")
 
 
-def _ends_before(fragments: Fragments, following: str) -> bool:
+def _ends_before(fragments: Fragments, next_text: str) -> bool:
     """Whether the following text belongs to another call."""
     node, name = fragments[-1]
-    if not (node[name].rstrip().endswith("}") or following.lstrip().startswith("{")):
+    if not (node[name].rstrip().endswith("}") or next_text.lstrip().startswith("{")):
         return False
     text = _joined(fragments)
     try:

@@ -305,12 +305,12 @@ class LocalCluster:
         Returns:
             The number of the leader with the highest term, or None if there is no leader.
         """
-        leading = [
+        leaders = [
             (report.status.term, report.node.number)
             for report in reports or self.reports()
             if report.status and report.status.role == "leader"
         ]
-        return max(leading)[1] if leading else None
+        return max(leaders)[1] if leaders else None
 
     def accepts_writes(self, reports: list[NodeReport] | None = None) -> bool:
         """Check with a linearizable read that a leader has a quorum. Nothing is written.

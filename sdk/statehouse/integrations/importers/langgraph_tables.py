@@ -26,7 +26,7 @@ _SPLITTABLE: Final[dict[str, Any]] = {"json": msgspec.json, "msgpack": msgspec.m
 _SENDS_CHANNEL_FORMAT: Final = 4
 """The first checkpoint format that stores pending sends as a channel."""
 
-_IN_PLACE: Final = "thread_id = ? AND checkpoint_ns = ?"
+_GRAPH_CONDITION: Final = "thread_id = ? AND checkpoint_ns = ?"
 
 
 class SaverTables:
@@ -66,7 +66,7 @@ class SaverTables:
         parent = self._database.column("checkpoints", "parent_checkpoint_id", "NULL")
         rows = self._database.query(
             f"SELECT {parent}, type, checkpoint, metadata FROM checkpoints"
-            f" WHERE {_IN_PLACE} AND {self._id} = ?",
+            f" WHERE {_GRAPH_CONDITION} AND {self._id} = ?",
             *(graph.thread, graph.ns, checkpoint_id),
         )
         for parent_id, kind, content, metadata in rows:
@@ -85,7 +85,7 @@ class SaverTables:
         value = "blob" if self._has_blobs else "value"
         rows = self._database.query(
             f"SELECT {path}, task_id, idx, channel, type, {value} FROM {self._writes}"
-            f" WHERE {_IN_PLACE} AND {condition}",
+            f" WHERE {_GRAPH_CONDITION} AND {condition}",
             *(graph.thread, graph.ns, parameter),
         )
         return sorted(
@@ -100,7 +100,7 @@ class SaverTables:
         version = "" if self._is_shallow else "AND b.version = v.value"
         blobs = self._database.query(
             "SELECT channel, type, blob FROM jsonb_each_text(?::jsonb) v JOIN checkpoint_blobs b"
-            f" ON b.channel = v.key {version} WHERE {_IN_PLACE} AND type != 'empty'",
+            f" ON b.channel = v.key {version} WHERE {_GRAPH_CONDITION} AND type != 'empty'",
             *(json.dumps(versions), graph.thread, graph.ns),
         )
         values |= {name: _serialized(kind, data) for name, kind, data in blobs}

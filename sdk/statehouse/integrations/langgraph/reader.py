@@ -298,7 +298,7 @@ async def find(
 ) -> list[Match]:
     """Find all matching checkpoints, newest first."""
     names = config["configurable"] if config else {}
-    ns, wanted_id = names.get("checkpoint_ns"), names.get("checkpoint_id")
+    ns, requested_id = names.get("checkpoint_ns"), names.get("checkpoint_id")
     until = get_checkpoint_id(before) if before else None
     # A missing thread id means all threads. An empty one does not.
     threads = None if (thread_id := names.get("thread_id")) is None else [str(thread_id)]
@@ -308,10 +308,12 @@ async def find(
         if ns is not None:
             prefix = GraphKeys(thread, ns).checkpoints
             page["after"] = f"{prefix}{quoted(until)}" if until else ""
-            page["limit"] = None if filter or wanted_id else limit or None
+            page["limit"] = None if filter or requested_id else limit or None
         for record in await client.scan_prefix(thread, prefix, reverse=True, **page):
             graph, checkpoint_id = GraphKeys.of_checkpoint(thread, record.key)
-            if (wanted_id and checkpoint_id != wanted_id) or (until and checkpoint_id >= until):
+            if (requested_id and checkpoint_id != requested_id) or (
+                until and checkpoint_id >= until
+            ):
                 continue
             metadata = codec.metadata(record.value["metadata"]) if filter else {}
             if all(metadata.get(name) == value for name, value in (filter or {}).items()):

@@ -179,8 +179,8 @@ def _search(op: Any, rows: list[Row]) -> list[Row]:
         row
         for row in rows
         if all(
-            _compare_values(row[1].value["value"].get(name), wanted)
-            for name, wanted in (op.filter or {}).items()
+            _compare_values(row[1].value["value"].get(name), expected)
+            for name, expected in (op.filter or {}).items()
         )
     ]
     matches.sort(key=lambda row: _times(row[1])[1], reverse=True)

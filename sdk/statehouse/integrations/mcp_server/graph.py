@@ -167,8 +167,8 @@ class Graph:
         endpoints = [
             (name,) for relation in relations for name in (relation["from"], relation["to"])
         ]
-        needed = _one_of([*endpoints, *map(identity_of, relations)])
-        return {"relations": await self._transact(create, needed)}
+        is_needed = _one_of([*endpoints, *map(identity_of, relations)])
+        return {"relations": await self._transact(create, is_needed)}
 
     async def add_observations(self, observations: list[Additions]) -> dict[str, Any]:
         """Add observations to existing entities. Duplicates are skipped."""
@@ -183,8 +183,8 @@ class Graph:
                 graph.write(tx, self._agent_id, graph.entity(name))
             return results
 
-        needed = _one_of((addition["entityName"],) for addition in observations)
-        return {"results": await self._transact(add, needed)}
+        is_needed = _one_of((addition["entityName"],) for addition in observations)
+        return {"results": await self._transact(add, is_needed)}
 
     async def delete_entities(self, entityNames: list[str]) -> dict[str, Any]:
         """Delete entities and all their relations. The result says whether history keeps them."""
@@ -267,8 +267,8 @@ class Graph:
         ]
         total = Imported()
         for batch in batches(numbered, lambda item: len(json.dumps(item[1]))):
-            needed = _one_of(identity_of(record) for _, record in batch)
-            imported = await self._transact(partial(self._import, batch=batch), needed)
+            is_needed = _one_of(identity_of(record) for _, record in batch)
+            imported = await self._transact(partial(self._import, batch=batch), is_needed)
             total.entities += imported.entities
             total.relations += imported.relations
             total.observations += imported.observations
@@ -399,8 +399,8 @@ def _one_of(identities: Iterable[Identity]) -> Callable[[Identity], bool]:
 
 def _add_observations(entity: Record, texts: Iterable[str]) -> list[str]:
     """Add the observations that the entity lacks, and return them."""
-    known = set(entity.get("observations", []))
-    added = [text for text in dict.fromkeys(texts) if text not in known]
+    existing_observations = set(entity.get("observations", []))
+    added = [text for text in dict.fromkeys(texts) if text not in existing_observations]
     if added:
         entity["observations"] = [*entity.get("observations", []), *added]
     return added

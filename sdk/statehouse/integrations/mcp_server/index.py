@@ -25,9 +25,9 @@ from statehouse import (
     TrimmedError,
 )
 
-_NUMBERED: Final = "0000"
+_ID_PREFIX: Final = "0000"
 """An id is this, 12 hex digits of a sequence number, and 16 random ones."""
-_NUMBER: Final = re.compile(rf".*/{_NUMBERED}([0-9a-f]{{12}})[0-9a-f]{{16}}")
+_NUMBER: Final = re.compile(rf".*/{_ID_PREFIX}([0-9a-f]{{12}})[0-9a-f]{{16}}")
 _GETS_MAX: Final = 500
 """More keys than this are read with a scan."""
 _EVENTS_MAX: Final = 1000
@@ -43,7 +43,7 @@ class Lookup:
 
     def new_key(self, prefix: str) -> str:
         """Generate the key for a new item."""
-        return f"{prefix}{_NUMBERED}{self.next_number:012x}{token_hex(8)}"
+        return f"{prefix}{_ID_PREFIX}{self.next_number:012x}{token_hex(8)}"
 
 
 class NameIndex:
@@ -71,7 +71,7 @@ class NameIndex:
         self._scanned = tuple(scanned)
         self._scans = [Scan(agent_id, prefix) for prefix in scanned]
         self._last_key_scans = [
-            Scan(agent_id, key + _NUMBERED, limit=1, reverse=True) for key in created
+            Scan(agent_id, key + _ID_PREFIX, limit=1, reverse=True) for key in created
         ]
         self._names: dict[str, Hashable] = {}
         self._last_event: ReplayEvent | None = None
@@ -84,7 +84,7 @@ class NameIndex:
             for rows in await tx.read(*self._last_key_scans)
             for row in rows
         ]
-        next_number = 1 + max((int(end[1], 16) for end in last_ids if end), default=0)
+        next_number = 1 + max((int(match[1], 16) for match in last_ids if match), default=0)
         if not await self._catch_up():
             await self._rebuild()
         keys = [key for key, name in self._names.items() if matches(name)]
@@ -96,14 +96,14 @@ class NameIndex:
 
     async def _catch_up(self) -> bool:
         """Apply the events since the last call. Return False if a rebuild is needed."""
-        known, events = self._last_event, []
-        if known is None:
+        last_event, events = self._last_event, []
+        if last_event is None:
             return False
         with suppress(TrimmedError):
-            replay = self._client.replay(self._agent_id, known.commit_ts, limit=_EVENTS_MAX)
+            replay = self._client.replay(self._agent_id, last_event.commit_ts, limit=_EVENTS_MAX)
             events = [event async for event in replay]
         # The known event is missing if the cluster was restored from a backup.
-        if not 0 < len(events) < _EVENTS_MAX or events[0].txn_id != known.txn_id:
+        if not 0 < len(events) < _EVENTS_MAX or events[0].txn_id != last_event.txn_id:
             return False
         operations = [operation for event in events[1:] for operation in event.operations]
         # A system record, such as an erasure or a removal, changes keys without listing them.

@@ -75,12 +75,12 @@ class Memory:
             key += token_hex(8)
 
         async def write(tx: AsyncTransaction) -> AsyncTransaction:
-            holders, target = await self._holders(tx, key)
+            storage_keys, target = await self._storage_keys(tx, key)
             fact = {"key": key, "value": value, "reason": reason}
             tx.write(self._agent_id, target, fact, ttl=ttl_seconds)
-            for holder in holders:
-                if holder != target:
-                    tx.delete(self._agent_id, holder)
+            for storage_key in storage_keys:
+                if storage_key != target:
+                    tx.delete(self._agent_id, storage_key)
             return tx
 
         async with self._lock:
@@ -122,16 +122,18 @@ class Memory:
             past_storage_keys = (await self._replay_fact(key, limit=0))[0]
 
         async def delete(tx: AsyncTransaction) -> AsyncTransaction:
-            holders, target = await self._holders(tx, key)
-            if not holders and not past_storage_keys:
+            storage_keys, target = await self._storage_keys(tx, key)
+            if not storage_keys and not past_storage_keys:
                 raise NotFoundError(f"there is no fact {key!r} to delete; recall finds the keys")
             if reason and not erase:
                 tx.write(self._agent_id, target, {"key": key, "reason": reason})
-                holders = list(dict.fromkeys([target, *holders]))
-            for holder in holders:
-                tx.delete(self._agent_id, holder)
+                storage_keys = list(dict.fromkeys([target, *storage_keys]))
+            for storage_key in storage_keys:
+                tx.delete(self._agent_id, storage_key)
             if erase:
-                schedule_erasure(tx, self._agent_id, keys=sorted({*holders, *past_storage_keys}))
+                schedule_erasure(
+                    tx, self._agent_id, keys=sorted({*storage_keys, *past_storage_keys})
+                )
             return tx
 
         async with self._lock:
@@ -167,7 +169,7 @@ class Memory:
         later change first.
         """
         async with self._lock:
-            changed = await self._remembered_again(change)
+            changed = await self._recreated_facts(change)
             try:
                 if not changed:
                     undone_by = await self._client.revert(self._agent_id, change, actor="mcp")
@@ -181,30 +183,32 @@ class Memory:
             f"nothing was undone: {names} changed since {change}; undo the later change first"
         )
 
-    async def _holders(self, tx: AsyncTransaction, key: str) -> tuple[list[str], str]:
+    async def _storage_keys(self, tx: AsyncTransaction, key: str) -> tuple[list[str], str]:
         """Return the keys that currently store a fact, and the key for its next version."""
         lookup = await self._index.read(tx, lambda name: name == key)
-        holders = [row.key for row in lookup.rows if _fact_key(row) == key]
-        return holders, next(filter(_GENERATED.fullmatch, holders), lookup.new_key(_FACTS))
+        storage_keys = [row.key for row in lookup.rows if _fact_key(row) == key]
+        return storage_keys, next(
+            filter(_GENERATED.fullmatch, storage_keys), lookup.new_key(_FACTS)
+        )
 
     async def _replay_fact(self, key: str, limit: int) -> tuple[set[str], list[dict[str, Any]]]:
         """Return the keys that ever stored a fact, and its last `limit` changes, oldest first."""
-        holders: set[str] = set()
+        storage_keys: set[str] = set()
         changes: deque[dict[str, Any]] = deque(maxlen=limit)
         async for event in self._client.replay(self._agent_id):
-            holders.update(item.key for item in event.operations if _fact_key(item) == key)
-            operations = [item for item in event.operations if item.key in holders]
+            storage_keys.update(item.key for item in event.operations if _fact_key(item) == key)
+            operations = [item for item in event.operations if item.key in storage_keys]
             if operations:
                 written = [fact["value"] for fact in map(_fact, operations) if "value" in fact]
                 state = {"value": written[-1] if written else None, "deleted": not written}
                 changes.append(_describe(event, operations) | state)
-        return holders, list(changes)
+        return storage_keys, list(changes)
 
     async def _operations(self, change: int) -> list[Operation]:
         replay = self._client.replay(self._agent_id, change, change, with_before=True)
         return [operation async for event in replay for operation in event.operations]
 
-    async def _remembered_again(self, change: int) -> set[str]:
+    async def _recreated_facts(self, change: int) -> set[str]:
         """Return the facts that a change deleted and a later one stored under another id."""
         operations = await self._operations(change)
         keys = {operation.key for operation in operations}
