@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any, Final
 
 import grpc
@@ -26,6 +27,11 @@ class AsyncNodeChannel(NodeChannel):
         super().__init__(address, open_channel(grpc.aio, address, credentials))
         self._transport = transport
         self._exchange: AsyncExchange | None = None
+        self.check: asyncio.Future[None] | None = None
+        """Completes when the connection check in progress ends, whatever its result."""
+
+    def has_open_exchange(self) -> bool:
+        return self._exchange is not None and not self._exchange.ended
 
     def call_on_exchange(self, field: str, request: Any, timeout_s: float) -> asyncio.Future[Any]:
         exchange = self._exchange
@@ -54,6 +60,23 @@ class AsyncTransport(ChannelPool[AsyncNodeChannel]):
 
     def open(self, address: str, credentials: grpc.ChannelCredentials | None) -> AsyncNodeChannel:
         return AsyncNodeChannel(self, address, credentials)
+
+    async def reconnect(self, address: str, timeout_s: float) -> AsyncNodeChannel:
+        """Share one check among a burst of calls, whose own checks could overload the node."""
+        channel = self.channel(address)
+        if channel.check is None:
+            check = channel.check = asyncio.get_running_loop().create_future()
+            try:
+                return await self.connect(address, timeout_s)
+            finally:
+                channel.check = None
+                check.set_result(None)
+        deadline_s = time.monotonic() + timeout_s
+        await asyncio.wait([channel.check], timeout=timeout_s)
+        channel, now_s = self.channel(address), time.monotonic()
+        if channel.is_connected(now_s):
+            return channel
+        return await self.connect(address, max(deadline_s - now_s, 0.001))
 
     async def end(self, channel: AsyncNodeChannel) -> None:
         await channel.close()

@@ -45,7 +45,8 @@ CONNECT_TIMEOUT_S: Final = 1.5
 
 CONNECTED_S: Final = 1.0
 """After this much idle time, the next call first checks the node's cluster id. gRPC reconnects
-silently, and `statehoused recover` may have replaced the cluster in the meantime.
+silently, and `statehoused recover` may have replaced the cluster in the meantime. Calls on an open
+exchange need no check.
 """
 
 _STATUS: Final = methods(CLUSTER_SERVICE)["Status"]
@@ -105,6 +106,10 @@ class NodeChannel:
         """Return whether the connection was used within CONNECTED_S and has not broken."""
         return now_s - self.used_s < CONNECTED_S
 
+    def has_open_exchange(self) -> bool:
+        """Return whether an exchange is open. Unlike a channel, it never reconnects."""
+        raise NotImplementedError
+
     def call_on_exchange(self, field: str, request: Any, timeout_s: float) -> Awaitable[Any]:
         """Make a call on the exchange. Returns and raises like `Exchange.call`."""
         raise NotImplementedError
@@ -163,8 +168,8 @@ class ChannelPool(Generic[C]):
         deadline_s = now_s + timeout_s
         method, probe, field = spec
         try:
-            if probe or not channel.is_connected(now_s):
-                channel = await self.connect(address, timeout_s)
+            if probe or not (channel.is_connected(now_s) or (field and self._is_proven(channel))):
+                channel = await (self.connect if probe else self.reconnect)(address, timeout_s)
                 timeout_s = _remaining_s(deadline_s)
             while field is not None and channel.has_exchange:
                 try:
@@ -203,7 +208,8 @@ class ChannelPool(Generic[C]):
         try:
             if spec.probe or not channel.is_connected(time.monotonic()):
                 # Otherwise a connection failure would look like an unanswered stream.
-                channel = await self.connect(address, CONNECT_TIMEOUT_S)
+                connect = self.connect if spec.probe else self.reconnect
+                channel = await connect(address, CONNECT_TIMEOUT_S)
             start = channel.callable_of(spec.method)
             call = start(request, timeout=timeout_s, metadata=channel.metadata)
         except (ValueError, grpc.aio.UsageError) as error:
@@ -246,6 +252,19 @@ class ChannelPool(Generic[C]):
         self._check_cluster(channel, await self._status(channel, timeout_s))
         channel.used_s = time.monotonic()
         return channel
+
+    def reconnect(self, address: str, timeout_s: float) -> Awaitable[C]:
+        """Like `connect`, but a concurrent caller's check may count too."""
+        return self.connect(address, timeout_s)
+
+    def _is_proven(self, channel: C) -> bool:
+        """Return whether an idle channel's exchange still leads to the process that was checked."""
+        credentials = self._credentials
+        return (
+            channel.used_s > -math.inf
+            and channel.has_open_exchange()
+            and (credentials is None or credentials.renewed() == credentials)
+        )
 
     async def status(self, address: str, timeout_s: float) -> cluster.StatusResponse:
         """Fetch a node's status without checking its cluster id. Raises FailedAttempt."""

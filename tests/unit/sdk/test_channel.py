@@ -12,12 +12,15 @@ import time
 from threading import Thread
 
 import pytest
+from statehouse._async.client import AsyncStatehouse
 from statehouse._sync.client import Statehouse
 from statehouse._transport.blocking import Transport
 from statehouse._transport.channel import ChannelPool, NodeChannel
 from statehouse._transport.failure import FailedAttempt
 from statehouse.config import Credentials, resolve
 from statehouse.errors import UnavailableError
+
+from tests.fakes.fake_cluster import FakeCluster
 
 NODE = """
 import sys
@@ -97,3 +100,30 @@ def test_calls_succeed_when_two_threads_reload_credentials_concurrently(tmp_path
     assert pool.ended == []
     assert pool.channel("n1:1") is not busy
     assert pool.channel("n1:1").metadata == (("authorization", "Bearer newer"),)
+
+
+def test_open_exchange_needs_no_check_after_a_pause(connect, monkeypatch):
+    monkeypatch.setattr("statehouse._transport.channel.CONNECTED_S", 0.0)
+    monkeypatch.setattr("statehouse._session.session.MEMBERS_AGE_S_MAX", 1000.0)
+    fake = FakeCluster(1)
+    with connect(fake.url) as client:
+        client.put("a", "k", 0)
+        checks = fake.nodes[0].count("Status")
+        client.put("a", "k", 1)
+        assert client.get("a", "k") == 1
+        assert fake.nodes[0].count("Status") == checks
+    fake.stop()
+
+
+def test_burst_of_tasks_shares_one_check(monkeypatch):
+    monkeypatch.setattr("statehouse._transport.channel.CONNECTED_S", 1000.0)
+    monkeypatch.setattr("statehouse._session.session.MEMBERS_AGE_S_MAX", 1000.0)
+    fake = FakeCluster(1)
+
+    async def burst():
+        async with AsyncStatehouse(fake.url) as client:
+            return await asyncio.gather(*[client.list_keys("a") for _ in range(20)])
+
+    assert asyncio.run(burst()) == [[]] * 20
+    assert fake.nodes[0].count("Status") == 1
+    fake.stop()

@@ -55,7 +55,9 @@ class TestReplacedCluster:
         with connect(fake.url) as client:
             put(client)
             client._session.timeout_s = 1
+            fake.nodes[0].stop()
             fake.cluster_id = "second"
+            fake.nodes[0].start()
             with pytest.raises(HistoryReplacedError):
                 client.get_state("a", "k", at=1)
         fake.stop()
