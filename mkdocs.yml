@@ -57,6 +57,7 @@ not_in_nav: |
 nav:
   - Getting started:
       - Overview: index.md
+      - Embedded mode: embedded.md
       - Python SDK: sdk/README.md
       - Tutorials:
           - tutorials/README.md

@@ -15,6 +15,7 @@ from statehouse.testing import LocalCluster
 from statehouse_platform import IS_POSIX
 from statehouse_platform.process import raise_descriptor_limit
 
+from tests.helpers.embedded import SharedDirectory
 from tests.helpers.platforms import IS_LINUX
 from tests.helpers.seeds import configure_hypothesis
 
@@ -26,6 +27,16 @@ CPU_BOUND_DIRECTORIES = ("oracle",)
 EXTENDED_DIRECTORIES = ("chaos", "crashpoints", "fuzz", "administration")
 LINUX_DIRECTORIES = ("chaos", "crashpoints", "fuzz", "administration")
 EXTENDED_MARKERS = ("slow", "serial", "cpu_bound")
+
+EMBEDDED_FILES = [
+    TESTS / "integration" / f"test_{name}.py"
+    for name in (
+        *("async_sdk", "console", "docstring_examples", "effects", "forks_and_merges", "leases"),
+        *("managed_keys", "pagination_and_rollback", "queue", "sdk", "sdk_exchange"),
+        *("time_travel", "watches"),
+    )
+]
+"""What `--embedded` runs: those of their tests that use `cluster` and are not marked `network`."""
 
 # With a single shared cluster, its pytest-xdist worker would finish long after the others.
 SHARED_CLUSTER_GROUPS = ("shared cluster: integration", "shared cluster: docs and examples")
@@ -50,6 +61,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         choices=("fast", "default", "extended"),
         help="run one tier: default includes fast, and extended is every test not in default",
     )
+    parser.addoption(
+        "--embedded",
+        action="store_true",
+        help="run only the SDK's behaviour tests, with a data directory as the shared cluster",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -58,7 +74,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Save the fast tier the time of importing test modules that it does not run."""
+    """Save the time of importing test modules that are not going to run."""
+    if config.getoption("--embedded") and collection_path.is_file():
+        return collection_path not in EMBEDDED_FILES or None
     if config.getoption("--tier") == "fast" and collection_path.is_file():
         return not _is_in(collection_path, FAST_DIRECTORIES) or None
     return None
@@ -73,6 +91,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         needs_linux = _is_in(item.path, LINUX_DIRECTORIES) or item.get_closest_marker("linux")
         if needs_linux and not IS_LINUX:
             item.add_marker(pytest.mark.skip(reason="needs Linux"))
+    if config.getoption("--embedded"):
+        config.hook.pytest_deselected(items=[item for item in items if not _runs_embedded(item)])
+        items[:] = filter(_runs_embedded, items)
     tier = config.getoption("--tier")
     if tier is None:
         return
@@ -94,6 +115,11 @@ def _tiers(item: pytest.Item) -> tuple[str, ...]:
     if _is_in(item.path, FAST_DIRECTORIES) and not _starts_cluster(item):
         return ("fast", "default")
     return ("default",)
+
+
+def _runs_embedded(item: pytest.Item) -> bool:
+    uses_cluster = "cluster" in getattr(item, "fixturenames", ())
+    return uses_cluster and not item.get_closest_marker("network")
 
 
 def _is_in(path: Path, directories: tuple[str, ...]) -> bool:
@@ -118,8 +144,16 @@ def _clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(scope="session")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+def cluster(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[LocalCluster | SharedDirectory]:
     """A three-node cluster shared by many tests, which must not stop or change its nodes."""
+    if request.config.getoption("--embedded"):
+        directory = SharedDirectory(tmp_path_factory.mktemp("shared-directory"))
+        with directory.client() as keeps_node_running:
+            keeps_node_running.health()
+            yield directory
+        return
     shared = LocalCluster(tmp_path_factory.mktemp("shared-cluster") / "nodes", nodes=3, base_port=0)
     try:
         shared.start()

@@ -18,7 +18,8 @@ LOG_FILE: Final = f"{SUBDIRECTORY}/node.log"
 
 READY: Final = b"statehouse-ready"
 FAILED: Final = b"statehouse-failed "
-"""A starting node prints one line: READY, or FAILED and the reason."""
+WAITING: Final = b"statehouse-waiting "
+"""A starting node prints the line READY, or FAILED and the reason. WAITING lines may come first."""
 
 
 def connect(directory: Path, timeout_s: float) -> tuple[socket.socket, frames.Hello]:

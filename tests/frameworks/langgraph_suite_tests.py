@@ -7,6 +7,8 @@ from langgraph.checkpoint.conformance import checkpointer_test, validate
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from statehouse.integrations.langgraph import StatehouseSaver
 
+from statehouse import Statehouse
+
 SUITE = f"langgraph-checkpoint-conformance {version('langgraph-checkpoint-conformance')}"
 TESTS = 81
 
@@ -28,6 +30,19 @@ def test_our_saver_passes_all(url, on_page):
 
     results, failures = results_of(make)
     on_page("langgraph", SUITE, **results)
+    assert results == {"passed": TESTS, "failed": 0, "lacks": []}, failures
+
+
+def test_our_saver_passes_all_in_embedded_mode(tmp_path, on_page):
+    async def make():
+        async with StatehouseSaver(tmp_path) as saver:
+            yield saver
+
+    # One node for all savers.
+    with Statehouse(tmp_path) as client:
+        client.health()
+        results, failures = results_of(make)
+    on_page("langgraph", SUITE, "Statehouse, embedded", **results)
     assert results == {"passed": TESTS, "failed": 0, "lacks": []}, failures
 
 

@@ -31,6 +31,23 @@ for answers in (["north"], []):
     assert statehouse.list_keys(agent)
 
 
+def test_the_langgraph_line_of_the_readme_works(tmp_path):
+    page = markdown.snippets("README.md", (ROOT / "README.md").read_text("utf-8"))
+    line = next(snippet.code for snippet in page if "StatehouseSaver" in snippet.code)
+    script = f"""
+from langgraph.graph import START, MessagesState, StateGraph
+graph = StateGraph(MessagesState)
+graph.add_node("answer", lambda state: {{"messages": [("ai", "North.")]}})
+graph.add_edge(START, "answer")
+{line}
+state = app.invoke({{"messages": ["Water?"]}}, {{"configurable": {{"thread_id": "scout"}}}})
+print(len(state["messages"]))
+"""
+    command = [sys.executable, "-P", "-c", script]
+    lengths = [int(subprocess.check_output(command, cwd=tmp_path)) for _ in range(2)]
+    assert lengths == [2, 4]
+
+
 @pytest.mark.usefixtures("commands")
 def test_the_example_does_what_its_page_shows(statehouse):
     page = markdown.snippets("README.md", (EXAMPLE / "README.md").read_text("utf-8"))

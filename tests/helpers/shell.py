@@ -11,6 +11,8 @@ from unittest import mock
 from statehouse.cli.main import run
 from statehouse.testing import LocalCluster
 
+from tests.helpers.embedded import SharedDirectory
+
 CTL = [sys.executable, "-m", "statehouse.cli"]
 TIMEOUT_S = 120
 
@@ -18,7 +20,7 @@ TIMEOUT_S = 120
 class Shell:
     """`shell("get", "a", "k")` runs `statehousectl get a k` in-process, which is much faster."""
 
-    def __init__(self, cluster: LocalCluster) -> None:
+    def __init__(self, cluster: LocalCluster | SharedDirectory) -> None:
         self.environment = {**os.environ, "STATEHOUSE_URL": cluster.endpoints}
 
     def __call__(self, *arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:

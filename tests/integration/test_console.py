@@ -36,6 +36,7 @@ def clerk(client, agent_id):
     return agent_id
 
 
+@pytest.mark.network
 def test_home_page_lists_agents_with_their_last_activity(browser, clerk):
     page = browser.wait_for_text("request 1 was open", "/")
     assert f'href="/agent?id={clerk}"' in page
@@ -121,7 +122,8 @@ def test_content_security_policy_blocks_external_resources(browser):
         ("/runs", "Runs"),
         ("/run?run={}", "decided by hand"),
         ("/board?agent={}&key=policy", "limit"),
-        ("/cluster", "n3"),
+        ("/cluster", "n1"),
+        pytest.param("/cluster", "n3", marks=pytest.mark.network),
         ("/change?do=erase&id={}&key=policy", "cannot be undone"),
     ],
 )

@@ -164,6 +164,7 @@ class TestConcurrency:
         result = client.get_state(agent_id, "n")
         assert (result.value, result.version) == (90, 90)
 
+    @pytest.mark.network
     def test_clients_of_different_nodes_see_each_others_commits_immediately(
         self, cluster: LocalCluster, agent_id: str
     ):
@@ -244,6 +245,7 @@ class TestFailures:
 
 
 class TestClusterOperations:
+    @pytest.mark.network
     def test_every_node_reports_the_same_members_and_one_leader(
         self, client: Statehouse, cluster: LocalCluster
     ):

@@ -253,6 +253,7 @@ class TestDiff:
 
 
 class TestVerification:
+    @pytest.mark.network
     def test_every_node_verifies_its_history(self, client, cluster, agent_id):
         point = put(client, agent_id, "k", 1)
         for node in cluster.nodes:

@@ -71,7 +71,9 @@ class Run(Printable):
     """The last commit that changed its totals; 0 for a run from a file."""
 
     @classmethod
-    def load(cls, agent_id: str, run_id: str, client: Statehouse | str | None = None) -> Self:
+    def load(
+        cls, agent_id: str, run_id: str, client: Statehouse | str | Path | None = None
+    ) -> Self:
         """Read a run from the cluster.
 
         Args:
@@ -92,7 +94,7 @@ class Run(Printable):
 
     @classmethod
     def find(
-        cls, agent_id: str, run_id: str, client: Statehouse | str | None = None
+        cls, agent_id: str, run_id: str, client: Statehouse | str | Path | None = None
     ) -> Self | None:
         """Read a run from the cluster, if it exists.
 
@@ -187,7 +189,7 @@ class Run(Printable):
         ]
         return None if None in costs else round(sum(cost for cost in costs if cost), 9)
 
-    def reprice(self, prices: Prices, client: Statehouse | str | None = None) -> Run:
+    def reprice(self, prices: Prices, client: Statehouse | str | Path | None = None) -> Run:
         """Recompute and store the run's costs from a corrected price list.
 
         Args:

@@ -198,7 +198,7 @@ def record(
     agent_id: str,
     run_id: str | None = None,
     *,
-    client: Statehouse | str | None = None,
+    client: Statehouse | str | Path | None = None,
     claim: Claim | None = None,
     prices: Prices | None = None,
     redact: Redact | None = None,
@@ -276,7 +276,7 @@ def fork(
     agent_id: str,
     *,
     model: str | None = None,
-    client: Statehouse | str | None = None,
+    client: Statehouse | str | Path | None = None,
     prices: Prices | None = None,
     redact: Redact | None = None,
 ) -> Session:
@@ -306,7 +306,7 @@ def fork(
 
 
 def _connected(
-    client: Statehouse | str | None, start: Callable[[Statehouse], Recorder]
+    client: Statehouse | str | Path | None, start: Callable[[Statehouse], Recorder]
 ) -> Recorder:
     """Start a recorder. A client that is created here is closed when the run ends."""
     if isinstance(client, Statehouse):

@@ -287,7 +287,7 @@ class RunWriter:
         return f"run {run_id!r} of agent {agent_id!r}"
 
 
-def recover(path: Path | str, client: Statehouse | str | None = None) -> None:
+def recover(path: Path | str, client: Statehouse | str | Path | None = None) -> None:
     """Commit the rows that a run saved to a file during an outage, then delete the file.
 
     Args:

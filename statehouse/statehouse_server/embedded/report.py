@@ -39,6 +39,11 @@ class Reporter:
 
     def ready(self) -> None:
         self._send(local_socket.READY)
+        self._disconnect()
+
+    def waiting(self, reason: str) -> None:
+        """Say why starting takes long, in case the client's timeout ends first."""
+        self._send(local_socket.WAITING + reason.encode())
 
     def fail(self, error: BaseException) -> NoReturn:
         """Exit immediately, so that data that cannot be trusted is never served."""
@@ -50,11 +55,15 @@ class Reporter:
             os._exit(_EXIT_FAULT)
 
     def _send(self, line: bytes) -> None:
+        if self._client is not None:
+            # The client may have exited.
+            with suppress(OSError):
+                os.write(self._client, line + b"\n")
+
+    def _disconnect(self) -> None:
         client, self._client = self._client, None
         if client is not None:
-            # The client may have exited.
-            with suppress(OSError), open(client, "wb") as output:
-                output.write(line + b"\n")
+            os.close(client)
 
 
 _WRITE_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS)

@@ -37,7 +37,7 @@ def main(
             )
         reserve_bytes = _reserve_bytes(environment)
         checks.check(path, reserve_bytes)
-        locked = _lock(path, time.monotonic() + wait_s)
+        locked = _lock(path, time.monotonic() + wait_s, reporter)
         if locked is None:
             reporter.ready()
         else:
@@ -58,18 +58,23 @@ def _reserve_bytes(environment: Mapping[str, str]) -> int:
     return (int(text) or _RESERVE_MIB) * 1024 * 1024
 
 
-def _lock(path: Path, deadline_s: float) -> DataDirectory | None:
+def _lock(path: Path, deadline_s: float, reporter: Reporter) -> DataDirectory | None:
     """Lock the directory, or return None once the lock's holder accepts connections."""
+    holder = ""
     while True:
         try:
             return DataDirectory.open(path)
         except DirectoryInUseError as error:
+            reason = (
+                f"process {error.process} has it open, but does not accept local connections: it"
+                " may still be starting, run in another container, or be a statehoused, which you"
+                " can reach at its host:port"
+            )
             if time.monotonic() >= deadline_s:
-                raise RefusedError(
-                    f"process {error.process} has it open, but does not accept local connections:"
-                    " it may still be starting, run in another container, or be a statehoused,"
-                    " which you can reach at its host:port"
-                ) from None
+                raise RefusedError(reason) from None
+            if error.process != holder:
+                holder = error.process
+                reporter.waiting(reason)
         with suppress(OSError):
             local_socket.connect(path, max(deadline_s - time.monotonic(), 0.001))[0].close()
             return None

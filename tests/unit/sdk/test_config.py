@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 from statehouse._sync.client import Statehouse
 from statehouse.config import ClientConfig, resolve
@@ -122,3 +124,26 @@ def test_invalid_address_is_rejected(url):
 def test_string_is_not_iterated_as_a_list():
     with Statehouse("localhost:1") as client, pytest.raises(InvalidRequestError, match="a list"):
         client.get_many("agent", "abc")
+
+
+@pytest.mark.parametrize("url", ["./a,b", Path("a,b"), "~/a,b", "./c/../a,b/", ["./a,b"]])
+def test_path_names_a_directory(url, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    # Credentials in the environment are for servers.
+    config = resolve(url, None, None, {"STATEHOUSE_CREDENTIALS": "/none", "STATEHOUSE_TOKEN": "x"})
+    expected = tmp_path.resolve() / "a,b"
+    assert config == ClientConfig(endpoints=(str(expected),), directory=expected)
+    assert resolve(None, None, None, {"STATEHOUSE_URL": str(expected)}) == config
+
+
+def test_bare_name_is_never_a_directory():
+    assert resolve("agent-data", None, None, {}).directory is None
+    for url in ("data/agent", "host:1/path", ["./a", "./b"]):
+        with pytest.raises(InvalidRequestError, match=r"a directory that starts with \./"):
+            resolve(url, None, None, {})
+
+
+def test_directory_takes_no_credentials():
+    with pytest.raises(InvalidRequestError, match="credentials do not apply"):
+        resolve("./data", None, None, {}, credentials="reader.toml")

@@ -14,8 +14,6 @@ from statehouse._extras import require_server
 from statehouse.errors import DataDirectoryError
 
 _MODULE: Final = "statehouse_server.embedded"
-_REPORT_MARGIN: Final = 0.9
-"""The node stops waiting for the lock before the client stops waiting, so that it can say why."""
 
 
 def start_node(directory: Path, python: str | None, timeout_s: float) -> None:
@@ -31,7 +29,7 @@ def start_node(directory: Path, python: str | None, timeout_s: float) -> None:
     except ImportError as error:
         raise cannot_open(directory, str(error)) from None
     command = [python or _interpreter(directory), "-P", "-m", _MODULE, str(directory)]
-    command += [statehouse.__version__, str(timeout_s * _REPORT_MARGIN)]
+    command += [statehouse.__version__, str(timeout_s)]
     output, node_output = socket.socketpair()
     with output:
         with node_output:
@@ -75,10 +73,15 @@ def _interpreter(directory: Path) -> str:
 
 def _read_failure(output: socket.socket, deadline_s: float) -> str:
     """Return why the node failed to start, or "" once it is ready."""
-    received = b""
+    received, waiting = b"", ""
     while True:
         output.settimeout(max(deadline_s - time.monotonic(), 0.001))
-        data = output.recv(frames.READ_BYTES)
+        try:
+            data = output.recv(frames.READ_BYTES)
+        except TimeoutError:
+            if waiting:
+                return waiting
+            raise
         if not data:
             lines = received.decode(errors="replace").strip().splitlines()
             if not lines:
@@ -91,3 +94,5 @@ def _read_failure(output: socket.socket, deadline_s: float) -> str:
                 return ""
             if line.startswith(local_socket.FAILED):
                 return line.removeprefix(local_socket.FAILED).decode(errors="replace")
+            if line.startswith(local_socket.WAITING):
+                waiting = line.removeprefix(local_socket.WAITING).decode(errors="replace")

@@ -47,7 +47,7 @@ def main(source: str) -> None:
     form, and each copy is compared with its source. Run the command again to resume an interrupted
     import. The exit code is 1 if anything was skipped.
 
-    Set STATEHOUSE_URL to the cluster's address.
+    Set STATEHOUSE_URL to the cluster's address, or to a data directory such as ~/agent-data.
     """
     expected: tuple[type[Exception], ...] = (sqlite3.Error, StatehouseError, *_postgres_errors())
     try:

@@ -94,7 +94,7 @@ def server(client: AsyncStatehouse, instructions: str, tools: Iterable[Tool]) ->
 def main(agent_id: str, graph: bool, file: TextIO | None, erase_on_delete: bool) -> None:
     """Serve an agent's memory to MCP clients over stdin and stdout.
 
-    Set STATEHOUSE_URL to the cluster's address.
+    Set STATEHOUSE_URL to the cluster's address, or to a data directory such as ~/agent-data.
     """
     try:
         _run(agent_id, graph, file, erase_on_delete)

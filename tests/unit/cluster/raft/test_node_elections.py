@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse_cluster.disk.segment import LONG_BYTES
+from statehouse_cluster.interfaces import Member
 from statehouse_cluster.network.wire import decode
 from statehouse_cluster.settings import Timing
 
@@ -174,5 +175,20 @@ def test_single_node_elects_itself_at_once_only_on_first_start():
         cluster.wait(TIMING.election_max_s)
         cluster._step("A")
         assert cluster.is_leader("A")
+    finally:
+        cluster.close()
+
+
+def test_standalone_node_elects_itself_at_once_after_a_restart(monkeypatch):
+    monkeypatch.setattr(
+        RaftCluster, "member", lambda _, name: Member(name, f"uuid of {name}", "", "")
+    )
+    cluster = RaftCluster("A")
+    try:
+        cluster._step("A")
+        cluster.restart("A")
+        cluster._step("A")
+        assert cluster.is_leader("A")
+        assert cluster.nodes["A"].term() == 2
     finally:
         cluster.close()
