@@ -64,7 +64,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--embedded",
         action="store_true",
-        help="run only the SDK's behaviour tests, with a data directory as the shared cluster",
+        help="run only the SDK's behavior tests, with a data directory as the shared cluster",
     )
 
 

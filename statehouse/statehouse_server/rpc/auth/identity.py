@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import Any, Final
 
-from statehouse import _x509
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.auth.permissions import NODE
 
@@ -52,6 +51,8 @@ class Owners:
     def _parse(self, certificate: bytes) -> tuple[str, str, int]:
         if not certificate:
             return "", "", 0
+        from statehouse import _x509  # Slow to import, and an embedded node never needs it.
+
         owner, begin = _x509.leaf_owner_and_not_before(certificate)
         if self._owner_of is not None:
             owner = self._owner_of(_x509.subject_names(certificate))
