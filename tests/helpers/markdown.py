@@ -124,7 +124,7 @@ def _run_python(snippet: Snippet, code: str, namespace: dict[str, object]) -> No
     # Pad with blank lines so that tracebacks show the page's line numbers.
     shifted = "\n" * (snippet.line - 1) + code
     try:
-        exec(compile(shifted, snippet.page, "exec"), namespace)
+        exec(compile(shifted, snippet.page, "exec", dont_inherit=True), namespace)
     except Exception as error:
         raise PageFailure(f"{snippet.location}: {type(error).__name__}: {error}") from error
 

@@ -9,6 +9,7 @@ import os
 import signal
 import subprocess
 import sys
+from argparse import Namespace
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass
@@ -35,6 +36,7 @@ from statehouse import (
     InvalidRequestError,
     ManagedKeyError,
     NotFoundError,
+    register_type,
 )
 
 
@@ -702,3 +704,19 @@ def test_return_annotation_rebuilds_the_result(client, agent_id, caplog):
     with replay(Run.load(agent_id, "trip", client)):
         assert find("Rome") == [Place("Rome")]
         assert misannotated() == {"name": "Oslo"}
+
+
+def test_registered_type_is_compared_as_an_argument_and_rebuilt_as_a_result(client, agent_id):
+    register_type(Namespace, encode=vars, decode=lambda fields: Namespace(**fields))
+
+    @tool
+    def echo(place) -> Namespace:
+        return place
+
+    with record(agent_id, "trip", client=client):
+        echo(Namespace(name="Rome"))
+    run = Run.load(agent_id, "trip", client)
+    with replay(run):
+        assert echo(Namespace(name="Rome")) == Namespace(name="Rome")
+    with pytest.raises(DivergenceError, match="Oslo"), replay(run):
+        echo(Namespace(name="Oslo"))
