@@ -9,6 +9,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from statehouse._version import __version__ as __version__
+
 if TYPE_CHECKING:
     from statehouse._async.auth import AsyncAuth
     from statehouse._async.client import AsyncAsOf, AsyncClaim, AsyncStatehouse
@@ -123,7 +125,6 @@ if TYPE_CHECKING:
     from statehouse.models.state import Get, Scan, Snapshot, StateResult, state_hash
     from statehouse.values import Preview
 
-__version__ = "0.2.0"
 
 __all__ = [
     "ABSENT",

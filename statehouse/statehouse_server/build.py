@@ -4,7 +4,7 @@ import os
 from functools import cache
 from importlib import metadata
 
-import statehouse
+from statehouse import _version
 
 DISTRIBUTION = "statehouse-server"
 
@@ -15,7 +15,7 @@ def version() -> str:
     try:
         return metadata.version(DISTRIBUTION)
     except metadata.PackageNotFoundError:
-        return statehouse.__version__
+        return _version.__version__
 
 
 @cache

@@ -81,6 +81,25 @@ class TestOpenDirectory:
             """
         assert run(shared, code) == "1 []"
 
+    def test_dropped_clients_and_event_loops_release_their_sockets(self, shared):
+        code = """
+            import asyncio, gc
+            from statehouse_platform.process import open_descriptors
+            aio = AsyncStatehouse(sys.argv[1])
+            async def drop_clients():
+                for _ in range(10):
+                    Statehouse(sys.argv[1]).get("agent", "key")
+                    await AsyncStatehouse(sys.argv[1]).get("agent", "key")
+                gc.collect()
+                await aio.get("agent", "key")
+                await aio.get("agent", "key")
+                gc.collect()
+                return len(open_descriptors())
+            print(len({asyncio.run(drop_clients()) for _ in range(4)}))
+            asyncio.run(aio.close())
+            """
+        assert run(shared, code, "env", "PYTHONWARNINGS=error") == "1"
+
     def test_threads_and_tasks_commit_concurrently(self, shared, agent_id):
         async def burst(client):
             await asyncio.gather(*[client.increment(agent_id, "n") for _ in range(100)])
@@ -140,7 +159,7 @@ class TestOpenDirectory:
             client.auth.set_user("ada", ["admin"])
 
     def test_node_of_another_version_is_not_used(self, shared, monkeypatch):
-        monkeypatch.setattr(statehouse, "__version__", "9.9.9")
+        monkeypatch.setattr("statehouse._version.__version__", "9.9.9")
         with Statehouse(shared) as client, pytest.raises(DataDirectoryError) as refused:
             client.get("agent", "key")
         assert f"process {node_pid(shared)} has it open with Statehouse 0." in str(refused.value)
@@ -251,7 +270,7 @@ class TestRefusals:
         assert (contents(directory), directory.stat().st_mode) == before
 
     def test_server_package_of_another_version(self, directory, monkeypatch):
-        monkeypatch.setattr(statehouse, "__version__", "9.9.9")
+        monkeypatch.setattr("statehouse._version.__version__", "9.9.9")
         with Statehouse(directory) as client, pytest.raises(DataDirectoryError, match="same vers"):
             client.get("agent", "key")
         assert not directory.exists()

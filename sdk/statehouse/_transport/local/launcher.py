@@ -9,7 +9,7 @@ from typing import Final
 
 from statehouse_proto import frames, local_socket
 
-import statehouse
+from statehouse import _version
 from statehouse._extras import require_server
 from statehouse.errors import DataDirectoryError
 
@@ -29,7 +29,7 @@ def start_node(directory: Path, python: str | None, timeout_s: float) -> None:
     except ImportError as error:
         raise cannot_open(directory, str(error)) from None
     command = [python or _interpreter(directory), "-P", "-m", _MODULE, str(directory)]
-    command += [statehouse.__version__, str(timeout_s)]
+    command += [_version.__version__, str(timeout_s)]
     output, node_output = socket.socketpair()
     with output:
         with node_output:

@@ -21,8 +21,7 @@ from statehouse_proto.services import CLUSTER_SERVICE, Method, methods
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import common_pb2 as common
 
-import statehouse
-from statehouse import errors
+from statehouse import _version, errors
 from statehouse._transport import after_fork, status_codes
 from statehouse._transport.channel import CallSpec
 from statehouse._transport.failure import Certainty, FailedAttempt
@@ -257,12 +256,12 @@ class LocalTransport:
                 launcher.start_node(self._directory, self._config.node_python, timeout_s)
 
     def _check_node(self, hello: frames.Hello) -> None:
-        if hello.version != statehouse.__version__:
+        if hello.version != _version.__version__:
             raise _not_sent(
                 launcher.cannot_open(
                     self._directory,
                     f"process {hello.pid} has it open with Statehouse {hello.version}, but this"
-                    f" client is {statehouse.__version__}; close the programs that use it, or"
+                    f" client is {_version.__version__}; close the programs that use it, or"
                     " install the same version for all of them",
                 )
             )
