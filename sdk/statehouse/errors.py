@@ -451,3 +451,7 @@ class ProtocolError(StatehouseError):
 
 class ServerError(StatehouseError):
     """The server failed unexpectedly; see its log."""
+
+
+class LostValueError(StatehouseError):
+    """A checkpoint or message exists, but part of it was erased or trimmed by retention."""

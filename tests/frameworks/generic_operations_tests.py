@@ -14,10 +14,10 @@ from google.genai import types
 from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, UserPromptPart
 from statehouse.cli.main import cli
+from statehouse.errors import LostValueError
 from statehouse.integrations import batching
 from statehouse.integrations.anthropic_memory import AsyncStatehouseMemoryTool
 from statehouse.integrations.claude import StatehouseSessionStore
-from statehouse.integrations.errors import LostValueError
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langchain import StatehouseByteStore
 from statehouse.integrations.mcp_server.graph import Graph

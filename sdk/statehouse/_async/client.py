@@ -43,6 +43,7 @@ from statehouse._calls import (
     subscription,
 )
 from statehouse._calls.transaction import BaseTransaction, committed
+from statehouse._conversations import decoders
 from statehouse._merge.three_way import Choices
 from statehouse._session.drivers import AsyncSession, open_session
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
@@ -71,6 +72,7 @@ from statehouse.managed import (
     check_unmanaged,
 )
 from statehouse.models.activity import Activity, RecentAgents, RecentRuns
+from statehouse.models.conversation import Conversation, DecodedCommit
 from statehouse.models.diff import Diff
 from statehouse.models.effects import BEGUN, Effect
 from statehouse.models.events import (
@@ -84,7 +86,7 @@ from statehouse.models.events import (
     format_event_pretty,
     format_event_verbose,
 )
-from statehouse.models.explanation import Explanation
+from statehouse.models.explanation import ExplainedCommit, Explanation
 from statehouse.models.history import (
     Cursor,
     ForkPoint,
@@ -1523,6 +1525,92 @@ class AsyncStatehouse:
         fields["preview_bytes"] = preview_bytes
         request = self._request(history_pb2.DiffRequest, namespace, stale=stale, **fields)
         return await self._session.run(history.diff, request)
+
+    async def conversation(
+        self,
+        agent_id: str,
+        at: At | None = None,
+        *,
+        path: str | None = None,
+        limit: int | None = None,
+        before: str | None = None,
+        namespace: str | None = None,
+    ) -> Conversation:
+        """Read a thread or session that a framework integration stored.
+
+        This needs neither the framework nor the application's classes. Values that are encrypted,
+        erased, trimmed or malformed appear as a `Placeholder`.
+
+        Args:
+            agent_id: The agent, such as a LangGraph thread's id.
+            at: Read at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            path: One of `list_conversations`. Defaults to the agent's main or only conversation.
+            limit: Read only about this many of the latest steps.
+            before: Read the previous page: pass `earlier` here and `commit_ts` as `at`.
+            namespace: Overrides the client's namespace.
+
+        Returns:
+            The messages, steps, runs and other state.
+
+        Raises:
+            NotFoundError: The agent has no such conversation at that point.
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            TrimmedError: Retention has removed the point.
+        """
+        if limit is not None and checked_number(limit, "limit") < 1:
+            raise InvalidRequestError("limit must be at least 1; omit it to read all steps")
+        scope = self._namespace(namespace), agent_id
+        return await self._session.run(decoders.read, *scope, at, path, limit, before)
+
+    async def list_conversations(
+        self, agent_id: str, at: At | None = None, *, namespace: str | None = None
+    ) -> list[str]:
+        """List the conversations in an agent.
+
+        Args:
+            agent_id: The agent.
+            at: Read at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            namespace: Overrides the client's namespace.
+
+        Returns:
+            The values for `conversation(path=...)`: "" for the main conversation, and the names of
+            subgraphs and subagents. For Pydantic AI, the conversations' ids. Empty if no framework
+            integration wrote the agent.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            TrimmedError: Retention has removed the point.
+        """
+        return await self._session.run(
+            decoders.list_paths, self._namespace(namespace), agent_id, at
+        )
+
+    async def decode_commits(
+        self,
+        agent_id: str,
+        commits: Iterable[ReplayEvent | ExplainedCommit],
+        *,
+        namespace: str | None = None,
+    ) -> dict[int, DecodedCommit]:
+        """Decode commits of a framework integration into steps, on any branch or subgraph.
+
+        Args:
+            agent_id: The agent.
+            commits: Events of its replay, or commits of an explanation. Their values are not used.
+            namespace: Overrides the client's namespace.
+
+        Returns:
+            The commits that an integration made, by commit_ts.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        keys = {
+            commit.commit_ts: [operation.key for operation in commit.operations]
+            for commit in commits
+        }
+        scope = self._namespace(namespace), agent_id
+        return await self._session.run(decoders.decode_commits, *scope, keys)
 
     async def label(
         self,

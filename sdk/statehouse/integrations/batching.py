@@ -8,7 +8,7 @@ from secrets import token_bytes
 from typing import Any, Final, TypeVar
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Scan, StateResult
-from statehouse.integrations.errors import LostValueError
+from statehouse._layouts.items import decoded, is_large, join_parts, parts_prefix
 
 Item = TypeVar("Item")
 
@@ -61,11 +61,6 @@ def encoded(item: Any) -> tuple[Any, bytes]:
     except ValueError:
         data = json.dumps(item).encode()
         return data, data
-
-
-def decoded(value: Any) -> Any:
-    """Reverse `encoded`."""
-    return json.loads(value) if isinstance(value, bytes) else value
 
 
 def new_salt() -> bytes:
@@ -131,23 +126,8 @@ async def load_large(
         scans = [Scan(agent_id, parts_prefix(prefix, row)) for row in batch]
         results = await client.read(*scans, at=batch[0].served_at)
         for row, parts in zip(batch, results, strict=True):
-            if len(parts) != row.value[1]:
-                raise LostValueError(
-                    f"key {row.key!r} of agent {agent_id!r} cannot be read: {len(parts)} of its"
-                    f" {row.value[1]} parts are left; erase that key too, to read the other items"
-                )
-            items[row.key] = json.loads(b"".join(part.value for part in parts))
+            items[row.key] = join_parts(agent_id, row, parts)
     return list(items.values())
-
-
-def is_large(row: StateResult) -> bool:
-    """Return whether `store_large` split the row's item into parts."""
-    return isinstance(row.value, list)
-
-
-def parts_prefix(prefix: str, row: Any) -> str:
-    """Return the key prefix of a large item's parts."""
-    return f"{prefix}{row.value[0]}/"
 
 
 async def append_all(

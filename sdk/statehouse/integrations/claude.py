@@ -20,11 +20,11 @@ from urllib.parse import quote, unquote
 
 from statehouse import AsyncTransaction, Get, InvalidRequestError, StateResult
 from statehouse._extras import requires_extra
+from statehouse._layouts.items import decoded
 from statehouse.integrations.batching import (
     OPERATIONS_MAX,
     append_all,
     batches,
-    decoded,
     encoded,
     load_large,
     new_salt,

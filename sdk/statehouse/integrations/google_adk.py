@@ -25,14 +25,8 @@ from weakref import WeakValueDictionary
 
 from statehouse import AsyncTransaction, ConflictError, Get, Scan, StateResult
 from statehouse._extras import requires_extra
-from statehouse.integrations.batching import (
-    append_all,
-    decoded,
-    encoded,
-    load_large,
-    new_salt,
-    store_large,
-)
+from statehouse._layouts.items import decoded
+from statehouse.integrations.batching import append_all, encoded, load_large, new_salt, store_large
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import delete_agent
 

@@ -13,13 +13,12 @@ from typing import Any, Final, TypeVar
 
 from statehouse import AsyncTransaction, StateResult
 from statehouse._extras import requires_extra
+from statehouse._layouts.items import is_large, parts_prefix
 from statehouse.integrations.batching import (
     OPERATIONS_MAX,
     append_all,
-    is_large,
     load_large,
     new_salt,
-    parts_prefix,
     store_large,
 )
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients

@@ -23,17 +23,11 @@ from urllib.parse import quote
 
 from statehouse import AsyncTransaction, Get, Scan, StateResult
 from statehouse._extras import requires_extra
-from statehouse.integrations.batching import (
-    OPERATIONS_MAX,
-    is_large,
-    load_large,
-    new_salt,
-    parts_prefix,
-    store_large,
-)
+from statehouse._layouts.items import is_large, parts_prefix
+from statehouse.errors import LostValueError
+from statehouse.integrations.batching import OPERATIONS_MAX, load_large, new_salt, store_large
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import delete_job, erase_values
-from statehouse.integrations.errors import LostValueError
 
 with requires_extra("pydantic-ai"):
     from pydantic import TypeAdapter

@@ -6,18 +6,20 @@ from itertools import groupby
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError
-from statehouse.integrations.errors import LostValueError
+from statehouse._layouts.langgraph import (
+    CHECKPOINTS,
+    GraphKeys,
+    StoredWrite,
+    quoted,
+    stored_writes,
+    unpack_records,
+)
+from statehouse.errors import LostValueError
 from statehouse.integrations.importers.counts import Counts
 from statehouse.integrations.importers.langgraph_tables import SaverTables
 from statehouse.integrations.langgraph import writer
-from statehouse.integrations.langgraph.reader import StoredWrite, read_channels, stored_writes
-from statehouse.integrations.langgraph.records import (
-    CHECKPOINTS,
-    GraphKeys,
-    RawCodec,
-    quoted,
-    unpack_records,
-)
+from statehouse.integrations.langgraph.reader import read_channels
+from statehouse.integrations.langgraph.records import RawCodec
 from statehouse.integrations.langgraph.thread_ids import check_thread_id
 
 _CODEC: Final = RawCodec()

@@ -17,9 +17,8 @@ from typing import Any, Final
 import msgspec
 from langgraph.checkpoint.serde.types import TASKS
 
+from statehouse._layouts.langgraph import WHOLE_CHECKPOINT, GraphKeys, Serialized, StoredWrite
 from statehouse.integrations.importers.database import Database
-from statehouse.integrations.langgraph.reader import StoredWrite
-from statehouse.integrations.langgraph.records import WHOLE_CHECKPOINT, GraphKeys, Serialized
 from statehouse.integrations.langgraph.writer import Checkpoint
 
 _SPLITTABLE: Final[dict[str, Any]] = {"json": msgspec.json, "msgpack": msgspec.msgpack}

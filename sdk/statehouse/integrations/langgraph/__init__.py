@@ -1,7 +1,7 @@
 """LangGraph persistence: a checkpointer for threads, and a store that threads share."""
 
 from statehouse._extras import requires_extra
-from statehouse.integrations.errors import LostValueError
+from statehouse.errors import LostValueError
 
 with requires_extra("langgraph"):
     from statehouse.integrations.langgraph.saver import StatehouseSaver

@@ -12,20 +12,20 @@ from statehouse import (
     StaleOwnerError,
     StatehouseError,
 )
-from statehouse.integrations.batching import OPERATIONS_MAX
-from statehouse.integrations.deletion import remove_if_empty
-from statehouse.integrations.langgraph.erasure import check_no_copies, copies_of, erase_deleted
-from statehouse.integrations.langgraph.reader import ancestors
-from statehouse.integrations.langgraph.records import (
+from statehouse._layouts.langgraph import (
     CHANNELS,
     CHECKPOINTS,
     NEWEST,
     THREAD_KEYS,
     WRITES,
-    Codec,
     GraphKeys,
     delta_channels,
 )
+from statehouse.integrations.batching import OPERATIONS_MAX
+from statehouse.integrations.deletion import remove_if_empty
+from statehouse.integrations.langgraph.erasure import check_no_copies, copies_of, erase_deleted
+from statehouse.integrations.langgraph.reader import ancestors
+from statehouse.integrations.langgraph.records import Codec
 
 Begin = Callable[..., AsyncTransaction]
 

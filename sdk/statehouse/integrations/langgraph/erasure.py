@@ -21,23 +21,21 @@ from statehouse import (
     NotFoundError,
     TrimmedError,
 )
-from statehouse.integrations.batching import batches
-from statehouse.integrations.deletion import erase_values
-from statehouse.integrations.errors import LostValueError
-from statehouse.integrations.langgraph import transcripts, writer
-from statehouse.integrations.langgraph.reader import load_channel, read_channels
-from statehouse.integrations.langgraph.records import (
+from statehouse._layouts.langgraph import (
     CHANNELS,
     CHECKPOINTS,
     NEWEST,
     THREAD_KEYS,
     TRANSCRIPTS,
     WRITES,
-    Codec,
     GraphKeys,
-    RawCodec,
-    as_json,
 )
+from statehouse.errors import LostValueError
+from statehouse.integrations.batching import batches
+from statehouse.integrations.deletion import erase_values
+from statehouse.integrations.langgraph import transcripts, writer
+from statehouse.integrations.langgraph.reader import load_channel, read_channels
+from statehouse.integrations.langgraph.records import Codec, RawCodec, as_json
 from statehouse.integrations.langgraph.writer import GraphState
 
 Begin = Callable[..., AsyncTransaction]

@@ -1,41 +1,28 @@
 """Finds checkpoints and loads their channel values."""
 
-import json
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any, Final, NamedTuple
-from urllib.parse import unquote
 
 from langgraph.checkpoint.base import CheckpointTuple, get_checkpoint_id, writes_sort_key
 
 from statehouse import AsyncStatehouse, Get, Scan, TrimmedError
-from statehouse.integrations.batching import batches
-from statehouse.integrations.errors import LostValueError
-from statehouse.integrations.langgraph.chunks import CHUNK_BYTES_MAX, Layout, chunk_keys, join
-from statehouse.integrations.langgraph.records import (
+from statehouse._layouts.chunks import CHUNK_BYTES_MAX, Layout, chunk_keys, join
+from statehouse._layouts.langgraph import (
     CHECKPOINTS,
     WHOLE_CHECKPOINT,
-    Codec,
     GraphKeys,
-    Packed,
-    Serialized,
     delta_channels,
     quoted,
+    stored_writes,
     unpack_records,
 )
+from statehouse.errors import LostValueError
+from statehouse.integrations.batching import batches
+from statehouse.integrations.langgraph.records import Codec
 
 Write = tuple[str, str, Any]
 """Task id, channel and value."""
-
-
-class StoredWrite(NamedTuple):
-    """A pending write with its position: `idx` is negative for errors and interrupts."""
-
-    path: str
-    task: str
-    idx: int
-    channel: str
-    value: Serialized
 
 
 class Ancestors(NamedTuple):
@@ -187,31 +174,6 @@ def ordered_writes(
         stored_writes(packed), key=lambda write: writes_sort_key(write.path, write.task, write.idx)
     )
     return [(write.task, write.channel, codec.loads(*write.value)) for write in writes], orphaned
-
-
-def stored_writes(records: Iterable[Packed]) -> list[StoredWrite]:
-    """Extract the pending writes from one checkpoint's records, without deserializing them."""
-    writes: dict[tuple[str, int], StoredWrite] = {}
-    for record in records:
-        task, number = record.key.rsplit("/", 2)[1:]
-        for idx, channel, kind, data in _unpack_writes(record, number):
-            value = Serialized(kind, data)
-            write = StoredWrite(record.header["path"], unquote(task), idx, channel, value)
-            # If a write is stored twice, the first wins.
-            writes.setdefault((task, idx), write)
-    return list(writes.values())
-
-
-def _unpack_writes(packed: Packed, number: str) -> Iterator[tuple[int, str, str, bytes]]:
-    """Yield the index, channel, type and bytes of each write in a record."""
-    if not number.startswith("+"):
-        yield int(number), packed.header["channel"], packed.header["kind"], packed.data
-        return
-    index, _, data = packed.data.partition(b"\n")
-    offset = 0
-    for idx, channel, kind, size_bytes in json.loads(index):
-        yield idx, channel, kind, data[offset : offset + size_bytes]
-        offset += size_bytes
 
 
 async def ancestors(

@@ -32,9 +32,10 @@ from statehouse import (
     InvalidRequestError,
     Scan,
 )
+from statehouse._layouts.langgraph import CHECKPOINTS, GraphKeys, delta_channels, quoted
+from statehouse.errors import LostValueError
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients, HeadFile
-from statehouse.integrations.errors import LostValueError
-from statehouse.integrations.langgraph import deletion, transcripts, writer
+from statehouse.integrations.langgraph import deletion, reasons, transcripts, writer
 from statehouse.integrations.langgraph.reader import (
     checkpoint_of,
     delta_history,
@@ -44,13 +45,7 @@ from statehouse.integrations.langgraph.reader import (
     ordered_writes,
     read_channels,
 )
-from statehouse.integrations.langgraph.records import (
-    CHECKPOINTS,
-    Codec,
-    GraphKeys,
-    delta_channels,
-    quoted,
-)
+from statehouse.integrations.langgraph.records import Codec
 from statehouse.integrations.langgraph.thread_ids import check_thread_id
 from statehouse.integrations.langgraph.writer import GraphState
 
@@ -163,7 +158,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         new = writer.Checkpoint(checkpoint, full_metadata, parent_id, new_versions)
 
         def begin() -> AsyncTransaction:
-            reason = f"{full_metadata.get('source', '')} step {full_metadata.get('step', '')}"
+            reason = reasons.of_checkpoint(checkpoint, full_metadata)
             run_id = str(full_metadata.get("run_id") or "")
             return self._begin(client, graph.thread, reason=reason, run_id=run_id)
 
@@ -190,7 +185,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         prefix = f"{graph.writes(config['configurable']['checkpoint_id'])}{quoted(task_id)}/"
 
         def begin() -> AsyncTransaction:
-            return self._begin(client, graph.thread, reason=f"writes of task {task_id}")
+            return self._begin(client, graph.thread, reason=reasons.of_writes(writes, task_path))
 
         numbered = [
             (WRITES_IDX_MAP.get(channel, idx), channel, value)

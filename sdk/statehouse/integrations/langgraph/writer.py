@@ -10,17 +10,14 @@ from secrets import token_hex
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError
+from statehouse._layouts.chunks import Layout, split
+from statehouse._layouts.langgraph import WRITES, GraphKeys, Packed, delta_channels
 from statehouse.integrations.langgraph import transcripts
-from statehouse.integrations.langgraph.chunks import Layout, split
 from statehouse.integrations.langgraph.records import (
     INLINE_BYTES_MAX,
-    WRITES,
     Codec,
-    GraphKeys,
-    Packed,
     Versions,
     as_json,
-    delta_channels,
     pack_records,
     write_parts,
 )

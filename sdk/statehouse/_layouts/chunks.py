@@ -84,10 +84,20 @@ def split(
     return Layout(kind, data[:length_bytes], tuple(chunks)), new
 
 
-def chunk_keys(channel: str, descriptor: list[Any]) -> list[str]:
-    """Return the keys of a value's chunks, given its descriptor."""
-    suffixes = (suffix for suffix, count in descriptor[2] for _ in range(count))
-    return [f"{channel}/{index:06}{suffix}" for index, suffix in enumerate(suffixes)]
+def chunk_count(descriptor: list[Any]) -> int:
+    """Return the number of a value's chunks, given its descriptor."""
+    return sum(count for _, count in descriptor[2])
+
+
+def chunk_keys(channel: str, descriptor: list[Any], start: int = 0) -> list[str]:
+    """Return the keys of a value's chunks from an index on, given its descriptor."""
+    keys, first = list[str](), 0
+    for suffix, count in descriptor[2]:
+        keys += [
+            f"{channel}/{index:06}{suffix}" for index in range(max(first, start), first + count)
+        ]
+        first += count
+    return keys
 
 
 def join(descriptor: list[Any], keys: list[str], parts: list[bytes]) -> tuple[Layout, bytes]:

@@ -1,0 +1,155 @@
+"""The decoder for sessions of the Claude Agent SDK, whose entries are Claude Code's transcript."""
+
+from dataclasses import replace
+from typing import Any, Final
+from urllib.parse import quote, unquote
+
+from statehouse._conversations.content import (
+    as_dict,
+    as_list,
+    as_text,
+    as_time,
+    count_of,
+    reasoning_of,
+    role_of,
+    text_of,
+    tool_call,
+    usage_of,
+)
+from statehouse._conversations.sessions import Entry, SessionDecoder
+from statehouse._conversations.source import Source
+from statehouse.models.conversation import Conversation, Framework, Message, ResumePoint, Step
+
+_AGENTS: Final = "claude/"
+_SUBPATHS: Final = "subpath/"
+
+
+class ClaudeDecoder(SessionDecoder):
+    """Decodes a session of `StatehouseSessionStore`. A path is a subagent's subpath."""
+
+    framework: Framework = "claude-agent-sdk"
+
+    def owns(self, agent_id: str, key: str) -> bool:
+        is_layout = key == "summary" or key.startswith(("entry/", "uuid/", "part/", _SUBPATHS))
+        return is_layout and agent_id.startswith(_AGENTS)
+
+    async def paths(self, source: Source) -> list[str]:
+        if not source.agent_id.startswith(_AGENTS):
+            return []
+        summary, rows = await source.read(source.key("summary"), source.prefix(_SUBPATHS))
+        main = [""] if summary.exists or summary.erased else []
+        return main + [unquote(row.key.removeprefix(_SUBPATHS)) for row in rows]
+
+    def items_prefix(self, path: str) -> str:
+        return f"entry/{quote(path, safe='')}/"
+
+    def path_of(self, key: str) -> str | None:
+        return unquote(key.split("/")[1]) if key.startswith("entry/") else None
+
+    def parts_prefix(self, key: str) -> str:
+        return f"part/{key.split('/')[1]}/"
+
+    def resume_point(self, agent_id: str, path: str, commit_ts: int) -> ResumePoint:
+        prefix = f"{agent_id.rpartition('/')[0]}/"
+        code = (
+            "query(prompt=new_input, options=ClaudeAgentOptions(session_store=store, resume=",
+            "))",
+        )
+        return ResumePoint(commit_ts, agent_prefix=prefix, code_parts=code, escapes_name=True)
+
+    def step(self, item: dict[str, Any], blank: Step) -> Step | None:
+        if item.get("type") not in ("user", "assistant"):
+            return None
+        messages, time = _messages_of(item), as_time(item.get("timestamp")) or blank.ended_at
+        error = text_of(as_dict(item.get("message")).get("content"))
+        has_failed = bool(item.get("isApiErrorMessage"))
+        return replace(
+            blank,
+            name="input" if any(message.role == "user" for message in messages) else "",
+            status="failed" if has_failed else "completed",
+            started_at=time,
+            ended_at=time,
+            messages=tuple(messages),
+            error=error if has_failed else "",
+        )
+
+    async def page(
+        self, source: Source, path: str, limit: int | None, before: str | None
+    ) -> tuple[list[Entry], str | None]:
+        """Leave out the branches that were abandoned by resuming at an earlier message."""
+        entries, earlier = await super().page(source, path, limit, before)
+        kept: list[Entry] = []
+        positions: dict[str, int] = {}
+        for entry in entries:
+            item = as_dict(entry.item)
+            is_prompt = item.get("type") == "user" and not _tool_results(item)
+            parent = as_text(item.get("parentUuid"))
+            if is_prompt and parent and parent in positions:
+                del kept[positions[parent] + 1 :]
+            elif is_prompt and parent and earlier and any(map(_is_reply, kept)):
+                return await self.page(source, path, None, before)
+            positions[as_text(item.get("uuid"))] = len(kept)
+            kept.append(entry)
+        return kept, earlier
+
+    async def complete(
+        self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
+    ) -> Conversation:
+        """Add each subagent's transcript to the step that has its result."""
+        agents = {
+            row.key: as_dict(as_dict(item).get("toolUseResult")).get("agentId")
+            for row, item in entries
+        }
+        steps = []
+        for step in conversation.steps:
+            path = f"subagents/agent-{agents[step.id]}"
+            if path in paths:
+                # Without `paths`, subagents that name each other cannot cause a loop.
+                step = replace(step, subgraphs=(await self.read(source, [], path, None, None),))
+            steps.append(step)
+        return replace(conversation, steps=tuple(steps))
+
+
+def _is_reply(entry: Entry) -> bool:
+    return as_dict(entry.item).get("type") == "assistant"
+
+
+def _blocks(entry: dict[str, Any], kinds: tuple[str, ...]) -> list[dict[str, Any]]:
+    content = as_list(as_dict(entry.get("message")).get("content"))
+    return [block for block in map(as_dict, content) if block.get("type") in kinds]
+
+
+def _tool_results(entry: dict[str, Any]) -> list[Message]:
+    return [
+        Message(
+            "tool",
+            text_of(block.get("content")),
+            tool_call_id=as_text(block.get("tool_use_id")),
+            is_error=bool(block.get("is_error")),
+        )
+        for block in _blocks(entry, ("tool_result",))
+    ]
+
+
+def _messages_of(entry: dict[str, Any]) -> list[Message]:
+    body, results = as_dict(entry.get("message")), _tool_results(entry)
+    content, usage = body.get("content"), as_dict(body.get("usage"))
+    cached = [count_of(usage.get(f"cache_{use}_input_tokens")) for use in ("read", "creation")]
+    is_generated = entry.get("isMeta") or entry.get("isCompactSummary")
+    message = Message(
+        "system" if is_generated else role_of(entry["type"]),
+        text_of(content),
+        # The entries of one response share its id, and each repeats its usage.
+        id=as_text(body.get("id") or entry.get("uuid")),
+        tool_calls=tuple(
+            tool_call(*map(block.get, ("id", "name", "input")))
+            for block in _blocks(entry, ("tool_use",))
+        ),
+        is_error=bool(entry.get("isApiErrorMessage")),
+        reasoning=reasoning_of(content),
+        model=as_text(body.get("model")),
+        usage=usage_of(
+            count_of(usage.get("input_tokens")) + sum(cached), usage.get("output_tokens"), *cached
+        ),
+    )
+    return results if results and not message.text else [*results, message]

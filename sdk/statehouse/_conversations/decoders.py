@@ -1,0 +1,126 @@
+"""Selects the decoder for an agent, and implements the client's conversation methods."""
+
+from collections.abc import Mapping, Sequence
+from typing import Final, Protocol
+
+from statehouse._calls import history
+from statehouse._conversations.claude import ClaudeDecoder
+from statehouse._conversations.google_adk import GoogleAdkDecoder
+from statehouse._conversations.langgraph.thread import LangGraphDecoder
+from statehouse._conversations.openai_agents import OpenAIAgentsDecoder
+from statehouse._conversations.pydantic_ai import PydanticAIDecoder
+from statehouse._conversations.source import Source
+from statehouse._session.session import Session
+from statehouse._wire import requests
+from statehouse.errors import NotFoundError
+from statehouse.models.conversation import Conversation, DecodedCommit, Framework, Step
+from statehouse.models.state import At
+
+_PATHS_SHOWN: Final = 5
+
+
+class Decoder(Protocol):
+    """Reads the data of one integration."""
+
+    framework: Framework
+
+    def owns(self, agent_id: str, key: str) -> bool:
+        """Return whether a key's name fits the integration's layout."""
+
+    async def paths(self, source: Source) -> list[str]:
+        """Return the conversations in an agent; none if the integration did not write it."""
+
+    async def read(
+        self, source: Source, paths: list[str], path: str, limit: int | None, before: str | None
+    ) -> Conversation:
+        """Read one page of a conversation."""
+
+    async def steps(
+        self, source: Source, commits: Mapping[int, Sequence[str]]
+    ) -> dict[int, list[Step]]:
+        """Return the steps of commits, given the keys that each wrote."""
+
+
+DECODERS: Final[tuple[Decoder, ...]] = (
+    LangGraphDecoder(),
+    OpenAIAgentsDecoder(),
+    GoogleAdkDecoder(),
+    ClaudeDecoder(),
+    PydanticAIDecoder(),
+)
+
+
+def is_framework_key(agent_id: str, key: str) -> bool:
+    """Return whether a key's name fits the layout of any integration."""
+    return any(decoder.owns(agent_id, key) for decoder in DECODERS)
+
+
+async def _source(session: Session, namespace: str, agent_id: str, at: At | None) -> Source:
+    head = await history.resolve(session, requests.resolve(namespace, agent_id, at))
+    return Source(session, namespace, agent_id, head.commit_ts)
+
+
+async def _detect(source: Source) -> tuple[Decoder | None, list[str]]:
+    for decoder in DECODERS:
+        if paths := await decoder.paths(source):
+            return decoder, paths
+    return None, []
+
+
+async def list_paths(session: Session, namespace: str, agent_id: str, at: At | None) -> list[str]:
+    """Return the paths of an agent's conversations."""
+    return (await _detect(await _source(session, namespace, agent_id, at)))[1]
+
+
+async def read(
+    session: Session,
+    namespace: str,
+    agent_id: str,
+    at: At | None,
+    path: str | None,
+    limit: int | None,
+    before: str | None,
+) -> Conversation:
+    """Read one page of a conversation."""
+    source = await _source(session, namespace, agent_id, at)
+    decoder, paths = await _detect(source)
+    if decoder is None:
+        raise NotFoundError(
+            f"agent {agent_id!r} has no conversation at commit_ts {source.commit_ts}; only the"
+            " framework integrations write conversations"
+        )
+    if path is None:
+        path = paths[0] if len(paths) == 1 else ""
+    if path not in paths:
+        raise NotFoundError(
+            f"agent {agent_id!r} has no conversation {path!r}; pass one of list_conversations() as"
+            f" path, such as {', '.join(map(repr, paths[:_PATHS_SHOWN]))}"
+        )
+    return await decoder.read(source, paths, path, limit, before)
+
+
+async def decode_commits(
+    session: Session, namespace: str, agent_id: str, commits: Mapping[int, Sequence[str]]
+) -> dict[int, DecodedCommit]:
+    """Decode the commits that an integration made, given the keys that each wrote."""
+    decoded: dict[int, DecodedCommit] = {}
+    for decoder in DECODERS:
+        owned = {
+            commit_ts: own
+            for commit_ts, keys in commits.items()
+            if commit_ts not in decoded
+            and (own := [key for key in keys if decoder.owns(agent_id, key)])
+        }
+        if not owned:
+            continue
+        source = await _source(session, namespace, agent_id, None)
+        steps = await decoder.steps(source, owned)
+        decoded |= {
+            commit_ts: DecodedCommit(
+                decoder.framework, tuple(keys), tuple(steps.get(commit_ts, ()))
+            )
+            for commit_ts, keys in owned.items()
+            # Pydantic AI's agent has no reserved name, and other programs may use such keys too.
+            if decoder.framework != "pydantic-ai" or commit_ts in steps
+        }
+    return dict(sorted(decoded.items()))

@@ -1,0 +1,152 @@
+"""The decoder for sessions of Google's Agent Development Kit."""
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+from urllib.parse import unquote
+
+from statehouse._conversations.content import (
+    as_dict,
+    as_list,
+    as_text,
+    as_time,
+    count_of,
+    tool_call,
+    usage_of,
+)
+from statehouse._conversations.sessions import Entry, SessionDecoder
+from statehouse._conversations.source import Source
+from statehouse.errors import PermissionDeniedError
+from statehouse.models.conversation import (
+    Conversation,
+    Framework,
+    Interrupt,
+    Message,
+    ResumePoint,
+    Step,
+)
+
+_AGENTS: Final = "google-adk/"
+_STATE: Final = "state/"
+_MEDIA: Final = ("inline_data", "file_data", "executable_code", "code_execution_result")
+
+
+class GoogleAdkDecoder(SessionDecoder):
+    """Decodes a session of `StatehouseSessionService`."""
+
+    framework: Framework = "google-adk"
+
+    def owns(self, agent_id: str, key: str) -> bool:
+        is_layout = key == "session" or key.startswith(("event/", "part/", "stored/", _STATE))
+        return is_layout and _is_session(agent_id)
+
+    async def paths(self, source: Source) -> list[str]:
+        if not _is_session(source.agent_id):
+            return []
+        (head,) = await source.read(source.key("session"))
+        return [""] if head.exists or head.erased else []
+
+    def items_prefix(self, path: str) -> str:
+        return "event/"
+
+    def resume_point(self, agent_id: str, path: str, commit_ts: int) -> ResumePoint:
+        prefix = agent_id.rpartition("/")[0]
+        user = unquote(prefix.rpartition("/")[2])
+        code = f"runner.run_async(user_id={user!r}, session_id=", ", new_message=new_input)"
+        return ResumePoint(commit_ts, agent_prefix=f"{prefix}/", code_parts=code, escapes_name=True)
+
+    def step(self, item: dict[str, Any], blank: Step) -> Step:
+        author, messages = as_text(item.get("author")), _messages_of(item)
+        waiting = as_list(item.get("long_running_tool_ids"))
+        calls = [call for message in messages for call in message.tool_calls if call.id in waiting]
+        error = ": ".join(
+            filter(None, map(as_text, map(item.get, ("error_code", "error_message"))))
+        )
+        return replace(
+            blank,
+            name="input" if author == "user" else author,
+            status="failed" if error else "interrupted" if calls else "completed",
+            started_at=as_time(item.get("timestamp")) or blank.started_at,
+            messages=tuple(messages),
+            updates=as_dict(as_dict(item.get("actions")).get("state_delta")),
+            error=error,
+            interrupts=tuple(Interrupt(call.id, call.to_dict()) for call in calls),
+            run_id=as_text(item.get("invocation_id")),
+        )
+
+    async def page(
+        self, source: Source, path: str, limit: int | None, before: str | None
+    ) -> tuple[list[Entry], str | None]:
+        """Leave out the events that were rewound."""
+        entries, earlier = await super().page(source, path, limit, before)
+        kept: list[Entry] = []
+        for entry in entries:
+            target = as_dict(as_dict(entry.item).get("actions")).get("rewind_before_invocation_id")
+            runs = [as_dict(item).get("invocation_id") for _, item in kept] if target else []
+            if target in runs:
+                del kept[runs.index(target) :]
+            elif target and earlier:
+                return await self.page(source, path, None, before)
+            kept.append(entry)
+        return kept, earlier
+
+    async def complete(
+        self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
+    ) -> Conversation:
+        """Add the state of the session, and of its user and app if the caller may read them."""
+        user = source.agent_id.rpartition("/")[0]
+        scopes = {"": source.agent_id, "user:": user, "app:": user.rpartition("/")[0]}
+        state = {}
+        for scope, agent_id in scopes.items():
+            with suppress(PermissionDeniedError):
+                shared = replace(source, agent_id=agent_id)
+                (rows,) = await shared.scan([shared.prefix(_STATE)])
+                for row in as_list(rows):
+                    state[scope + unquote(row.key.removeprefix(_STATE))] = self.value(row)
+        return replace(conversation, state=state)
+
+
+def _is_session(agent_id: str) -> bool:
+    return agent_id.startswith(_AGENTS) and agent_id.count("/") == 3
+
+
+def _messages_of(event: dict[str, Any]) -> list[Message]:
+    """Return an event's tool results, then its other content as one message."""
+    parts = [as_dict(part) for part in as_list(as_dict(event.get("content")).get("parts"))]
+    messages = [
+        Message(
+            "tool",
+            as_text(result.get("response")),
+            name=as_text(result.get("name")),
+            tool_call_id=as_text(result.get("id")),
+            is_error="error" in as_dict(result.get("response")),
+        )
+        for part in parts
+        if (result := as_dict(part.get("function_response")))
+    ]
+    calls = [as_dict(part["function_call"]) for part in parts if "function_call" in part]
+    text = "\n".join(filter(None, (_text_of(part) for part in parts if not part.get("thought"))))
+    reasoning = "\n".join(_text_of(part) for part in parts if part.get("thought"))
+    if not (text or reasoning or calls):
+        return messages
+    author, usage = as_text(event.get("author")), as_dict(event.get("usage_metadata"))
+    output = count_of(usage.get("candidates_token_count")) + count_of(
+        usage.get("thoughts_token_count")
+    )
+    message = Message(
+        "user" if author == "user" else "assistant",
+        text,
+        id=as_text(event.get("id")),
+        name="" if author == "user" else author,
+        tool_calls=tuple(tool_call(*map(call.get, ("id", "name", "args"))) for call in calls),
+        reasoning=reasoning,
+        model=as_text(event.get("model_version")),
+        usage=usage_of(
+            usage.get("prompt_token_count"), output, usage.get("cached_content_token_count")
+        ),
+    )
+    return [*messages, message]
+
+
+def _text_of(part: dict[str, Any]) -> str:
+    return as_text(part.get("text")) or " ".join(f"[{name}]" for name in _MEDIA if name in part)

@@ -1,0 +1,272 @@
+"""Reads the checkpoints, channel values and task results of one graph in a thread."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from itertools import groupby
+from typing import Any, Final
+from urllib.parse import unquote
+
+import msgspec
+
+from statehouse._conversations.content import MALFORMED_ERRORS, as_dict, as_time
+from statehouse._conversations.langgraph.serialization import loads, opaque
+from statehouse._conversations.source import Rows, Source
+from statehouse._layouts.chunks import chunk_keys
+from statehouse._layouts.langgraph import (
+    WHOLE_CHECKPOINT,
+    GraphKeys,
+    delta_channels,
+    stored_writes,
+    unpack_records,
+)
+from statehouse.errors import LostValueError
+from statehouse.models.conversation import Placeholder
+from statehouse.models.state import StateResult
+
+_CHUNKS_MAX: Final = 200_000
+"""Per checkpoint. A record that claims more is malformed."""
+
+_ANCESTOR_BATCH_SIZE: Final = 200
+
+
+class _Record(msgspec.Struct):
+    """The fields of a checkpoint's record that decoding relies on."""
+
+    values: dict[str, tuple[str, str, list[tuple[str, int]]]]
+    parent: str | None = None
+    ts: Any = None
+    metadata: Any = None
+    channel_versions: Any = None
+    versions_seen: Any = None
+
+
+@dataclass(slots=True)
+class Checkpoint:
+    """A checkpoint without its values. If it cannot be read, only `id` and `loss` are set."""
+
+    id: str
+    commit_ts: int = 0
+    created_at: datetime | None = None
+    parent_id: str | None = None
+    descriptors: dict[str, Any] = field(default_factory=dict)
+    """How each channel's value is stored."""
+    versions: dict[str, Any] = field(default_factory=dict)
+    versions_seen: dict[str, Any] = field(default_factory=dict)
+    metadata: dict[str, Any] = field(default_factory=dict)
+    loss: Placeholder | None = None
+
+    @property
+    def source(self) -> Any:
+        """What created it: `input`, `loop`, `update` or `fork`."""
+        return self.metadata.get("source")
+
+    @property
+    def deltas(self) -> set[str]:
+        """The channels whose value must be rebuilt from writes."""
+        return set(as_dict(delta_channels(self.metadata))) - self.descriptors.keys()
+
+
+@dataclass(slots=True)
+class Task:
+    """The result of one attempt to run a task."""
+
+    id: str
+    path: str
+    commit_ts: int
+    committed_at: datetime | None
+    writes: list[tuple[str, Any]]
+    """Channels and decoded values, including errors and interrupts."""
+
+    def values(self, channel: str) -> list[Any]:
+        """Return what it wrote to a channel."""
+        return [value for name, value in self.writes if name == channel]
+
+
+class GraphReader:
+    """Reads one graph, and caches what it has read."""
+
+    def __init__(self, source: Source, path: str) -> None:
+        self.source = source
+        self.keys = GraphKeys(source.agent_id, path)
+        self._checkpoints: dict[str, Checkpoint] = {}
+        self._tasks: dict[str, list[Task]] = {}
+        self._chunks: dict[tuple[str, int], StateResult | Placeholder] = {}
+
+    # -- Checkpoints
+
+    async def latest(self, count: int) -> Checkpoint | None:
+        """Return the latest checkpoint, and prefetch `count` checkpoints in all."""
+        rows, newest = await self.source.read(
+            self.source.prefix(self.keys.checkpoints, limit=count, reverse=True),
+            self.source.key(self.keys.newest),
+        )
+        self._remember(rows)
+        latest = self._checkpoints[self._id_of(rows[0].key)] if rows else None
+        if isinstance(newest.value, str) and (latest is None or newest.value > latest.id):
+            (erased,) = await self.checkpoints([(newest.value, self.source.commit_ts)])
+            return replace(erased, commit_ts=newest.commit_ts, parent_id=latest and latest.id)
+        if latest is None and newest.erased:
+            return Checkpoint("", newest.commit_ts, loss=Placeholder.of("erased"))
+        return latest
+
+    async def checkpoints(self, wanted: Sequence[tuple[str, int]]) -> list[Checkpoint]:
+        """Return checkpoints, given the id of each and a commit at which it existed."""
+        missing = [item for item in dict(wanted).items() if item[0] not in self._checkpoints]
+        queries = [self.source.key(self.keys.checkpoint(name), at) for name, at in missing]
+        for (name, _), row in zip(missing, await self.source.get(queries), strict=True):
+            self._checkpoints[name] = _checkpoint_of(name, row)
+        return [self._checkpoints[name] for name, _ in wanted]
+
+    async def ancestry(self, head: Checkpoint, count: int | None) -> list[Checkpoint]:
+        """Return a checkpoint and its ancestors, at most `count` in all, oldest first."""
+        chain = {head.id: head}
+        while head.parent_id and head.parent_id not in chain and len(chain) != count:
+            if head.parent_id not in self._checkpoints:
+                # Ids increase over time, so most ancestors sort just before their child.
+                size = min(count or _ANCESTOR_BATCH_SIZE, _ANCESTOR_BATCH_SIZE)
+                page = {"limit": size, "reverse": True, "after": self.keys.checkpoint(head.id)}
+                (rows,) = await self.source.scan(
+                    [self.source.prefix(self.keys.checkpoints, **page)]
+                )
+                self._remember([] if isinstance(rows, Placeholder) else rows)
+            (head,) = await self.checkpoints([(head.parent_id, self.source.commit_ts)])
+            chain[head.id] = head
+        return list(reversed(chain.values()))
+
+    def _remember(self, rows: Rows) -> None:
+        for row in rows:
+            checkpoint_id = self._id_of(row.key)
+            self._checkpoints[checkpoint_id] = _checkpoint_of(checkpoint_id, row)
+
+    def _id_of(self, key: str) -> str:
+        return unquote(key.removeprefix(self.keys.checkpoints))
+
+    # -- Values
+
+    def chunk_keys(self, checkpoint: Checkpoint, channel: str, start: int = 0) -> list[str]:
+        """Return the keys of a value's chunks, from an index on."""
+        return chunk_keys(self.keys.channel(channel), checkpoint.descriptors[channel], start)
+
+    async def chunks(self, wanted: Sequence[tuple[str, int]]) -> list[StateResult | Placeholder]:
+        """Return chunks, given the key of each and the commit of its checkpoint."""
+        missing = [item for item in dict.fromkeys(wanted) if item not in self._chunks]
+        rows = await self.source.get([self.source.key(*item) for item in missing])
+        for item, row in zip(missing, rows, strict=True):
+            is_valid = isinstance(row, Placeholder) or isinstance(row.value, bytes)
+            self._chunks[item] = row if is_valid else Placeholder.of("malformed")
+        return [self._chunks[item] for item in wanted]
+
+    async def values(self, wanted: Sequence[tuple[Checkpoint, str]]) -> list[Any]:
+        """Return the decoded values of channels, or None for those that have no value."""
+        await self.chunks([item for pair in wanted for item in self._chunks_of(*pair)])
+        return [await self._value(*pair) for pair in wanted]
+
+    def _chunks_of(self, checkpoint: Checkpoint, channel: str) -> list[tuple[str, int]]:
+        if channel not in checkpoint.descriptors or opaque(checkpoint.descriptors[channel][0]):
+            return []
+        return [(key, checkpoint.commit_ts) for key in self.chunk_keys(checkpoint, channel)]
+
+    async def _value(self, checkpoint: Checkpoint, channel: str) -> Any:
+        if channel not in checkpoint.descriptors:
+            if WHOLE_CHECKPOINT not in checkpoint.descriptors:
+                return None
+            (whole,) = await self.values([(checkpoint, WHOLE_CHECKPOINT)])
+            if isinstance(whole, Placeholder):
+                return whole
+            return as_dict(as_dict(whole).get("channel_values")).get(channel)
+        kind, header, _ = checkpoint.descriptors[channel]
+        parts = [bytes.fromhex(header)]
+        for chunk in await self.chunks(self._chunks_of(checkpoint, channel)):
+            if isinstance(chunk, Placeholder):
+                return chunk
+            parts.append(chunk.value)
+        return loads(kind, b"".join(parts))
+
+    # -- Tasks
+
+    async def tasks(self, checkpoints: Sequence[Checkpoint]) -> list[list[Task]]:
+        """Return the attempts that followed each checkpoint, in the order in which they apply."""
+        missing = [item.id for item in checkpoints if item.id not in self._tasks]
+        await self.load_tasks([(name, self.source.commit_ts) for name in missing])
+        return [self._tasks[checkpoint.id] for checkpoint in checkpoints]
+
+    async def load_tasks(self, wanted: Sequence[tuple[str, int]]) -> None:
+        """Read the tasks of checkpoints, given by id and commit. Later commits take precedence."""
+        queries = [self.source.prefix(self.keys.writes(name), at) for name, at in wanted]
+        found: dict[str, dict[str, StateResult]] = {name: {} for name, _ in wanted}
+        for (name, _), rows in zip(wanted, await self.source.scan(queries), strict=True):
+            found[name] |= {} if isinstance(rows, Placeholder) else {row.key: row for row in rows}
+        for name, by_key in found.items():
+            prefix, tasks = self.keys.writes(name), []
+            for task_id, task_rows in groupby(
+                (by_key[key] for key in sorted(by_key)),
+                lambda row: row.key.removeprefix(prefix).partition("/")[0],  # noqa: B023
+            ):
+                tasks += await self._attempts(unquote(task_id), list(task_rows))
+            self._tasks[name] = sorted(tasks, key=lambda task: (task.path, task.id, task.commit_ts))
+
+    async def _attempts(self, task_id: str, rows: list[Any]) -> list[Task]:
+        """Split a task's records by commit. Each attempt overwrites the error or interrupt."""
+        parts = [row for row in rows if "." in row.key.rpartition("/")[2]]
+        records = [row for row in rows if "." not in row.key.rpartition("/")[2]]
+        for row in list(records):
+            if row.version > 1 and row.key.endswith(("/-1", "/-3")):
+                records += [old for old in await self.source.earlier_versions(row) if old.exists]
+        records.sort(key=lambda row: row.commit_ts)
+        by_commit = groupby(records, lambda row: row.commit_ts)
+        return [_task_of(task_id, list(group), parts) for _, group in by_commit]
+
+
+def _task_of(task_id: str, records: list[Any], parts: Rows) -> Task:
+    path, values = "", list[tuple[str, Any]]()
+    try:
+        for write in stored_writes(unpack_records("", [*records, *parts])[0]):
+            path = str(write.path)
+            values.append((str(write.channel), loads(*write.value)))
+    except LostValueError:
+        values = [("writes", Placeholder.of("erased"))]
+    except MALFORMED_ERRORS:
+        values = [("writes", Placeholder.of("malformed"))]
+    return Task(task_id, path, records[0].commit_ts, records[0].committed_at, values)
+
+
+def _checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkpoint:
+    if isinstance(row, Placeholder):
+        return Checkpoint(checkpoint_id, loss=row)
+    if not row.exists:
+        return Checkpoint(checkpoint_id, loss=Placeholder.of("trimmed", "deleted checkpoints"))
+    try:
+        record = msgspec.convert(row.value, _Record)
+        _check_descriptors(record)
+        return Checkpoint(
+            id=checkpoint_id,
+            commit_ts=row.commit_ts,
+            created_at=as_time(record.ts) or row.committed_at,
+            parent_id=record.parent,
+            descriptors=record.values,
+            versions=as_dict(record.channel_versions),
+            versions_seen=as_dict(record.versions_seen),
+            metadata=_metadata_of(record.metadata),
+        )
+    except MALFORMED_ERRORS:
+        return Checkpoint(checkpoint_id, row.commit_ts, loss=Placeholder.of("malformed"))
+
+
+def _check_descriptors(record: _Record) -> None:
+    counts: list[int] = []
+    for _, header, groups in record.values.values():
+        bytes.fromhex(header)
+        counts += [count for _, count in groups]
+    if min(counts, default=0) < 0 or sum(counts) > _CHUNKS_MAX:
+        raise ValueError("invalid number of chunks")
+
+
+def _metadata_of(stored: Any) -> dict[str, Any]:
+    match stored:
+        case {"serialized": [str(kind), str(data)]} if len(stored) == 1:
+            return as_dict(loads(kind, base64.b64decode(data)))
+    return as_dict(stored)

@@ -1,0 +1,383 @@
+"""Turns a graph's checkpoints and task results into steps."""
+
+import re
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+from statehouse._conversations.content import as_dict, as_list, as_text, unreadable
+from statehouse._conversations.langgraph.changes import Change, Edge, MessageChannel
+from statehouse._conversations.langgraph.graph import (
+    Checkpoint,
+    GraphReader,
+    Task,
+)
+from statehouse._conversations.langgraph.serialization import is_removal, message_of, written_items
+from statehouse._layouts.langgraph import BRANCH, ERROR, INTERRUPT, RESUME, SENDS, node_of_path
+from statehouse.models.conversation import (
+    Interrupt,
+    Message,
+    Placeholder,
+    ResumePoint,
+    Status,
+    Step,
+)
+
+INPUT: Final = "input"
+_START: Final = "__start__"
+_NULL_TASK: Final = "00000000-0000-0000-0000-000000000000"
+_SEND_PATH: Final = re.compile(r"~__pregel_push, (\d{10})")
+_CALL_PATH: Final = "~__pregel_push, ~"
+_SOURCE_NAMES: Final = {"input": INPUT, "update": "update_state", "fork": "fork"}
+
+
+def is_state(channel: str, checkpoint: Checkpoint) -> bool:
+    """Return whether a channel holds the application's state, and not LangGraph's bookkeeping."""
+    if channel in ("__root__", "__return__", "__end__"):
+        return True
+    # Early releases of LangGraph had a channel for each node.
+    is_internal = channel.startswith(("__", "branch:", "start:", "join:"))
+    return not is_internal and channel not in checkpoint.versions_seen
+
+
+@dataclass(slots=True)
+class Transition:
+    """What happened between a checkpoint and its child, or after the latest checkpoint."""
+
+    parent: Checkpoint | None
+    child: Checkpoint | None
+    tasks: list[Task]
+    sends: list[Any]
+    """The parent's `Send`s, each of which starts a task."""
+    change: Change = field(default_factory=Change)
+    updates: dict[str, Any] = field(default_factory=dict)
+    """The changed state, if no task accounts for it."""
+
+
+async def read_transitions(
+    reader: GraphReader, channel: MessageChannel, edges: Sequence[Edge]
+) -> list[Transition]:
+    """Read what happened along each edge."""
+    parents = [parent for parent, _ in edges if parent]
+    await reader.tasks(parents)
+    await reader.values([(parent, SENDS) for parent in parents if SENDS in parent.descriptors])
+    transitions = []
+    for (parent, child), change in zip(edges, await channel.changes(edges), strict=True):
+        transition = (
+            await read_pending(reader, parent) if parent else Transition(None, None, [], [])
+        )
+        transition.child, transition.change = child, change
+        if child.source != "loop":
+            # Results that this child did not use belong to another branch.
+            stopped = [task for task in transition.tasks if _status(task) != "completed"]
+            transition.tasks = [] if child.source == "fork" else stopped
+        if not any(_status(task) == "completed" for task in transition.tasks):
+            transition.updates = await _changed_state(reader, parent, child, channel.name)
+        transitions.append(transition)
+    return transitions
+
+
+async def read_pending(reader: GraphReader, checkpoint: Checkpoint) -> Transition:
+    """Read the results of the tasks that a checkpoint started."""
+    (tasks,) = await reader.tasks([checkpoint])
+    (sends,) = await reader.values([(checkpoint, SENDS)])
+    tasks = [task for task in tasks if any(name != RESUME for name, _ in task.writes)]
+    return Transition(checkpoint, None, tasks, as_list(sends))
+
+
+async def _changed_state(
+    reader: GraphReader, parent: Checkpoint | None, child: Checkpoint, messages: str
+) -> dict[str, Any]:
+    before = parent.versions if parent else {}
+    names = [
+        name
+        for name, version in child.versions.items()
+        if version != before.get(name) and name != messages and is_state(name, child)
+    ]
+    values = await reader.values([(child, name) for name in names])
+    return {name: value for name, value in zip(names, values, strict=True) if value is not None}
+
+
+class StepBuilder:
+    """Builds the steps of consecutive transitions, and tracks which step added each message."""
+
+    def __init__(self, path: str, channel: str) -> None:
+        self._path = path
+        self._channel = channel
+        self._tail: list[Message | None] = []
+        """The end of the message list. None is a message from before the first transition."""
+        self._starts_run = False
+
+    @property
+    def messages(self) -> tuple[Message, ...]:
+        """The messages that the steps so far added and did not remove."""
+        return tuple(message for message in self._tail if message is not None)
+
+    def steps(self, transition: Transition) -> list[Step]:
+        """Return the steps of the next transition."""
+        parent, child = transition.parent, transition.child
+        steps = self._task_steps(transition)
+        if child is None:
+            return steps + self._pending_steps(transition, steps)
+        own = self._checkpoint_step(transition, child)
+        *steps, own = self._attribute(transition, child, [*steps, own])
+        has_content = own.messages or own.removed or own.updates
+        if child.source in ("update", "fork") or child.loss or has_content:
+            steps.append(
+                replace(own, starts_run=own.starts_run or (not steps and self._take_start()))
+            )
+            self._starts_run = child.source == "update"
+        elif child.source == "input":
+            # The input reaches the state in the next step.
+            self._starts_run = True
+        if parent is not None and parent.loss and not parent.commit_ts:
+            steps.insert(0, self._lost_step(parent.id, child.commit_ts, parent.loss))
+        return steps
+
+    def _take_start(self) -> bool:
+        starts_run, self._starts_run = self._starts_run, False
+        return starts_run
+
+    def _lost_step(self, step_id: str, commit_ts: int, loss: Placeholder) -> Step:
+        message = replace(unreadable(loss), commit_ts=commit_ts, step_id=step_id)
+        return Step(step_id, commit_ts, messages=(message,), path=self._path)
+
+    def _task_steps(self, transition: Transition) -> list[Step]:
+        """Return a step for each attempt, in commit order. A repeated task starts a new run."""
+        parent, child = transition.parent, transition.child
+        if parent is None:
+            return []
+        steps: list[Step] = []
+        attempted: set[str] = set()
+        started_at = parent.created_at
+        starts_run = self._starts_run or parent.source == "input"
+        was_stopped = any(_status(task) != "completed" for task in transition.tasks)
+        if child and not was_stopped and parent.source != "fork" and _was_resumed(parent, child):
+            starts_run, started_at = True, None
+        for task in sorted(transition.tasks, key=lambda task: task.commit_ts):
+            if task.id in attempted:
+                # The time of the resuming call is not stored, and waiting is not part of a run.
+                starts_run, started_at, attempted = True, None, set()
+            attempted.add(task.id)
+            started_at = started_at or task.committed_at
+            step = self._task_step(transition, parent, task)
+            steps.append(replace(step, started_at=started_at, starts_run=starts_run))
+            starts_run = False
+        self._starts_run = starts_run
+        return steps
+
+    def _task_step(self, transition: Transition, parent: Checkpoint, task: Task) -> Step:
+        status, child = _status(task), transition.child
+        updates = {
+            name: value
+            for name, value in task.writes
+            if name != self._channel and is_state(name, child or parent)
+        }
+        if status == "completed" and child is not None:
+            resume = self._resume_point(child.commit_ts, child)
+        else:
+            resume = self._resume_point(max(task.commit_ts, parent.commit_ts), parent, status)
+        return Step(
+            id=_step_id(task),
+            commit_ts=task.commit_ts,
+            name=_name_of(task, transition),
+            status=status,
+            ended_at=task.committed_at,
+            updates=updates,
+            error="".join(map(_error_text, task.values(ERROR))),
+            interrupts=tuple(
+                item for value in task.values(INTERRUPT) for item in _interrupts(value)
+            ),
+            path=self._path,
+            run_id=as_text((child or parent).metadata.get("run_id")),
+            resume=resume,
+        )
+
+    def _checkpoint_step(self, transition: Transition, child: Checkpoint) -> Step:
+        """Return the step for whatever a checkpoint changed that no task accounts for."""
+        parent, source = transition.parent, as_text(child.source)
+        if child.loss:
+            return self._lost_step(child.id, child.commit_ts, child.loss)
+        nodes = [] if transition.tasks else _nodes_run(parent, child)
+        # With exit durability, one checkpoint is all that a run stores.
+        is_whole_run = parent is None or _START in nodes
+        name = ", ".join(node for node in nodes if node != _START) or (INPUT if nodes else "")
+        starts_run = is_whole_run or source in _SOURCE_NAMES
+        return Step(
+            id=child.id,
+            commit_ts=child.commit_ts,
+            name=_SOURCE_NAMES.get(source, name),
+            started_at=parent.created_at if parent and not starts_run else child.created_at,
+            ended_at=child.created_at,
+            updates=transition.updates,
+            path=self._path,
+            starts_run=starts_run,
+            run_id=as_text(child.metadata.get("run_id")),
+            resume=self._resume_point(child.commit_ts, child),
+        )
+
+    def _attribute(
+        self, transition: Transition, child: Checkpoint, steps: list[Step]
+    ) -> list[Step]:
+        """Apply a change, and give each message to the step that wrote it, or else to the last."""
+        old, new = transition.change.old, transition.change.new
+        self._tail = [None] * (len(old) - len(self._tail)) + self._tail
+        start = len(self._tail) - len(old)
+        known: dict[str, deque[tuple[Message, Message | None]]] = defaultdict(deque)
+        for message, attributed in zip(old, self._tail[start:], strict=True):
+            known[_fingerprint(message)].append((message, attributed))
+        del self._tail[start:]
+        authors = _Authors(transition.tasks, self._channel, steps[-1].id)
+        added, removed = defaultdict(list), defaultdict(list)
+        for message in new:
+            if matches := known.get(_fingerprint(message)):
+                self._tail.append(matches.popleft()[1])
+                continue
+            step_id = authors.of(message)
+            added[step_id].append(replace(message, commit_ts=child.commit_ts, step_id=step_id))
+            self._tail.append(added[step_id][-1])
+        for message, attributed in (match for matches in known.values() for match in matches):
+            if not isinstance(message.text, Placeholder):
+                removed[authors.of(message)].append(attributed or message)
+        return [
+            replace(
+                step,
+                messages=step.messages + tuple(added[step.id]),
+                removed=tuple(removed[step.id]),
+            )
+            for step in steps
+        ]
+
+    def _pending_steps(self, transition: Transition, steps: list[Step]) -> list[Step]:
+        """Add the messages of finished tasks to `steps`, and return the tasks that have no result."""
+        tasks = {_step_id(task): task for task in transition.tasks}
+        for index, step in enumerate(steps):
+            items = _written(tasks[step.id], self._channel)
+            messages = [
+                replace(message_of(item), commit_ts=step.commit_ts, step_id=step.id)
+                for item in items
+                if not is_removal(item)
+            ]
+            steps[index] = replace(step, messages=tuple(messages))
+        parent = transition.parent
+        if parent is None:
+            return []
+        names = next_nodes(parent) + [
+            as_text(as_dict(send).get("node")) for send in transition.sends
+        ]
+        for name in {task.id: _name_of(task, transition) for task in transition.tasks}.values():
+            if name in names:
+                names.remove(name)
+        return [
+            Step(
+                id=f"{parent.id}/{index}",
+                commit_ts=parent.commit_ts,
+                name=name,
+                status="pending",
+                started_at=steps[-1].started_at if steps else parent.created_at,
+                path=self._path,
+                starts_run=name == INPUT,
+                resume=self._resume_point(parent.commit_ts, parent),
+            )
+            for index, name in enumerate(names)
+        ]
+
+    def _resume_point(
+        self, commit_ts: int, checkpoint: Checkpoint, status: Status = "completed"
+    ) -> ResumePoint:
+        _, sends, _ = checkpoint.descriptors.get(SENDS, ("", "", ()))
+        has_work = self._path or next_nodes(checkpoint) or sends not in ("", "90")
+        if status == "interrupted":
+            argument = "Command(resume=...)"
+        else:
+            argument = "None" if has_work or status == "failed" else "new_input"
+        code = f'graph.invoke({argument}, {{"configurable": {{"thread_id": ', "}})"
+        return ResumePoint(commit_ts, checkpoint.id, code_parts=code)
+
+
+class _Authors:
+    """Finds the task that wrote a message. Reducers may add ids, so the content also counts."""
+
+    def __init__(self, tasks: Sequence[Task], channel: str, default: str) -> None:
+        self._by_id: dict[str, str] = {}
+        self._by_content: dict[tuple[str, str], deque[str]] = defaultdict(deque)
+        writers = [task for task in tasks if task.values(channel)]
+        self._default = _step_id(writers[0]) if len(writers) == 1 else default
+        for task in writers:
+            for message in map(message_of, _written(task, channel)):
+                self._by_id[message.id] = _step_id(task)
+                self._by_content[message.role, message.text].append(_step_id(task))
+
+    def of(self, message: Message) -> str:
+        """Return the id of the step."""
+        if message.id and message.id in self._by_id:
+            return self._by_id[message.id]
+        candidates = self._by_content.get((message.role, message.text))
+        return candidates.popleft() if candidates else self._default
+
+
+def next_nodes(checkpoint: Checkpoint) -> list[str]:
+    """Return the nodes that a checkpoint's edges lead to."""
+    names = [
+        name.removeprefix(BRANCH) for name in checkpoint.descriptors if name.startswith(BRANCH)
+    ]
+    return [INPUT] if checkpoint.source == "input" and _START in checkpoint.descriptors else names
+
+
+def _written(task: Task, channel: str) -> list[Any]:
+    return [item for value in task.values(channel) for item in written_items(value)]
+
+
+def _fingerprint(message: Message) -> str:
+    return repr((message.id, message.role, message.text, message.tool_calls, message.is_error))
+
+
+def _step_id(task: Task) -> str:
+    return f"{task.id}@{task.commit_ts}"
+
+
+def _status(task: Task) -> Status:
+    if task.values(ERROR):
+        return "failed"
+    return "interrupted" if task.values(INTERRUPT) else "completed"
+
+
+def _name_of(task: Task, transition: Transition) -> str:
+    name = node_of_path(task.path)
+    if (match := _SEND_PATH.match(task.path)) and int(match[1]) < len(transition.sends):
+        name = as_text(as_dict(transition.sends[int(match[1])]).get("node"))
+    elif task.path.startswith(_CALL_PATH):
+        name = "task"
+    elif task.id == _NULL_TASK:
+        name = INPUT
+    elif not task.path and transition.child is not None:
+        # Earlier releases of LangGraph did not store paths.
+        nodes = _nodes_run(transition.parent, transition.child)
+        name = nodes[0] if len(nodes) == 1 else ""
+    return INPUT if name == _START else name
+
+
+def _nodes_run(parent: Checkpoint | None, child: Checkpoint) -> list[str]:
+    before = parent.versions_seen if parent else {}
+    return [
+        node
+        for node, seen in child.versions_seen.items()
+        if seen and seen != before.get(node) and node not in (INTERRUPT, "__input__")
+    ]
+
+
+def _was_resumed(parent: Checkpoint, child: Checkpoint) -> bool:
+    return child.versions_seen.get(INTERRUPT) != parent.versions_seen.get(INTERRUPT)
+
+
+def _error_text(error: Any) -> str:
+    return as_text(error) or "unknown error"
+
+
+def _interrupts(value: Any) -> list[Interrupt]:
+    items = value if isinstance(value, list) else [value]
+    return [
+        Interrupt(as_text(as_dict(item).get("id")), as_dict(item).get("value", item))
+        for item in items
+    ]

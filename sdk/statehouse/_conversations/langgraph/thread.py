@@ -1,0 +1,250 @@
+"""Reads a LangGraph thread as a conversation."""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import pairwise
+from typing import Any, Final
+from urllib.parse import unquote
+
+from statehouse._conversations.langgraph.changes import Edge, MessageChannel
+from statehouse._conversations.langgraph.graph import Checkpoint, GraphReader
+from statehouse._conversations.langgraph.serialization import is_message_list
+from statehouse._conversations.langgraph.steps import (
+    StepBuilder,
+    is_state,
+    read_pending,
+    read_transitions,
+)
+from statehouse._conversations.source import Source
+from statehouse._layouts.langgraph import (
+    CHECKPOINTS,
+    NEWEST,
+    THREAD_KEYS,
+    WHOLE_CHECKPOINT,
+    WRITES,
+    GraphKeys,
+)
+from statehouse.models.conversation import Conversation, Framework, Message, Placeholder, Step
+
+_MESSAGES: Final = "messages"
+_PREFETCHED: Final = 200
+_NESTING_MAX: Final = 16
+
+
+class LangGraphDecoder:
+    """Decodes the threads of `StatehouseSaver`. A path is a checkpoint namespace."""
+
+    framework: Framework = "langgraph"
+
+    def owns(self, agent_id: str, key: str) -> bool:
+        """Return whether a key belongs to this integration."""
+        return key.startswith(THREAD_KEYS)
+
+    async def paths(self, source: Source) -> list[str]:
+        """Return the graphs in a thread."""
+        rows, root = await source.read(source.prefix(NEWEST), source.key(NEWEST))
+        return ([""] if root.erased else []) + [unquote(row.key[len(NEWEST) :]) for row in rows]
+
+    async def read(
+        self, source: Source, paths: list[str], path: str, limit: int | None, before: str | None
+    ) -> Conversation:
+        """Read one page of a graph, with its subgraphs."""
+        return await _ThreadReader(source, paths).read(path, limit, before)
+
+    async def steps(
+        self, source: Source, commits: Mapping[int, Sequence[str]]
+    ) -> dict[int, list[Step]]:
+        """Return the steps that each commit recorded or applied, given the keys that it wrote."""
+        checkpoints: dict[str, dict[int, str]] = defaultdict(dict)
+        writes: dict[str, dict[int, str]] = defaultdict(dict)
+        for commit_ts, keys in commits.items():
+            for key in keys:
+                if key.startswith(CHECKPOINTS):
+                    graph, checkpoint_id = GraphKeys.of_checkpoint(source.agent_id, key)
+                    checkpoints[graph.ns][commit_ts] = checkpoint_id
+                elif key.startswith(WRITES) and key.count("/") == 5:
+                    path, checkpoint_id = map(unquote, key.split("/")[2:4])
+                    writes[path][commit_ts] = checkpoint_id
+        steps: dict[int, list[Step]] = {}
+        for path in checkpoints.keys() | writes.keys():
+            steps |= await _steps_by_commit(
+                GraphReader(source, path), checkpoints[path], writes[path]
+            )
+        return steps
+
+
+class _ThreadReader:
+    """Reads the graphs of one thread."""
+
+    def __init__(self, source: Source, paths: list[str]) -> None:
+        self._source = source
+        self._subgraphs: dict[tuple[str, str], list[str]] = defaultdict(list)
+        """The paths below each graph, by the task or node that runs them."""
+        for path in filter(None, paths):
+            # "node:task" or "node". Further subgraphs of the same task have a suffix "|1".
+            parts = path.split("|")
+            *outer, task = parts[:-1] if parts[-1].isdigit() and len(parts) > 1 else parts
+            self._subgraphs["|".join(outer), task.rpartition(":")[2]].append(path)
+
+    async def read(
+        self, path: str, limit: int | None, before: str | None, since: int = 0
+    ) -> Conversation:
+        """Read the page that ends at the checkpoint `before`, without commits up to `since`."""
+        source, reader = self._source, GraphReader(self._source, path)
+        conversation = Conversation("langgraph", source.agent_id, path, source.commit_ts)
+        count = None if limit is None else limit + 1
+        head = await reader.latest(1 if before else count or _PREFETCHED)
+        if before:
+            (head,) = await reader.checkpoints([(before, source.commit_ts)])
+        if head is None:
+            return conversation
+        edges, earlier = _page(await reader.ancestry(head, count), limit, since)
+        name, state = await _state(
+            reader, next((c for _, c in reversed(edges) if not c.loss), head)
+        )
+        transitions = await read_transitions(reader, MessageChannel(reader, name), edges)
+        if not before and not head.loss:
+            transitions.append(await read_pending(reader, head))
+        builder, steps = StepBuilder(path, name), list[Step]()
+        pending: list[Step] = []
+        for transition in transitions:
+            new = builder.steps(transition)
+            start = transition.parent.commit_ts if transition.parent else 0
+            steps += [await self._with_subgraphs(step, new, start, limit) for step in new]
+            pending = [] if transition.child else new
+        latest = {step.id.partition("@")[0]: step for step in pending}.values()
+        return replace(
+            conversation,
+            steps=tuple(steps),
+            messages=_with_pending(builder.messages, pending),
+            state=state,
+            interrupts=tuple(interrupt for step in latest for interrupt in step.interrupts),
+            earlier=earlier,
+        )
+
+    async def _with_subgraphs(
+        self, step: Step, siblings: list[Step], start: int, limit: int | None
+    ) -> Step:
+        """Add the subgraphs of a step, each with the part that ran during this attempt."""
+        if not self._subgraphs or step.path.count("|") >= _NESTING_MAX:
+            return step
+        task_id = step.id.partition("@")[0]
+        paths = self._subgraphs.get((step.path, task_id), [])
+        paths = paths + self._subgraphs.get((step.path, step.name), [])
+        attempts = [other.commit_ts for other in siblings if other.id.startswith(f"{task_id}@")]
+        if step.status == "pending":
+            paths += await self._running_subgraphs(step, siblings)
+        subgraphs = []
+        for path in paths:
+            # Only a subgraph that keeps its state between calls has steps of other tasks.
+            since = start if ":" not in path.rpartition("|")[2] and path.endswith(step.name) else 0
+            is_last = step.commit_ts == max(attempts, default=step.commit_ts)
+            is_current = step.status == "pending" or (is_last and not since)
+            at = self._source.commit_ts if is_current else step.commit_ts
+            nested = _ThreadReader(replace(self._source, commit_ts=at), [])
+            nested._subgraphs = self._subgraphs
+            subgraph = await nested.read(path, limit, None, since)
+            previous = max((ts for ts in attempts if ts < step.commit_ts), default=0)
+            steps = tuple(inner for inner in subgraph.steps if inner.commit_ts > previous)
+            subgraphs += [replace(subgraph, steps=steps)] if steps else []
+        return replace(step, subgraphs=tuple(subgraphs))
+
+    async def _running_subgraphs(self, step: Step, siblings: list[Step]) -> list[str]:
+        """Return the subgraphs of a task without a result, whose id is stored nowhere else."""
+        waiting = [
+            other for other in siblings if (other.name, other.status) == (step.name, "pending")
+        ]
+        if step is not waiting[0]:
+            return []
+        finished = {other.id.partition("@")[0] for other in siblings}
+        prefix = f"{step.path}|{step.name}:".removeprefix("|")
+        paths = [
+            path
+            for (outer, task_id), paths in self._subgraphs.items()
+            for path in paths
+            if outer == step.path and task_id not in finished and path.startswith(prefix)
+        ]
+        keys = [GraphKeys(self._source.agent_id, path).newest for path in paths]
+        rows = await self._source.get([self._source.key(key) for key in keys])
+        return [
+            path
+            for path, row in zip(paths, rows, strict=True)
+            if not isinstance(row, Placeholder) and row.commit_ts > step.commit_ts
+        ]
+
+
+def _page(chain: list[Checkpoint], limit: int | None, since: int) -> tuple[list[Edge], str | None]:
+    """Return the edges of a page, and the checkpoint that ends the previous page."""
+    edges: list[Edge] = [(None, chain[0])] if len(chain) == 1 or not chain[0].loss else []
+    edges += pairwise(chain)
+    if since:
+        edges = [edge for edge in edges if edge[1].commit_ts > since]
+    if limit is None or len(edges) <= limit:
+        return edges, None
+    edges = edges[-limit:]
+    # Begin with a whole run if possible.
+    first = next((index for index, edge in enumerate(edges) if edge[1].source == "input"), 0)
+    parent = edges[first][0]
+    return edges[first:], parent.id if parent else None
+
+
+async def _state(reader: GraphReader, checkpoint: Checkpoint) -> tuple[str, dict[str, Any]]:
+    """Return the name of the message channel, and the values of the other channels."""
+    channels = dict.fromkeys([*checkpoint.versions, *checkpoint.descriptors])
+    names = [name for name in channels if name != _MESSAGES and is_state(name, checkpoint)]
+    values = await reader.values([(checkpoint, name) for name in names])
+    state = {
+        name: value
+        for name, value in zip(names, values, strict=True)
+        if name in checkpoint.descriptors or (value is not None and WHOLE_CHECKPOINT in channels)
+    }
+    rebuilt = Placeholder.of("unsupported", "rebuilt by the application's reducer")
+    state |= dict.fromkeys(checkpoint.deltas.intersection(names), rebuilt)
+    if _MESSAGES in channels:
+        return _MESSAGES, state
+    name = next((name for name, value in state.items() if is_message_list(value)), _MESSAGES)
+    state.pop(name, None)
+    return name, state
+
+
+def _with_pending(messages: tuple[Message, ...], steps: list[Step]) -> tuple[Message, ...]:
+    """Add the messages of tasks that finished after the latest checkpoint, as `get_state` does."""
+    added = [message for step in steps for message in step.messages]
+    edits = {message.id: message for message in added if message.id}
+    kept = [edits.pop(message.id, message) for message in messages]
+    return (*kept, *(message for message in added if not message.id or message.id in edits))
+
+
+async def _steps_by_commit(
+    reader: GraphReader, checkpoints: dict[int, str], writes: dict[int, str]
+) -> dict[int, list[Step]]:
+    """Decode the commits of one graph, given the checkpoint that each wrote or wrote results of."""
+    now = reader.source.commit_ts
+    children = await reader.checkpoints([(name, at) for at, name in checkpoints.items()])
+    # A commit that deleted a checkpoint has no steps.
+    stored = {
+        at: replace(child, commit_ts=at)
+        for at, child in zip(checkpoints, children, strict=True)
+        if child.commit_ts == at or (child.loss and child.loss.reason == "erased")
+    }
+    needed = [(child.parent_id, at) for at, child in stored.items() if child.parent_id]
+    parents = {parent.id: parent for parent in await reader.checkpoints(needed)}
+    # A task's result can be committed before its checkpoint, or after the next one.
+    started = await reader.checkpoints([(name, now) for name in writes.values()])
+    needed += [(name, at) for at, name in writes.items()]
+    await reader.load_tasks([*needed, *{name: (name, now) for name, _ in needed}.values()])
+    known = [item for item in (*stored.values(), *started) if not item.loss]
+    name = (await _state(reader, known[-1]))[0] if known else _MESSAGES
+    edges = [(parents.get(child.parent_id or ""), child) for child in stored.values()]
+    transitions = await read_transitions(reader, MessageChannel(reader, name), edges)
+    steps = {
+        at: StepBuilder(reader.keys.ns, name).steps(transition)
+        for at, transition in zip(stored, transitions, strict=True)
+    }
+    applied = {step.id: step for group in steps.values() for step in group}
+    for at, checkpoint in zip(writes, started, strict=True):
+        results = StepBuilder(reader.keys.ns, name).steps(await read_pending(reader, checkpoint))
+        own = [step for step in results if step.commit_ts == at and step.status != "pending"]
+        steps[at] = [applied.get(step.id, step) for step in own]
+    return steps

@@ -1,0 +1,77 @@
+"""The decoder for sessions of the OpenAI Agents SDK, whose items are those of the Responses API."""
+
+from dataclasses import replace
+from typing import Any, Final
+
+from statehouse._conversations.content import as_text, role_of, text_of, tool_call
+from statehouse._conversations.sessions import SessionDecoder
+from statehouse._conversations.source import Source
+from statehouse.models.conversation import (
+    Framework,
+    Interrupt,
+    Message,
+    Placeholder,
+    ResumePoint,
+    Step,
+)
+
+_AGENTS: Final = "openai-agents/"
+
+
+class OpenAIAgentsDecoder(SessionDecoder):
+    """Decodes a `StatehouseSession`. The SDK stores neither models nor token counts in it."""
+
+    framework: Framework = "openai-agents"
+
+    def owns(self, agent_id: str, key: str) -> bool:
+        return agent_id.startswith(_AGENTS) and key.startswith(("item/", "part/"))
+
+    async def paths(self, source: Source) -> list[str]:
+        if not source.agent_id.startswith(_AGENTS):
+            return []
+        entries, _ = await self.scan(source, "item/", 1, None)
+        return [""] if entries else []
+
+    def items_prefix(self, path: str) -> str:
+        return "item/"
+
+    def resume_point(self, agent_id: str, path: str, commit_ts: int) -> ResumePoint:
+        code = "await Runner.run(agent, new_input, session=StatehouseSession(", ", client))"
+        return ResumePoint(commit_ts, agent_prefix=_AGENTS, code_parts=code)
+
+    def step(self, item: dict[str, Any], blank: Step) -> Step:
+        message = replace(_message_of(item), id=as_text(item.get("id")))
+        is_input = message.role in ("user", "system") or item.get("type") == "mcp_approval_response"
+        step = replace(blank, name="input" if is_input else "", messages=(message,))
+        if item.get("type") != "mcp_approval_request":
+            return step
+        interrupt = Interrupt(message.id, message.tool_calls[0].to_dict())
+        return replace(step, status="interrupted", interrupts=(interrupt,))
+
+
+def _message_of(item: dict[str, Any]) -> Message:
+    kind = as_text(item.get("type")) or "message"
+    call_id = as_text(item.get("call_id") or item.get("approval_request_id") or item.get("id"))
+    if kind == "message":
+        return Message(role_of(item.get("role")), text_of(item.get("content")))
+    if kind == "reasoning":
+        return Message("assistant", reasoning=text_of(item.get("summary") or item.get("content")))
+    if kind == "compaction":
+        return Message("system", Placeholder.of("encrypted", "summary of earlier messages"))
+    if kind == "mcp_approval_response":
+        return Message(
+            "tool", "approved" if item.get("approve") else "rejected", tool_call_id=call_id
+        )
+    if kind.endswith("_output"):
+        return Message("tool", text_of(item.get("output")), tool_call_id=call_id)
+    if kind.endswith(("_call", "_request")):
+        names = [
+            name for name in ("arguments", "action", "input", "queries", "code") if name in item
+        ]
+        arguments = item[names[0]] if names else None
+        call = tool_call(call_id, item.get("name") or kind.removesuffix("_call"), arguments)
+        # A hosted tool's result is part of its call.
+        result = as_text(item.get("error") or item.get("output"))
+        is_error = bool(item.get("error")) or item.get("status") == "failed"
+        return Message("assistant", result, tool_calls=(call,), is_error=is_error)
+    return Message("unknown", f"[{kind}]")

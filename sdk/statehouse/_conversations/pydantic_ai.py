@@ -1,0 +1,171 @@
+"""The decoder for conversation stores of Pydantic AI."""
+
+import re
+from dataclasses import replace
+from typing import Any, Final
+from urllib.parse import quote, unquote
+
+from statehouse._conversations.content import (
+    as_dict,
+    as_list,
+    as_text,
+    as_time,
+    text_of,
+    tool_call,
+    usage_of,
+)
+from statehouse._conversations.sessions import Entry, SessionDecoder
+from statehouse._conversations.source import Source
+from statehouse.models.conversation import (
+    Conversation,
+    Framework,
+    Interrupt,
+    Message,
+    Placeholder,
+    ResumePoint,
+    Step,
+)
+from statehouse.models.state import StateResult
+
+_RECORDS: Final = "record/"
+_ENTRY_KEY: Final = re.compile(r"line/[^/]+/\d{12}")
+_LAYOUT: Final = re.compile(
+    rf"{_ENTRY_KEY.pattern}|entry/[0-9a-f-]{{36}}|part/[0-9a-f]{{64}}/\d{{5}}|record/[^/]+"
+)
+
+
+class PydanticAIDecoder(SessionDecoder):
+    """Decodes a `StatehouseConversationStore`. A path is a conversation's id."""
+
+    framework: Framework = "pydantic-ai"
+
+    def owns(self, agent_id: str, key: str) -> bool:
+        return _LAYOUT.fullmatch(key) is not None
+
+    async def paths(self, source: Source) -> list[str]:
+        # The agent can have any name, so it is recognized by its content.
+        (first,) = await source.read(source.prefix(_RECORDS, limit=1))
+        if not first or not {"head_id", "revision"} <= as_dict(first[0].value).keys():
+            return []
+        return [unquote(key.removeprefix(_RECORDS)) for key in await source.keys(_RECORDS)]
+
+    def items_prefix(self, path: str) -> str:
+        return f"line/{quote(path, safe='')}/"
+
+    def path_of(self, key: str) -> str | None:
+        # Conversations share entries, so an entry does not belong to any one of them.
+        return "" if _ENTRY_KEY.fullmatch(key) else None
+
+    def resume_point(self, agent_id: str, path: str, commit_ts: int) -> ResumePoint:
+        code = "await StatehouseConversationStore(client, ", f").load({path!r})"
+        return ResumePoint(commit_ts, code_parts=code)
+
+    def step(self, item: dict[str, Any], blank: Step) -> Step:
+        body = as_dict(item.get("message"))
+        parts = [as_dict(part) for part in as_list(body.get("parts"))]
+        if body.get("kind") == "response":
+            messages = [_response(body, parts)]
+        else:
+            messages = [_request_part(part) for part in parts]
+        time = as_time(body.get("timestamp")) or blank.ended_at
+        has_failed = body.get("finish_reason") == "error"
+        return replace(
+            blank,
+            name="input" if any(message.role == "user" for message in messages) else "",
+            status="failed" if has_failed else "completed",
+            started_at=time,
+            ended_at=time,
+            messages=tuple(messages),
+            error="the model reported an error" if has_failed else "",
+            run_id=as_text(body.get("run_id")),
+        )
+
+    async def page(
+        self, source: Source, path: str, limit: int | None, before: str | None
+    ) -> tuple[list[Entry], str | None]:
+        """Follow the entries from the head backwards, one line at a time."""
+        head_id = before or as_text((await _record(source, path)).get("head_id"))
+        entries: list[Entry] = []
+        visited: set[str] = set()
+        while head_id and head_id not in visited and (limit is None or len(entries) < limit):
+            visited.add(head_id)
+            line = await self._line(source, head_id, limit and limit - len(entries))
+            entries = line + entries
+            head_id = as_text(as_dict(line[0].item).get("parent_id"))
+        return entries, head_id if head_id and head_id not in visited else None
+
+    async def _line(self, source: Source, head_id: str, limit: int | None) -> list[Entry]:
+        """Return the entries of a line up to this one."""
+        key = f"entry/{quote(head_id, safe='')}"
+        (location,) = await source.get([source.key(key)])
+        match None if isinstance(location, Placeholder) else location.value:
+            case [str(line), int(position)] if position >= 0:
+                prefix = self.items_prefix(line)
+                entries, _ = await self.scan(source, prefix, limit, f"{prefix}{position + 1:012}")
+                if entries:
+                    return entries
+        loss = location if isinstance(location, Placeholder) else Placeholder.of("malformed")
+        return [Entry(StateResult(None, 0, source.commit_ts, False, key), loss)]
+
+    async def complete(
+        self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
+    ) -> Conversation:
+        """Add the record's title and metadata, and the tool calls that wait for a response."""
+        record, steps = await _record(source, conversation.path), conversation.steps
+        state = {name: record[name] for name in ("title", "metadata") if record.get(name)}
+        deferred = as_dict(record.get("deferred_tool_requests"))
+        parts = as_list(deferred.get("approvals")) + as_list(deferred.get("calls"))
+        calls = [_tool_call(as_dict(part)) for part in parts]
+        interrupts = tuple(Interrupt(call.id, call.to_dict()) for call in calls)
+        if not (
+            interrupts and steps and as_dict(entries[-1].item).get("id") == record.get("head_id")
+        ):
+            return replace(conversation, state=state)
+        last = replace(steps[-1], status="interrupted", interrupts=interrupts)
+        return replace(conversation, state=state, steps=(*steps[:-1], last), interrupts=interrupts)
+
+
+async def _record(source: Source, path: str) -> dict[str, Any]:
+    (row,) = await source.read(source.key(_RECORDS + quote(path, safe="")))
+    return as_dict(SessionDecoder.value(row))
+
+
+def _tool_call(part: dict[str, Any]) -> Any:
+    return tool_call(*map(part.get, ("tool_call_id", "tool_name", "args")))
+
+
+def _response(body: dict[str, Any], parts: list[dict[str, Any]]) -> Message:
+    texts, thoughts, calls = [], [], []
+    for part in parts:
+        kind = as_text(part.get("part_kind"))
+        if kind.endswith("tool-call"):
+            calls.append(_tool_call(part))
+        elif kind == "thinking":
+            thoughts.append(as_text(part.get("content")))
+        else:
+            texts.append(as_text(part.get("content")) if kind == "text" else f"[{kind}]")
+    usage = as_dict(body.get("usage"))
+    names = ("input_tokens", "output_tokens", "cache_read_tokens", "cache_write_tokens")
+    return Message(
+        "assistant",
+        "\n".join(texts),
+        tool_calls=tuple(calls),
+        reasoning="\n".join(thoughts),
+        model=as_text(body.get("model_name")),
+        usage=usage_of(*map(usage.get, names)),
+    )
+
+
+def _request_part(part: dict[str, Any]) -> Message:
+    kind, content = as_text(part.get("part_kind")), part.get("content")
+    if kind in ("user-prompt", "system-prompt"):
+        return Message("user" if kind == "user-prompt" else "system", text_of(content))
+    if kind not in ("tool-return", "retry-prompt"):
+        return Message("unknown", f"[{kind}]")
+    return Message(
+        "tool" if part.get("tool_name") else "system",
+        as_text(content),
+        name=as_text(part.get("tool_name")),
+        tool_call_id=as_text(part.get("tool_call_id")),
+        is_error=kind == "retry-prompt" or part.get("outcome") in ("failed", "denied"),
+    )

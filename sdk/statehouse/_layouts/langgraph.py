@@ -1,0 +1,193 @@
+"""The keys of a LangGraph thread, and the records that hold its serialized values."""
+
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any, Final, NamedTuple, Self
+from urllib.parse import quote, unquote
+
+import msgspec
+
+from statehouse.errors import LostValueError
+
+THREAD_KEYS: Final = "langgraph/"
+CHECKPOINTS: Final = "langgraph/checkpoint/"
+CHANNELS: Final = "langgraph/channel/"
+WRITES: Final = "langgraph/write/"
+NEWEST: Final = "langgraph/newest/"
+TRANSCRIPTS: Final = "langgraph/transcript/"
+
+# The channels of a task's control writes.
+ERROR: Final = "__error__"
+INTERRUPT: Final = "__interrupt__"
+RESUME: Final = "__resume__"
+
+BRANCH: Final = "branch:to:"
+"""The prefix of the channels that trigger a node."""
+
+SENDS: Final = "__pregel_tasks"
+"""The channel of pending `Send`s."""
+
+WHOLE_CHECKPOINT: Final = "__statehouse_checkpoint__"
+"""The only channel of an imported checkpoint that could not be split, such as an encrypted one."""
+
+# Kinds of imported values that the source did not pass through the application's serializer.
+PLAIN_JSON: Final = "statehouse-json"
+SERIALIZED_LIST: Final = "statehouse-list"
+
+
+@lru_cache(maxsize=4096)
+def quoted(name: str) -> str:
+    """Escape a name for use as one key segment."""
+    return quote(name, safe=":|~ ")
+
+
+@dataclass(frozen=True, slots=True)
+class GraphKeys:
+    """The keys of one graph in a thread; `ns` is "" for the outer graph, else names a subgraph."""
+
+    thread: str
+    ns: str
+
+    @classmethod
+    def of(cls, config: dict[str, Any]) -> Self:
+        """Return the graph that a LangGraph config refers to."""
+        names = config["configurable"]
+        return cls(str(names["thread_id"]), names.get("checkpoint_ns") or "")
+
+    @classmethod
+    def of_checkpoint(cls, thread: str, key: str) -> tuple[Self, str]:
+        """Parse a checkpoint's key into its graph and id."""
+        ns, _, checkpoint_id = key.removeprefix(CHECKPOINTS).partition("/")
+        return cls(thread, unquote(ns)), unquote(checkpoint_id)
+
+    @property
+    def checkpoints(self) -> str:
+        """The key prefix of its checkpoints."""
+        return f"{CHECKPOINTS}{quoted(self.ns)}/"
+
+    @property
+    def channels(self) -> str:
+        """The key prefix of its channels."""
+        return f"{CHANNELS}{quoted(self.ns)}/"
+
+    @property
+    def newest(self) -> str:
+        """The key of the latest checkpoint's id. Every commit that changes a channel writes it."""
+        return f"{NEWEST}{quoted(self.ns)}"
+
+    def channel(self, name: str) -> str:
+        """Return the key prefix of a channel's chunks, without the trailing slash."""
+        return f"{self.channels}{quoted(name)}"
+
+    def checkpoint(self, checkpoint_id: str) -> str:
+        """Return the key of a checkpoint."""
+        return f"{self.checkpoints}{quoted(checkpoint_id)}"
+
+    def writes(self, checkpoint_id: str) -> str:
+        """Return the key prefix of a checkpoint's pending writes."""
+        return f"{WRITES}{quoted(self.ns)}/{quoted(checkpoint_id)}/"
+
+    def transcript(self, transcript_id: str) -> str:
+        """Return the key of a transcript."""
+        return f"{TRANSCRIPTS}{quoted(self.ns)}/{quoted(transcript_id)}"
+
+    def config(self, checkpoint_id: str) -> dict[str, Any]:
+        """Return the LangGraph config for one of its checkpoints."""
+        names = {"thread_id": self.thread, "checkpoint_ns": self.ns, "checkpoint_id": checkpoint_id}
+        return {"configurable": names}
+
+
+def delta_channels(metadata: Mapping[str, Any]) -> Iterable[str]:
+    """Return the channels that LangGraph rebuilds from an earlier value and the writes since."""
+    channels: Iterable[str] = metadata.get("counters_since_delta_snapshot", ())
+    return channels
+
+
+class Serialized(NamedTuple):
+    """A value as a serializer's `dumps_typed` returns it."""
+
+    kind: str
+    data: bytes
+
+    @classmethod
+    def of_json(cls, value: Any) -> Self:
+        """A JSON value, readable whichever serializer the application uses."""
+        return cls(PLAIN_JSON, json.dumps(value).encode())
+
+    @classmethod
+    def of_list(cls, items: Iterable[Self]) -> Self:
+        """A list of values, built without deserializing them."""
+        return cls(SERIALIZED_LIST, msgspec.msgpack.encode([tuple(item) for item in items]))
+
+
+@dataclass(frozen=True, slots=True)
+class Packed:
+    """A serialized value with its key and a JSON header."""
+
+    key: str
+    header: dict[str, Any]
+    data: bytes
+
+
+def unpack_records(thread: str, rows: Iterable[Any]) -> tuple[list[Packed], list[str]]:
+    """Reassemble values from rows, in commit order. Also return the keys of orphaned parts."""
+    records, parts = [], dict[str, bytes]()
+    for row in sorted(rows, key=lambda row: row.commit_ts):
+        if "." in row.key.rpartition("/")[2]:
+            parts[row.key] = row.value
+        else:
+            records.append(row)
+    packed = []
+    for row in records:
+        header_json, _, data = row.value.partition(b"\n")
+        header = json.loads(header_json)
+        if "parts" in header:
+            token, count = header["parts"]
+            keys = [f"{row.key}.{token}.{number:05}" for number in range(min(count, len(parts)))]
+            if len(keys) < count or any(key not in parts for key in keys):
+                raise LostValueError(f"thread {thread}: parts of {row.key} were erased or trimmed")
+            data = b"".join(parts.pop(key) for key in keys)
+        packed.append(Packed(row.key, header, data))
+    return packed, list(parts)
+
+
+class StoredWrite(NamedTuple):
+    """A pending write with its position: `idx` is negative for errors and interrupts."""
+
+    path: str
+    task: str
+    idx: int
+    channel: str
+    value: Serialized
+
+
+def stored_writes(records: Iterable[Packed]) -> list[StoredWrite]:
+    """Extract the pending writes from one checkpoint's records, without deserializing them."""
+    writes: dict[tuple[str, int], StoredWrite] = {}
+    for record in records:
+        task, number = record.key.rsplit("/", 2)[1:]
+        for idx, channel, kind, data in _unpack_writes(record, number):
+            value = Serialized(kind, data)
+            write = StoredWrite(record.header["path"], unquote(task), idx, channel, value)
+            # If a write is stored twice, the first wins.
+            writes.setdefault((task, idx), write)
+    return list(writes.values())
+
+
+def _unpack_writes(packed: Packed, number: str) -> Iterator[tuple[int, str, str, bytes]]:
+    """Yield the index, channel, type and bytes of each write in a record."""
+    if not number.startswith("+"):
+        yield int(number), packed.header["channel"], packed.header["kind"], packed.data
+        return
+    index, _, data = packed.data.partition(b"\n")
+    offset = 0
+    for idx, channel, kind, size_bytes in json.loads(index):
+        yield idx, channel, kind, data[offset : offset + size_bytes]
+        offset += size_bytes
+
+
+def node_of_path(task_path: str) -> str:
+    """Return the node in a task's path, or "" if the task was not started by an edge."""
+    return task_path.partition("~__pregel_pull, ")[2] if "__pregel_push" not in task_path else ""

@@ -1,0 +1,442 @@
+"""Conversations: what a framework stored, in one form for all frameworks."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, fields, replace
+from datetime import datetime, timedelta
+from typing import Any, Literal
+from urllib.parse import quote
+
+from statehouse.formatting import SUMMARY_WIDTH_MAX, one_line
+from statehouse.models.diff import FieldChange, json_diff
+
+Framework = Literal["langgraph", "openai-agents", "google-adk", "claude-agent-sdk", "pydantic-ai"]
+Role = Literal["system", "user", "assistant", "tool", "unknown"]
+Status = Literal["completed", "failed", "interrupted", "pending"]
+PlaceholderReason = Literal["encrypted", "erased", "trimmed", "malformed", "unsupported"]
+
+
+class _Part:
+    """Base class of the conversation types."""
+
+    __slots__ = ()
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return all fields as a JSON-compatible dict, with ISO 8601 times."""
+        instance: Any = self
+        return {item.name: _as_json(getattr(self, item.name)) for item in fields(instance)}
+
+
+def _as_json(value: Any) -> Any:
+    match value:
+        case _Part():
+            return value.to_dict()
+        case datetime():
+            return value.isoformat()
+        case tuple():
+            return [_as_json(item) for item in value]
+    return value
+
+
+class Placeholder(str):
+    """Stands for a value that cannot be shown. It is a string, such as `<encrypted>`.
+
+    Attributes:
+        reason: `encrypted`, `erased`, `trimmed`, `malformed`, or `unsupported` for a value that is
+            binary or that only the application's code could decode.
+    """
+
+    __slots__ = ("reason",)
+    reason: PlaceholderReason
+
+    @classmethod
+    def of(cls, reason: PlaceholderReason, detail: str = "") -> Placeholder:
+        """Create a placeholder.
+
+        Args:
+            reason: Why the value cannot be shown.
+            detail: What is known about the value.
+        """
+        placeholder = cls(f"<{reason}: {detail}>" if detail else f"<{reason}>")
+        placeholder.reason = reason
+        return placeholder
+
+
+@dataclass(frozen=True, slots=True)
+class TokenUsage(_Part):
+    """The tokens of one or more model calls. Usages can be added.
+
+    Attributes:
+        input_tokens: All input tokens, including those read from or written to a cache.
+        output_tokens: All output tokens, including reasoning.
+        cache_read_tokens: The input tokens that were read from the provider's cache.
+        cache_write_tokens: The input tokens that were written to it.
+    """
+
+    input_tokens: int = 0
+    output_tokens: int = 0
+    cache_read_tokens: int = 0
+    cache_write_tokens: int = 0
+
+    def __add__(self, other: TokenUsage) -> TokenUsage:
+        return TokenUsage(
+            self.input_tokens + other.input_tokens,
+            self.output_tokens + other.output_tokens,
+            self.cache_read_tokens + other.cache_read_tokens,
+            self.cache_write_tokens + other.cache_write_tokens,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class ToolCall(_Part):
+    """A model's request to call a tool.
+
+    Attributes:
+        id: The `tool_call_id` of the message that has its result.
+        name: The tool.
+        arguments: JSON-compatible data, or the model's text if that is not valid JSON.
+    """
+
+    id: str
+    name: str
+    arguments: Any = None
+
+    def __str__(self) -> str:
+        return f"{self.name}({'' if self.arguments is None else _text_of(self.arguments)})"
+
+
+@dataclass(frozen=True, slots=True)
+class Message(_Part):
+    """One message. Messages are equal if their content is, wherever they were stored.
+
+    Attributes:
+        role: `system`, `user`, `assistant`, `tool`, or `unknown`.
+        text: The text. Other content is named in brackets, such as `[image]`. If the message
+            cannot be read, this is a `Placeholder`.
+        id: The framework's id for it, if any.
+        name: The tool of a tool result. Otherwise the author, if the framework names one.
+        tool_calls: The tools that it calls.
+        tool_call_id: The call that a tool result responds to.
+        is_error: Whether it reports a failure.
+        reasoning: The model's reasoning, if it was stored as text.
+        model: The model that wrote it, if that was stored.
+        usage: The tokens of that model call, if they were stored.
+        commit_ts: The commit that added it to the conversation, or last edited it.
+        step_id: The step that did so.
+    """
+
+    role: Role
+    text: str = ""
+    id: str = ""
+    name: str = ""
+    tool_calls: tuple[ToolCall, ...] = ()
+    tool_call_id: str = ""
+    is_error: bool = False
+    reasoning: str = ""
+    model: str = field(default="", compare=False)
+    usage: TokenUsage | None = field(default=None, compare=False)
+    commit_ts: int = field(default=0, compare=False)
+    step_id: str = field(default="", compare=False)
+
+    def __str__(self) -> str:
+        author = self.role + (f" {self.name}" if self.name else "")
+        parts = [self.text] if self.text else []
+        parts += [f"calls {call}" for call in self.tool_calls]
+        content = "; ".join(parts) or ("[reasoning]" if self.reasoning else "")
+        return f"{author}{' (error)' if self.is_error else ''}: {content}"
+
+
+@dataclass(frozen=True, slots=True)
+class Interrupt(_Part):
+    """A request for input or approval that paused a run.
+
+    Attributes:
+        id: The framework's id for it, if any.
+        value: What was asked, as JSON-compatible data.
+    """
+
+    id: str
+    value: Any
+
+
+@dataclass(frozen=True, slots=True)
+class ResumePoint(_Part):
+    """Where to fork a conversation so that its framework can continue it.
+
+    Call `client.fork(agent_id, point.agent_id(name), at=point.commit_ts)`, then run
+    `point.code(name)`.
+
+    Attributes:
+        commit_ts: The commit to fork at.
+        checkpoint_id: The LangGraph checkpoint that the fork continues from.
+        agent_prefix: The prefix that the framework's integration gives to agent names.
+        code_parts: The code before and after the name.
+        escapes_name: Whether the integration percent-encodes the name in the agent's name.
+    """
+
+    commit_ts: int
+    checkpoint_id: str = ""
+    agent_prefix: str = ""
+    code_parts: tuple[str, str] = ("", "")
+    escapes_name: bool = False
+
+    def agent_id(self, name: str) -> str:
+        """Return the agent to fork into.
+
+        Args:
+            name: The new thread, session or store.
+        """
+        return self.agent_prefix + (quote(name, safe="") if self.escapes_name else name)
+
+    def code(self, name: str) -> str:
+        """Return the line of Python that continues the fork.
+
+        Args:
+            name: The new thread, session or store.
+        """
+        return json.dumps(name, ensure_ascii=False).join(self.code_parts)
+
+
+@dataclass(frozen=True, slots=True)
+class Step(_Part):
+    """One unit of work: an attempt to run a graph's node, or an entry of a session.
+
+    Attributes:
+        id: Identifies it within the conversation.
+        commit_ts: The commit that recorded its result.
+        name: The node or agent, `input` for the caller's input, or empty if that is not stored.
+        status: `completed`, `failed`, `interrupted`, or `pending` if it has no result yet.
+        started_at: The earliest time at which it can have started.
+        ended_at: When its result was recorded.
+        messages: The messages that it added or edited.
+        removed: The messages that it removed, and the old form of those that it edited.
+        updates: What it wrote to other state, by name.
+        error: The error, if it failed.
+        interrupts: What it asked for, if it was interrupted.
+        subgraphs: The conversations of the subgraphs or subagents that it ran.
+        path: The subgraph, subagent or conversation that it belongs to, within the agent.
+        starts_run: Whether it is the first step of a call to the framework, such as `invoke`.
+        run_id: The framework's id for that call, if it stores one.
+        resume: Where to fork in order to continue after it.
+    """
+
+    id: str
+    commit_ts: int
+    name: str = ""
+    status: Status = "completed"
+    started_at: datetime | None = None
+    ended_at: datetime | None = None
+    messages: tuple[Message, ...] = ()
+    removed: tuple[Message, ...] = ()
+    updates: Mapping[str, Any] = field(default_factory=dict)
+    error: str = ""
+    interrupts: tuple[Interrupt, ...] = ()
+    subgraphs: tuple[Conversation, ...] = ()
+    path: str = ""
+    starts_run: bool = False
+    run_id: str = ""
+    resume: ResumePoint | None = None
+
+    @property
+    def tools(self) -> tuple[str, ...]:
+        """The tools whose results it added."""
+        names = (message.name for message in self.messages if message.role == "tool")
+        return tuple(dict.fromkeys(filter(None, names)))
+
+    def lines(self, width_max: int | None = SUMMARY_WIDTH_MAX) -> list[str]:
+        """Return one readable line per message, update, interrupt and error.
+
+        Args:
+            width_max: Shorten longer lines to this many characters. None keeps them whole.
+        """
+        edited = {message.id for message in self.messages if message.id}
+        lines = [f"removed {message}" for message in self.removed if message.id not in edited]
+        replaced = edited.intersection(message.id for message in self.removed)
+        lines += [
+            f"edited {message}" if message.id in replaced else str(message)
+            for message in self.messages
+        ]
+        lines += [f"{name} = {_text_of(value)}" for name, value in self.updates.items()]
+        lines += [f"interrupted: {_text_of(interrupt.value)}" for interrupt in self.interrupts]
+        lines += [f"failed: {self.error}"] if self.status == "failed" else []
+        return [_shortened(line, width_max) for line in lines]
+
+
+@dataclass(frozen=True, slots=True)
+class ConversationRun(_Part):
+    """The steps of one call to the framework, such as `invoke`.
+
+    Attributes:
+        id: The framework's id for the call, or else the id of the first step.
+        status: `failed`, `interrupted`, `pending` or `completed`, as of the point that was read.
+        steps: Its steps.
+        started_at: When it started.
+        ended_at: When its last step ended.
+        usage: Its tokens by model, including those of subgraphs. The model is "" if it is unknown.
+        is_partial: Whether it began before the page that was read.
+    """
+
+    id: str
+    status: Status
+    steps: tuple[Step, ...]
+    started_at: datetime | None
+    ended_at: datetime | None
+    usage: Mapping[str, TokenUsage]
+    is_partial: bool
+
+    @property
+    def duration(self) -> timedelta | None:
+        """The time from its start to the end of its last step."""
+        if self.started_at is None or self.ended_at is None:
+            return None
+        return max(self.ended_at - self.started_at, timedelta())
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return all fields as a JSON-compatible dict, with ISO 8601 times."""
+        usage = {model: tokens.to_dict() for model, tokens in self.usage.items()}
+        return _Part.to_dict(self) | {"usage": usage}
+
+
+@dataclass(frozen=True, slots=True)
+class ConversationDiff:
+    """The differences between two conversations. It is truthy if there are any.
+
+    Attributes:
+        common: The messages that both begin with.
+        removed: The remaining messages of the first.
+        added: The remaining messages of the second.
+        state: The differences in their other state.
+    """
+
+    common: tuple[Message, ...]
+    removed: tuple[Message, ...]
+    added: tuple[Message, ...]
+    state: tuple[FieldChange, ...]
+
+    def __bool__(self) -> bool:
+        return bool(self.removed or self.added or self.state)
+
+    def lines(self) -> list[str]:
+        """Return readable lines: `- message`, `+ message`, then the changed state."""
+        lines = [f"- {one_line(str(message))}" for message in self.removed]
+        lines += [f"+ {one_line(str(message))}" for message in self.added]
+        return lines + [str(change) for change in self.state]
+
+
+@dataclass(frozen=True, slots=True)
+class Conversation(_Part):
+    """A thread or session at one point in history, or one page of it.
+
+    Attributes:
+        framework: The framework that wrote it.
+        agent_id: The agent that stores it.
+        path: The subgraph, subagent or conversation within the agent; "" for the main one.
+        commit_ts: The point that was read.
+        steps: The steps of the current branch, oldest first.
+        messages: The messages that these steps added and did not remove again, in order. Without a
+            `limit`, that is what the framework would load.
+        state: The other state after the last step, as JSON-compatible data.
+        interrupts: The interrupts that wait for a response.
+        earlier: The value for `before` that reads the previous page, or None on the first page.
+    """
+
+    framework: Framework
+    agent_id: str
+    path: str
+    commit_ts: int
+    steps: tuple[Step, ...] = ()
+    messages: tuple[Message, ...] = ()
+    state: Mapping[str, Any] = field(default_factory=dict)
+    interrupts: tuple[Interrupt, ...] = ()
+    earlier: str | None = None
+
+    @property
+    def runs(self) -> tuple[ConversationRun, ...]:
+        """The steps, grouped by the call to the framework that ran them."""
+        groups: list[list[Step]] = []
+        for step in self.steps:
+            if step.starts_run or not groups:
+                groups.append([])
+            groups[-1].append(step)
+        return tuple(_run_of(steps, has_earlier=self.earlier is not None) for steps in groups)
+
+    def compare(self, other: Conversation) -> ConversationDiff:
+        """Compare with another branch or point. Read both without a `limit`.
+
+        Args:
+            other: The second conversation.
+        """
+        shared = 0
+        for first, second in zip(self.messages, other.messages, strict=False):
+            # Two placeholders may stand for different messages.
+            is_unknown = isinstance(first.text, Placeholder) and first.commit_ts != second.commit_ts
+            if is_unknown or replace(first, id=second.id) != second:
+                break
+            shared += 1
+        state = json_diff(dict(self.state), dict(other.state))
+        messages = self.messages
+        return ConversationDiff(
+            messages[:shared], messages[shared:], other.messages[shared:], state
+        )
+
+    def __str__(self) -> str:
+        return "\n".join(map(str, self.messages))
+
+
+@dataclass(frozen=True, slots=True)
+class DecodedCommit(_Part):
+    """What a commit of a framework integration means.
+
+    Attributes:
+        framework: The framework.
+        keys: The keys of the commit that belong to the integration.
+        steps: The steps that it recorded; none if it is only bookkeeping. LangGraph commits a
+            node's result and then the checkpoint that applies it, and both commits have that step.
+    """
+
+    framework: Framework
+    keys: tuple[str, ...]
+    steps: tuple[Step, ...]
+
+
+def _run_of(steps: list[Step], *, has_earlier: bool) -> ConversationRun:
+    # Parallel steps share their start, and any of them can be the one that stopped the run.
+    last = {step.status for step in steps if step.started_at == steps[-1].started_at}
+    stops: tuple[Status, ...] = ("failed", "interrupted", "pending")
+    usage: dict[str, TokenUsage] = {}
+    # A subgraph's messages also appear in its parent.
+    calls = {message.id or id(message): message for message in _generated(steps)}
+    for message in calls.values():
+        if message.usage is not None:
+            usage[message.model] = usage.get(message.model, TokenUsage()) + message.usage
+    return ConversationRun(
+        id=steps[0].run_id or steps[0].id,
+        status=next((status for status in stops if status in last), "completed"),
+        steps=tuple(steps),
+        started_at=steps[0].started_at,
+        ended_at=max((step.ended_at for step in steps if step.ended_at), default=None),
+        usage=usage,
+        is_partial=has_earlier and not steps[0].starts_run,
+    )
+
+
+def _generated(steps: Iterable[Step]) -> Iterator[Message]:
+    """Yield the messages that these steps created, as opposed to received or edited."""
+    for step in steps:
+        for subgraph in step.subgraphs:
+            yield from _generated(subgraph.steps)
+        edited = {message.id for message in step.removed if message.id}
+        if step.name != "input":
+            yield from (message for message in step.messages if message.id not in edited)
+
+
+def _text_of(value: Any) -> str:
+    return value if isinstance(value, Placeholder) else json.dumps(value, ensure_ascii=False)
+
+
+def _shortened(text: str, width_max: int | None) -> str:
+    if width_max is not None and len(text) > width_max:
+        text = text[: width_max - 3] + "..."
+    return one_line(text)
