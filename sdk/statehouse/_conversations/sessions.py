@@ -121,9 +121,11 @@ class SessionDecoder(ABC):
         (rows,) = await source.read(source.prefix(prefix, **page))
         boundary = rows.pop() if limit is not None and len(rows) > limit else None
         entries = [Entry(row, await self.item(source, row)) for row in rows]
-        for row in await _erased(source, prefix, boundary):
-            if before is None or row.key < before:
-                entries.append(Entry(row, Placeholder.of("erased")))
+        entries += [
+            Entry(row, Placeholder.of("erased"))
+            for row in await _erased(source, prefix, boundary)
+            if before is None or row.key < before
+        ]
         return sorted(entries, key=lambda entry: entry.row.key), boundary is not None
 
     @staticmethod

@@ -5,6 +5,7 @@ from typing import Any
 import click
 
 from statehouse.cli import output
+from statehouse.cli.conversation import diff_lines, explanation_lines, raw_option
 from statehouse.cli.settings import (
     Point,
     Settings,
@@ -84,16 +85,20 @@ def _row(name: str, setter: KeyVersion | FieldBlame) -> tuple[object, ...]:
     show_default=True,
     help="Maximum number of commits.",
 )
-def explain(settings: Settings, agent: str, key: str, **options: Any) -> None:
+@raw_option
+def explain(settings: Settings, agent: str, key: str, raw: bool, **options: Any) -> None:
     """Show the provenance of the value of KEY of AGENT.
 
     Prints a tree: the commit that wrote the value, then recursively the commits that it read from
-    or was caused by. Each commit is expanded once.
+    or was caused by. Each commit is expanded once. The commits of a framework integration are
+    shown as messages and tool calls.
     """
     check_one_point(options)
     explanation = settings.client.explain(agent, key, **options)
     if explanation.root is not None or settings.json:
-        settings.show(explanation, "\n".join(explanation.tree()))
+        is_raw = raw or settings.json
+        lines = explanation.tree() if is_raw else explanation_lines(settings, explanation)
+        settings.show(explanation, "\n".join(lines))
     if explanation.root is None:
         output.fail(f"Key not found: agent {agent!r} has no {key!r} at that point")
 
@@ -110,11 +115,13 @@ class DiffError(click.ClickException):
 @click.option("--with", "other", metavar="OTHER", help="Compare AGENT at A with OTHER at B.")
 @prefix_option
 @click.option("--exit-code", is_flag=True, help="Exit like diff(1): 0 same, 1 different, 2 error.")
-def diff(settings: Settings, agent: str, exit_code: bool, **options: Any) -> None:
+@raw_option
+def diff(settings: Settings, agent: str, exit_code: bool, raw: bool, **options: Any) -> None:
     """Compare two points of AGENT, or two agents.
 
     A and B are each a commit_ts, a timestamp or a label. B defaults to now. Keys are marked + if
-    added, - if removed, and ~ if changed, followed by the fields that changed.
+    added, - if removed, and ~ if changed, followed by the fields that changed. A framework's
+    thread or session is compared as a conversation, unless --prefix selects keys.
     """
     if options["a"] is None and options["other"] is None:
         raise click.UsageError("pass a point to compare with, or another agent with --with")
@@ -122,12 +129,14 @@ def diff(settings: Settings, agent: str, exit_code: bool, **options: Any) -> Non
         changes = settings.client.diff(agent, **options)
         if not changes:
             settings.require_agent(agent)
+        is_raw = raw or settings.json or options["prefix"]
+        lines = changes.lines() if is_raw else diff_lines(settings, changes)
     except StatehouseError as error:
         if exit_code:
             raise DiffError(output.escape(str(error))) from error
         raise
     if changes or settings.json:
-        settings.show(changes, "\n".join(changes.lines()))
+        settings.show(changes, "\n".join(lines))
     else:
         output.note("no differences")
     if changes and exit_code:

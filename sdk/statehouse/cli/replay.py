@@ -6,13 +6,14 @@ import json
 import sys
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from statehouse.cli import output
+from statehouse.cli.conversation import EventFormatter, raw_option, step_lines
 from statehouse.cli.settings import (
     Point,
     Settings,
@@ -58,6 +59,7 @@ INSPECT_EVENTS_SHOWN = 5
 @click.option("--with-before", is_flag=True, help="Include the previous value of each key.")
 @preview_option
 @verbose_option
+@raw_option
 @click.option("--json", "as_json", is_flag=True, help="Same as -o json: one event per line.")
 @click.option("--step", is_flag=True, help="Step through the events interactively; h shows help.")
 @click.option(
@@ -71,12 +73,16 @@ def replay(
     run_id: str,
     limit: int,
     verbose: bool,
+    raw: bool,
     as_json: bool,
     step: bool,
     verify: bool,
     **options: Any,
 ) -> None:
     """Show the events of AGENT in commit order.
+
+    The commits of a framework integration are shown as messages, tool calls, errors and
+    interrupts. JSON output and the options that select parts of raw events imply --raw.
 
     A POINT is a commit_ts, an ISO 8601 date or time, an age such as "1h ago", or a label.
     """
@@ -93,14 +99,12 @@ def replay(
     if verify:
         _verify(settings, agent, end_ts)
     elif step:
-        _step_through(settings, _EventRange(settings.client, agent, start_ts, end_ts, run_id))
+        _step_through(settings, _EventRange(settings.client, agent, start_ts, end_ts, run_id, raw))
     else:
-        # Every event has at least one operation, so `limit` events are enough.
-        maximum = limit or None
-        events = settings.client.replay(
-            agent, start_ts, end_ts, limit=maximum, run_id=run_id, **options
-        )
-        count = output.stream(islice(settings.entries(events, verbose), maximum))
+        raw = raw or any(value is not None and value is not False for value in options.values())
+        formatter = EventFormatter(settings, agent, verbose=verbose, raw=raw)
+        events = settings.client.replay(agent, start_ts, end_ts, run_id=run_id, **options)
+        count = output.stream(islice(formatter.entries(events), limit or None))
         if not count and not settings.json:
             output.line(f"Agent {agent!r} has no events in that range.")
 
@@ -137,17 +141,25 @@ def _verify(settings: Settings, agent: str, end: Point | None) -> None:
 )
 @click.option("-f", "--follow", is_flag=True, help="Keep showing new events until interrupted.")
 @verbose_option
-def tail(settings: Settings, agent: str, lines: int, follow: bool, verbose: bool) -> None:
-    """Show the most recent operations of AGENT."""
+@raw_option
+def tail(settings: Settings, agent: str, lines: int, follow: bool, **style: bool) -> None:
+    """Show the most recent operations of AGENT, or the end of its conversation."""
     # Fetch one event even for -n 0, because --follow resumes after the last event.
-    latest = list(settings.client.replay(agent, last=max(lines, 1)))
+    count = max(lines, 1)
+    while True:
+        formatter = EventFormatter(settings, agent, **style)
+        latest = list(settings.client.replay(agent, last=count))
+        entries = deque(formatter.entries(latest), maxlen=lines)
+        if len(entries) == lines or len(latest) < count:
+            break
+        count *= 4  # An integration's bookkeeping commits have no output.
     if not latest and not settings.json:
         output.note(f"Agent {agent!r} has no events yet.")
-    output.stream(deque(settings.entries(latest, verbose), maxlen=lines))
+    output.stream(entries)
     if follow:
         after = latest[-1].commit_ts + 1 if latest else None
         new_events = settings.client.replay(agent, after, follow=True)
-        output.stream(settings.entries(new_events, verbose))
+        output.stream(formatter.entries(new_events, live=True))
 
 
 @command("agent")
@@ -188,6 +200,7 @@ class _EventRange:
     start: Point | None
     end: Point | None
     run_id: str
+    raw: bool
 
     def first(self, start: Point | None) -> ReplayEvent | None:
         """Return the first event at or after `start`, if any."""
@@ -279,6 +292,11 @@ def _show_event(settings: Settings, events: _EventRange, event: ReplayEvent) -> 
     output.line(f"commit_ts {event.commit_ts}  {format_ts(event.committed_at)}")
     for name, value in event.metadata.to_dict().items():
         output.line(f"  {name}: {format_value_summary(value)}")
+    decoded = {} if events.raw else events.client.decode_commits(events.agent, [event])
+    for commit in decoded.values():
+        output.stream(f"  {line}" for step in commit.steps for line in step_lines(step))
+        others = [operation for operation in event.operations if operation.key not in commit.keys]
+        event = replace(event, operations=others)
     keys = list(dict.fromkeys(op.key for op in event.operations if op.system_change is None))
     # Read the previous values in one request, to show what each operation changed.
     before = events.client.get_many(events.agent, keys, at=event.commit_ts - 1)

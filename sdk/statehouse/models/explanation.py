@@ -1,7 +1,7 @@
 """Provenance: the commits that led to a key's value, as data and as a printable tree."""
 
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
@@ -91,9 +91,13 @@ class Explanation(Printable):
         """
         return [(read, self.commits.get(read.commit_ts)) for read in self._commit(commit).reads]
 
-    def tree(self) -> list[str]:
-        """Return the explanation as a readable tree, in which each commit is expanded once."""
-        return list(_lines(self))
+    def tree(self, descriptions: Mapping[int, Sequence[str]] | None = None) -> list[str]:
+        """Return the explanation as a readable tree, in which each commit is expanded once.
+
+        Args:
+            descriptions: Lines to show for a commit instead of its writes, by commit_ts.
+        """
+        return list(_lines(self, descriptions or {}))
 
     def to_dict(self) -> dict[str, Any]:
         """Return the explanation as a JSON-compatible dict, with the nearest commit first."""
@@ -127,7 +131,7 @@ class _Branch(NamedTuple):
     """None for a leaf."""
 
 
-def _lines(explanation: Explanation) -> Iterator[str]:
+def _lines(explanation: Explanation, descriptions: Mapping[int, Sequence[str]]) -> Iterator[str]:
     """Yield the commit that set the key and, under each commit, its causes and reads."""
     location = f"{explanation.agent_id}/{explanation.key}"
     if explanation.root is None:
@@ -149,8 +153,13 @@ def _lines(explanation: Explanation) -> Iterator[str]:
             yield f"{line}{commit.commit_ts} (above)"
         else:
             expanded.add(commit.commit_ts)
-            yield line + _commit_line(commit, explanation)
-            pending += reversed(_branches(commit, branch.child_indent))
+            description = descriptions.get(commit.commit_ts)
+            listed = commit if description is None else replace(commit, operations=())
+            yield line + _commit_line(listed, explanation)
+            branches = _branches(commit, branch.child_indent)
+            indent = branch.child_indent + ("│  " if branches else "   ")
+            yield from (indent + text for text in description or ())
+            pending += reversed(branches)
     if explanation.truncated:
         yield "... and earlier commits: set a higher limit to see them"
 

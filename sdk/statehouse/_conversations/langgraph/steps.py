@@ -250,7 +250,7 @@ class StepBuilder:
         ]
 
     def _pending_steps(self, transition: Transition, steps: list[Step]) -> list[Step]:
-        """Add the messages of finished tasks to `steps`, and return the tasks that have no result."""
+        """Add finished tasks' messages to `steps`, and return the tasks without a result."""
         tasks = {_step_id(task): task for task in transition.tasks}
         for index, step in enumerate(steps):
             items = _written(tasks[step.id], self._channel)

@@ -1,0 +1,150 @@
+"""Shows the commits of framework integrations as messages and steps, instead of keys and bytes."""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from itertools import islice
+from typing import Final
+
+import click
+
+from statehouse._conversations.decoders import is_framework_key
+from statehouse.cli.settings import Settings
+from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
+from statehouse.formatting import SUMMARY_WIDTH_MAX, format_ts, one_line
+from statehouse.models.conversation import Conversation, DecodedCommit, Step
+from statehouse.models.diff import Diff
+from statehouse.models.events import ReplayEvent, format_metadata
+from statehouse.models.explanation import ExplainedCommit, Explanation
+
+raw_option = click.option(
+    "--raw", is_flag=True, help="Show stored keys and values instead of decoded conversations."
+)
+
+_BATCH_SIZE: Final = 100
+
+
+class EventFormatter:
+    """Formats the events of one agent, in commit order."""
+
+    def __init__(self, settings: Settings, agent: str, *, verbose: bool, raw: bool) -> None:
+        self._settings = settings
+        self._agent = agent
+        self._verbose = verbose
+        self._is_raw = raw or settings.json
+        self._shown: set[tuple[str, str]] = set()
+
+    def entries(
+        self, events: Iterable[ReplayEvent], *, live: bool = False
+    ) -> Iterator[ReplayEvent | str]:
+        """Yield the output for events. If they are `live`, it never waits for the next one."""
+        events = iter(events)
+        for first in events:
+            if self._is_raw or not _has_framework_keys(self._agent, first):
+                yield from self._settings.entries([first], self._verbose)
+                continue
+            batch = [first, *islice(events, 0 if live else _BATCH_SIZE - 1)]
+            decoded = self._settings.client.decode_commits(self._agent, batch)
+            for event in batch:
+                yield from self._event_entries(event, decoded.get(event.commit_ts))
+
+    def _event_entries(
+        self, event: ReplayEvent, decoded: DecodedCommit | None
+    ) -> Iterator[ReplayEvent | str]:
+        if decoded is not None:
+            header = f"{format_ts(event.committed_at)}  ts={event.commit_ts}"
+            if not decoded.steps and all(operation.deleted for operation in event.operations):
+                deleted = f"deleted {len(event.operations)} keys"
+                yield "  ".join([header, deleted, *format_metadata(event.metadata)])
+            for step in decoded.steps:
+                yield from (f"{header}  {line}" for line in self._new_lines(step))
+            others = [op for op in event.operations if op.key not in decoded.keys]
+            event = replace(event, operations=others)
+        yield from self._settings.entries([event], self._verbose)
+
+    def _new_lines(self, step: Step) -> list[str]:
+        """Return a step's lines, unless they were shown for the commit before."""
+        lines = step_lines(step, None if self._verbose else SUMMARY_WIDTH_MAX)
+        # LangGraph commits a step twice. In a session, a later commit may remove the same item.
+        identity = step.id, "" if step.resume else str(step.commit_ts)
+        if identity in self._shown:
+            return []
+        self._shown.add(identity)
+        return lines
+
+
+def step_lines(step: Step, width_max: int | None = SUMMARY_WIDTH_MAX) -> list[str]:
+    """Return a step's lines, each with its subgraphs and node."""
+    outer = [part.partition(":")[0] for part in step.path.split("|") if part]
+    name = one_line(" > ".join(filter(None, [*outer, step.name])))
+    return [
+        f"[{name}]  {line}" if name else line for line in step.lines(width_max) or [step.status]
+    ]
+
+
+def _has_framework_keys(agent: str, commit: ReplayEvent | ExplainedCommit) -> bool:
+    return any(is_framework_key(agent, operation.key) for operation in commit.operations)
+
+
+def diff_lines(settings: Settings, changes: Diff) -> list[str]:
+    """Return a diff's lines, with the keys of integrations compared as conversations."""
+    agents = (changes.agent_id, changes.other)
+    others = tuple(
+        change
+        for change in changes.keys
+        if not any(is_framework_key(agent, change.key) for agent in agents)
+    )
+    if len(others) == len(changes.keys):
+        return changes.lines()
+    sides = [(changes.agent_id, changes.a), (changes.other, changes.b)]
+    paths = [settings.client.list_conversations(*side) for side in sides]
+    every_path = sorted({*paths[0], *paths[1]})
+    lines = []
+    # Subgraphs and subagents pass their results on to the main conversation.
+    for path in [""] if "" in every_path else every_path:
+        first, second = (
+            settings.client.conversation(*side, path=path)
+            if path in existing
+            else Conversation("langgraph", side[0], path, side[1])
+            for side, existing in zip(sides, paths, strict=True)
+        )
+        found = first.compare(second).lines() + _stop_lines(first, second)
+        lines += [f"conversation {one_line(path)}", *found] if path and found else found
+    # If only bookkeeping differs, there is nothing better to show.
+    return lines + replace(changes, keys=others).lines() if lines else changes.lines()
+
+
+def _stop_lines(first: Conversation, second: Conversation) -> list[str]:
+    """Compare the errors and interrupts at which two conversations stopped."""
+    before, after = (
+        [
+            line
+            for run in conversation.runs[-1:]
+            for step in run.steps
+            if step.status == run.status and step.status in ("failed", "interrupted")
+            for line in step_lines(replace(step, messages=(), updates={}))
+        ]
+        for conversation in (first, second)
+    )
+    removed = [f"- {line}" for line in before if line not in after]
+    return removed + [f"+ {line}" for line in after if line not in before]
+
+
+def explanation_lines(settings: Settings, explanation: Explanation) -> list[str]:
+    """Return an explanation's tree, with the steps of integrations in place of their keys."""
+    by_agent: dict[tuple[str, str], list[ExplainedCommit]] = {}
+    for commit in explanation.commits.values():
+        for operation in commit.operations:
+            if is_framework_key(operation.agent_id, operation.key):
+                by_agent.setdefault((operation.namespace, operation.agent_id), []).append(commit)
+                break
+    descriptions: dict[int, list[str]] = {}
+    for (namespace, agent), commits in by_agent.items():
+        try:
+            decoded = settings.client.decode_commits(agent, commits, namespace=namespace)
+        except (NotFoundError, PermissionDeniedError, TrimmedError):
+            continue  # The keys are shown instead.
+        descriptions |= {
+            commit_ts: [line for step in commit.steps for line in step_lines(step)]
+            for commit_ts, commit in decoded.items()
+        }
+    return explanation.tree(descriptions)
