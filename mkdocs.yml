@@ -75,6 +75,7 @@ nav:
           - sdk/typed-values.md
           - sdk/transactions.md
           - sdk/history.md
+          - sdk/conversations.md
           - sdk/watches.md
           - sdk/forks.md
           - sdk/leases.md

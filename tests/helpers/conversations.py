@@ -6,9 +6,95 @@ tests/frameworks/conversation_data.py writes the conversations and the recording
 import base64
 import json
 import lzma
+import re
 from pathlib import Path
 
 RECORDING = Path(__file__).resolve().parents[1] / "data" / "conversations.jsonl.xz"
+
+REFUND = """\
+run interrupted scripted 10+5
+input> user: parcel is lost
+model> assistant: calls refund({"amount": 80})
+tools> interrupted: {"approve": {"amount": 80}}
+run failed
+tools> failed: RuntimeError('bank is closed')
+run completed scripted 10+5
+tools> tool refund: paid
+tools> order = {"total": "80.50", "day": "2031-05-01"}
+model> assistant: refund granted
+run completed
+update_state> removed user: parcel is lost
+update_state> edited assistant: refund sent
+"""
+CHAT = "".join(
+    f"run completed\ninput> user: question {turn}\nreply> assistant: answer to question {turn}\n"
+    for turn in range(12)
+)
+OUTLINES = {
+    **dict.fromkeys(("refund-list", "refund-delta", "refund-transcript"), REFUND),
+    **dict.fromkeys(("chat-list", "chat-delta", "chat-transcript"), CHAT),
+    "encrypted": "run completed\ninput> unknown: <encrypted>\nreply> unknown: <encrypted>",
+    "exit": """\
+run completed
+reply> user: question 0
+reply> assistant: answer to question 0
+run completed
+reply> user: question 1
+reply> assistant: answer to question 1
+""",
+    "nested": """\
+run interrupted
+input> user: look it up
+greet> assistant: hello
+research> interrupted: "sure?"
+    run interrupted
+    input> user: look it up
+    input> notes = []
+    search> assistant: found it
+    confirm> interrupted: "sure?"
+run completed
+research> assistant: found it
+research> notes = ["yes"]
+    run completed
+    confirm> notes = ["yes"]
+""",
+    "openai-agents/refund": "".join(
+        f"run completed\ninput> user: {question}\n"
+        '> assistant: calls pay({"amount": 80})\n> tool pay: paid\n> assistant: refund granted\n'
+        for question in ("parcel is lost", "another one")
+    ),
+    "google-adk/shop/ada/refund": """\
+run completed scripted 20+10
+input> user: parcel is lost
+desk> assistant desk: calls pay({"amount": 80})
+desk> tool pay: {"result": "paid"}
+desk> assistant desk: refund granted
+desk> reply = "refund granted"
+run interrupted scripted 10+5
+input> user: another one
+desk> assistant desk: calls ask_manager({})
+desk> interrupted: {"name": "ask_manager", "arguments": {}}
+""",
+    "claude/shop/refund": """\
+run completed m 20+10
+input> user: parcel is lost
+> assistant: calls pay({"amount": 80})
+> tool pay (error): <tool_use_error>Error: No such tool availa
+> assistant: refund granted
+""",
+    "pydantic-ai": """\
+run completed scripted 20+10
+input> user: parcel is lost
+> assistant: calls pay({"amount": 80})
+> tool pay: paid
+> assistant: refund granted
+run interrupted scripted 10+5
+input> user: another one
+> assistant: calls ask_manager({})
+> interrupted: {"name": "ask_manager", "arguments": {}}
+""",
+}
+EXPECTED = {agent: text.splitlines() for agent, text in OUTLINES.items()}
 
 
 def save_recording(client):
@@ -47,6 +133,7 @@ def outline(conversation):
         ]
         lines.append(" ".join(["run", run.status, *tokens]))
         for step in run.steps:
-            lines += [f"{step.name}> {line}" for line in step.lines(70) or [step.status]]
+            texts = [re.sub(r'\{"id": "[^"]*", ', "{", line) for line in step.lines(None)]
+            lines += [f"{step.name}> {text[:60].rstrip('.')}" for text in texts or [step.status]]
             lines += [f"    {line}" for inner in step.subgraphs for line in outline(inner)]
     return lines

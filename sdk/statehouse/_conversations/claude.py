@@ -78,19 +78,24 @@ class ClaudeDecoder(SessionDecoder):
     ) -> tuple[list[Entry], str | None]:
         """Leave out the branches that were abandoned by resuming at an earlier message."""
         entries, earlier = await super().page(source, path, limit, before)
-        kept: list[Entry] = []
         positions: dict[str, int] = {}
-        for entry in entries:
-            item = as_dict(entry.item)
+        previous: list[int] = []
+        has_reply = False
+        for position, (_, stored) in enumerate(entries):
+            item = as_dict(stored)
+            # Parallel tool results are siblings, so only a prompt starts a branch.
             is_prompt = item.get("type") == "user" and not _tool_results(item)
-            parent = as_text(item.get("parentUuid"))
-            if is_prompt and parent and parent in positions:
-                del kept[positions[parent] + 1 :]
-            elif is_prompt and parent and earlier and any(map(_is_reply, kept)):
+            parent = as_text(item.get("parentUuid")) if is_prompt else ""
+            if parent and parent not in positions and earlier and has_reply:
                 return await self.page(source, path, None, before)
-            positions[as_text(item.get("uuid"))] = len(kept)
-            kept.append(entry)
-        return kept, earlier
+            previous.append(positions.get(parent, position - 1) if parent else position - 1)
+            positions[as_text(item.get("uuid"))] = position
+            has_reply = has_reply or item.get("type") == "assistant"
+        kept, position = [], len(entries) - 1
+        while position >= 0:
+            kept.append(entries[position])
+            position = previous[position]
+        return kept[::-1], earlier
 
     async def complete(
         self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
@@ -108,10 +113,6 @@ class ClaudeDecoder(SessionDecoder):
                 step = replace(step, subgraphs=(await self.read(source, [], path, None, None),))
             steps.append(step)
         return replace(conversation, steps=tuple(steps))
-
-
-def _is_reply(entry: Entry) -> bool:
-    return as_dict(entry.item).get("type") == "assistant"
 
 
 def _blocks(entry: dict[str, Any], kinds: tuple[str, ...]) -> list[dict[str, Any]]:

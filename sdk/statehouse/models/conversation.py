@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
-from typing import Any, Literal
+from typing import Any, Final, Literal
 from urllib.parse import quote
 
 from statehouse.formatting import SUMMARY_WIDTH_MAX, one_line
@@ -16,6 +16,12 @@ Framework = Literal["langgraph", "openai-agents", "google-adk", "claude-agent-sd
 Role = Literal["system", "user", "assistant", "tool", "unknown"]
 Status = Literal["completed", "failed", "interrupted", "pending"]
 PlaceholderReason = Literal["encrypted", "erased", "trimmed", "malformed", "unsupported"]
+
+INPUT: Final = "input"
+"""The name of a step that adds the caller's input."""
+
+EARLIER: Final = "earlier messages"
+"""The name of a step that has the messages whose own steps were deleted, erased or trimmed."""
 
 
 class _Part:
@@ -428,7 +434,7 @@ def _generated(steps: Iterable[Step]) -> Iterator[Message]:
         for subgraph in step.subgraphs:
             yield from _generated(subgraph.steps)
         edited = {message.id for message in step.removed if message.id}
-        if step.name != "input":
+        if step.name not in (INPUT, EARLIER):
             yield from (message for message in step.messages if message.id not in edited)
 
 

@@ -39,6 +39,8 @@ class Change:
 
     old: list[Message] = field(default_factory=list)
     new: list[Message] = field(default_factory=list)
+    is_reset: bool = False
+    """Whether the old list is unknown, and `new` is the whole new one."""
 
 
 class MessageChannel:
@@ -75,8 +77,12 @@ class MessageChannel:
         return parent is None or version is None or version != parent.versions.get(self.name)
 
     async def _change(self, parent: Checkpoint | None, child: Checkpoint) -> Change:
+        if loss := child.loss or await self._trimmed(child):
+            return Change([], [unreadable(loss, child.id)], is_reset=True)
+        if parent is not None and (parent.loss or await self._trimmed(parent)):
+            return Change([], await self._whole(child), is_reset=True)
         change = None
-        if parent is not None and parent.loss is None:
+        if parent is not None:
             if self.name in child.deltas:
                 change = await self._delta_change(parent)
             elif self._is_array(parent) and self._is_array(child):
@@ -84,6 +90,15 @@ class MessageChannel:
             else:
                 change = await self._transcript_change(parent, child)
         return change or Change(await self._whole(parent), await self._whole(child))
+
+    async def _trimmed(self, checkpoint: Checkpoint) -> Placeholder | None:
+        """Return a placeholder if retention removed the end of a checkpoint's list."""
+        if self.name not in checkpoint.descriptors:
+            return None
+        for chunk in await self._chunks(checkpoint, max(self._chunk_count(checkpoint) - 1, 0)):
+            if isinstance(chunk, Placeholder) and chunk.reason == "trimmed":
+                return chunk
+        return None
 
     async def _whole(self, checkpoint: Checkpoint | None) -> list[Message]:
         """Return all messages of a checkpoint."""

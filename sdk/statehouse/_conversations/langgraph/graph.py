@@ -115,7 +115,9 @@ class GraphReader:
 
     async def checkpoints(self, wanted: Sequence[tuple[str, int]]) -> list[Checkpoint]:
         """Return checkpoints, given the id of each and a commit at which it existed."""
-        missing = [item for item in dict(wanted).items() if item[0] not in self._checkpoints]
+        missing = [
+            item for item in dict(reversed(wanted)).items() if item[0] not in self._checkpoints
+        ]
         queries = [self.source.key(self.keys.checkpoint(name), at) for name, at in missing]
         for (name, _), row in zip(missing, await self.source.get(queries), strict=True):
             self._checkpoints[name] = _checkpoint_of(name, row)

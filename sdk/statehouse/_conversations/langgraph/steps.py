@@ -16,6 +16,8 @@ from statehouse._conversations.langgraph.graph import (
 from statehouse._conversations.langgraph.serialization import is_removal, message_of, written_items
 from statehouse._layouts.langgraph import BRANCH, ERROR, INTERRUPT, RESUME, SENDS, node_of_path
 from statehouse.models.conversation import (
+    EARLIER,
+    INPUT,
     Interrupt,
     Message,
     Placeholder,
@@ -24,7 +26,6 @@ from statehouse.models.conversation import (
     Step,
 )
 
-INPUT: Final = "input"
 _START: Final = "__start__"
 _NULL_TASK: Final = "00000000-0000-0000-0000-000000000000"
 _SEND_PATH: Final = re.compile(r"~__pregel_push, (\d{10})")
@@ -108,6 +109,7 @@ class StepBuilder:
         self._tail: list[Message | None] = []
         """The end of the message list. None is a message from before the first transition."""
         self._starts_run = False
+        self._has_steps = False
 
     @property
     def messages(self) -> tuple[Message, ...]:
@@ -120,28 +122,19 @@ class StepBuilder:
         steps = self._task_steps(transition)
         if child is None:
             return steps + self._pending_steps(transition, steps)
+        unknown = Step(f"{child.id}/earlier", child.commit_ts, EARLIER, path=self._path)
+        if parent is not None and parent.loss and not self._has_steps:
+            unknown = replace(unknown, messages=(unreadable(parent.loss),))
         own = self._checkpoint_step(transition, child)
-        *steps, own = self._attribute(transition, child, [*steps, own])
-        has_content = own.messages or own.removed or own.updates
-        if child.source in ("update", "fork") or child.loss or has_content:
-            steps.append(
-                replace(own, starts_run=own.starts_run or (not steps and self._take_start()))
-            )
+        unknown, *steps, own = self._attribute(transition, child, [unknown, *steps, own])
+        if child.source in ("update", "fork") or own.messages or own.removed or own.updates:
+            steps.append(replace(own, starts_run=own.starts_run or self._starts_run))
             self._starts_run = child.source == "update"
         elif child.source == "input":
             # The input reaches the state in the next step.
             self._starts_run = True
-        if parent is not None and parent.loss and not parent.commit_ts:
-            steps.insert(0, self._lost_step(parent.id, child.commit_ts, parent.loss))
-        return steps
-
-    def _take_start(self) -> bool:
-        starts_run, self._starts_run = self._starts_run, False
-        return starts_run
-
-    def _lost_step(self, step_id: str, commit_ts: int, loss: Placeholder) -> Step:
-        message = replace(unreadable(loss), commit_ts=commit_ts, step_id=step_id)
-        return Step(step_id, commit_ts, messages=(message,), path=self._path)
+        self._has_steps = True
+        return [unknown, *steps] if unknown.messages else steps
 
     def _task_steps(self, transition: Transition) -> list[Step]:
         """Return a step for each attempt, in commit order. A repeated task starts a new run."""
@@ -198,7 +191,7 @@ class StepBuilder:
         """Return the step for whatever a checkpoint changed that no task accounts for."""
         parent, source = transition.parent, as_text(child.source)
         if child.loss:
-            return self._lost_step(child.id, child.commit_ts, child.loss)
+            return Step(child.id, child.commit_ts, path=self._path)
         nodes = [] if transition.tasks else _nodes_run(parent, child)
         # With exit durability, one checkpoint is all that a run stores.
         is_whole_run = parent is None or _START in nodes
@@ -220,26 +213,37 @@ class StepBuilder:
     def _attribute(
         self, transition: Transition, child: Checkpoint, steps: list[Step]
     ) -> list[Step]:
-        """Apply a change, and give each message to the step that wrote it, or else to the last."""
+        """Apply a change, and give each message to the step that wrote it.
+
+        The first step gets the messages that may be older, if the parent's are unreadable. The last
+        one gets those that no task wrote.
+        """
         old, new = transition.change.old, transition.change.new
+        if transition.change.is_reset:
+            self._tail = []
         self._tail = [None] * (len(old) - len(self._tail)) + self._tail
         start = len(self._tail) - len(old)
         known: dict[str, deque[tuple[Message, Message | None]]] = defaultdict(deque)
         for message, attributed in zip(old, self._tail[start:], strict=True):
             known[_fingerprint(message)].append((message, attributed))
         del self._tail[start:]
-        authors = _Authors(transition.tasks, self._channel, steps[-1].id)
+        authors = _Authors(transition.tasks, self._channel)
+        is_blind = transition.change.is_reset or any(map(_is_unreadable, old))
+        writer = authors.sole_writer or steps[-1].id
         added, removed = defaultdict(list), defaultdict(list)
         for message in new:
-            if matches := known.get(_fingerprint(message)):
+            # A message that was written without an id gets one in a DeltaChannel's next snapshot.
+            matches = known.get(_fingerprint(message)) or known.get(_fingerprint(message, ""))
+            if matches:
                 self._tail.append(matches.popleft()[1])
                 continue
-            step_id = authors.of(message)
+            is_earlier = is_blind and not _is_unreadable(message)
+            step_id = authors.of(message) or (steps[0].id if is_earlier else writer)
             added[step_id].append(replace(message, commit_ts=child.commit_ts, step_id=step_id))
             self._tail.append(added[step_id][-1])
         for message, attributed in (match for matches in known.values() for match in matches):
-            if not isinstance(message.text, Placeholder):
-                removed[authors.of(message)].append(attributed or message)
+            if not (_is_unreadable(message) or any(map(_is_unreadable, new[-1:]))):
+                removed[authors.of(message) or writer].append(attributed or message)
         return [
             replace(
                 step,
@@ -299,22 +303,22 @@ class StepBuilder:
 class _Authors:
     """Finds the task that wrote a message. Reducers may add ids, so the content also counts."""
 
-    def __init__(self, tasks: Sequence[Task], channel: str, default: str) -> None:
+    def __init__(self, tasks: Sequence[Task], channel: str) -> None:
         self._by_id: dict[str, str] = {}
         self._by_content: dict[tuple[str, str], deque[str]] = defaultdict(deque)
         writers = [task for task in tasks if task.values(channel)]
-        self._default = _step_id(writers[0]) if len(writers) == 1 else default
+        self.sole_writer = _step_id(writers[0]) if len(writers) == 1 else None
         for task in writers:
             for message in map(message_of, _written(task, channel)):
                 self._by_id[message.id] = _step_id(task)
                 self._by_content[message.role, message.text].append(_step_id(task))
 
-    def of(self, message: Message) -> str:
-        """Return the id of the step."""
+    def of(self, message: Message) -> str | None:
+        """Return the id of the step, if any task wrote the message."""
         if message.id and message.id in self._by_id:
             return self._by_id[message.id]
         candidates = self._by_content.get((message.role, message.text))
-        return candidates.popleft() if candidates else self._default
+        return candidates.popleft() if candidates else None
 
 
 def next_nodes(checkpoint: Checkpoint) -> list[str]:
@@ -329,8 +333,13 @@ def _written(task: Task, channel: str) -> list[Any]:
     return [item for value in task.values(channel) for item in written_items(value)]
 
 
-def _fingerprint(message: Message) -> str:
-    return repr((message.id, message.role, message.text, message.tool_calls, message.is_error))
+def _is_unreadable(message: Message) -> bool:
+    return isinstance(message.text, Placeholder)
+
+
+def _fingerprint(message: Message, message_id: str | None = None) -> str:
+    message_id = message.id if message_id is None else message_id
+    return repr((message_id, message.role, message.text, message.tool_calls, message.is_error))
 
 
 def _step_id(task: Task) -> str:

@@ -239,12 +239,20 @@ async def _steps_by_commit(
     edges = [(parents.get(child.parent_id or ""), child) for child in stored.values()]
     transitions = await read_transitions(reader, MessageChannel(reader, name), edges)
     steps = {
-        at: StepBuilder(reader.keys.ns, name).steps(transition)
+        at: [
+            step
+            for step in StepBuilder(reader.keys.ns, name).steps(transition)
+            if step.status == "completed"
+        ]
         for at, transition in zip(stored, transitions, strict=True)
     }
     applied = {step.id: step for group in steps.values() for step in group}
     for at, checkpoint in zip(writes, started, strict=True):
         results = StepBuilder(reader.keys.ns, name).steps(await read_pending(reader, checkpoint))
         own = [step for step in results if step.commit_ts == at and step.status != "pending"]
+        # Writes outside any node, as by `update_state`, are shown with the next checkpoint.
+        own = [
+            step for step in own if step.name or step.status != "completed" or step.id in applied
+        ]
         steps[at] = [applied.get(step.id, step) for step in own]
     return steps

@@ -1,0 +1,96 @@
+"""What the frameworks write today decodes to what they themselves read."""
+
+import sqlite3
+from contextlib import closing, suppress
+
+import pytest
+from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
+from langgraph.graph.message import REMOVE_ALL_MESSAGES
+from langgraph.types import Command, Overwrite
+from statehouse.integrations.langgraph import StatehouseSaver
+
+from tests.frameworks import conversation_data as data
+from tests.frameworks.conversation_data import CHANNELS, config
+from tests.frameworks.importing_tests import FIXTURES, run
+from tests.helpers.conversations import EXPECTED, outline
+
+
+def stored(graph, thread):
+    return [message.text for message in graph.get_state(config(thread)).values["messages"]]
+
+
+def decoded(client, thread, **options):
+    return [message.text for message in client.conversation(thread, **options).messages]
+
+
+async def test_the_frameworks_still_write_what_was_recorded(statehouse, url):
+    data.write_langgraph(statehouse)
+    await data.write_sessions(url, statehouse.namespace)
+    actual = {agent: outline(statehouse.conversation(agent)) for agent in EXPECTED}
+    # The parallel nodes of this graph finish in any order.
+    assert sorted(actual.pop("nested")) == sorted(EXPECTED["nested"])
+    assert actual == {agent: lines for agent, lines in EXPECTED.items() if agent != "nested"}
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+@pytest.mark.parametrize("channel", CHANNELS)
+def test_messages_equal_the_state_after_every_kind_of_change(statehouse, channel, durability):
+    graph, thread = data.chat_graph(StatehouseSaver(statehouse), channel), config("t")
+    history = []
+
+    def invoke(messages, target=thread):
+        graph.invoke({"messages": messages}, target, durability=durability)
+        history.append((statehouse.head().commit_ts, stored(graph, "t")))
+        return graph.get_state(thread).config
+
+    first = invoke([HumanMessage("one", id="1")])
+    invoke([HumanMessage("x" * 1_100_000, id="2")])
+    invoke([HumanMessage("three", id="3")])
+    invoke([HumanMessage("edited", id="1"), HumanMessage("four")])
+    invoke([RemoveMessage("2"), HumanMessage("five")])
+    invoke([HumanMessage("branch")], first)
+    invoke([RemoveMessage(REMOVE_ALL_MESSAGES), AIMessage("summary"), HumanMessage("six")])
+    invoke(Overwrite([HumanMessage("seven", id="7")]))
+    for commit_ts, expected in history:
+        assert decoded(statehouse, "t", at=commit_ts) == expected
+
+
+def test_every_resume_point_continues_with_its_code(statehouse):
+    saver = StatehouseSaver(statehouse)
+    data.refund(saver, "t")
+    for number, step in enumerate(statehouse.conversation("t").steps):
+        name, graph = f"fork-{number}", data.refund_graph(saver)
+        statehouse.fork("t", step.resume.agent_id(name), at=step.resume.commit_ts)
+        before = stored(graph, name)
+        names = {"graph": graph, "Command": Command, "new_input": {"messages": ["more"]}}
+        with suppress(RuntimeError):  # The tool's first attempt fails.
+            eval(step.resume.code(name).replace("...", "True"), names)
+        assert decoded(statehouse, name) == stored(graph, name)
+        assert stored(graph, name)[: len(before)] == before
+        assert statehouse.conversation(name).runs[-1].steps[-1].commit_ts > step.resume.commit_ts
+
+
+def test_reasons_name_nodes_and_error_classes_but_no_content(statehouse):
+    data.refund(StatehouseSaver(statehouse), "t")
+    reasons = [event.metadata.reason for event in statehouse.replay("t")]
+    expected = {"loop step 0, next: model", "node model completed", "task failed: RuntimeError"}
+    assert expected <= set(reasons)
+    assert not any(word in reason for reason in reasons for word in ("bank", "parcel", "approve"))
+
+
+@pytest.mark.parametrize("release", ["1.0.0", "2.0.0", "2.0.10", "3.0.1"])
+def test_threads_of_earlier_langgraph_releases_decode(statehouse, tmp_path, release):
+    with closing(sqlite3.connect(tmp_path / "old.db")) as database:
+        database.executescript((FIXTURES / f"sqlite-{release}.sql").read_text())
+    run(tmp_path / "old.db")
+    threads = [agent for agent in statehouse.list_agents() if statehouse.list_conversations(agent)]
+    assert threads
+    for thread in threads:
+        conversation = statehouse.conversation(thread)
+        print(thread, conversation.state, *outline(conversation), sep="\n")
+        assert conversation.state == {
+            "order": {"number": 7},
+            "stage": "paid",
+            "note": "paid in full",
+        }
+        assert conversation.messages[0].role == "user"

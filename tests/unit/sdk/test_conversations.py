@@ -1,0 +1,305 @@
+"""The conversation decoders, on data that the frameworks wrote and on hostile data."""
+
+import asyncio
+import json
+import pickle
+import sys
+from random import Random
+from uuid import uuid4
+
+import msgspec
+import pytest
+from statehouse._conversations.langgraph.serialization import loads, split_items
+from statehouse._conversations.source import Source
+from statehouse.testing import Server
+
+from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError, Placeholder
+from tests.helpers.conversations import EXPECTED, load_recording, outline
+from tests.helpers.waiting import eventually
+
+CHECKPOINTS = "langgraph/checkpoint//"
+CHATS = ["chat-list", "chat-delta", "chat-transcript"]
+SESSIONS = [
+    "openai-agents/refund",
+    "google-adk/shop/ada/refund",
+    "claude/shop/refund",
+    "pydantic-ai",
+]
+
+
+@pytest.fixture(scope="module")
+def server():
+    with Server() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def recorded(server):
+    """A client for the whole recording, which tests must not change."""
+    with server.client() as client:
+        load_recording(client)
+        yield client
+
+
+@pytest.fixture
+def client(server):
+    with server.client(namespace=uuid4().hex) as client:
+        yield client
+
+
+def texts(conversation):
+    return [message.text for message in conversation.messages]
+
+
+@pytest.mark.parametrize("agent", EXPECTED)
+def test_recorded_conversations_decode_without_their_frameworks(recorded, agent):
+    conversation = recorded.conversation(agent)
+    assert outline(conversation) == EXPECTED[agent]
+    assert json.loads(json.dumps(conversation.to_dict()))["agent_id"] == agent
+    assert not {"langgraph", "langchain_core", "agents", "pydantic_ai"} & sys.modules.keys()
+
+
+def test_the_asyncio_client_reads_the_same(server, recorded):
+    async def read(agent):
+        async with AsyncStatehouse(server.url, namespace=recorded.namespace) as client:
+            return await client.conversation(agent)
+
+    for agent in ("nested", "pydantic-ai"):
+        assert outline(asyncio.run(read(agent))) == EXPECTED[agent]
+
+
+@pytest.mark.parametrize("agent", ["refund-list", "refund-delta", "refund-transcript", *SESSIONS])
+def test_each_message_appears_at_its_commit(recorded, agent):
+    for step in recorded.conversation(agent).steps:
+        for message in step.messages:
+            assert message.step_id == step.id
+            assert message in recorded.conversation(agent, message.commit_ts).messages
+
+
+def test_interrupts_are_pending_until_the_task_runs_again(recorded):
+    _, _, paused, failed, paid, *_ = recorded.conversation("refund-list").steps
+    (interrupt,) = recorded.conversation("refund-list", paused.commit_ts).interrupts
+    assert interrupt.value == {"approve": {"amount": 80}}
+    assert recorded.conversation("refund-list", failed.commit_ts).interrupts == ()
+    assert paid.tools == ("refund",)
+    assert paused.resume.code("x").startswith("graph.invoke(Command(resume=...), ")
+    assert paid.resume.code("x") == 'graph.invoke(None, {"configurable": {"thread_id": "x"}})'
+
+
+def test_a_running_subgraph_is_nested_in_its_pending_step(recorded):
+    search = recorded.conversation("nested").steps[2].subgraphs[0].steps[1]
+    run = recorded.conversation("nested", search.messages[0].commit_ts).runs[-1]
+    (pending,) = [step for step in run.steps if step.name == "research"]
+    assert (run.status, pending.status) == ("pending", "pending")
+    assert texts(pending.subgraphs[0]) == ["look it up", "found it"]
+
+
+@pytest.mark.parametrize("agent", [*CHATS, *SESSIONS, "refund-delta"])
+@pytest.mark.parametrize("limit", [1, 7])
+def test_pages_add_up_to_the_whole(recorded, agent, limit):
+    whole, page = recorded.conversation(agent), recorded.conversation(agent, limit=limit)
+    steps = page.steps
+    while page.earlier:
+        page = recorded.conversation(agent, page.commit_ts, limit=limit, before=page.earlier)
+        steps = page.steps + steps
+    assert [(step.id, len(step.messages)) for step in steps] == [
+        (step.id, len(step.messages)) for step in whole.steps
+    ]
+
+
+@pytest.mark.parametrize("agent", ["chat-list", "chat-transcript"])
+def test_a_page_does_not_read_earlier_messages(recorded, agent, monkeypatch):
+    results, read = [], Source.read
+
+    async def spy(source, *queries):
+        results.append(await read(source, *queries))
+        return results[-1]
+
+    monkeypatch.setattr(Source, "read", spy)
+    assert texts(recorded.conversation(agent, limit=3))[0].startswith("question 11")
+    assert "question 11" in repr(results)
+    assert "question 0" not in repr(results)
+
+
+def test_branches_compare_as_conversations(client):
+    load_recording(client, "refund-list")
+    whole = client.conversation("refund-list")
+    client.fork("refund-list", "fork", at=whole.steps[1].resume.commit_ts)
+    before_edit = client.conversation("refund-list", whole.steps[-2].resume.commit_ts)
+    difference = client.conversation("fork").compare(before_edit)
+    assert (len(difference.common), difference.removed) == (2, ())
+    assert [message.text for message in difference.added] == ["paid", "refund granted"]
+    assert [change.path for change in difference.state] == ["order"]
+    assert not whole.compare(whole)
+
+
+def test_what_is_no_conversation_is_an_error(recorded, client):
+    client.put("plain", "record/1", {"a": 1})
+    assert client.list_conversations("plain") == []
+    with pytest.raises(NotFoundError, match="has no conversation"):
+        client.conversation("plain")
+    with pytest.raises(NotFoundError, match="such as 'refund'"):
+        recorded.conversation("pydantic-ai", path="other")
+    with pytest.raises(InvalidRequestError, match="at least 1"):
+        recorded.conversation("nested", limit=0)
+
+
+@pytest.mark.parametrize(
+    ("agent", "prefix"),
+    [
+        ("openai-agents/refund", "item/"),
+        ("google-adk/shop/ada/refund", "event/"),
+        ("pydantic-ai", "line/"),
+        ("refund-list", "langgraph/channel//messages/"),
+    ],
+)
+def test_an_erased_value_is_a_placeholder_at_every_point(client, agent, prefix):
+    load_recording(client, agent)
+    before = client.head().commit_ts
+    client.erase(agent, key=client.list_keys(agent, prefix=prefix)[0])
+    for at in (before, None):
+        first = texts(client.conversation(agent, at))[0]
+        assert (first, first.reason) == ("<erased>", "erased")
+
+
+def test_an_erased_thread_is_a_placeholder(client):
+    load_recording(client, "refund-list")
+    client.erase("refund-list", prefix="langgraph/")
+    assert texts(client.conversation("refund-list")) == ["<erased>"]
+
+
+def test_messages_of_deleted_checkpoints_are_not_credited_to_a_later_step(client):
+    load_recording(client, "chat-list")
+    for key in client.list_keys("chat-list", prefix=CHECKPOINTS)[:-1]:
+        client.delete("chat-list", key)
+    conversation = client.conversation("chat-list")
+    earlier, reply = conversation.steps
+    assert len(conversation.messages) == 24
+    assert (earlier.name, earlier.messages[0].text.reason) == ("earlier messages", "trimmed")
+    assert (reply.name, len(reply.messages)) == ("reply", 1)
+
+
+def test_trimmed_history_leaves_the_current_messages(client):
+    load_recording(client, "chat-list")
+    expected = texts(client.conversation("chat-list"))
+    client.set_retention(agents="chat-list", versions=1)
+
+    def first_text():
+        return client.conversation("chat-list").steps[0].messages[0].text
+
+    eventually(lambda: isinstance(first_text(), Placeholder))
+    assert texts(client.conversation("chat-list")) == expected
+
+
+def test_a_removed_session_has_no_conversation(client):
+    load_recording(client, "openai-agents/refund")
+    before = client.head().commit_ts
+    client.remove_agent("openai-agents/refund")
+    assert client.list_conversations("openai-agents/refund") == []
+    assert len(client.conversation("openai-agents/refund", before).messages) == 8
+
+
+def test_large_items_are_reassembled(client):
+    session, data = "openai-agents/large", json.dumps({"role": "user", "content": "hi"}).encode()
+    client.put(session, "part/name/00000", data[:5])
+    client.put(session, "part/name/00001", data[5:])
+    client.append(session, "item/", ["name", 2])
+    client.append(session, "item/", ["gone", 2])
+    assert texts(client.conversation(session)) == ["hi", "<erased>"]
+
+
+def test_claude_follows_the_last_branch_and_nests_subagents(client):
+    def append(uuid, parent, kind, path="", **fields):
+        entry = {"type": kind, "uuid": uuid, "parentUuid": parent, "message": {"content": uuid}}
+        client.append("claude/p/s", f"entry/{path}/", entry | fields)
+
+    client.put("claude/p/s", "summary", {})
+    client.put("claude/p/s", "subpath/subagents%2Fagent-7", None)
+    append("inner", None, "user", "subagents%2Fagent-7", toolUseResult={"agentId": "7"})
+    append("q", None, "user")
+    append("a", "q", "assistant", toolUseResult={"agentId": "7"})
+    append("abandoned", "a", "user")
+    append("reply", "abandoned", "assistant")
+    append("again", "a", "user")
+    for limit in (None, 2):
+        conversation = client.conversation("claude/p/s", limit=limit)
+        assert texts(conversation) == ["q", "a", "again"]
+    assert texts(conversation.steps[1].subgraphs[0]) == ["inner"]
+
+
+def test_cycles_end(client):
+    load_recording(client, "refund-delta", "pydantic-ai")
+    first, *_, last = client.scan_prefix("refund-delta", CHECKPOINTS)
+    client.put("refund-delta", first.key, first.value | {"parent": last.value["id"]})
+    assert "refund sent" in texts(client.conversation("refund-delta"))
+    first, *_, last = client.scan_prefix("pydantic-ai", "line/")
+    client.put("pydantic-ai", first.key, first.value | {"parent_id": last.value["id"]})
+    assert len(client.conversation("pydantic-ai").messages) == 6
+
+
+ROUNDS = 6
+HOSTILE = [None, -1, 10**15, "", "x" * 2000, [], [[]], ["a", 10**15], {}, {"type": []}, 1.5, True]
+
+
+def corrupted(value, random):
+    """Replace one random part of a value."""
+    if isinstance(value, bytes):
+        position = random.randrange(len(value))
+        return value[:position] + random.randbytes(2) + value[position + random.choice((2, 99)) :]
+    if isinstance(value, dict | list) and value and random.random() < 0.9:
+        changed = value.copy()
+        name = random.choice(list(value) if isinstance(value, dict) else range(len(value)))
+        changed[name] = corrupted(value[name], random)
+        return changed
+    return random.choice(HOSTILE)
+
+
+@pytest.mark.parametrize("agent", ["refund-delta", "refund-transcript", "nested", *SESSIONS])
+def test_corrupt_data_never_raises(recorded, agent):
+    rows, random = recorded.scan_prefix(agent, ""), Random(agent)
+    for number in range(ROUNDS):
+        prefix, _, name = agent.rpartition("/")
+        copy = f"{prefix}/{name}-{number}".lstrip("/")
+        with recorded.begin_transaction() as tx:
+            for row in rows:
+                is_kept = random.random() < 0.6 or row.key.startswith(("record/", "langgraph/new"))
+                tx.write(copy, row.key, row.value if is_kept else corrupted(row.value, random))
+        conversation = recorded.conversation(copy)
+        assert json.dumps([run.to_dict() for run in conversation.runs], allow_nan=False)
+        assert all(isinstance(line, str) for line in outline(conversation))
+        assert recorded.decode_commits(copy, recorded.replay(copy)).keys() == {tx.commit_ts}
+
+
+def extension(code, content):
+    return msgspec.msgpack.Ext(code, msgspec.msgpack.encode(content))
+
+
+def test_stored_data_is_never_executed(tmp_path):
+    marker = tmp_path / "executed"
+    call = msgspec.msgpack.encode(extension(1, ["os", "mkdir", [str(marker)]]))
+    assert loads("msgpack", call) == [str(marker)]
+    assert loads("pickle", pickle.dumps(marker)) == "<unsupported: pickle>"
+    assert not marker.exists()
+
+
+def test_deep_and_oversized_values_are_placeholders():
+    nested = 1
+    for _ in range(2000):
+        nested = extension(7, nested)
+    assert loads("msgpack", msgspec.msgpack.encode(nested)) == "<unsupported: nested too deeply>"
+    for kind, data in [
+        ("msgpack", b"\x91" * 10**5),
+        ("msgpack", b"\xdd\xff\xff\xff\xff"),
+        ("json", b"[" * 10**5),
+    ]:
+        assert loads(kind, data) == "<malformed>"
+
+
+def test_split_items_finds_the_end_of_every_type():
+    sizes = (0, 1, 2, 4, 8, 16, 17, 40, 300, 70_000)
+    values = [None, True, 1.5, *(sign * 2**bits for sign in (1, -1) for bits in range(0, 64, 7))]
+    for size in sizes:
+        values += ["x" * size, b"x" * size, [0] * size, dict.fromkeys(range(size))]
+        values.append(msgspec.msgpack.Ext(1, b"x" * size))
+    items = [msgspec.msgpack.encode(value) for value in values]
+    assert list(split_items(b"".join(items))) == items
