@@ -36,9 +36,8 @@ class ClaudeDecoder(SessionDecoder):
     async def paths(self, source: Source) -> list[str]:
         if not source.agent_id.startswith(_AGENTS):
             return []
-        summary, rows = await source.read(source.key("summary"), source.prefix(_SUBPATHS))
-        main = [""] if summary.exists or summary.erased else []
-        return main + [unquote(row.key.removeprefix(_SUBPATHS)) for row in rows]
+        main = [""] if await source.has_or_had("summary") else []
+        return main + [unquote(key.removeprefix(_SUBPATHS)) for key in await source.keys(_SUBPATHS)]
 
     def items_prefix(self, path: str) -> str:
         return f"entry/{quote(path, safe='')}/"

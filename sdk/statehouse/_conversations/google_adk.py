@@ -41,10 +41,7 @@ class GoogleAdkDecoder(SessionDecoder):
         return is_layout and _is_session(agent_id)
 
     async def paths(self, source: Source) -> list[str]:
-        if not _is_session(source.agent_id):
-            return []
-        (head,) = await source.read(source.key("session"))
-        return [""] if head.exists or head.erased else []
+        return [""] if _is_session(source.agent_id) and await source.has_or_had("session") else []
 
     def items_prefix(self, path: str) -> str:
         return "event/"

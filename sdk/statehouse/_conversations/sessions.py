@@ -177,13 +177,18 @@ class SessionDecoder(ABC):
 async def _erased(source: Source, prefix: str, boundary: StateResult | None) -> Rows:
     """Return the erased rows after the boundary. Scans skip them, but the events have them."""
     events = await source.events(prefix, boundary.commit_ts if boundary else None)
-    keys = {
-        operation.key
+    written = {
+        operation.key: event
         for event in events
         for operation in event.operations
         if operation.erased and (boundary is None or operation.key > boundary.key)
     }
-    return [row for row in await source.records([source.key(key) for key in keys]) if row.erased]
+    rows = await source.erased(await source.records([source.key(key) for key in written]))
+    origins = [written[row.key] for row in rows]
+    return [
+        replace(row, commit_ts=event.commit_ts, committed_at=event.committed_at)
+        for row, event in zip(rows, origins, strict=True)
+    ]
 
 
 def _linked(decoded_steps: list[Step | None]) -> list[Step]:

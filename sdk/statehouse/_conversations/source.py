@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from statehouse_proto.v2 import history_pb2
@@ -13,7 +13,7 @@ from statehouse._session.session import Session
 from statehouse._wire import requests
 from statehouse.errors import InvalidRequestError, TooLargeError, TrimmedError
 from statehouse.models.conversation import Placeholder
-from statehouse.models.events import ReplayEvent
+from statehouse.models.events import ErasureChange, RemovalChange, ReplayEvent
 from statehouse.models.history import KeyVersion
 from statehouse.models.state import Get, Scan, StateResult
 
@@ -48,10 +48,33 @@ class Source:
 
     async def get(self, queries: Sequence[Get]) -> list[StateResult | Placeholder]:
         """Read keys. A key that was erased or trimmed yields a placeholder."""
-        return [
-            result if isinstance(result, Placeholder) else _loss(result) or result
-            for result in await self._read_each(queries)
+        results = await self._read_each(queries)
+        # An erasure also deletes the key, and only the version before that is flagged.
+        deleted = [
+            index
+            for index, row in enumerate(results)
+            if isinstance(row, StateResult) and not (row.exists or _loss(row)) and row.commit_ts > 1
         ]
+        earlier = [self.key(queries[index].key, results[index].commit_ts - 1) for index in deleted]
+        for index, row in zip(deleted, await self._read_each(earlier), strict=True):
+            if isinstance(row, StateResult) and row.erased:
+                results[index] = row
+        return [row if isinstance(row, Placeholder) else _loss(row) or row for row in results]
+
+    async def has_or_had(self, key: str) -> bool:
+        """Return whether a key has a value, or lost it to an erasure."""
+        (row,) = await self.read(self.key(key))
+        return bool(row.exists or await self.erased([row]))
+
+    async def erased(self, rows: Rows) -> Rows:
+        """Return the rows that would have a value if it had not been erased."""
+        erasures = set()
+        for commit_ts in {row.commit_ts for row in rows if row.commit_ts and not row.exists}:
+            events = await replace(self, commit_ts=commit_ts).events("", commit_ts)
+            kinds = {type(item.system_change) for event in events for item in event.operations}
+            if ErasureChange in kinds and RemovalChange not in kinds:
+                erasures.add(commit_ts)
+        return [row for row in rows if row.erased or (row.commit_ts in erasures and not row.exists)]
 
     async def records(self, queries: Sequence[Get]) -> Rows:
         """Read keys, and leave out those that were trimmed."""

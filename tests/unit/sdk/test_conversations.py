@@ -13,8 +13,10 @@ from statehouse._conversations.langgraph.serialization import loads, split_items
 from statehouse._conversations.source import Source
 from statehouse.testing import Server
 
-from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError, Placeholder
+from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError, Statehouse
+from tests.compat.level_5_data import unpack
 from tests.helpers.conversations import EXPECTED, load_recording, outline
+from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 
 CHECKPOINTS = "langgraph/checkpoint//"
@@ -179,16 +181,41 @@ def test_messages_of_deleted_checkpoints_are_not_credited_to_a_later_step(client
     assert (reply.name, len(reply.messages)) == ("reply", 1)
 
 
-def test_trimmed_history_leaves_the_current_messages(client):
-    load_recording(client, "chat-list")
-    expected = texts(client.conversation("chat-list"))
-    client.set_retention(agents="chat-list", versions=1)
+@pytest.mark.slow
+def test_trimmed_history_leaves_the_current_messages(tmp_path):
+    with ShiftedNode(tmp_path) as node:
+        node.start()
+        with Statehouse(node.url) as client:
+            load_recording(client, *CHATS)
+            expected = texts(client.conversation("chat-list"))
+            client.set_retention(versions=1)
+        node.kill()
+        node.clock_offset_s = 2 * 24 * 3600
+        node.start()
+        with Statehouse(node.url) as client:
+            client.put("other", "key", 1)
+            eventually(lambda: not client.preview_retention(versions=1).versions)
+            assert client.conversation("chat-list").steps[0].messages[0].text.reason == "trimmed"
+            for agent in CHATS:
+                assert texts(client.conversation(agent)) == expected
+                assert client.decode_commits(agent, client.replay(agent))
 
-    def first_text():
-        return client.conversation("chat-list").steps[0].messages[0].text
 
-    eventually(lambda: isinstance(first_text(), Placeholder))
-    assert texts(client.conversation("chat-list")) == expected
+@pytest.mark.slow
+def test_data_of_commit_868b382c_decodes(tmp_path):
+    with ShiftedNode(tmp_path) as node:
+        unpack(tmp_path)
+        node.start()
+        frameworks = set()
+        with Statehouse(node.url) as client:
+            for namespace in client.list_namespaces():
+                for agent in client.list_agents(namespace=namespace):
+                    for path in client.list_conversations(agent, namespace=namespace):
+                        conversation = client.conversation(agent, path=path, namespace=namespace)
+                        print(agent, path, conversation.state, *outline(conversation), sep="\n")
+                        assert "<malformed>" not in str(conversation.to_dict())
+                        frameworks.add(conversation.framework)
+    assert len(frameworks) == 5
 
 
 def test_a_removed_session_has_no_conversation(client):

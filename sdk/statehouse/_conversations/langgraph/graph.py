@@ -17,6 +17,7 @@ from statehouse._conversations.langgraph.serialization import loads, opaque
 from statehouse._conversations.source import Rows, Source
 from statehouse._layouts.chunks import chunk_keys
 from statehouse._layouts.langgraph import (
+    SENDS,
     WHOLE_CHECKPOINT,
     GraphKeys,
     delta_channels,
@@ -58,6 +59,8 @@ class Checkpoint:
     versions_seen: dict[str, Any] = field(default_factory=dict)
     metadata: dict[str, Any] = field(default_factory=dict)
     loss: Placeholder | None = None
+    whole: dict[str, Any] | Placeholder | None = None
+    """The values of an imported checkpoint that is stored as one value, once they are read."""
 
     @property
     def source(self) -> Any:
@@ -105,11 +108,11 @@ class GraphReader:
             self.source.key(self.keys.newest),
         )
         self._remember(rows)
-        latest = self._checkpoints[self._id_of(rows[0].key)] if rows else None
+        latest = (await self.checkpoints([(self._id_of(rows[0].key), 0)]))[0] if rows else None
         if isinstance(newest.value, str) and (latest is None or newest.value > latest.id):
             (erased,) = await self.checkpoints([(newest.value, self.source.commit_ts)])
             return replace(erased, commit_ts=newest.commit_ts, parent_id=latest and latest.id)
-        if latest is None and newest.erased:
+        if latest is None and await self.source.erased([newest]):
             return Checkpoint("", newest.commit_ts, loss=Placeholder.of("erased"))
         return latest
 
@@ -121,7 +124,22 @@ class GraphReader:
         queries = [self.source.key(self.keys.checkpoint(name), at) for name, at in missing]
         for (name, _), row in zip(missing, await self.source.get(queries), strict=True):
             self._checkpoints[name] = _checkpoint_of(name, row)
-        return [self._checkpoints[name] for name, _ in wanted]
+        return await self._expanded([self._checkpoints[name] for name, _ in wanted])
+
+    async def _expanded(self, checkpoints: list[Checkpoint]) -> list[Checkpoint]:
+        """Fill in the fields of imported checkpoints that are stored as one value."""
+        for checkpoint in checkpoints:
+            if WHOLE_CHECKPOINT in checkpoint.descriptors and checkpoint.whole is None:
+                (whole,) = await self.values([(checkpoint, WHOLE_CHECKPOINT)])
+                fields = as_dict(whole)
+                checkpoint.versions = as_dict(fields.get("channel_versions"))
+                checkpoint.versions_seen = as_dict(fields.get("versions_seen"))
+                checkpoint.created_at = as_time(fields.get("ts")) or checkpoint.created_at
+                values = {SENDS: fields.get("pending_sends")} | as_dict(
+                    fields.get("channel_values")
+                )
+                checkpoint.whole = whole if isinstance(whole, Placeholder) else values
+        return checkpoints
 
     async def ancestry(self, head: Checkpoint, count: int | None) -> list[Checkpoint]:
         """Return a checkpoint and its ancestors, at most `count` in all, oldest first."""
@@ -174,12 +192,8 @@ class GraphReader:
 
     async def _value(self, checkpoint: Checkpoint, channel: str) -> Any:
         if channel not in checkpoint.descriptors:
-            if WHOLE_CHECKPOINT not in checkpoint.descriptors:
-                return None
-            (whole,) = await self.values([(checkpoint, WHOLE_CHECKPOINT)])
-            if isinstance(whole, Placeholder):
-                return whole
-            return as_dict(as_dict(whole).get("channel_values")).get(channel)
+            whole = checkpoint.whole
+            return whole if isinstance(whole, Placeholder) else as_dict(whole).get(channel)
         kind, header, _ = checkpoint.descriptors[channel]
         parts = [bytes.fromhex(header)]
         for chunk in await self.chunks(self._chunks_of(checkpoint, channel)):

@@ -21,7 +21,6 @@ from statehouse._layouts.langgraph import (
     CHECKPOINTS,
     NEWEST,
     THREAD_KEYS,
-    WHOLE_CHECKPOINT,
     WRITES,
     GraphKeys,
 )
@@ -44,7 +43,9 @@ class LangGraphDecoder:
     async def paths(self, source: Source) -> list[str]:
         """Return the graphs in a thread."""
         rows, root = await source.read(source.prefix(NEWEST), source.key(NEWEST))
-        return ([""] if root.erased else []) + [unquote(row.key[len(NEWEST) :]) for row in rows]
+        return ([""] if await source.erased([root]) else []) + [
+            unquote(row.key[len(NEWEST) :]) for row in rows
+        ]
 
     async def read(
         self, source: Source, paths: list[str], path: str, limit: int | None, before: str | None
@@ -197,7 +198,7 @@ async def _state(reader: GraphReader, checkpoint: Checkpoint) -> tuple[str, dict
     state = {
         name: value
         for name, value in zip(names, values, strict=True)
-        if name in checkpoint.descriptors or (value is not None and WHOLE_CHECKPOINT in channels)
+        if name in checkpoint.descriptors or value is not None
     }
     rebuilt = Placeholder.of("unsupported", "rebuilt by the application's reducer")
     state |= dict.fromkeys(checkpoint.deltas.intersection(names), rebuilt)
