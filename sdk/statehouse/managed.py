@@ -9,10 +9,11 @@ permission, and works in applications that do not have the framework installed.
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
+from statehouse._layouts.parts import is_reference
 from statehouse.errors import ManagedKeyError
 
 Operation = Literal["merge", "rollback", "partial rollback", "revert", "load", "edit"]
@@ -45,6 +46,9 @@ PENDING_WRITES: Final = "langgraph/write/"
 CHECKPOINTS: Final = "langgraph/checkpoint/"
 
 _WHOLE_AGENT: Final[frozenset[Operation]] = frozenset({"rollback", "load"})
+_LARGE_VALUE_ALTERNATIVE: Final = (
+    "fork the agent at that point, or write the value again through the integration"
+)
 _UUID: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 
 MANAGED_KEYS: Final = (
@@ -86,6 +90,13 @@ MANAGED_KEYS: Final = (
         keys=rf"line/{_UUID}/\d{{12}}|entry/{_UUID}|part/[0-9a-f]{{64}}/\d{{5}}",
         allowed=_WHOLE_AGENT,
         alternative="fork or roll back the whole agent, or use the store's branch and fork",
+    ),
+    # Parts are written and deleted in other commits than the key that refers to them.
+    ManagedKeys(
+        owner="a large value",
+        keys=r"\.statehouse/part/.*",
+        allowed=_WHOLE_AGENT,
+        alternative=_LARGE_VALUE_ALTERNATIVE,
     ),
     # The names of all entries are derived from this secret.
     ManagedKeys(
@@ -134,6 +145,21 @@ def check_unmanaged(operation: Operation, agent_id: str, keys: Iterable[str]) ->
                     f" {operation} would corrupt; nothing was written. Instead:"
                     f" {layout.alternative}"
                 )
+
+
+def check_no_references(operation: Operation, agent_id: str, values: Mapping[str, Any]) -> None:
+    """Check that an operation does not copy a reference to a large value without its parts.
+
+    Raises:
+        ManagedKeyError: One of the values, given by key, is such a reference.
+    """
+    for key, value in values.items():
+        if operation not in _WHOLE_AGENT and is_reference(value):
+            raise ManagedKeyError(
+                f"key {key!r} of agent {agent_id!r} refers to the parts of a large value, which this"
+                f" {operation} would not copy; nothing was written. Instead:"
+                f" {_LARGE_VALUE_ALTERNATIVE}"
+            )
 
 
 def check_erasable(agent_id: str, key_or_prefix: str) -> None:

@@ -22,7 +22,7 @@ from typing import Any, Final, Literal, Self, TypeVar, Unpack, overload
 from statehouse_proto.v2 import history_pb2
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse import config
+from statehouse import config, managed
 from statehouse._async.auth import AsyncAuth
 from statehouse._async.cluster import AsyncCluster
 from statehouse._async.effects import STATE_METADATA, Action, EffectStore, OnUnknown
@@ -69,6 +69,7 @@ from statehouse.managed import (
     PENDING_WRITES,
     check_erasable,
     check_erasable_before,
+    check_no_references,
     check_unmanaged,
 )
 from statehouse.models.activity import Activity, RecentAgents, RecentRuns
@@ -1146,6 +1147,7 @@ class AsyncStatehouse:
                     tx.require(agent_id, key, unchanged_since=commit_ts)
                 else:
                     tx.require(agent_id, key, version=version)
+            check_no_references("revert", agent_id, {k: row.value for k, row in before.items()})
             advice = "write the correct values directly"
             await self._write_back(tx, agent_id, before, commit_ts - 1, advice)
         return tx.commit_ts
@@ -1163,7 +1165,8 @@ class AsyncStatehouse:
         if not diff:
             return None
         keys = [change.key for change in diff.keys]
-        check_unmanaged("partial rollback" if prefix else "rollback", agent_id, keys)
+        operation: managed.Operation = "partial rollback" if prefix else "rollback"
+        check_unmanaged(operation, agent_id, keys)
         causes = {change.before.commit_ts for change in diff.keys if change.before is not None}
         reason = metadata.get("reason") or f"rollback to commit {diff.a}"
         metadata = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
@@ -1175,6 +1178,7 @@ class AsyncStatehouse:
             before = await self.get_many(
                 agent_id, keys, namespace=namespace, at=diff.a, verified=True
             )
+            check_no_references(operation, agent_id, {k: row.value for k, row in before.items()})
             advice = "exclude the key with prefix=, or delete it first"
             await self._write_back(tx, agent_id, before, diff.a, advice)
         return tx.commit_ts

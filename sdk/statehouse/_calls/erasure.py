@@ -10,6 +10,7 @@ from statehouse import errors
 from statehouse._calls import cluster
 from statehouse._calls.erasure_progress import wait_until_cleared
 from statehouse._calls.transaction import BaseTransaction, committed
+from statehouse._layouts.parts import PARTS, parts_of_key, parts_of_prefix
 from statehouse._session.session import Session
 from statehouse._wire import requests
 from statehouse.models.events import ErasureChange, RemovalChange
@@ -156,6 +157,7 @@ async def _erase_fork(
 
 
 async def _commit(session: Session, request: ErasureRequest, own: wire.ErasureReach) -> int:
+    await _erase_parts(session, request)
     agent_id, removes = request.agent_id, request.remove and not own.removed
     tx = BaseTransaction(request.namespace, None, request.metadata)
     tx._buffer_system_change(agent_id, request.change)
@@ -169,6 +171,21 @@ async def _commit(session: Session, request: ErasureRequest, own: wire.ErasureRe
             raise
     # Another client has already removed the agent.
     return await _commit(session, request._replace(remove=False), own)
+
+
+async def _erase_parts(session: Session, request: ErasureRequest) -> None:
+    """Erase the parts of the large values that integrations stored under the selected keys.
+
+    This comes first: a write whose parts it erases then conflicts, and cannot commit without them.
+    """
+    key, prefix = request.change.key, request.change.prefix
+    parts = parts_of_key(key) if key else prefix and parts_of_prefix(prefix)
+    if not parts or (key or prefix).startswith(PARTS):
+        return
+    request = request._replace(change=replace(request.change, key="", prefix=parts))
+    own = (await _preview(session, request)).own
+    if own.key_count:
+        await _commit(session, request, own)
 
 
 def _result(request: ErasureRequest, own: wire.ErasureReach, commit_ts: int) -> ErasureStatus:

@@ -28,7 +28,7 @@ from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._session.session import Session
 from statehouse._wire import requests
 from statehouse.limits import GET_MANY_KEYS_MAX
-from statehouse.managed import check_unmanaged
+from statehouse.managed import check_no_references, check_unmanaged
 from statehouse.models.diff import ABSENT, Diff, value_or_absent
 from statehouse.models.events import ErasureChange
 from statehouse.models.history import Lineage
@@ -109,6 +109,7 @@ class _MergeState:
             keys += await self._changes(bases, ranges, source, target)
         keys.sort(key=lambda change: change.key)
         check_unmanaged("merge", request.target, (change.key for change in keys))
+        check_no_references("merge", request.target, {change.key: change.source for change in keys})
         outcome = merge(keys, request.choices)
         if request.dry_run:
             return self._result(base, source, now, outcome)

@@ -6,9 +6,9 @@ from datetime import UTC, datetime
 from typing import Any
 
 from statehouse import ConflictError, Statehouse
+from statehouse._layouts.store import item_address
 from statehouse.integrations.importers.counts import Counts
 from statehouse.integrations.importers.database import Database
-from statehouse.integrations.langgraph.store import item_address
 
 
 def item_rows(database: Database) -> Iterator[Any]:

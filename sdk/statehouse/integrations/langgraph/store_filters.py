@@ -1,0 +1,94 @@
+"""The store's filters and namespace patterns.
+
+They give the results of LangGraph's SQLite store, and also accept what only its PostgreSQL store
+supports: any field name, and `$eq` or `$ne` with a list or an object.
+"""
+
+import json
+import operator
+import re
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from langgraph.store.base import MatchCondition
+
+from statehouse import InvalidRequestError
+from statehouse._layouts.store import Namespace
+from statehouse.integrations.langgraph.store_items import to_json
+
+Filter = Callable[[Mapping[str, Any]], bool]
+
+_ORDERINGS: Final = {
+    "$gt": operator.gt,
+    "$gte": operator.ge,
+    "$lt": operator.lt,
+    "$lte": operator.le,
+}
+_OPERATORS: Final = ("$eq", "$ne", *_ORDERINGS)
+_LEADING_NUMBER: Final = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", re.ASCII)
+
+
+def compile_filter(filter: Mapping[str, Any] | None) -> Filter:
+    """Return a function that tests an item's value.
+
+    Raises:
+        InvalidRequestError: An operator is unknown.
+    """
+    conditions = [
+        (field, name, operand if isinstance(operand, float) else to_json(operand))
+        for field, wanted in (filter or {}).items()
+        for name, operand in (wanted if isinstance(wanted, dict) else {"$eq": wanted}).items()
+    ]
+    for field, name, _ in conditions:
+        if name not in _OPERATORS:
+            raise InvalidRequestError(
+                f"Unsupported operator: {name}. Use one of {', '.join(_OPERATORS)}, or"
+                f" '{field}.{name}' for a nested field"
+            )
+    return lambda value: all(
+        _holds(_field(value, field), name, operand) for field, name, operand in conditions
+    )
+
+
+def matches(condition: MatchCondition, namespace: Namespace) -> bool:
+    """Return whether a namespace has a prefix or suffix, in which "*" is any one label."""
+    extra = len(namespace) - len(condition.path)
+    labels = namespace[extra:] if condition.match_type == "suffix" else namespace
+    pairs = zip(condition.path, labels, strict=False)
+    return extra >= 0 and all(wanted in ("*", label) for wanted, label in pairs)
+
+
+def _field(value: Any, path: str) -> Any:
+    """Return the field with this name, or else at this dotted path. None if it is missing."""
+    if path in value:
+        return value[path]
+    for name in path.split("."):
+        value = value.get(name) if isinstance(value, dict) else None
+    return value
+
+
+def _holds(value: Any, name: str, operand: Any) -> bool:
+    if name == "$eq":
+        return bool(value == operand)
+    if name == "$ne":
+        return value is not None and bool(value != operand)
+    if value is None or operand is None:
+        return False
+    if isinstance(operand, int | float):
+        return bool(_ORDERINGS[name](_as_number(value), operand))
+    return bool(_ORDERINGS[name](_sort_key(value), _sort_key(operand)))
+
+
+def _as_number(value: Any) -> float:
+    """Convert as SQLite's CAST does: text counts as its leading number, or as 0."""
+    if isinstance(value, int | float):
+        return value
+    match = _LEADING_NUMBER.match(value) if isinstance(value, str) else None
+    return float(match[0]) if match else 0
+
+
+def _sort_key(value: Any) -> tuple[bool, Any]:
+    """Numbers sort before text. Lists and objects sort as their JSON text."""
+    if isinstance(value, list | dict):
+        value = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    return isinstance(value, str), value

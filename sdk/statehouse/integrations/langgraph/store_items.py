@@ -1,0 +1,109 @@
+"""The records of the store's items. See `_layouts.store` for the format."""
+
+import json
+from dataclasses import dataclass
+from datetime import date, datetime, time, timedelta
+from functools import cached_property
+from typing import Any, Self, TypeVar
+
+from langgraph.store.base import Item
+
+from statehouse import AsyncStatehouse, converter
+from statehouse._layouts.items import decoded
+from statehouse._layouts.parts import is_reference
+from statehouse._layouts.store import Namespace, has_names_in_record, item_address, item_names
+from statehouse.integrations.batching import encoded
+from statehouse.integrations.large_values import ValueWriter, load_rows
+from statehouse.limits import TTL_US_MAX, TTL_US_MIN
+
+AnyItem = TypeVar("AnyItem", bound=Item)
+
+
+@dataclass(frozen=True)
+class StoredItem:
+    """One version of an item.
+
+    Attributes:
+        agent_id: Its agent.
+        row: The `StateResult` of its key, which has the version and the commit_ts.
+    """
+
+    agent_id: str
+    row: Any
+
+    @cached_property
+    def record(self) -> dict[str, Any]:
+        """Its record. That of a large item has no "value" until it is `loaded`."""
+        record: dict[str, Any] = decoded(self.row.value)
+        return record
+
+    @cached_property
+    def names(self) -> tuple[Namespace, str]:
+        """Its namespace and key."""
+        return item_names(self.agent_id, self.row.key, self.record)
+
+    @property
+    def created_at(self) -> datetime:
+        """When it was first put."""
+        return self._time("created_at")
+
+    @property
+    def updated_at(self) -> datetime:
+        """When it was last put. Renewing its TTL does not count."""
+        return self._time("updated_at")
+
+    async def loaded(self, client: AsyncStatehouse) -> Self:
+        """Return the item with its value. Raises LostValueError if a part of it was erased."""
+        if not is_reference(self.row.value):
+            return self
+        (row,) = await load_rows(client, self.agent_id, [self.row])
+        return type(self)(self.agent_id, row)
+
+    def as_item(self, kind: type[AnyItem], **fields: Any) -> AnyItem:
+        """Convert a loaded item to LangGraph's `Item` or `SearchItem`."""
+        namespace, key = self.names
+        times = {"created_at": self.created_at, "updated_at": self.updated_at}
+        return kind(namespace=namespace, key=key, value=self.record["value"], **times, **fields)
+
+    def _time(self, field: str) -> datetime:
+        text = self.record.get(field)
+        return datetime.fromisoformat(text) if text else self.row.committed_at
+
+
+def put_record(
+    writer: ValueWriter, namespace: Namespace, key: str, record: dict[str, Any], **options: Any
+) -> None:
+    """Buffer the write of an item's record. `options` are those of `ValueWriter.put`."""
+    address = item_address(namespace, key)
+    if has_names_in_record(*address):
+        record = record | {"namespace": list(namespace), "key": key}
+    header = {name: field for name, field in record.items() if name != "value"}
+    writer.put(*address, encoded(record)[0], header=header, **options)
+
+
+def engine_ttl(ttl_minutes: float | None) -> timedelta | None:
+    """Convert LangGraph's TTL to the nearest one that the engine accepts."""
+    if ttl_minutes is None:
+        return None
+    return timedelta(microseconds=min(max(ttl_minutes * 60e6, TTL_US_MIN), TTL_US_MAX))
+
+
+def to_json(value: Any) -> Any:
+    """Convert to plain JSON, accepting whatever the SQLite or the PostgreSQL store accepts.
+
+    Raises:
+        TypeError: A part of the value has no JSON form.
+    """
+    # As in the SQLite store, NaN and infinity become null.
+    return json.loads(json.dumps(value, default=_typed_to_json), parse_constant=lambda _: None)
+
+
+def _typed_to_json(value: Any) -> Any:
+    if isinstance(value, date | time):
+        return value.isoformat()
+    try:
+        if not isinstance(value, bytes | bytearray | memoryview):
+            return converter.to_json(value)
+    except converter.ConversionError as error:
+        raise TypeError(str(error)) from error
+    raise TypeError("bytes are not JSON serializable; encode them as text")
