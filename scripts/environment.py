@@ -76,8 +76,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--dev", action="store_true", help="also install the development tools")
     dev = parser.parse_args().dev
-    if sys.version_info < (3, 11):  # noqa: UP036 - runs before pip can check the version
-        sys.exit(f"Statehouse requires Python 3.11 or newer; {sys.executable} is older")
+    if not (3, 11) <= sys.version_info[:2] <= (3, 14):
+        sys.exit(f"Statehouse requires Python 3.11 to 3.14; {sys.executable} is another version")
     try:
         install(dev=dev)
     except subprocess.CalledProcessError:
