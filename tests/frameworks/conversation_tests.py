@@ -5,6 +5,7 @@ from contextlib import closing, suppress
 
 import pytest
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
+from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.types import Command, Overwrite
 from statehouse.integrations.langgraph import StatehouseSaver
@@ -87,10 +88,34 @@ def test_threads_of_earlier_langgraph_releases_decode(statehouse, tmp_path, rele
     assert threads
     for thread in threads:
         conversation = statehouse.conversation(thread)
-        print(thread, conversation.state, *outline(conversation), sep="\n")
         assert conversation.state == {
             "order": {"number": 7},
             "stage": "paid",
             "note": "paid in full",
         }
         assert conversation.messages[0].role == "user"
+
+
+def test_a_stateful_subgraph_nests_only_the_steps_of_each_call(statehouse):
+    graph = StateGraph(MessagesState).add_node("inner", data.chat_graph(True))
+    compiled = graph.add_edge(START, "inner").compile(checkpointer=StatehouseSaver(statehouse))
+    for question in ("one", "two"):
+        compiled.invoke({"messages": [question]}, config("t"), durability="sync")
+    calls = [step for step in statehouse.conversation("t").steps if step.name == "inner"]
+    assert [[message.text for message in step.subgraphs[0].messages] for step in calls] == [
+        ["one", "answer to one"],
+        ["two", "answer to two"],
+    ]
+
+
+def test_a_breakpoint_is_pending_and_resuming_it_is_a_new_run(statehouse):
+    graph = data.chat_graph(StatehouseSaver(statehouse))
+    graph.invoke({"messages": ["one"]}, config("t"), interrupt_before=["reply"])
+    assert outline(statehouse.conversation("t")) == [
+        "run pending",
+        "input> user: one",
+        "reply> pending",
+    ]
+    graph.invoke(None, config("t"))
+    runs = statehouse.conversation("t").runs
+    assert [[step.name for step in run.steps] for run in runs] == [["input"], ["reply"]]

@@ -18,6 +18,9 @@ from statehouse.models.state import At
 
 _PATHS_SHOWN: Final = 5
 
+_SHOWN_WITHOUT_STEPS: Final = ("google-adk", "pydantic-ai")
+"""Their other commits set state or titles, or may be another program's, so they stay undecoded."""
+
 
 class Decoder(Protocol):
     """Reads the data of one integration."""
@@ -50,9 +53,13 @@ DECODERS: Final[tuple[Decoder, ...]] = (
 )
 
 
-def is_framework_key(agent_id: str, key: str) -> bool:
-    """Return whether a key's name fits the layout of any integration."""
-    return any(decoder.owns(agent_id, key) for decoder in DECODERS)
+def is_framework_key(agent_id: str, key: str, framework: Framework | None = None) -> bool:
+    """Return whether a key's name fits the layout of a framework's integration, or of any."""
+    return any(
+        decoder.owns(agent_id, key)
+        for decoder in DECODERS
+        if framework in (None, decoder.framework)
+    )
 
 
 async def _source(session: Session, namespace: str, agent_id: str, at: At | None) -> Source:
@@ -120,7 +127,6 @@ async def decode_commits(
                 decoder.framework, tuple(keys), tuple(steps.get(commit_ts, ()))
             )
             for commit_ts, keys in owned.items()
-            # Pydantic AI's agent has no reserved name, and other programs may use such keys too.
-            if decoder.framework != "pydantic-ai" or commit_ts in steps
+            if commit_ts in steps or decoder.framework not in _SHOWN_WITHOUT_STEPS
         }
     return dict(sorted(decoded.items()))

@@ -94,7 +94,7 @@ class SessionDecoder(ABC):
             for key in keys
             if self.path_of(key) is not None
         ]
-        rows = await source.get([source.key(*item) for item in written])
+        rows = await source.versions([source.key(*item) for item in written])
         steps: list[Step | None] = []
         for (key, at), row in zip(written, rows, strict=True):
             is_deleted = not isinstance(row, Placeholder) and not row.exists
@@ -117,7 +117,11 @@ class SessionDecoder(ABC):
         self, source: Source, prefix: str, limit: int | None, before: str | None
     ) -> tuple[list[Entry], bool]:
         """Return the last entries before a key, and whether there are earlier ones."""
-        page = {"limit": limit and limit + 1, "reverse": True, "after": before or ""}
+        page: dict[str, Any] = {
+            "limit": limit and limit + 1,
+            "reverse": True,
+            "after": before or "",
+        }
         (rows,) = await source.read(source.prefix(prefix, **page))
         boundary = rows.pop() if limit is not None and len(rows) > limit else None
         entries = [Entry(row, await self.item(source, row)) for row in rows]

@@ -59,7 +59,11 @@ class Source:
         for index, row in zip(deleted, await self._read_each(earlier), strict=True):
             if isinstance(row, StateResult) and row.erased:
                 results[index] = row
-        return [row if isinstance(row, Placeholder) else _loss(row) or row for row in results]
+        return list(map(_or_placeholder, results))
+
+    async def versions(self, queries: Sequence[Get]) -> list[StateResult | Placeholder]:
+        """Like `get`, but a deleted key stays deleted even if its value was erased later."""
+        return list(map(_or_placeholder, await self._read_each(queries)))
 
     async def has_or_had(self, key: str) -> bool:
         """Return whether a key has a value, or lost it to an erasure."""
@@ -128,6 +132,10 @@ class Source:
             if since is None:
                 raise
         return [event for event in await self.events(prefix, None) if event.commit_ts >= since]
+
+
+def _or_placeholder(row: StateResult | Placeholder) -> StateResult | Placeholder:
+    return row if isinstance(row, Placeholder) else _loss(row) or row
 
 
 def _loss(row: StateResult) -> Placeholder | None:

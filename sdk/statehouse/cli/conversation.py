@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 from typing import Final
+from urllib.parse import unquote
 
 import click
 
@@ -88,27 +89,29 @@ def _has_framework_keys(agent: str, commit: ReplayEvent | ExplainedCommit) -> bo
 def diff_lines(settings: Settings, changes: Diff) -> list[str]:
     """Return a diff's lines, with the keys of integrations compared as conversations."""
     agents = (changes.agent_id, changes.other)
-    others = tuple(
-        change
-        for change in changes.keys
-        if not any(is_framework_key(agent, change.key) for agent in agents)
-    )
-    if len(others) == len(changes.keys):
+    if not any(is_framework_key(agent, change.key) for agent in agents for change in changes.keys):
         return changes.lines()
     sides = [(changes.agent_id, changes.a), (changes.other, changes.b)]
-    paths = [settings.client.list_conversations(*side) for side in sides]
-    every_path = sorted({*paths[0], *paths[1]})
-    lines = []
-    # Subgraphs and subagents pass their results on to the main conversation.
-    for path in [""] if "" in every_path else every_path:
-        first, second = (
-            settings.client.conversation(*side, path=path)
-            if path in existing
-            else Conversation("langgraph", side[0], path, side[1])
+    paths = [set(settings.client.list_conversations(*side)) for side in sides]
+    every_path = paths[0] | paths[1]
+    # Subgraphs and subagents pass their results on to the main conversation. In a store without
+    # one, each conversation has a key that is named after it and changes with it.
+    changed = {unquote(change.key.rpartition("/")[2]) for change in changes.keys}
+    lines, others = [], changes.keys
+    for path in [""] if "" in every_path else sorted(every_path & changed):
+        conversations = [
+            settings.client.conversation(*side, path=path) if path in existing else None
             for side, existing in zip(sides, paths, strict=True)
-        )
+        ]
+        framework = next(filter(None, conversations)).framework
+        first, second = (item or Conversation(framework, "", path, 0) for item in conversations)
         found = first.compare(second).lines() + _stop_lines(first, second)
         lines += [f"conversation {one_line(path)}", *found] if path and found else found
+        others = tuple(
+            change
+            for change in others
+            if not any(is_framework_key(agent, change.key, framework) for agent in agents)
+        )
     # If only bookkeeping differs, there is nothing better to show.
     return lines + replace(changes, keys=others).lines() if lines else changes.lines()
 

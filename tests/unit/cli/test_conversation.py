@@ -93,3 +93,32 @@ def test_explain_shows_the_steps_of_each_commit(ctl, client, steps):
     assert "[model]  assistant: refund granted" in text
     assert "bytes>" not in text
     assert ctl("explain", THREAD, key, "--raw").lines == client.explain(THREAD, key).tree()
+
+
+def test_forks_and_removed_threads_replay(ctl, client, steps):
+    client.fork(THREAD, "fork", at=steps[1].resume.commit_ts)
+    assert content(ctl("replay", "fork"))[:2] == LINES[:2]
+    client.remove_agent(THREAD)
+    assert content(ctl("replay", THREAD))[:-1] == LINES
+
+
+def test_an_erased_thread_replays_as_placeholders(ctl, client, steps):
+    client.erase(THREAD, everything=True)
+    lines = content(ctl("replay", THREAD))
+    assert any(line.endswith("<erased>") for line in lines)
+    assert not any("parcel" in line or "malformed" in line for line in lines)
+
+
+def test_keys_that_only_resemble_an_integration_are_shown(ctl, client, steps):
+    client.put(THREAD, "record/1", "mine")
+    assert "key=record/1" in ctl("tail", THREAD, "-n", 1).out
+    assert '+ record/1  v1  "mine"' in ctl("diff", THREAD, steps[0].commit_ts).lines
+
+
+def test_diff_names_the_conversations_of_a_store(ctl, client, ts):
+    load_recording(client, "pydantic-ai")
+    assert ctl("diff", "pydantic-ai", ts(1)).lines[:3] == [
+        "conversation refund",
+        "+ user: another one",
+        "+ assistant: calls ask_manager({})",
+    ]

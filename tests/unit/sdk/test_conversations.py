@@ -206,16 +206,18 @@ def test_data_of_commit_868b382c_decodes(tmp_path):
     with ShiftedNode(tmp_path) as node:
         unpack(tmp_path)
         node.start()
-        frameworks = set()
+        frameworks, outlines = set(), {}
         with Statehouse(node.url) as client:
             for namespace in client.list_namespaces():
                 for agent in client.list_agents(namespace=namespace):
                     for path in client.list_conversations(agent, namespace=namespace):
                         conversation = client.conversation(agent, path=path, namespace=namespace)
-                        print(agent, path, conversation.state, *outline(conversation), sep="\n")
                         assert "<malformed>" not in str(conversation.to_dict())
                         frameworks.add(conversation.framework)
+                        outlines[agent] = outline(conversation)
     assert len(frameworks) == 5
+    assert outlines["copy"][-1] == "answer> assistant: ONLY IN THE COPY"
+    assert outlines["interrupted"][1:] == ["input> user: Refund", 'answer> interrupted: "Approve?"']
 
 
 def test_a_removed_session_has_no_conversation(client):

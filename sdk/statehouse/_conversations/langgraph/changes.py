@@ -260,7 +260,7 @@ def _pointer(value: Any) -> tuple[str, int] | None:
 
 def _entries(rows: list[Any]) -> list[tuple[int, Message]]:
     """Decode the entries of a transcript, with their positions. Unreadable ones are left out."""
-    entries = []
+    entries: list[tuple[int, Message]] = []
     parts = [row for row in rows if "." in row.key.rpartition("/")[2]]
     for row in rows:
         try:

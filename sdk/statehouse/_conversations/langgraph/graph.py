@@ -28,7 +28,7 @@ from statehouse.errors import LostValueError
 from statehouse.models.conversation import Placeholder
 from statehouse.models.state import StateResult
 
-_CHUNKS_MAX: Final = 200_000
+_CHUNKS_MAX: Final = 50_000
 """Per checkpoint. A record that claims more is malformed."""
 
 _ANCESTOR_BATCH_SIZE: Final = 200
@@ -111,7 +111,9 @@ class GraphReader:
         latest = (await self.checkpoints([(self._id_of(rows[0].key), 0)]))[0] if rows else None
         if isinstance(newest.value, str) and (latest is None or newest.value > latest.id):
             (erased,) = await self.checkpoints([(newest.value, self.source.commit_ts)])
-            return replace(erased, commit_ts=newest.commit_ts, parent_id=latest and latest.id)
+            return replace(
+                erased, commit_ts=newest.commit_ts, parent_id=latest.id if latest else None
+            )
         if latest is None and await self.source.erased([newest]):
             return Checkpoint("", newest.commit_ts, loss=Placeholder.of("erased"))
         return latest
@@ -141,14 +143,25 @@ class GraphReader:
                 checkpoint.whole = whole if isinstance(whole, Placeholder) else values
         return checkpoints
 
-    async def ancestry(self, head: Checkpoint, count: int | None) -> list[Checkpoint]:
-        """Return a checkpoint and its ancestors, at most `count` in all, oldest first."""
+    async def ancestry(
+        self, head: Checkpoint, count: int | None, since: int = 0
+    ) -> list[Checkpoint]:
+        """Return a checkpoint and its ancestors, oldest first.
+
+        The walk ends after `count` checkpoints, or at the first one committed at or before `since`.
+        """
         chain = {head.id: head}
         while head.parent_id and head.parent_id not in chain and len(chain) != count:
+            if since and head.commit_ts <= since:
+                break
             if head.parent_id not in self._checkpoints:
                 # Ids increase over time, so most ancestors sort just before their child.
                 size = min(count or _ANCESTOR_BATCH_SIZE, _ANCESTOR_BATCH_SIZE)
-                page = {"limit": size, "reverse": True, "after": self.keys.checkpoint(head.id)}
+                page: dict[str, Any] = {
+                    "limit": size,
+                    "reverse": True,
+                    "after": self.keys.checkpoint(head.id),
+                }
                 (rows,) = await self.source.scan(
                     [self.source.prefix(self.keys.checkpoints, **page)]
                 )

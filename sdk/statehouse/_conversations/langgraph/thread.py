@@ -28,7 +28,11 @@ from statehouse.models.conversation import Conversation, Framework, Message, Pla
 
 _MESSAGES: Final = "messages"
 _PREFETCHED: Final = 200
+_PREFETCHED_NESTED: Final = 10
 _NESTING_MAX: Final = 16
+
+_Subgraphs = dict[tuple[str, str], list[str]]
+"""The paths of subgraphs, by their parent's path and the task or node that runs them."""
 
 
 class LangGraphDecoder:
@@ -51,7 +55,7 @@ class LangGraphDecoder:
         self, source: Source, paths: list[str], path: str, limit: int | None, before: str | None
     ) -> Conversation:
         """Read one page of a graph, with its subgraphs."""
-        return await _ThreadReader(source, paths).read(path, limit, before)
+        return await _ThreadReader(source, _subgraphs_of(paths)).read(path, limit, before)
 
     async def steps(
         self, source: Source, commits: Mapping[int, Sequence[str]]
@@ -78,15 +82,9 @@ class LangGraphDecoder:
 class _ThreadReader:
     """Reads the graphs of one thread."""
 
-    def __init__(self, source: Source, paths: list[str]) -> None:
+    def __init__(self, source: Source, subgraphs: _Subgraphs) -> None:
         self._source = source
-        self._subgraphs: dict[tuple[str, str], list[str]] = defaultdict(list)
-        """The paths below each graph, by the task or node that runs them."""
-        for path in filter(None, paths):
-            # "node:task" or "node". Further subgraphs of the same task have a suffix "|1".
-            parts = path.split("|")
-            *outer, task = parts[:-1] if parts[-1].isdigit() and len(parts) > 1 else parts
-            self._subgraphs["|".join(outer), task.rpartition(":")[2]].append(path)
+        self._subgraphs = subgraphs
 
     async def read(
         self, path: str, limit: int | None, before: str | None, since: int = 0
@@ -95,12 +93,15 @@ class _ThreadReader:
         source, reader = self._source, GraphReader(self._source, path)
         conversation = Conversation("langgraph", source.agent_id, path, source.commit_ts)
         count = None if limit is None else limit + 1
-        head = await reader.latest(1 if before else count or _PREFETCHED)
+        prefetched = _PREFETCHED_NESTED if since else count or _PREFETCHED
+        head = await reader.latest(1 if before else prefetched)
         if before:
             (head,) = await reader.checkpoints([(before, source.commit_ts)])
         if head is None:
             return conversation
-        edges, earlier = _page(await reader.ancestry(head, count), limit, since)
+        edges, earlier = _page(await reader.ancestry(head, count, since), limit, since)
+        if not edges:
+            return conversation
         name, state = await _state(
             reader, next((c for _, c in reversed(edges) if not c.loss), head)
         )
@@ -131,20 +132,19 @@ class _ThreadReader:
         if not self._subgraphs or step.path.count("|") >= _NESTING_MAX:
             return step
         task_id = step.id.partition("@")[0]
-        paths = self._subgraphs.get((step.path, task_id), [])
-        paths = paths + self._subgraphs.get((step.path, step.name), [])
+        shared = self._subgraphs.get((step.path, step.name), [])
+        paths = self._subgraphs.get((step.path, task_id), []) + shared
         attempts = [other.commit_ts for other in siblings if other.id.startswith(f"{task_id}@")]
         if step.status == "pending":
             paths += await self._running_subgraphs(step, siblings)
         subgraphs = []
         for path in paths:
             # Only a subgraph that keeps its state between calls has steps of other tasks.
-            since = start if ":" not in path.rpartition("|")[2] and path.endswith(step.name) else 0
+            since = start if path in shared else 0
             is_last = step.commit_ts == max(attempts, default=step.commit_ts)
             is_current = step.status == "pending" or (is_last and not since)
             at = self._source.commit_ts if is_current else step.commit_ts
-            nested = _ThreadReader(replace(self._source, commit_ts=at), [])
-            nested._subgraphs = self._subgraphs
+            nested = _ThreadReader(replace(self._source, commit_ts=at), self._subgraphs)
             subgraph = await nested.read(path, limit, None, since)
             previous = max((ts for ts in attempts if ts < step.commit_ts), default=0)
             steps = tuple(inner for inner in subgraph.steps if inner.commit_ts > previous)
@@ -173,6 +173,16 @@ class _ThreadReader:
             for path, row in zip(paths, rows, strict=True)
             if not isinstance(row, Placeholder) and row.commit_ts > step.commit_ts
         ]
+
+
+def _subgraphs_of(paths: list[str]) -> _Subgraphs:
+    subgraphs: _Subgraphs = {}
+    for path in filter(None, paths):
+        # A path ends in "node:task" or "node". Further subgraphs of a task have a suffix "|1".
+        parts = path.split("|")
+        *outer, task = parts[:-1] if parts[-1].isdigit() and len(parts) > 1 else parts
+        subgraphs.setdefault(("|".join(outer), task.rpartition(":")[2]), []).append(path)
+    return subgraphs
 
 
 def _page(chain: list[Checkpoint], limit: int | None, since: int) -> tuple[list[Edge], str | None]:
