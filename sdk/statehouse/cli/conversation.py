@@ -8,11 +8,10 @@ from urllib.parse import unquote
 
 import click
 
-from statehouse._conversations.decoders import is_framework_key
 from statehouse.cli.settings import Settings
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 from statehouse.formatting import SUMMARY_WIDTH_MAX, format_ts, one_line
-from statehouse.models.conversation import Conversation, DecodedCommit, Step
+from statehouse.models.conversation import Conversation, DecodedCommit, Framework, Step
 from statehouse.models.diff import Diff
 from statehouse.models.events import ReplayEvent, format_metadata
 from statehouse.models.explanation import ExplainedCommit, Explanation
@@ -82,14 +81,21 @@ def step_lines(step: Step, width_max: int | None = SUMMARY_WIDTH_MAX) -> list[st
     ]
 
 
+def _is_framework_key(agent: str, key: str, framework: Framework | None = None) -> bool:
+    # Deferred, because it imports protobuf and gRPC, which --help does not need.
+    from statehouse._conversations.decoders import is_framework_key
+
+    return is_framework_key(agent, key, framework)
+
+
 def _has_framework_keys(agent: str, commit: ReplayEvent | ExplainedCommit) -> bool:
-    return any(is_framework_key(agent, operation.key) for operation in commit.operations)
+    return any(_is_framework_key(agent, operation.key) for operation in commit.operations)
 
 
 def diff_lines(settings: Settings, changes: Diff) -> list[str]:
     """Return a diff's lines, with the keys of integrations compared as conversations."""
     agents = (changes.agent_id, changes.other)
-    if not any(is_framework_key(agent, change.key) for agent in agents for change in changes.keys):
+    if not any(_is_framework_key(agent, change.key) for agent in agents for change in changes.keys):
         return changes.lines()
     sides = [(changes.agent_id, changes.a), (changes.other, changes.b)]
     paths = [set(settings.client.list_conversations(*side)) for side in sides]
@@ -110,7 +116,7 @@ def diff_lines(settings: Settings, changes: Diff) -> list[str]:
         others = tuple(
             change
             for change in others
-            if not any(is_framework_key(agent, change.key, framework) for agent in agents)
+            if not any(_is_framework_key(agent, change.key, framework) for agent in agents)
         )
     # If only bookkeeping differs, there is nothing better to show.
     return lines + replace(changes, keys=others).lines() if lines else changes.lines()
@@ -137,7 +143,7 @@ def explanation_lines(settings: Settings, explanation: Explanation) -> list[str]
     by_agent: dict[tuple[str, str], list[ExplainedCommit]] = {}
     for commit in explanation.commits.values():
         for operation in commit.operations:
-            if is_framework_key(operation.agent_id, operation.key):
+            if _is_framework_key(operation.agent_id, operation.key):
                 by_agent.setdefault((operation.namespace, operation.agent_id), []).append(commit)
                 break
     descriptions: dict[int, list[str]] = {}

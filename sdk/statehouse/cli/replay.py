@@ -143,7 +143,7 @@ def _verify(settings: Settings, agent: str, end: Point | None) -> None:
 @verbose_option
 @raw_option
 def tail(settings: Settings, agent: str, lines: int, follow: bool, **style: bool) -> None:
-    """Show the most recent operations of AGENT, or the end of its conversation."""
+    """Show the most recent operations or messages of AGENT."""
     # Fetch one event even for -n 0, because --follow resumes after the last event.
     count = max(lines, 1)
     while True:
