@@ -127,6 +127,7 @@ if TYPE_CHECKING:
         Verification,
         VerificationResult,
     )
+    from statehouse.models.impact import AgentCommit, Impact
     from statehouse.models.leases import LeaseHolder, LeaseToken
     from statehouse.models.merge import Merge, MergedKey
     from statehouse.models.queue import DeadLetter
@@ -147,6 +148,7 @@ __all__ = [
     "AccessToken",
     "Activity",
     "AddProgress",
+    "AgentCommit",
     "AgentExistsError",
     "AgentNotFoundError",
     "AsOf",
@@ -195,6 +197,7 @@ __all__ = [
     "HistoryReplacedError",
     "HistoryRewrittenError",
     "IdempotencyKeyError",
+    "Impact",
     "Interrupt",
     "InvalidRequestError",
     "InvalidValueError",
@@ -298,6 +301,7 @@ if not TYPE_CHECKING:
         "models.auth",
         "models.cluster",
         "models.explanation",
+        "models.impact",
         "models.diff",
         "models.conversation",
         "models.effects",

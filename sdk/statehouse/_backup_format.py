@@ -23,7 +23,7 @@ from statehouse_platform.files import disk_free_bytes, is_seekable, sync
 
 FORMAT: Final = 1
 STORE_FORMAT: Final = 4
-FEATURE_LEVEL: Final = 6
+FEATURE_LEVEL: Final = 7
 """The highest store format and feature level that this release can restore."""
 STALE: Final = (
     "STALE: it was taken with --stale, so it may lack commits and erasures that were acknowledged "

@@ -29,6 +29,12 @@ METADATA_BYTES_MAX: Final = 16 * 1024
 METADATA_CAUSES_MAX: Final = 64
 """Commits that one transaction names as its causes."""
 
+PROVENANCE_ENTRIES_MAX: Final = 1024
+"""Observations and links of one transaction."""
+
+PROVENANCE_BYTES_MAX: Final = 256 * 1024
+"""UTF-8 bytes of the names in those observations and links."""
+
 JSON_DEPTH_MAX: Final = 512
 """Levels of nesting of a JSON value."""
 

@@ -540,3 +540,32 @@ def test_idempotency_key_needs_access_to_its_records(secure):
         assert error.endswith("default/.idempotency-keys")
         put = partial(webhook.put, "a", "k", 1, namespace="keyed", idempotency_key="k")
         assert put() == put()
+
+
+def test_provenance_neither_discloses_nor_probes_hidden_agents(secure):
+    secure.create_user("observer", Grant.on("seen/open*", "read", "write"))
+    with (
+        secure.client(namespace="seen") as admin,
+        secure.client("observer", namespace="seen") as observer,
+    ):
+        admin.put("hidden", "diagnosis", 1)
+        admin.put("open", "limit", 1)
+        secret, limit = admin.get_state("hidden", "diagnosis"), admin.get_state("open", "limit")
+        for writer, agent in ((observer, "open-1"), (admin, "open-2"), (admin, "hidden")):
+            with writer.begin_transaction() as tx:
+                tx.observe("hidden", secret)
+                tx.link("hidden", "diag")
+                tx.observe("open", limit)
+                tx.put(agent, "decision", 1)
+        # The guess is dropped, so nothing shows whether it was right.
+        guess = admin.explain("open-1", "decision").root
+        assert ([read.key for read in guess.reads], guess.linked) == (["limit"], ())
+        explanation = observer.explain("open-2", "decision")
+        assert "diag" not in repr(explanation)
+        assert explanation.root.linked == ()
+        (event,) = observer.replay("open-2", with_reads=True)
+        assert [read.key for read in event.reads] == ["limit"]
+        visible = [reader.agent_id for reader in observer.impact("open", "limit").readers]
+        assert visible == ["open-1", "open-2"]
+        assert len(admin.impact("open", "limit").readers) == 3
+        assert denied(observer.impact, "hidden", "diagnosis") == "observer read seen/hidden"

@@ -19,6 +19,7 @@ from statehouse import errors, limits, values
 from statehouse._calls import reads
 from statehouse._calls.commit import PendingCommit
 from statehouse._calls.idempotency import IdempotencyKey
+from statehouse._calls.provenance import Provenance
 from statehouse._session.session import Session
 from statehouse._wire import commits, requests
 from statehouse.models.events import (
@@ -97,6 +98,7 @@ class BaseTransaction:
     """The commit_ts of the snapshot that all reads see. The first read sets it."""
     _ranges: tuple[bytes, ...] = ()
     """The key ranges that were read, encoded."""
+    _provenance: Provenance | None = None
     _results: dict[int, OperationResult] | None = None
     """By operation index, for the operations that have a result."""
     _pending: PendingCommit | None = None
@@ -346,6 +348,57 @@ class BaseTransaction:
         address = self._address(agent_id, key, namespace)
         if not self._add_conditions(address, version, absent, unchanged_since):
             raise errors.InvalidRequestError("require() needs version, absent or unchanged_since")
+
+    def observe(self, agent_id: str, record: StateResult, *, namespace: str | None = None) -> None:
+        """Record a version that was read outside this transaction as one of its inputs.
+
+        `explain` and `impact` follow it like a read, but it is not a precondition: the transaction
+        commits even if the key has changed since. The commit omits an observation if the user may
+        not read its agent, or if the cluster is below feature level 7. It keeps the first 1,024;
+        if there were more, its metadata has `extra["provenance.truncated"]`.
+
+        Args:
+            agent_id: The agent that was read.
+            record: The result of the read. It must come from the same cluster.
+            namespace: The agent's namespace, if it is not the transaction's.
+
+        Raises:
+            InvalidRequestError: A name is invalid. The transaction stays usable.
+            TransactionError: The transaction has ended, or its outcome is unknown.
+
+        Example:
+            ```python
+            limit = await client.get_state("policy", "limit")
+            async with client.begin_transaction() as tx:
+                tx.observe("policy", limit)
+                tx.put("clerk", "decision", "approved")
+            ```
+        """
+        address = self._address(agent_id, record.key, namespace)
+        self._inputs().observe(address, record.version, record.served_at)
+
+    def link(self, agent_id: str, prefix: str, *, namespace: str | None = None) -> None:
+        """Name as causes the commits that write keys with a prefix, even if they come later.
+
+        Use it instead of `caused_by` when a cause is committed concurrently. `explain` resolves
+        the link when it is called. Links are limited and omitted as in `observe`.
+
+        Args:
+            agent_id: The agent that owns the keys.
+            prefix: The start of the keys; not empty.
+            namespace: The agent's namespace, if it is not the transaction's.
+
+        Raises:
+            InvalidRequestError: A name is invalid. The transaction stays usable.
+            TransactionError: The transaction has ended, or its outcome is unknown.
+        """
+        self._inputs().link(self._address(agent_id, prefix, namespace))
+
+    def _inputs(self) -> Provenance:
+        self._check_usable()
+        if self._provenance is None:
+            self._provenance = Provenance()
+        return self._provenance
 
     def label(
         self, agent_id: str, name: str, at: int | None = None, *, namespace: str | None = None
@@ -667,7 +720,7 @@ class BaseTransaction:
                 "transaction_bytes_max", limits.TRANSACTION_BYTES_MAX, size, problem, advice
             )
             raise errors.TransactionAbortedError(f"nothing was committed: {cause}", cause)
-        return fields
+        return fields if self._provenance is None else fields + self._provenance.fields()
 
     def _check_usable(self) -> None:
         if self._state == _OPEN and self._pending is None and self._expires_s is None:

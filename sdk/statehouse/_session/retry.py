@@ -39,9 +39,9 @@ _NEVER: Final = Rule.NEVER
 
 _READS: Final = (
     "Get GetMany ListKeys Scan ReadMany ListAgents ListNamespaces ListLeases WaitForLease Replay"
-    " Resolve Versions Activity RecentAgents RecentRuns Blame Explain Diff ListLabels Lineage"
-    " GetCursor ListCursors ListRules PreviewRule Verify ListAccess CheckAccess ReplayAccess"
-    " PreviewErasure Status CopyState"
+    " Resolve Versions Activity RecentAgents RecentRuns Blame Explain Impact Diff ListLabels"
+    " Lineage GetCursor ListCursors ListRules PreviewRule Verify ListAccess CheckAccess"
+    " ReplayAccess PreviewErasure Status CopyState"
 )
 
 RULES: Final[dict[str, Rule]] = {

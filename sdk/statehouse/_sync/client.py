@@ -37,7 +37,7 @@ from statehouse._calls import (
     subscription,
 )
 from statehouse._calls.transaction import BaseTransaction, committed
-from statehouse._conversations import decoders
+from statehouse._conversations import attribution, decoders
 from statehouse._merge.three_way import Choices
 from statehouse._session.drivers import BlockingSession, open_session
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
@@ -98,6 +98,7 @@ from statehouse.models.history import (
     Lineage,
     Verification,
 )
+from statehouse.models.impact import AgentCommit, Impact
 from statehouse.models.leases import HeldLease, LeaseHolder
 from statehouse.models.merge import Merge, Resolver, Strategy
 from statehouse.models.retention import ErasureStatus, RetentionPreview, RetentionRule
@@ -1450,7 +1451,7 @@ class Statehouse:
         """Trace the provenance of a key's value.
 
         Starts at the commit that set the value, and recursively follows what each transaction read
-        and the commits that it named in `caused_by`.
+        or observed, and the commits that it named as causes.
 
         Args:
             agent_id: The agent.
@@ -1470,13 +1471,79 @@ class Statehouse:
             LabelNotFoundError: The agent has no such label.
             TrimmedError: Retention has removed the data.
         """
-        if version == 0:
-            raise InvalidRequestError("version must be at least 1, got 0")
-        if limit == 0:
-            raise InvalidRequestError("limit must be at least 1, got 0")
+        _check_positive(version=version, limit=limit)
         fields = {"agent_id": agent_id, "key": key, "at": at, "version": version, "limit": limit}
         request = self._request(history_pb2.ExplainRequest, namespace, stale=stale, **fields)
         return self._session.run(history.explain, request)
+
+    def impact(
+        self,
+        agent_id: str,
+        key: str,
+        version: int | None = None,
+        *,
+        limit: int | None = 100,
+        after: int = 0,
+        progress: Callable[[int, int], object] | None = None,
+        namespace: str | None = None,
+    ) -> Impact:
+        """Find the steps and transactions that read a version of a key: the reverse of `explain`.
+
+        Scans the commits since that version was written, in all namespaces, and returns those that
+        the caller may read. Reads through a fork that inherited the version count too.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            version: Defaults to the latest.
+            limit: The page size. None returns all readers.
+            after: The `next` of the previous page.
+            progress: Called during the scan with the number of commits scanned and the total.
+            namespace: Overrides the client's namespace.
+
+        Returns:
+            One page of readers, oldest first.
+
+        Raises:
+            InvalidRequestError: `version` or `limit` is 0.
+            NotFoundError: The key has no such version.
+            PointOutOfRangeError: `after` is after the latest commit.
+
+        Example:
+            ```python
+            client.put("policy", "limit", 1000)
+            with client.begin_transaction() as tx:
+                tx.put("clerk", "refund", tx.get("policy", "limit"))
+            impact = client.impact("policy", "limit")
+            assert [reader.agent_id for reader in impact.readers] == ["clerk"]
+            ```
+        """
+        _check_positive(version=version, limit=limit)
+        names = attribution.Key(self._namespace(namespace), agent_id, key)
+        return self._session.run(attribution.impact, names, version, after, limit, progress)
+
+    def written_by(
+        self, agent_id: str, key: str, version: int | None = None, *, namespace: str | None = None
+    ) -> AgentCommit | None:
+        """Find the conversation and step that wrote a version of a key, such as a store item.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            version: Defaults to the latest.
+            namespace: Overrides the client's namespace.
+
+        Returns:
+            The step's commit. If there is no such step or the caller may not read it, the commit
+            that wrote the version. None if the key has no such version.
+
+        Raises:
+            InvalidRequestError: `version` is 0.
+            TrimmedError: Retention has removed the version.
+        """
+        _check_positive(version=version)
+        names = attribution.Key(self._namespace(namespace), agent_id, key)
+        return self._session.run(attribution.written_by, names, version)
 
     def diff(
         self,
@@ -3350,3 +3417,9 @@ def _latest_causes(causes: set[int]) -> list[int]:
     """Return the newest causes that fit in one commit; `explain` finds older ones through them."""
     written = causes - {0}
     return sorted(written)[-METADATA_CAUSES_MAX:]
+
+
+def _check_positive(**numbers: int | None) -> None:
+    for name, number in numbers.items():
+        if number is not None and checked_number(number, name) == 0:
+            raise InvalidRequestError(f"{name} must be at least 1, got 0")

@@ -73,6 +73,16 @@ def expects_unchanged_since(address: bytes, commit_ts: int) -> bytes:
     return field(_PRECONDITION, address + b"\x30" + varint(commit_ts))
 
 
+def observation(address: bytes, version: int, read_at: int) -> bytes:
+    """Encode that the key had this version at commit_ts `read_at`."""
+    return field(b"\x42", address + b"\x20" + varint(version) + b"\x28" + varint(read_at))
+
+
+def link(address: bytes) -> bytes:
+    """Encode a link to the keys that begin with an address."""
+    return field(b"\x4a", address)
+
+
 def earliest_read(commit_ts: int) -> bytes:
     """Encode the `read_at` field of the request."""
     return b"\x38" + varint(commit_ts)

@@ -31,7 +31,7 @@ _SECTIONS = {
     "Undo, erasure and retention": "state:revert state:rollback retention:erase "
     "retention:remove-agent retention:retention",
     "History": "replay:replay replay:tail replay:inspect watch:watch watch:cursor history:history "
-    "history:blame history:explain history:diff history:label",
+    "history:blame history:explain impact:impact history:diff history:label",
     "Forks": "fork:fork fork:lineage fork:merge",
     "Integrity and backup": "verify:verify dump:dump dump:load backup:backup",
     "Security": "cert:cert auth:user auth:role auth:token auth:access auth:audit proxy:proxy",

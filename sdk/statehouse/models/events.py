@@ -307,6 +307,8 @@ class Read(Model):
         key: The key.
         version: The version that was read, or 0 if the key did not exist.
         commit_ts: The commit that wrote that version, or 0 if there is none or it was trimmed.
+        observed: Whether it was recorded by `observe`, as integrations do, and so was not a
+            precondition.
     """
 
     namespace: str
@@ -314,6 +316,7 @@ class Read(Model):
     key: str
     version: int
     commit_ts: int
+    observed: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,6 +31,8 @@ class ExplainedCommit(Model):
         distance: The number of steps from the commit that set the value.
         ranges: The key ranges that it read.
         trimmed: Whether retention removed its details.
+        linked: The causes that it named by key, such as the step that made a store write. They may
+            have committed after it.
     """
 
     commit_ts: int
@@ -42,6 +44,7 @@ class ExplainedCommit(Model):
     distance: int
     ranges: tuple[ReadRange, ...] = ()
     trimmed: bool = False
+    linked: tuple[int, ...] = ()
 
     def to_dict(self) -> dict[str, Any]:
         """Return the commit as a JSON-compatible dict."""
@@ -72,12 +75,13 @@ class Explanation(Printable):
     served_at: int
 
     def causes_of(self, commit: ExplainedCommit | int) -> list[ExplainedCommit]:
-        """Return the commits in a commit's `caused_by`, except those that were omitted.
+        """Return the commits in a commit's `caused_by` and `linked`, except omitted ones.
 
         Args:
             commit: One of `commits`, or its commit_ts.
         """
-        causes = self._commit(commit).metadata.caused_by
+        commit = self._commit(commit)
+        causes = dict.fromkeys((*commit.metadata.caused_by, *commit.linked))
         return [self.commits[ts] for ts in causes if ts in self.commits]
 
     def reads_of(self, commit: ExplainedCommit | int) -> list[tuple[Read, ExplainedCommit | None]]:
@@ -169,16 +173,10 @@ def _branches(commit: ExplainedCommit, child_indent: str) -> list[_Branch]:
         ("caused by ", cause) for cause in commit.metadata.caused_by
     ]
     edges += [(one_line(f"scanned {scan} at {scan.commit_ts}"), None) for scan in commit.ranges]
-    by_commit: dict[int, list[Read]] = {}
-    for read in commit.reads:
-        is_trimmed = read.version > 0 and not read.commit_ts
-        by_commit.setdefault(-1 if is_trimmed else read.commit_ts, []).append(read)
-    for commit_ts, reads in by_commit.items():
-        read_list = ", ".join(_read_text(read) for read in reads)
-        if commit_ts < 0:
-            edges.append((f"read {read_list} (trimmed)", None))
-        else:
-            edges.append((f"read {read_list} " + ("of " if commit_ts else ""), commit_ts))
+    # Observations come first: the other edges of a step lead through its whole conversation.
+    edges += _read_edges([read for read in commit.reads if read.observed])
+    edges += [("caused by ", cause) for cause in commit.linked]
+    edges += _read_edges([read for read in commit.reads if not read.observed])
     last = len(edges) - 1
     return [
         _Branch(
@@ -189,6 +187,19 @@ def _branches(commit: ExplainedCommit, child_indent: str) -> list[_Branch]:
         )
         for index, (label, commit_ts) in enumerate(edges)
     ]
+
+
+def _read_edges(reads: Sequence[Read]) -> Iterator[tuple[str, int | None]]:
+    by_commit: dict[int, list[Read]] = {}
+    for read in reads:
+        is_trimmed = read.version > 0 and not read.commit_ts
+        by_commit.setdefault(-1 if is_trimmed else read.commit_ts, []).append(read)
+    for commit_ts, group in by_commit.items():
+        read_list = ", ".join(_read_text(read) for read in group)
+        if commit_ts < 0:
+            yield f"read {read_list} (trimmed)", None
+        else:
+            yield f"read {read_list} " + ("of " if commit_ts else ""), commit_ts
 
 
 def _read_text(read: Read) -> str:

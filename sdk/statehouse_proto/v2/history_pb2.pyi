@@ -389,6 +389,7 @@ class ExplainedCommit(_message.Message):
     READS_FIELD_NUMBER: _builtins.int
     DISTANCE_FIELD_NUMBER: _builtins.int
     RANGES_FIELD_NUMBER: _builtins.int
+    LINKED_FIELD_NUMBER: _builtins.int
     distance: _builtins.int
     """The number of steps from the requested commit, which has distance 0."""
     @_builtins.property
@@ -403,6 +404,10 @@ class ExplainedCommit(_message.Message):
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[_state_pb2.KeyRange]:
         """The key ranges that the transaction listed."""
 
+    @_builtins.property
+    def linked(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The commits that its links resolve to, in ascending order."""
+
     def __init__(
         self,
         *,
@@ -410,10 +415,11 @@ class ExplainedCommit(_message.Message):
         reads: _abc.Iterable[_state_pb2.Read] | None = ...,
         distance: _builtins.int = ...,
         ranges: _abc.Iterable[_state_pb2.KeyRange] | None = ...,
+        linked: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["distance", b"distance", "event", b"event", "ranges", b"ranges", "reads", b"reads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["distance", b"distance", "event", b"event", "linked", b"linked", "ranges", b"ranges", "reads", b"reads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -447,6 +453,87 @@ class ExplainResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExplainResponse: _TypeAlias = ExplainResponse  # noqa: Y015
+
+@_typing.final
+class ImpactRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    AGENT_ID_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    LAST_VERSION_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    AT_LEAST_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    agent_id: _builtins.str
+    key: _builtins.str
+    version: _builtins.int
+    last_version: _builtins.int
+    """Also matches the later versions up to this one. 0: none."""
+    after: _builtins.int
+    """Scans the commits after this one. 0: those after the version was written."""
+    limit: _builtins.int
+    """The maximum number of commits to return. 0: no limit."""
+    consistency: _common_pb2.Consistency.ValueType
+    at_least: _builtins.int
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        agent_id: _builtins.str = ...,
+        key: _builtins.str = ...,
+        version: _builtins.int = ...,
+        last_version: _builtins.int = ...,
+        after: _builtins.int = ...,
+        limit: _builtins.int = ...,
+        consistency: _common_pb2.Consistency.ValueType = ...,
+        at_least: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "agent_id", b"agent_id", "at_least", b"at_least", "consistency", b"consistency", "key", b"key", "last_version", b"last_version", "limit", b"limit", "namespace", b"namespace", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImpactRequest: _TypeAlias = ImpactRequest  # noqa: Y015
+
+@_typing.final
+class ImpactResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EVENTS_FIELD_NUMBER: _builtins.int
+    THROUGH_FIELD_NUMBER: _builtins.int
+    TRIMMED_FIELD_NUMBER: _builtins.int
+    SERVED_AT_FIELD_NUMBER: _builtins.int
+    through: _builtins.int
+    """Set in the last message: the last commit that was scanned. Continue after it."""
+    trimmed: _builtins.bool
+    """Set in the last message: retention had removed some commits of the scanned range."""
+    served_at: _builtins.int
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[_state_pb2.Event]:
+        """In commit order. Each has the operations that the caller may read, without values or marks, and
+        the matching read.
+        """
+
+    def __init__(
+        self,
+        *,
+        events: _abc.Iterable[_state_pb2.Event] | None = ...,
+        through: _builtins.int = ...,
+        trimmed: _builtins.bool = ...,
+        served_at: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "served_at", b"served_at", "through", b"through", "trimmed", b"trimmed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImpactResponse: _TypeAlias = ImpactResponse  # noqa: Y015
 
 @_typing.final
 class DiffRequest(_message.Message):

@@ -722,6 +722,7 @@ class Read(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     COMMIT_TS_FIELD_NUMBER: _builtins.int
+    OBSERVED_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     agent_id: _builtins.str
     key: _builtins.str
@@ -729,6 +730,8 @@ class Read(_message.Message):
     """0: the key did not exist."""
     commit_ts: _builtins.int
     """The commit that wrote that version. 0: none."""
+    observed: _builtins.bool
+    """It was recorded as an Observation, not as a precondition."""
     def __init__(
         self,
         *,
@@ -737,14 +740,79 @@ class Read(_message.Message):
         key: _builtins.str = ...,
         version: _builtins.int = ...,
         commit_ts: _builtins.int = ...,
+        observed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "commit_ts", b"commit_ts", "key", b"key", "namespace", b"namespace", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "commit_ts", b"commit_ts", "key", b"key", "namespace", b"namespace", "observed", b"observed", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Read: _TypeAlias = Read  # noqa: Y015
+
+@_typing.final
+class Observation(_message.Message):
+    """A version that influenced a transaction. Unlike a precondition, it need not be current."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    AGENT_ID_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    READ_AT_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    agent_id: _builtins.str
+    key: _builtins.str
+    version: _builtins.int
+    """0: the key had never been written."""
+    read_at: _builtins.int
+    """A commit_ts at which it was the key's latest version."""
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        agent_id: _builtins.str = ...,
+        key: _builtins.str = ...,
+        version: _builtins.int = ...,
+        read_at: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "key", b"key", "namespace", b"namespace", "read_at", b"read_at", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Observation: _TypeAlias = Observation  # noqa: Y015
+
+@_typing.final
+class Link(_message.Message):
+    """Names causes whose commit_ts is not known yet: the commits, earlier or later, that write keys with
+    this prefix in the agent's current generation.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    AGENT_ID_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    agent_id: _builtins.str
+    prefix: _builtins.str
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        agent_id: _builtins.str = ...,
+        prefix: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "namespace", b"namespace", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Link: _TypeAlias = Link  # noqa: Y015
 
 @_typing.final
 class Metadata(_message.Message):
@@ -815,6 +883,8 @@ class CommitRequest(_message.Message):
     TXN_ID_FIELD_NUMBER: _builtins.int
     RANGES_FIELD_NUMBER: _builtins.int
     READ_AT_FIELD_NUMBER: _builtins.int
+    OBSERVATIONS_FIELD_NUMBER: _builtins.int
+    LINKS_FIELD_NUMBER: _builtins.int
     txn_id: _builtins.str
     """Shown in replays. If empty, it is derived from the op id."""
     read_at: _builtins.int
@@ -832,6 +902,14 @@ class CommitRequest(_message.Message):
     def metadata(self) -> Global___Metadata: ...
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyRange]: ...
+    @_builtins.property
+    def observations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Observation]:
+        """Provenance, which never causes a conflict. Entries are dropped below feature level 7, and for
+        agents that the caller may not read. Retries are not compared by them.
+        """
+
+    @_builtins.property
+    def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___Link]: ...
     def __init__(
         self,
         *,
@@ -842,10 +920,12 @@ class CommitRequest(_message.Message):
         txn_id: _builtins.str = ...,
         ranges: _abc.Iterable[Global___KeyRange] | None = ...,
         read_at: _builtins.int = ...,
+        observations: _abc.Iterable[Global___Observation] | None = ...,
+        links: _abc.Iterable[Global___Link] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "op_id", b"op_id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "op_id", b"op_id", "operations", b"operations", "preconditions", b"preconditions", "ranges", b"ranges", "read_at", b"read_at", "txn_id", b"txn_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["links", b"links", "metadata", b"metadata", "observations", b"observations", "op_id", b"op_id", "operations", b"operations", "preconditions", b"preconditions", "ranges", b"ranges", "read_at", b"read_at", "txn_id", b"txn_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

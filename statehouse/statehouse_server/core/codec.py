@@ -192,10 +192,10 @@ def decode_transaction(data: bytes) -> Transaction:
 
 def encode_submission(submission: Submission) -> bytes:
     """Encodes the command that a node proposes."""
-    if submission.read_at:
+    if submission.provenance is not None:
         return _encode(submission)
-    # Most transactions read nothing, and keep the encoding of earlier feature levels.
-    return _encode(msgspec.structs.astuple(submission)[:-1])
+    # Omit the unset trailing fields, which keeps the encoding of earlier feature levels.
+    return _encode(msgspec.structs.astuple(submission)[: -1 if submission.read_at else -2])
 
 
 def decode_submission(data: bytes) -> Submission:

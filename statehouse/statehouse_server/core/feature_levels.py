@@ -11,7 +11,7 @@ from statehouse_server.core.access import NAMESPACE, has_quota_or_owner
 from statehouse_server.core.model import Action, Transaction
 from statehouse_server.core.system_records import erases_and_removes, names_own_commit
 
-FEATURE_LEVEL: Final = 6
+FEATURE_LEVEL: Final = 7
 """The highest feature level that this release supports."""
 
 PEER_LEVEL_MIN: Final = 5
@@ -61,6 +61,8 @@ MASKED_ERASURE_LEVEL: Final = 6
 """Erasing a fork also masks the versions that it inherited."""
 REMOVING_ERASURE_LEVEL: Final = 6
 """One transaction can erase an agent and remove it."""
+PROVENANCE_LEVEL: Final = 7
+"""Events record observations and links."""
 
 
 def needed_by(transaction: Transaction) -> int:

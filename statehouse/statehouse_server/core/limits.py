@@ -26,6 +26,12 @@ METADATA_BYTES_MAX: Final = 16 * 1024
 METADATA_CAUSES_MAX: Final = 64
 """Entries of one transaction's caused_by."""
 
+PROVENANCE_ENTRIES_MAX: Final = 1024
+"""Observations and links of one transaction."""
+
+PROVENANCE_BYTES_MAX: Final = 256 * 1024
+"""UTF-8 bytes of the names in those observations and links."""
+
 JSON_DEPTH_MAX: Final = 512
 """Levels of nesting of a JSON value."""
 
@@ -70,6 +76,9 @@ GET_MANY_KEYS_MAX: Final = 1024
 
 EXPLAIN_COMMITS_MAX: Final = 10_000
 """Commits in one explanation of a value."""
+
+IMPACT_COMMITS_MAX: Final = 20_000
+"""Commits that one call scans for the readers of a version; the SDK continues after them."""
 
 BLAME_BYTES_MAX: Final = 2 * 1024 * 1024
 """Bytes of per-field blame for one key."""

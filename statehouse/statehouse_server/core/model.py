@@ -91,6 +91,32 @@ class KeyRange(Struct, frozen=True, array_like=True, gc=False):
     """The commit_ts at which it was read."""
 
 
+class Observation(Struct, frozen=True, array_like=True, gc=False):
+    """A version that influenced a transaction. It is recorded, but never checked."""
+
+    namespace: str
+    agent_id: str
+    key: str
+    version: int
+    read_at: int
+    """A commit_ts at which it was the key's latest version."""
+
+
+class Link(Struct, frozen=True, array_like=True, gc=False):
+    """Names as causes the commits, earlier or later, that write keys with a prefix."""
+
+    namespace: str
+    agent_id: str
+    prefix: str
+
+
+class Provenance(Struct, frozen=True, array_like=True, gc=False):
+    """The inputs of a transaction that are not preconditions. See docs/decisions/0044."""
+
+    observations: tuple[Observation, ...] = ()
+    links: tuple[Link, ...] = ()
+
+
 class Metadata(Struct, frozen=True, array_like=True, gc=False):
     """Who made a commit, why, and its causes; `extra` is sorted by name."""
 
@@ -142,6 +168,8 @@ class Submission(Struct, frozen=True, array_like=True, gc=False):
     """Set instead of `transaction` if the log entry trims history."""
     read_at: int = 0
     """The earliest commit_ts at which the client read a version that it requires; 0: unknown."""
+    provenance: Provenance | None = None
+    """What the leader accepts depends on the feature level and on permissions."""
 
 
 class Origin(Struct, frozen=True, array_like=True, gc=False):
@@ -280,6 +308,8 @@ class EventBody(Struct, frozen=True, array_like=True, gc=False):
     user: str = ""
     ranges: tuple[KeyRange, ...] = ()
     actions: tuple[ActionRow, ...] = ()
+    provenance: Provenance | None = None
+    """Omitted from the encoding if None."""
 
 
 class ReadRow(Struct, frozen=True, gc=False):
@@ -292,6 +322,7 @@ class ReadRow(Struct, frozen=True, gc=False):
     """0 if the key did not exist."""
     commit_ts: int
     """0 if the key did not exist."""
+    observed: bool = False
 
 
 class Context(Struct, frozen=True, gc=False):

@@ -125,6 +125,16 @@ class ExplainedCommit(Struct, frozen=True, gc=False):
     """All its operations; only system records, the explained key and its causes have values."""
     reads: tuple[ReadRow, ...]
     distance: int
+    linked: tuple[int, ...] = ()
+    """The commits that its links resolve to."""
+
+
+class ScanEnd(Struct, frozen=True, gc=False):
+    """Where a bounded scan of commits stopped."""
+
+    through: int
+    trimmed: bool
+    """Whether retention had removed some of the commits in its range."""
 
 
 class DiffRow(Struct, frozen=True, gc=False):

@@ -20,6 +20,7 @@ from statehouse_server.core.model import (
     Metadata,
     Operation,
     Precondition,
+    Provenance,
     Submission,
     Transaction,
 )
@@ -154,6 +155,23 @@ def check_metadata(metadata: Metadata) -> None:
         )
     for number, commit_ts in enumerate(metadata.caused_by):
         _check_number(commit_ts, 1, f"metadata.caused_by[{number}]")
+
+
+def check_provenance(provenance: Provenance) -> None:
+    """Checks the names, numbers and size of observations and links."""
+    names: list[str] = []
+    for number, observation in enumerate(provenance.observations):
+        field = _element("observations", number)
+        _check_key(observation.namespace, observation.agent_id, observation.key, field)
+        _check_number(observation.version, 0, f"{field}version")
+        _check_number(observation.read_at, 0, f"{field}read_at")
+        names += (observation.namespace, observation.agent_id, observation.key)
+    for number, link in enumerate(provenance.links):
+        _check_key(link.namespace, link.agent_id, link.prefix, _element("links", number))
+        names += (link.namespace, link.agent_id, link.prefix)
+    size_bytes = len("".join(names).encode())
+    if size_bytes > limits.PROVENANCE_BYTES_MAX:
+        raise _too_large("the size of observations and links", "provenance_bytes_max", size_bytes)
 
 
 def shape_error(

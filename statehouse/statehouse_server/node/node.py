@@ -223,6 +223,10 @@ class Node:
         if level > status.level:
             raise translation.upgrade_needed(status, level)
 
+    def has_level(self, level: int) -> bool:
+        self.require_leading()
+        return level <= self._consensus.status().level
+
     def is_committing(self) -> bool:
         return self.in_flight.is_busy()
 

@@ -62,6 +62,7 @@ def history_handlers(
         "RecentRuns": factory.stream(method["RecentRuns"], recent.recent_runs, pass_caller=True),
         "Blame": factory.stream(method["Blame"], history.blame),
         "Explain": factory.stream(method["Explain"], history.explain, pass_caller=True),
+        "Impact": factory.stream(method["Impact"], history.impact, pass_caller=True),
         "Diff": factory.stream(method["Diff"], history.diff),
         "ListLabels": factory.stream(method["ListLabels"], history.list_labels),
         "Lineage": factory.read(method["Lineage"], history.lineage, pass_caller=True),

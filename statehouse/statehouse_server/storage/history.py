@@ -39,7 +39,13 @@ from statehouse_server.storage.mvcc.erased_events import masked_event
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.mvcc.prefix_scan import PrefixScan, join_by_key
 from statehouse_server.storage.mvcc.records import Records, VersionRef, masked
-from statehouse_server.storage.provenance import Cause, CauseSearch, FieldOrigins, merge_source
+from statehouse_server.storage.provenance import (
+    Cause,
+    CauseSearch,
+    FieldOrigins,
+    merge_source,
+    observations_of,
+)
 from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, YieldPoint
 
 _VERSION = Expectation.VERSION.value
@@ -49,6 +55,9 @@ _TRANSACTIONS_MAX = 1024
 
 _RANGE_KEYS_MAX = 100
 """The maximum number of keys that an explanation lists for one range read."""
+
+_LINKED_ROWS_MAX = 8192
+"""The maximum number of rows that are read to resolve the links of one commit."""
 
 _VALUES_MAX = 16
 """The maximum number of values shown for a cause that is not limited to specific keys."""
@@ -214,13 +223,31 @@ class History:
                     search.add(read.commit_ts, read.key)
                 if number % YIELD_AFTER_ROWS == 0:
                     yield None
-            for commit_ts in event.metadata.caused_by:
+            linked: set[int] = set()
+            yield from self._resolve_links(event, may_read, linked)
+            for commit_ts in (*event.metadata.caused_by, *linked):
                 search.add(commit_ts)
             source = merge_source(event.metadata)
             if source is not None and _is_shown(event, shown):
                 shown |= self._writers(namespace, source.agent_id, key, source.commit_ts)
             event = masked_event(self._with_values(event, shown, cause), segments)
-            yield ExplainedCommit(event, tuple(reads), cause.distance)
+            yield ExplainedCommit(event, tuple(reads), cause.distance, tuple(sorted(linked)))
+
+    def _resolve_links(
+        self, event: Event, may_read: Callable[[str, str], bool], linked: set[int]
+    ) -> Iterator[None]:
+        """Adds the commits that an event's links name to `linked`."""
+        links = () if event.body.provenance is None else event.body.provenance.links
+        commits = chain.from_iterable(
+            self._records.commits_under(link.namespace, link.agent_id, link.prefix, event.commit_ts)
+            for link in links
+            if may_read(link.namespace, link.agent_id)
+        )
+        for number, commit_ts in enumerate(islice(commits, _LINKED_ROWS_MAX), 1):
+            if commit_ts is not None and commit_ts != event.commit_ts:
+                linked.add(commit_ts)
+            if number % YIELD_AFTER_ROWS == 0:
+                yield None
 
     def _writers(self, namespace: str, agent_id: str, key: str, at: int) -> dict[_Names, int]:
         """Returns the agents that may store versions of a key, each with its last commit_ts."""
@@ -232,6 +259,12 @@ class History:
 
     def _reads(self, event: Event) -> Iterator[ReadRow]:
         """Yields the versions that the transaction had read."""
+        for observation in observations_of(event.body):
+            names = observation.namespace, observation.agent_id, observation.key
+            commit_ts = 0
+            if observation.version:
+                commit_ts = self._read_at(names, observation.version, observation.read_at)
+            yield ReadRow(*names, observation.version, commit_ts, observed=True)
         for precondition in event.body.preconditions:
             names = _names(precondition)
             if precondition.expectation != _VERSION or system_records.is_system_record(*names[1:]):

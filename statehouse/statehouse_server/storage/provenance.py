@@ -1,10 +1,11 @@
 """Finds which version set each field of a value, and which commits led to a commit."""
 
+from collections.abc import Iterator
 from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from statehouse_server.core.model import Kind, Metadata
+from statehouse_server.core.model import EventBody, Kind, Metadata, Observation
 
 Version = TypeVar("Version")
 
@@ -124,6 +125,13 @@ class CauseSearch:
     def _prune(self, count: int) -> None:
         newest = sorted(self._next_frontier)[-count:] if count else []
         self._next_frontier = {commit_ts: self._next_frontier[commit_ts] for commit_ts in newest}
+
+
+def observations_of(body: EventBody) -> Iterator[Observation]:
+    """Yields an event's observations, except any that claim to have read the future."""
+    for observation in () if body.provenance is None else body.provenance.observations:
+        if observation.read_at < body.commit_ts:
+            yield observation
 
 
 class MergeSource(NamedTuple):

@@ -23,8 +23,9 @@ from statehouse_server.core.apply.retention.watermarks import (
     is_compacted_range,
     sweep_of,
 )
-from statehouse_server.core.codec import HASH_BYTES, Head
+from statehouse_server.core.codec import HASH_BYTES, TRIMMED, Head
 from statehouse_server.core.erasures import erasures_of
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.feature_levels import MASKED_ERASURE_LEVEL
 from statehouse_server.core.keys import (
     Table,
@@ -46,6 +47,7 @@ from statehouse_server.core.query_results import (
     HeldLease,
     KeyBlame,
     LabelRow,
+    ScanEnd,
     VerifyRow,
     VersionRow,
 )
@@ -53,6 +55,7 @@ from statehouse_server.core.system_records import Erasure
 from statehouse_server.storage.activity import Activity
 from statehouse_server.storage.events import Events
 from statehouse_server.storage.history import History
+from statehouse_server.storage.impact import ImpactSearch, Versions
 from statehouse_server.storage.integrity.verification import Verification
 from statehouse_server.storage.integrity.verified_reads import (
     KnownCommit,
@@ -481,6 +484,42 @@ class StateView:
             ref = self._records.locate(namespace, agent_id, key, at)
         names = namespace, agent_id, key
         return self._history.explain(*names, at, ref, limit, may_read) if ref else iter(())
+
+    def impact(
+        self,
+        namespace: str,
+        agent_id: str,
+        key: str,
+        version: int,
+        last_version: int = 0,
+        after: int = 0,
+        limit: int = 0,
+        may_read: Callable[[str, str], bool] = lambda *_: True,
+    ) -> Iterator[Event | ScanEnd | None]:
+        """Yields the commits that read a version, or one up to `last_version`, then the scan's end.
+
+        See `ImpactSearch.readers` for `after` and `limit`.
+        """
+        numbers = version, last_version or version
+        first, last = (self._written_at(namespace, agent_id, key, number) for number in numbers)
+        if first is None or last is None:
+            return iter([ScanEnd(self.commit_ts, trimmed=False)])
+        segments = self._lineage.event_segments(namespace, agent_id, self.commit_ts)
+        target = Versions(namespace, key, segments, *numbers, first, last or self.commit_ts)
+        search = ImpactSearch(self._records, self._events, self.commit_ts, target, may_read)
+        return search.readers(after, limit)
+
+    def _written_at(self, namespace: str, agent_id: str, key: str, version: int) -> int | None:
+        """Returns the commit_ts of a version: 0 if it was trimmed, None if there is none."""
+        try:
+            ref = self._records.version(namespace, agent_id, key, version, self.commit_ts)
+        except RequestError as error:
+            if error.reason is not Reason.TRIMMED:
+                raise
+            return 0
+        if ref is None:
+            return None
+        return 0 if ref[1][2] == TRIMMED else ref[1][1]
 
     def diff(
         self,

@@ -22,7 +22,7 @@ _SINCE_2 = {
     "TRIMMED_OPERATIONS_MAX": 128,
     "TRIMMED_RECEIPT_GROUPS_MAX": 256,
 }
-LIMITS = {2: _SINCE_2, 3: _SINCE_2, 4: _SINCE_2, 5: _SINCE_2, 6: _SINCE_2}
+LIMITS = {2: _SINCE_2, 3: _SINCE_2, 4: _SINCE_2, 5: _SINCE_2, 6: _SINCE_2, 7: _SINCE_2}
 """The limits that affect `apply`, by level. Never change an entry: releases must agree."""
 
 

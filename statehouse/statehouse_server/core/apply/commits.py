@@ -21,7 +21,14 @@ from statehouse_server.core.keys import (
     terminated,
     u64,
 )
-from statehouse_server.core.model import ActionRow, Committed, Kind, Operation, Transaction
+from statehouse_server.core.model import (
+    ActionRow,
+    Committed,
+    Kind,
+    Operation,
+    Provenance,
+    Transaction,
+)
 from statehouse_server.core.view import Delete, Put, View
 
 # Enum member lookups are slow, and every operation needs these.
@@ -113,6 +120,7 @@ class Commits:
         salts: Iterator[bytes],
         user: str = "",
         actions: tuple[ActionRow, ...] = (),
+        provenance: Provenance | None = None,
     ) -> Committed:
         """Commits the writes of a transaction.
 
@@ -164,7 +172,7 @@ class Commits:
         self.commit_ts = commit_ts
         if transaction.metadata.run_id or transaction.metadata.caused_by:
             self._index(transaction)
-        self._record_event(encoded_ts, transaction, rows, user, actions)
+        self._record_event(encoded_ts, transaction, rows, user, actions, provenance)
         return Committed(commit_ts, time_us, tuple(versions))
 
     def _record_event(
@@ -174,8 +182,9 @@ class Commits:
         rows: list[tuple[object, ...]],
         user: str,
         actions: tuple[ActionRow, ...],
+        provenance: Provenance | None,
     ) -> None:
-        fields = (
+        fields: tuple[object, ...] = (
             self.commit_ts,
             self._time_us,
             transaction.txn_id,
@@ -189,6 +198,8 @@ class Commits:
             transaction.ranges,
             actions,
         )
+        if provenance is not None and self.level >= feature_levels.PROVENANCE_LEVEL:
+            fields += (provenance,)
         body = codec.encode_event_fields(fields)
         self.chain_hash = chain_hash = event_hash(self.chain_hash, body)
         row = chain_hash + body

@@ -189,7 +189,7 @@ class Engine:
             transaction, submission.read_at, index, has_system=has_system
         )
         if result is None:
-            result = self._commit(transaction, submission.user, index, has_system=has_system)
+            result = self._commit(transaction, submission, index, has_system=has_system)
         self._sessions.remember(submission, transaction, result, index)
         return result
 
@@ -229,7 +229,7 @@ class Engine:
         return rejected
 
     def _commit(
-        self, transaction: Transaction, user: str, index: int, *, has_system: bool
+        self, transaction: Transaction, submission: Submission, index: int, *, has_system: bool
     ) -> CommitResult:
         commits = self._commits
         if has_system:
@@ -237,10 +237,12 @@ class Engine:
         operations = transaction.operations
         for operation in operations:
             if operation.action or operation.ttl_us:
-                return self._commit_actions(transaction, user, index, has_system=has_system)
+                return self._commit_actions(transaction, submission, index, has_system=has_system)
         if has_system:
             self._apply_system_records(operations, index)
-        result = commits.commit(transaction, operations, commits.salts, user)
+        result = commits.commit(
+            transaction, operations, commits.salts, submission.user, (), submission.provenance
+        )
         if has_system and operations[0].key == system_records.ERASED:
             self._begin_erasure(operations[0], result)
         if has_system and operations[-1].key == system_records.REMOVED:
@@ -248,7 +250,7 @@ class Engine:
         return result
 
     def _commit_actions(
-        self, transaction: Transaction, user: str, index: int, *, has_system: bool
+        self, transaction: Transaction, submission: Submission, index: int, *, has_system: bool
     ) -> CommitResult:
         """Commits a transaction with appends, increments, creates or TTLs."""
         commits = self._commits
@@ -258,7 +260,9 @@ class Engine:
         if has_system:
             self._apply_system_records(transaction.operations, index)
         salts, actions = iter(writes.salts), tuple(writes.actions)
-        result = commits.commit(transaction, writes.operations, salts, user, actions)
+        result = commits.commit(
+            transaction, writes.operations, salts, submission.user, actions, submission.provenance
+        )
         for key, ttl_us in writes.ttls():
             self._timers.start_expiry(key, result.committed_at_us + ttl_us, result.commit_ts)
         return writes.result(result)

@@ -5,7 +5,7 @@ from typing import Any, Final
 from msgspec import structs
 from statehouse_proto.v2 import history_pb2, state_pb2
 
-from statehouse_server.core.model import Event
+from statehouse_server.core.model import Event, Provenance
 from statehouse_server.rpc.auth.authorization import Caller
 
 HIDDEN: Final = "hidden"
@@ -50,3 +50,11 @@ def without_unreadable_reads(event: Event, caller: Caller) -> Event:
     reads = [row for row in context.reads if caller.may_read(row.namespace, row.agent_id)]
     ranges = [row for row in context.ranges if caller.may_read(row.namespace, row.agent_id)]
     return structs.replace(event, context=structs.replace(context, reads=reads, ranges=ranges))
+
+
+def readable_provenance(provenance: Provenance, caller: Caller) -> Provenance | None:
+    """Omit the agents that a writer may not read. Explaining its commit would let it probe them."""
+    may_read = caller.may_read
+    observations = [row for row in provenance.observations if may_read(row.namespace, row.agent_id)]
+    links = [row for row in provenance.links if may_read(row.namespace, row.agent_id)]
+    return Provenance(tuple(observations), tuple(links)) if observations or links else None

@@ -120,6 +120,7 @@ _METHODS: Final[Mapping[str, Mapping[str, RequirementsOf]]] = {
         "Versions": _agent,
         "Blame": _agent,
         "Explain": _agent,
+        "Impact": _agent,
         "Diff": _both_agents,
         "ListLabels": _agent,
         "Lineage": _agent,

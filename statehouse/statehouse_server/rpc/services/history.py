@@ -190,6 +190,21 @@ class HistoryService:
             async for message in self._reads.stream(rows, history.explained_bytes, build):
                 yield message
 
+    async def impact(
+        self, request: history_pb2.ImpactRequest, caller: Caller = UNRESTRICTED
+    ) -> AsyncGenerator[bytes, None]:
+        names = request.namespace, request.agent_id, request.key
+        validation.check_names(*names)
+        if not request.version or 0 < request.last_version < request.version:
+            raise invalid_argument("version must be at least 1, and not above last_version")
+        async with self._reads.view(request) as view:
+            point_resolution.check_reached(request.after, view)
+            versions, page = (request.version, request.last_version), (request.after, request.limit)
+            rows = view.impact(*names, *versions, *page, caller.may_read)
+            build = partial(history.impact_to_wire, served_at=view.commit_ts)
+            async for message in self._reads.stream(rows, history.impact_bytes, build):
+                yield message
+
     # -- Forks
 
     async def lineage(

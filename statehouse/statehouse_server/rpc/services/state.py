@@ -13,9 +13,10 @@ from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import feature_levels, system_records, validation
 from statehouse_server.core.keys import latest_key
-from statehouse_server.core.model import Record, Submission
+from statehouse_server.core.model import Provenance, Record, Submission
 from statehouse_server.core.query_results import AgentRow, HeldLease
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
+from statehouse_server.rpc.auth.filtering import readable_provenance
 from statehouse_server.rpc.backend import Backend, StateView
 from statehouse_server.rpc.services import point_reads, queries
 from statehouse_server.rpc.services.point_resolution import LabelScope
@@ -226,9 +227,26 @@ def submission(
             backend.require_level(level)
     if caller.is_restricted:
         caller.authorize(transaction)
+    has_provenance = request.observations or request.links
     return Submission(
-        op_id.born_at, op_id.acknowledged_through, encoded, caller.user, read_at=request.read_at
+        op_id.born_at,
+        op_id.acknowledged_through,
+        encoded,
+        caller.user,
+        read_at=request.read_at,
+        provenance=_provenance(request, backend, caller) if has_provenance else None,
     )
+
+
+def _provenance(
+    request: state_pb2.CommitRequest, backend: Backend, caller: Caller
+) -> Provenance | None:
+    """Return the provenance that can be recorded. The transaction commits without the rest."""
+    provenance = commits.provenance_from_wire(request)
+    validation.check_provenance(provenance)
+    if not backend.has_level(feature_levels.PROVENANCE_LEVEL):
+        return None
+    return readable_provenance(provenance, caller) if caller.is_restricted else provenance
 
 
 def _lease_bytes(row: HeldLease) -> int:

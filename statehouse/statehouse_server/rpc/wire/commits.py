@@ -13,9 +13,12 @@ from statehouse_server.core.model import (
     Expectation,
     KeyRange,
     Kind,
+    Link,
     Metadata,
+    Observation,
     Operation,
     Precondition,
+    Provenance,
     Transaction,
 )
 from statehouse_server.rpc.wire import system_records
@@ -58,6 +61,23 @@ def transaction_from_wire(
         tuple([_range(key_range) for key_range in ranges]) if ranges else (),
     )
     return transaction, frozenset(system_indexes) if system_indexes else _NO_INDEXES
+
+
+def provenance_from_wire(request: state_pb2.CommitRequest) -> Provenance:
+    count, maximum = len(request.observations) + len(request.links), limits.PROVENANCE_ENTRIES_MAX
+    if count > maximum:
+        raise RequestError(
+            Reason.TOO_LARGE,
+            f"the number of observations and links is {count}, above provenance_entries_max = "
+            f"{maximum}; send fewer",
+            limit=LimitExceeded("provenance_entries_max", maximum, count),
+        )
+    observations = [
+        Observation(sent.namespace, sent.agent_id, sent.key, sent.version, sent.read_at)
+        for sent in request.observations
+    ]
+    links = [Link(sent.namespace, sent.agent_id, sent.prefix) for sent in request.links]
+    return Provenance(tuple(observations), tuple(links))
 
 
 def _check_counts(operations: int, preconditions: int, ranges: int) -> None:

@@ -6,6 +6,7 @@ The `*_bytes` functions estimate a row's size, which is used to split streams in
 from msgspec.structs import asdict
 from statehouse_proto.v2 import history_pb2
 
+from statehouse_server.core.model import Event
 from statehouse_server.core.query_results import (
     CursorRow,
     DiffRow,
@@ -14,6 +15,7 @@ from statehouse_server.core.query_results import (
     ForkRow,
     KeyBlame,
     LabelRow,
+    ScanEnd,
     VerifyRow,
     VersionRow,
 )
@@ -61,6 +63,7 @@ def explained_to_wire(row: ExplainedCommit) -> history_pb2.ExplainedCommit:
     message = history_pb2.ExplainedCommit(
         reads=[state.read_to_wire(read) for read in row.reads],
         distance=row.distance,
+        linked=row.linked,
         ranges=[state.range_to_wire(key_range) for key_range in row.event.body.ranges],
     )
     state.fill_event(message.event, row.event)
@@ -69,7 +72,21 @@ def explained_to_wire(row: ExplainedCommit) -> history_pb2.ExplainedCommit:
 
 def explained_bytes(row: ExplainedCommit) -> int:
     reads = [len(read.namespace) + len(read.agent_id) + len(read.key) for read in row.reads]
-    return state.event_size_bytes(row.event) + sum(reads)
+    return state.event_size_bytes(row.event) + sum(reads) + 8 * len(row.linked)
+
+
+def impact_to_wire(rows: list[Event | ScanEnd], served_at: int) -> history_pb2.ImpactResponse:
+    response = history_pb2.ImpactResponse(served_at=served_at)
+    for row in rows:
+        if isinstance(row, ScanEnd):
+            response.through, response.trimmed = row.through, row.trimmed
+        else:
+            state.fill_event(response.events.add(), row)
+    return response
+
+
+def impact_bytes(row: Event | ScanEnd) -> int:
+    return 0 if isinstance(row, ScanEnd) else state.event_size_bytes(row)
 
 
 def diff_to_wire(row: DiffRow) -> history_pb2.KeyDiff:

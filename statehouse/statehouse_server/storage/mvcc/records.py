@@ -19,6 +19,7 @@ from statehouse_server.core.codec import TRIMMED, Latest
 from statehouse_server.core.errors import RequestError
 from statehouse_server.core.keys import (
     Table,
+    agent_key,
     decode_record_suffix,
     last_name,
     latest_key,
@@ -98,6 +99,17 @@ class Records:
                 return masked(ref, segment)
         # A removal deletes every key, also those that were never written.
         return (prefix, (version, removed_at, _TOMBSTONE, 0), None) if removed_at else None
+
+    def locate_in_generation(
+        self, namespace: str, agent_id: str, key: str, at: int
+    ) -> VersionRef | None:
+        """Like `locate_or_trimmed`, but None if the agent did not exist at `at`.
+
+        A fork that was created later has a history at `at` too, but nobody read it then.
+        """
+        if self._lineage.generation_at(agent_key(namespace, agent_id), at) is None:
+            return None
+        return self.locate_or_trimmed(namespace, agent_id, key, at)
 
     def version(
         self, namespace: str, agent_id: str, key: str, version: int, at: int
@@ -257,6 +269,28 @@ class Records:
                 empty_rows += 1
                 if empty_rows % YIELD_AFTER_ROWS == 0:
                     yield None
+
+    def commits_under(
+        self, namespace: str, agent_id: str, prefix: str, at: int
+    ) -> Iterator[int | None]:
+        """Yields the commit_ts of each write to a key with `prefix`, and None for other rows.
+
+        It covers the whole generation that the agent had at `at`, including later writes.
+        """
+        own, *ancestors = self._lineage.segments(namespace, agent_id, at)
+        removed_at = next_removal(self._rows, own.agent, at)
+        own = own._replace(through=min(removed_at or self._last, self._last))
+        for segment in (own, *ancestors):
+            yield None
+            for key, row in PrefixScan(prefix).walk(self._rows, Table.LATEST, segment.agent):
+                yield None
+                versions: Iterable[Latest] = [latest := codec.decode_latest(row)]
+                if latest[0] > 1:
+                    refs = self.walk(key, segment.since + 1, segment.through, newest_first=False)
+                    versions = (ref[1] for ref in refs)
+                for _, commit_ts, kind, _ in versions:
+                    is_write = kind != _TOMBSTONE and segment.since < commit_ts <= segment.through
+                    yield commit_ts if is_write else None
 
     def _removed_later(self, segments: list[LineageSegment]) -> tuple[bytes, ...]:
         """Returns the agents removed later, whose `LATEST` rows do not reflect erasures.

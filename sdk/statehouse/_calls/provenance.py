@@ -1,0 +1,48 @@
+"""The observations and links of a transaction."""
+
+from typing import Final
+
+from statehouse_proto.v2 import state_pb2 as state
+
+from statehouse import limits
+from statehouse._wire import commits
+
+TRUNCATED: Final = "provenance.truncated"
+"""The entry of `Metadata.extra` that marks a commit with more inputs than it could record."""
+
+
+class Provenance:
+    """Encoded request fields, without duplicates and within the server's limits."""
+
+    def __init__(self) -> None:
+        self.is_truncated = False
+        self._fields: dict[tuple[bytes, int | None], bytes] = {}
+        self._size_bytes = 0
+
+    def observe(self, address: bytes, version: int, read_at: int) -> None:
+        """Add an observation."""
+        self._add(address, version, commits.observation(address, version, read_at))
+
+    def link(self, address: bytes) -> None:
+        """Add a link to the keys that begin with an address."""
+        self._add(address, None, commits.link(address))
+
+    def _add(self, address: bytes, version: int | None, field: bytes) -> None:
+        if (address, version) in self._fields:
+            return
+        size_bytes = self._size_bytes + len(address)
+        is_full = len(self._fields) == limits.PROVENANCE_ENTRIES_MAX
+        if is_full or size_bytes > limits.PROVENANCE_BYTES_MAX:
+            self.is_truncated = True
+            return
+        self._fields[address, version] = field
+        self._size_bytes = size_bytes
+
+    def fields(self) -> list[bytes]:
+        """Return the fields of the commit request."""
+        fields = list(self._fields.values())
+        if self.is_truncated:
+            # Protobuf merges a repeated message field into the earlier one.
+            marker = state.Metadata(extra={TRUNCATED: "true"}).SerializeToString()
+            fields.append(commits.field(commits.METADATA, marker))
+        return fields

@@ -1,0 +1,193 @@
+"""Attributes a version of a key to the step that wrote it and the steps that read it."""
+
+from collections.abc import Callable, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from statehouse_proto.v2 import history_pb2 as wire
+
+from statehouse._calls import history
+from statehouse._conversations.decoders import decode_commits, is_framework_key
+from statehouse._session.session import Session
+from statehouse._wire import decode, requests
+from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
+from statehouse.models.events import Metadata, ReplayEvent
+from statehouse.models.explanation import ExplainedCommit
+from statehouse.models.history import KeyVersion
+from statehouse.models.impact import AgentCommit, Impact
+
+Progress = Callable[[int, int], object]
+
+_EXPLAINED_MAX: Final = 64
+"""Commits to fetch for a write's links: one for each attempt of its step, and their parts."""
+
+
+class Key(NamedTuple):
+    """The names of a key."""
+
+    namespace: str
+    agent_id: str
+    key: str
+
+
+async def impact(
+    session: Session,
+    key: Key,
+    version: int | None,
+    after: int,
+    limit: int | None,
+    progress: Progress | None,
+) -> Impact:
+    """Return one page of the commits that read a version."""
+    origin = await _origin(session, key, version)
+    if origin is None:
+        subject = "was never written" if version is None else f"has no version {version}"
+        raise NotFoundError(f"key {key.key!r} of agent {key.agent_id!r} {subject}")
+    request = requests.build(wire.ImpactRequest, **key._asdict(), after=after)
+    request.version = origin.first
+    request.last_version = await _last_refresh(session, key, origin.requested)
+    start, trimmed, end = max(after, origin.commit_ts), False, 0
+    readers: list[AgentCommit] = []
+    while True:
+        request.limit = 0 if limit is None else limit - len(readers)
+        responses: list[wire.ImpactResponse] = await session.collect(request)
+        readers += _readers(responses, key)
+        last = responses[-1]
+        # Stop at the commit that was the latest at first, however fast others commit.
+        request.after, trimmed, end = last.through, trimmed or last.trimmed, end or last.served_at
+        if progress is not None:
+            progress(min(last.through, end) - start, end - start)
+        if last.through >= end or len(readers) == limit:
+            break
+    return Impact(
+        *key,
+        version=origin.requested,
+        commit_ts=origin.commit_ts,
+        readers=tuple(await _with_steps(session, readers)),
+        next=last.through if last.through < end else None,
+        trimmed=trimmed,
+        served_at=last.served_at,
+    )
+
+
+async def written_by(session: Session, key: Key, version: int | None) -> AgentCommit | None:
+    """Return the commit of the step that wrote a version, or else the write itself."""
+    origin = await _origin(session, key, version)
+    if origin is None:
+        return None
+    fields = {**key._asdict(), "version": origin.first, "limit": _EXPLAINED_MAX}
+    explanation = await history.explain(session, requests.build(wire.ExplainRequest, **fields))
+    write = explanation.root
+    if write is None:
+        return None
+    # A step is committed after its writes, and earlier commits belong to earlier attempts.
+    later = [explanation.commits.get(ts) for ts in write.linked if ts > write.commit_ts]
+    commits = [write, *(commit for commit in later if commit is not None and commit.txn_id)]
+    candidates = await _with_steps(session, [_agent_commit(item, key) for item in commits])
+    return next((commit for commit in candidates if commit.steps), candidates[0])
+
+
+# -- Versions that share a value
+
+
+class _Origin(NamedTuple):
+    requested: int
+    first: int
+    """The version that wrote the value. Those after it, up to `requested`, are refreshes."""
+    commit_ts: int
+    """That of `first`; 0 if it was trimmed."""
+
+
+def _is_refresh(metadata: Metadata) -> bool:
+    """Whether a commit only restarted the TTL of LangGraph store items, by rewriting them."""
+    return (metadata.actor, metadata.reason) == ("langgraph", "read")
+
+
+async def _origin(session: Session, key: Key, version: int | None) -> _Origin | None:
+    after = 0 if version is None else version + 1
+    rows = await _refreshes(session, key, after, newest_first=True)
+    if not rows:
+        return None
+    requested = version or rows[0].version
+    if rows[0].version != requested and not rows[0].trimmed:
+        return None
+    if rows[0].trimmed:
+        return _Origin(requested, requested, 0)
+    # If the write itself was trimmed, its oldest remaining refresh stands for it.
+    first = rows[-2] if rows[-1].trimmed else rows[-1]
+    return _Origin(requested, first.version, first.commit_ts)
+
+
+async def _last_refresh(session: Session, key: Key, version: int) -> int:
+    rows = await _refreshes(session, key, version, newest_first=False)
+    return max([row.version for row in rows if _is_refresh(row.metadata)], default=version)
+
+
+async def _refreshes(
+    session: Session, key: Key, after: int, *, newest_first: bool
+) -> list[KeyVersion]:
+    """Return the versions after one, through the first that is not a refresh.
+
+    Of a long series of refreshes it keeps only the first and the last.
+    """
+    fields = {"after_version": after, "newest_first": newest_first, "preview_bytes": 0}
+    rows: list[KeyVersion] = []
+    # Most keys are never refreshed, so read one version before streaming them all.
+    for limit in (1, 0):
+        request = requests.build(wire.VersionsRequest, **key._asdict(), **fields, limit=limit)
+        async with aclosing(history.versions(session, request)) as batches:
+            async for batch in batches:
+                for row in batch:
+                    rows[1:] = [*rows[1:][-1:], row]
+                    if not _is_refresh(row.metadata):
+                        return rows
+        if not rows:
+            break
+        fields["after_version"] = rows[0].version
+    return rows
+
+
+# -- Commits as steps
+
+
+def _readers(responses: Sequence[wire.ImpactResponse], key: Key) -> list[AgentCommit]:
+    readers = []
+    for response in responses:
+        for message in response.events:
+            event = decode.event_of(message, "", "")
+            if not _is_refresh(event.metadata):
+                read = decode.as_read(message.reads[0])
+                readers.append(replace(_agent_commit(event, key), read=read))
+    return readers
+
+
+def _agent_commit(commit: ReplayEvent | ExplainedCommit, key: Key) -> AgentCommit:
+    """Assign a commit to its conversation, or else preferably to an agent other than the key's."""
+    # Operations on agents that the caller may not read have no namespace.
+    visible = [operation for operation in commit.operations if operation.namespace]
+    main = max(
+        visible,
+        key=lambda row: (is_framework_key(row.agent_id, row.key), row.agent_id != key.agent_id),
+        default=None,
+    )
+    agent = key[:2] if main is None else (main.namespace, main.agent_id)
+    keys = tuple(row.key for row in visible if (row.namespace, row.agent_id) == agent and row.key)
+    return AgentCommit(*agent, commit.commit_ts, commit.committed_at, commit.metadata, keys)
+
+
+async def _with_steps(session: Session, commits: Sequence[AgentCommit]) -> list[AgentCommit]:
+    by_agent: dict[tuple[str, str], dict[int, Sequence[str]]] = {}
+    for commit in commits:
+        by_agent.setdefault((commit.namespace, commit.agent_id), {})[commit.commit_ts] = commit.keys
+    decoded = {}
+    for agent, keys in by_agent.items():
+        # The commit is still listed if its steps can no longer be read.
+        with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
+            decoded |= await decode_commits(session, *agent, keys)
+    return [
+        replace(commit, steps=decoded[commit.commit_ts].steps)
+        if commit.commit_ts in decoded
+        else commit
+        for commit in commits
+    ]

@@ -1,0 +1,78 @@
+"""The `impact` command."""
+
+from collections.abc import Iterator
+
+import click
+
+from statehouse.cli import output
+from statehouse.cli.conversation import step_lines
+from statehouse.cli.settings import Settings, command
+from statehouse.formatting import format_ts, one_line
+from statehouse.models.events import format_metadata
+from statehouse.models.impact import AgentCommit, Impact
+
+_KEYS_SHOWN = 4
+
+
+@command("agent", "key")
+@click.option("--version", type=click.IntRange(min=1), help="The version; defaults to the latest.")
+@click.option(
+    "--limit",
+    type=click.IntRange(min=0),
+    default=100,
+    show_default=True,
+    help="Maximum number of commits; 0 for all.",
+)
+@click.option(
+    "--after", type=click.IntRange(min=0), default=0, help="Continue after this commit_ts."
+)
+def impact(
+    settings: Settings, agent: str, key: str, version: int | None, limit: int, after: int
+) -> None:
+    """List the steps and transactions that read a version of KEY of AGENT.
+
+    This is the reverse of explain. It scans the commits since the version was written, and lists
+    those that you may read.
+    """
+    with output.live_line() as show:
+        page = settings.client.impact(
+            agent,
+            key,
+            version,
+            limit=limit or None,
+            after=after,
+            progress=lambda done, total: show(f"scanned {done:,} of {total:,} commits"),
+        )
+    settings.show(page, "\n".join(_lines(page)))
+    if page.trimmed:
+        output.note("retention has removed part of this history, so readers may be missing")
+    if page.next is not None:
+        output.note(f"there may be more: add --version {page.version} --after {page.next}")
+
+
+def _lines(page: Impact) -> Iterator[str]:
+    commits = len(page.readers)
+    agents = len({(reader.namespace, reader.agent_id) for reader in page.readers})
+    yield (
+        one_line(f"{page.agent_id}/{page.key} v{page.version}")
+        + f" was read by {_counted(commits, 'commit')} in {_counted(agents, 'agent')}"
+    )
+    for reader in page.readers:
+        yield from _reader_lines(reader, page.namespace)
+
+
+def _reader_lines(reader: AgentCommit, namespace: str) -> Iterator[str]:
+    parts = [format_ts(reader.committed_at), f"ts={reader.commit_ts}", f"agent={reader.agent_id}"]
+    if reader.namespace != namespace:
+        parts.append(f"namespace={reader.namespace}")
+    header = one_line("  ".join(parts))
+    for step in reader.steps:
+        yield from (f"{header}  {line}" for line in step_lines(step))
+    if not reader.steps:
+        keys, hidden = ", ".join(reader.keys[:_KEYS_SHOWN]), len(reader.keys) - _KEYS_SHOWN
+        written = one_line(f"wrote {keys}" + (f" and {hidden} more" if hidden > 0 else ""))
+        yield "  ".join([header, written, *format_metadata(reader.metadata)])
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"

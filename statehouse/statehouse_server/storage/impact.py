@@ -1,0 +1,165 @@
+"""Finds the commits that read a version of a key, by scanning the commits after it.
+
+It recognizes the same reads as an explanation (history.py). A read matches if it resolves to the
+same stored version, so reads through forks match, and reads of a reused name do not.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from statehouse_server.core import codec, limits, system_records
+from statehouse_server.core.apply.retention.watermarks import is_compacted_range
+from statehouse_server.core.codec import HASH_BYTES, OMITTED, TRIMMED
+from statehouse_server.core.keys import number_of, terminated
+from statehouse_server.core.model import (
+    Context,
+    Event,
+    EventBody,
+    EventOperationRow,
+    Expectation,
+    KeyRange,
+    Kind,
+    ReadRow,
+)
+from statehouse_server.core.query_results import ScanEnd
+from statehouse_server.storage.events import Events
+from statehouse_server.storage.mvcc.lineage import LineageSegment
+from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
+from statehouse_server.storage.mvcc.records import Records, VersionRef
+from statehouse_server.storage.provenance import merge_source, observations_of
+from statehouse_server.storage.table_rows import YieldPoint
+
+
+class Versions(NamedTuple):
+    """Consecutive versions of one key. All bounds are inclusive."""
+
+    namespace: str
+    key: str
+    segments: Sequence[LineageSegment]
+    first: int
+    last: int
+    first_commit_ts: int
+    """0 if the first version was trimmed."""
+    last_commit_ts: int
+
+    def includes(self, ref: VersionRef, version: int) -> bool:
+        """Whether a version, given with its record or its trim marker, is one of them."""
+        commit_ts = ref[1][1]
+        return (
+            self.first <= version <= self.last
+            and self.first_commit_ts <= commit_ts <= self.last_commit_ts
+            and any(
+                ref[0] == segment.agent + terminated(self.key) and commit_ts <= segment.through
+                for segment in self.segments
+            )
+        )
+
+
+class _Lookup(NamedTuple):
+    """A read of the key in some agent, which may have returned one of the versions."""
+
+    namespace: str
+    agent_id: str
+    at: int
+    version: int | None
+    """The version that the transaction named. None for a range read, which skips tombstones."""
+    observed: bool = False
+
+
+class ImpactSearch:
+    """The readers of some versions, among the commits up to `last` that the caller may see."""
+
+    def __init__(
+        self,
+        records: Records,
+        events: Events,
+        last: int,
+        target: Versions,
+        may_read: Callable[[str, str], bool],
+    ) -> None:
+        self._records = records
+        self._events = events
+        self._last = last
+        self._target = target
+        self._may_read = may_read
+
+    def readers(self, after: int, limit: int) -> Iterator[Event | ScanEnd | None]:
+        """Yields at most `limit` readers (0: all) after a commit_ts, then where it stopped."""
+        through = max(after, self._target.first_commit_ts)
+        end = min(self._last, through + limits.IMPACT_COMMITS_MAX)
+        count, trimmed, yield_point = 0, not self._target.first_commit_ts, YieldPoint()
+        for row_key, row in self._events.chain_rows(through + 1, end):
+            through = min(number_of(row_key), self._last)
+            if is_compacted_range(row):
+                trimmed = True
+            elif (reader := self._reader(row)) is not None:
+                yield reader
+                count += 1
+                if count == limit:
+                    break
+            if yield_point.due(len(row)):
+                yield None
+        yield ScanEnd(through, trimmed)
+
+    def _reader(self, row: bytes) -> Event | None:
+        body = codec.decode_event(row)
+        read = next(filter(None, map(self._match, self._lookups(body))), None)
+        rows = [] if read is None else self._visible_rows(body)
+        if read is None or not rows:
+            return None
+        return Event(body, rows, [OMITTED] * len(rows), row[:HASH_BYTES], context=Context([read]))
+
+    def _lookups(self, body: EventBody) -> Iterator[_Lookup]:
+        key = self._target.key
+        for seen in observations_of(body):
+            if seen.key == key:
+                yield _Lookup(seen.namespace, seen.agent_id, seen.read_at, seen.version, True)
+        for read in body.preconditions:
+            if read.key == key and read.expectation == Expectation.VERSION:
+                yield _Lookup(read.namespace, read.agent_id, body.commit_ts - 1, read.number)
+        for key_range in body.ranges:
+            if _covers(key_range, key):
+                yield _Lookup(key_range.namespace, key_range.agent_id, key_range.commit_ts, None)
+        source = merge_source(body.metadata) if body.metadata.extra else None
+        if source is not None and source.commit_ts < body.commit_ts:
+            for row in body.operations:
+                if row.key == key:
+                    yield _Lookup(row.namespace, source.agent_id, source.commit_ts, None)
+
+    def _match(self, lookup: _Lookup) -> ReadRow | None:
+        target, agent = self._target, (lookup.namespace, lookup.agent_id)
+        if lookup.namespace != target.namespace or not self._may_read(*agent):
+            return None
+        if lookup.version is not None and not target.first <= lookup.version <= target.last:
+            return None
+        ref = self._records.locate_in_generation(*agent, target.key, lookup.at)
+        if ref is None:
+            return None
+        version, commit_ts, kind, _ = ref[1]
+        if kind == TRIMMED:
+            # One marker stands for several versions, so only the transaction knows which it read.
+            version, commit_ts = lookup.version or 0, 0
+        is_read = not _is_delete(ref) if lookup.version is None else version == lookup.version
+        if not is_read or not target.includes(ref, version):
+            return None
+        return ReadRow(*agent, target.key, version, commit_ts, lookup.observed)
+
+    def _visible_rows(self, body: EventBody) -> list[EventOperationRow]:
+        return [
+            row
+            for row in body.operations
+            if not system_records.is_system_record(row.agent_id, row.key)
+            and self._may_read(row.namespace, row.agent_id)
+        ]
+
+
+def _is_delete(ref: VersionRef) -> bool:
+    """Whether a version is a tombstone, and not a value that was erased after it was read."""
+    return ref[1][2] == Kind.TOMBSTONE and not (ref[2] is not None and codec.is_erased(ref[2]))
+
+
+def _covers(key_range: KeyRange, key: str) -> bool:
+    if not PrefixScan(key_range.prefix, key_range.after, key_range.reverse).includes(key):
+        return False
+    last = key_range.last
+    return not last or (key >= last if key_range.reverse else key <= last)

@@ -1,0 +1,192 @@
+"""Observations, links, and the search for the readers of a version."""
+
+import asyncio
+import json
+
+import pytest
+from statehouse.cli.main import run
+from statehouse.testing import Server
+
+from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError, Read, check_events
+
+
+@pytest.fixture(scope="module")
+def server():
+    with Server() as started:
+        yield started
+
+
+@pytest.fixture
+def client(server, agent_id):
+    with server.client(namespace=agent_id) as connected:
+        yield connected
+
+
+def decide(client, agent, record=None, source="policy", **options):
+    """Commit a decision that observed the limit."""
+    with client.begin_transaction() as tx:
+        tx.observe(source, record if record is not None else client.get_state(source, "limit"))
+        tx.put(agent, "decision", "yes", **options)
+    return tx.commit_ts
+
+
+def readers(client, version=None, agent="policy"):
+    return [reader.agent_id for reader in client.impact(agent, "limit", version).readers]
+
+
+def test_an_outdated_observation_commits_and_is_explained(client):
+    client.put("policy", "limit", 100)
+    old = client.get_state("policy", "limit")
+    client.put("policy", "limit", 1000)
+    decide(client, "clerk", old)
+    explanation = client.explain("clerk", "decision")
+    expected = Read(client.namespace, "policy", "limit", 1, old.commit_ts, observed=True)
+    assert explanation.root.reads == (expected,)
+    assert explanation.commits[old.commit_ts].operations[0].value == 100
+    assert (readers(client, 1), readers(client, 2)) == (["clerk"], [])
+    check_events(client.replay("clerk", with_proof=True))
+
+
+def test_a_false_observation_leads_nowhere(client):
+    client.put("policy", "limit", 100)
+    record = client.get_state("policy", "limit")
+    client.put("policy", "limit", 1000)
+    record.version = 2
+    decide(client, "wrong-version", record)
+    record.served_at = 2**62
+    decide(client, "future", record)
+    for agent in ("wrong-version", "future"):
+        assert len(client.explain(agent, "decision").commits) == 1
+    assert readers(client, 1) == readers(client, 2) == []
+
+
+def test_observations_beyond_the_limit_are_marked_as_omitted(client):
+    client.put("policy", "limit", 100)
+    record = client.get_state("policy", "limit")
+    for width, expected in ((5, range(1024, 1025)), (1000, range(200, 263))):
+        with client.begin_transaction(reason="many", extra={"a": "b"}) as tx:
+            for number in range(1100):
+                record.key = str(number).zfill(width)
+                tx.observe("policy", record)
+                tx.observe("policy", record)
+            tx.put("clerk", "decision", "yes")
+        root = client.explain("clerk", "decision").root
+        assert len(root.reads) in expected
+        assert root.metadata.extra == {"a": "b", "provenance.truncated": "true"}
+        assert root.metadata.reason == "many"
+
+
+def test_a_link_resolves_to_later_commits_of_the_same_generation(client):
+    client.put("thread", "step/1/a", "earlier generation")
+    client.remove_agent("thread")
+    with client.begin_transaction() as tx:
+        tx.link("thread", "step/1/")
+        tx.put("policy", "limit", 1000)
+    assert client.explain("policy", "limit").root.linked == ()
+    client.put("thread", "step/1/a", "cause")
+    cause = client.get_state("thread", "step/1/a").commit_ts
+    client.put("thread", "step/2/a", "unrelated")
+    client.delete("thread", "step/1/a")
+    client.remove_agent("thread")
+    client.put("thread", "step/1/a", "later generation")
+    explanation = client.explain("policy", "limit")
+    assert [commit.commit_ts for commit in explanation.causes_of(explanation.root)] == [cause]
+    assert '"cause"' in explanation.tree()[1]
+
+
+def test_impact_finds_every_kind_of_read(client):
+    client.put("policy", "limit", 100)
+    client.fork("policy", "branch")
+    client.put("branch", "limit", 1000)
+    decide(client, "observer", source="branch")
+    reads = {
+        "get": lambda tx: tx.get("branch", "limit"),
+        "scan": lambda tx: tx.scan_prefix("branch", "li"),
+        "other-prefix": lambda tx: tx.scan_prefix("branch", "x"),
+        "other-agent": lambda tx: tx.get("policy", "limit"),
+    }
+    for agent, read in reads.items():
+        with client.begin_transaction() as tx:
+            read(tx)
+            tx.put(agent, "decision", "yes")
+    decide(client, "elsewhere", source="branch", namespace=f"{client.namespace}-2")
+    client.merge("branch", "policy")
+    assert readers(client, agent="branch") == ["observer", "get", "scan", "elsewhere", "policy"]
+
+
+def test_impact_follows_forks_but_not_reused_names(client):
+    client.put("policy", "limit", 100)
+    client.put("twin", "limit", 100)
+    decide(client, "of-the-twin", source="twin")
+    client.remove_agent("twin")
+    client.fork("policy", "twin")
+    decide(client, "of-the-fork", source="twin")
+    client.put("twin", "limit", 5)
+    client.put("policy", "limit", 6)
+    decide(client, "of-the-forks-own", source="twin")
+    assert readers(client, 1) == readers(client, 1, "twin") == ["of-the-fork"]
+    assert readers(client, 2) == []
+
+
+def test_impact_survives_erasure(client):
+    client.put("policy", "limit", 100)
+    decide(client, "observer")
+    with client.begin_transaction() as tx:
+        tx.put("scanner", "count", len(tx.scan_prefix("policy", "")))
+    client.erase("policy", key="limit")
+    assert readers(client, 1) == ["observer", "scanner"]
+    assert "erased" in client.explain("observer", "decision").tree()[1]
+
+
+def test_impact_is_paginated(client):
+    client.put("policy", "limit", 100)
+    commits = [decide(client, f"clerk-{number}") for number in range(7)]
+    page = client.impact("policy", "limit", limit=5)
+    assert [reader.commit_ts for reader in page.readers] == commits[:5]
+    page = client.impact("policy", "limit", page.version, after=page.next)
+    assert ([reader.commit_ts for reader in page.readers], page.next) == (commits[5:], None)
+
+
+def test_ttl_refreshes_of_store_items_are_the_same_value(client):
+    client.put("policy", "limit", 1000, reason="mistake")
+    decide(client, "first")
+    for version in (1, 2, 3):
+        with client.begin_transaction(actor="langgraph", reason="read") as tx:
+            tx.put("policy", "limit", 1000, if_version=version)
+    decide(client, "second")
+    client.put("policy", "limit", 100)
+    decide(client, "third")
+    for version in (1, 2, 4):
+        assert readers(client, version) == ["first", "second"]
+        assert client.written_by("policy", "limit", version).metadata.reason == "mistake"
+    assert readers(client) == ["third"]
+
+
+def test_missing_versions(client):
+    assert client.written_by("policy", "limit") is None
+    with pytest.raises(NotFoundError, match="never written"):
+        client.impact("policy", "limit")
+    client.put("policy", "limit", 100)
+    with pytest.raises(NotFoundError, match="no version 2"):
+        client.impact("policy", "limit", 2)
+    with pytest.raises(InvalidRequestError, match="limit"):
+        client.impact("policy", "limit", limit=0)
+
+
+def test_the_async_client_and_the_cli(server, client, capsys):
+    client.put("policy", "limit", 100)
+    commits = [decide(client, "clerk"), decide(client, "clerk")]
+
+    async def find():
+        async with AsyncStatehouse(server.url, namespace=client.namespace) as aio:
+            return await aio.impact("policy", "limit")
+
+    assert [reader.commit_ts for reader in asyncio.run(find()).readers] == commits
+    options = ["--address", server.url, "--namespace", client.namespace]
+    assert run([*options, "impact", "policy", "limit", "--limit", "1"]) == 0
+    printed = capsys.readouterr()
+    assert printed.out.startswith("policy/limit v1 was read by 1 commit in 1 agent\n")
+    assert f"ts={commits[0]}  agent=clerk  wrote decision" in printed.out
+    assert f"--version 1 --after {commits[0]}" in printed.err
+    assert run([*options, "-o", "json", "impact", "policy", "limit"]) == 0
+    assert [row["commit_ts"] for row in json.loads(capsys.readouterr().out)["readers"]] == commits

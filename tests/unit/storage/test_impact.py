@@ -1,0 +1,58 @@
+"""Observations in the log: feature levels, retries and retention."""
+
+import pytest
+from msgspec import structs
+from statehouse_server.core import codec
+from statehouse_server.core.feature_levels import PROVENANCE_LEVEL
+from statehouse_server.core.model import Event, Observation, Provenance
+from statehouse_server.core.system_records import Rule
+
+from tests.oracle.stores import Dictionaries
+from tests.oracle.writing import Writer, group, system_operation, write
+from tests.unit.storage.test_trimming import History
+
+
+@pytest.fixture
+def history(tmp_path):
+    store = Dictionaries(tmp_path)
+    yield History(store)
+    store.close()
+
+
+def observing(encoded, version, read_at):
+    provenance = Provenance((Observation("default", "a", "limit", version, read_at),))
+    submission = structs.replace(codec.decode_submission(encoded), provenance=provenance)
+    return codec.encode_submission(submission)
+
+
+def test_below_its_level_provenance_does_not_change_the_chain(tmp_path):
+    plain, hashes = Writer().submit(write("k")), []
+    for level in (PROVENANCE_LEVEL - 1, PROVENANCE_LEVEL):
+        for submission in (plain, observing(plain, 0, 0)):
+            store = Dictionaries(tmp_path)
+            store.apply(structs.replace(group(submission), level=level))
+            with store.view() as view:
+                hashes.append(view.chain_head)
+    assert hashes[0] == hashes[1]
+    assert hashes[2] != hashes[3]
+
+
+def test_a_retry_matches_although_the_leader_kept_other_observations(history):
+    plain = history.writer.submit(write("k"))
+    assert history.store.commit(plain) == history.store.commit(observing(plain, 0, 0))
+
+
+def test_readers_of_a_trimmed_version_are_found_by_its_number(history):
+    history.commit(system_operation(Rule("a", "", versions=1)))
+    readers = {}
+    for version in (1, 2, 3, 4):
+        written_at = history.commit(write("limit"))
+        decision = history.writer.submit(write(f"decision-{version}", agent="clerk"))
+        history.store.commit(observing(decision, version, written_at), at_us=history.now_us)
+        readers[version] = written_at + 1
+    history.trim()
+    with history.view() as view:
+        for version, commit_ts in readers.items():
+            *events, end = filter(None, view.impact("default", "a", "limit", version))
+            assert [event.commit_ts for event in events if isinstance(event, Event)] == [commit_ts]
+            assert end.trimmed == (version < 4)
