@@ -332,3 +332,11 @@ def test_split_items_finds_the_end_of_every_type():
         values.append(msgspec.msgpack.Ext(1, b"x" * size))
     items = [msgspec.msgpack.encode(value) for value in values]
     assert list(split_items(b"".join(items))) == items
+
+
+def test_a_result_without_its_checkpoint_adds_only_new_messages(recorded):
+    """A subgraph returns the messages that it received, too."""
+    research = recorded.conversation("nested").steps[-1]
+    pending = recorded.conversation("nested", research.commit_ts)
+    assert pending.steps[-1].messages == research.messages
+    assert pending.messages[0].step_id == pending.steps[0].id

@@ -72,6 +72,18 @@ class MessageChannel:
             self._known_ids.update(message.id for message in changes[-1].new)
         return changes
 
+    async def pending_change(self, checkpoint: Checkpoint, task: Task) -> Change:
+        """Return the change that a task's writes will make once a checkpoint applies them."""
+        writes = task.values(self.name)
+        items = [item for value in writes for item in written_items(value)]
+        # A subgraph returns all messages, not only the new ones.
+        needs_list = len(items) > 1 or any(map(is_removal, items))
+        needs_list = needs_list or any(overwrite_of(value) is not None for value in writes)
+        old = await self._whole(checkpoint) if needs_list else []
+        by_id = {message.id or object(): message for message in old}
+        _apply_writes(by_id, [task], self.name)
+        return Change(old, list(by_id.values()))
+
     def _has_changed(self, parent: Checkpoint | None, child: Checkpoint) -> bool:
         version = child.versions.get(self.name)
         return parent is None or version is None or version != parent.versions.get(self.name)
@@ -232,11 +244,11 @@ class MessageChannel:
             messages = [unreadable(chain[0].loss, chain[0].id)]
         by_id = {message.id or object(): message for message in messages}
         for tasks in await self._reader.tasks(chain[:-1]):
-            apply_writes(by_id, tasks, self.name)
+            _apply_writes(by_id, tasks, self.name)
         return list(by_id.values())
 
 
-def apply_writes(by_id: dict[Any, Message], tasks: Sequence[Task], channel: str) -> None:
+def _apply_writes(by_id: dict[Any, Message], tasks: Sequence[Task], channel: str) -> None:
     """Apply the writes of tasks to messages, as `add_messages` would."""
     for value in (value for task in tasks for value in task.values(channel)):
         if overwrite_of(value) is not None:

@@ -13,7 +13,7 @@ from statehouse._conversations.langgraph.graph import (
     GraphReader,
     Task,
 )
-from statehouse._conversations.langgraph.serialization import is_removal, message_of, written_items
+from statehouse._conversations.langgraph.serialization import message_of, written_items
 from statehouse._layouts.langgraph import BRANCH, ERROR, INTERRUPT, RESUME, SENDS, node_of_path
 from statehouse.models.conversation import (
     EARLIER,
@@ -54,6 +54,8 @@ class Transition:
     change: Change = field(default_factory=Change)
     updates: dict[str, Any] = field(default_factory=dict)
     """The changed state, if no task accounts for it."""
+    pending: dict[str, Change] = field(default_factory=dict)
+    """Without a child, the change that each step will make, by its id."""
 
 
 async def read_transitions(
@@ -65,9 +67,7 @@ async def read_transitions(
     await reader.values([(parent, SENDS) for parent in parents if SENDS in parent.descriptors])
     transitions = []
     for (parent, child), change in zip(edges, await channel.changes(edges), strict=True):
-        transition = (
-            await read_pending(reader, parent) if parent else Transition(None, None, [], [])
-        )
+        transition = await _read_tasks(reader, parent) if parent else Transition(None, None, [], [])
         transition.child, transition.change = child, change
         if child.source != "loop":
             # Results that this child did not use belong to another branch.
@@ -79,8 +79,17 @@ async def read_transitions(
     return transitions
 
 
-async def read_pending(reader: GraphReader, checkpoint: Checkpoint) -> Transition:
-    """Read the results of the tasks that a checkpoint started."""
+async def read_pending(
+    reader: GraphReader, channel: MessageChannel, checkpoint: Checkpoint
+) -> Transition:
+    """Read the results of the tasks that a checkpoint started, before another applies them."""
+    transition = await _read_tasks(reader, checkpoint)
+    for task in transition.tasks:
+        transition.pending[_step_id(task)] = await channel.pending_change(checkpoint, task)
+    return transition
+
+
+async def _read_tasks(reader: GraphReader, checkpoint: Checkpoint) -> Transition:
     (tasks,) = await reader.tasks([checkpoint])
     (sends,) = await reader.values([(checkpoint, SENDS)])
     tasks = [task for task in tasks if any(name != RESUME for name, _ in task.writes)]
@@ -255,15 +264,16 @@ class StepBuilder:
 
     def _pending_steps(self, transition: Transition, steps: list[Step]) -> list[Step]:
         """Add finished tasks' messages to `steps`, and return the tasks without a result."""
-        tasks = {_step_id(task): task for task in transition.tasks}
         for index, step in enumerate(steps):
-            items = _written(tasks[step.id], self._channel)
-            messages = [
-                replace(message_of(item), commit_ts=step.commit_ts, step_id=step.id)
-                for item in items
-                if not is_removal(item)
+            change = transition.pending[step.id]
+            old, new = set(map(_fingerprint, change.old)), set(map(_fingerprint, change.new))
+            added = [
+                replace(message, commit_ts=step.commit_ts, step_id=step.id)
+                for message in change.new
+                if _fingerprint(message) not in old
             ]
-            steps[index] = replace(step, messages=tuple(messages))
+            removed = [message for message in change.old if _fingerprint(message) not in new]
+            steps[index] = replace(step, messages=tuple(added), removed=tuple(removed))
         parent = transition.parent
         if parent is None:
             return []

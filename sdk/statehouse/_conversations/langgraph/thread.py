@@ -105,9 +105,10 @@ class _ThreadReader:
         name, state = await _state(
             reader, next((c for _, c in reversed(edges) if not c.loss), head)
         )
-        transitions = await read_transitions(reader, MessageChannel(reader, name), edges)
+        channel = MessageChannel(reader, name)
+        transitions = await read_transitions(reader, channel, edges)
         if not before and not head.loss:
-            transitions.append(await read_pending(reader, head))
+            transitions.append(await read_pending(reader, channel, head))
         builder, steps = StepBuilder(path, name), list[Step]()
         pending: list[Step] = []
         for transition in transitions:
@@ -220,10 +221,13 @@ async def _state(reader: GraphReader, checkpoint: Checkpoint) -> tuple[str, dict
 
 
 def _with_pending(messages: tuple[Message, ...], steps: list[Step]) -> tuple[Message, ...]:
-    """Add the messages of tasks that finished after the latest checkpoint, as `get_state` does."""
+    """Apply the changes of tasks that finished after the latest checkpoint, as `get_state` does."""
     added = [message for step in steps for message in step.messages]
     edits = {message.id: message for message in added if message.id}
-    kept = [edits.pop(message.id, message) for message in messages]
+    removed = {
+        message.id for step in steps for message in step.removed if message.id
+    } - edits.keys()
+    kept = [edits.pop(message.id, message) for message in messages if message.id not in removed]
     return (*kept, *(message for message in added if not message.id or message.id in edits))
 
 
@@ -248,7 +252,8 @@ async def _steps_by_commit(
     known = [item for item in (*stored.values(), *started) if not item.loss]
     name = (await _state(reader, known[-1]))[0] if known else _MESSAGES
     edges = [(parents.get(child.parent_id or ""), child) for child in stored.values()]
-    transitions = await read_transitions(reader, MessageChannel(reader, name), edges)
+    channel = MessageChannel(reader, name)
+    transitions = await read_transitions(reader, channel, edges)
     steps = {
         at: [
             step
@@ -257,13 +262,17 @@ async def _steps_by_commit(
         ]
         for at, transition in zip(stored, transitions, strict=True)
     }
-    applied = {step.id: step for group in steps.values() for step in group}
+    applied = {step.commit_ts: [step] for group in steps.values() for step in group}
     for at, checkpoint in zip(writes, started, strict=True):
-        results = StepBuilder(reader.keys.ns, name).steps(await read_pending(reader, checkpoint))
-        own = [step for step in results if step.commit_ts == at and step.status != "pending"]
-        # Writes outside any node, as by `update_state`, are shown with the next checkpoint.
-        own = [
-            step for step in own if step.name or step.status != "completed" or step.id in applied
-        ]
-        steps[at] = [applied.get(step.id, step) for step in own]
+        steps[at] = applied.get(at, [])
+        if not steps[at]:
+            pending = await read_pending(reader, channel, checkpoint)
+            # Writes outside any node, as by `update_state`, are shown with the next checkpoint.
+            steps[at] = [
+                step
+                for step in StepBuilder(reader.keys.ns, name).steps(pending)
+                if step.commit_ts == at
+                and step.status != "pending"
+                and (step.name or step.status != "completed")
+            ]
     return steps
