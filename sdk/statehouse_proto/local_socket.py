@@ -10,6 +10,8 @@ import socket
 from pathlib import Path
 from typing import Final
 
+from statehouse_platform import unix_socket
+
 from statehouse_proto import frames
 
 SUBDIRECTORY: Final = "local"
@@ -33,7 +35,7 @@ def connect(directory: Path, timeout_s: float) -> tuple[socket.socket, frames.He
     # After a reboot, another user may have recreated the temporary directory.
     if "\0" in path or os.lstat(os.path.dirname(path)).st_uid != directory_owner(directory):
         raise ConnectionRefusedError(f"{path} belongs to another user")
-    connection = socket.socket(socket.AF_UNIX)
+    connection = unix_socket.create()
     try:
         connection.settimeout(timeout_s)
         connection.connect(path)

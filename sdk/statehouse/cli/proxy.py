@@ -1,10 +1,10 @@
 """The `proxy` command: a local plaintext endpoint for clients without TLS support."""
 
 import asyncio
-import socket
 from pathlib import Path
 
 import click
+from statehouse_platform import unix_socket
 
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, connection_options
@@ -42,5 +42,5 @@ def proxy(settings: Settings, path: Path) -> None:
 
 def _is_in_use(path: Path) -> bool:
     """Return whether a process is listening on the socket; the file may be stale."""
-    with socket.socket(socket.AF_UNIX) as probe:
+    with unix_socket.create() as probe:
         return probe.connect_ex(str(path)) == 0

@@ -15,7 +15,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, ClassVar, Final, Protocol
 
-from statehouse_platform import IS_POSIX, NODE_NEEDS_POSIX
+from statehouse_platform import IS_POSIX, NODE_NEEDS_POSIX, unix_socket
 from statehouse_proto import frames, local_socket
 from statehouse_proto.services import CLUSTER_SERVICE, Method, methods
 from statehouse_proto.v2 import cluster_pb2 as cluster
@@ -71,7 +71,7 @@ class Connection:
     def after_fork(self) -> None:
         # Keep the descriptor's number in use, because inherited objects still refer to it.
         if self.socket.fileno() >= 0:
-            with socket.socket(socket.AF_UNIX) as unconnected:
+            with unix_socket.create() as unconnected:
                 os.dup2(unconnected.fileno(), self.socket.fileno(), inheritable=False)
 
 

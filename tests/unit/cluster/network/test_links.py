@@ -186,6 +186,7 @@ def test_late_frames_of_a_replaced_connection_are_dropped(peers, sockets):
     dialer.close()
 
 
+@pytest.mark.linux  # Only epoll reports events in the order of their arrival.
 def test_unread_frames_of_a_replaced_connection_are_dropped(peers, sockets):
     peer, dialer = peers("b"), Peer("a")
     older, _ = raw_link(peer, dialer.hello())
