@@ -1606,6 +1606,7 @@ class AsyncStatehouse:
         limit: int | None = None,
         before: str | None = None,
         namespace: str | None = None,
+        stale: bool = False,
     ) -> Conversation:
         """Read a thread or session that a framework integration stored.
 
@@ -1619,6 +1620,7 @@ class AsyncStatehouse:
             limit: Read only about this many of the latest steps.
             before: Read the previous page: pass `earlier` here and `commit_ts` as `at`.
             namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
         Returns:
             The messages, steps, runs and other state.
@@ -1631,10 +1633,15 @@ class AsyncStatehouse:
         if limit is not None and checked_number(limit, "limit") < 1:
             raise InvalidRequestError("limit must be at least 1; omit it to read all steps")
         scope = self._namespace(namespace), agent_id
-        return await self._session.run(decoders.read, *scope, at, path, limit, before)
+        return await self._session.run(decoders.read, *scope, at, path, limit, before, stale)
 
     async def list_conversations(
-        self, agent_id: str, at: At | None = None, *, namespace: str | None = None
+        self,
+        agent_id: str,
+        at: At | None = None,
+        *,
+        namespace: str | None = None,
+        stale: bool = False,
     ) -> list[str]:
         """List the conversations in an agent.
 
@@ -1642,6 +1649,7 @@ class AsyncStatehouse:
             agent_id: The agent.
             at: Read at this commit_ts, timezone-aware datetime or label. Defaults to now.
             namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
         Returns:
             The values for `conversation(path=...)`: "" for the main conversation, and the names of
@@ -1653,7 +1661,7 @@ class AsyncStatehouse:
             TrimmedError: Retention has removed the point.
         """
         return await self._session.run(
-            decoders.list_paths, self._namespace(namespace), agent_id, at
+            decoders.list_paths, self._namespace(namespace), agent_id, at, stale
         )
 
     async def decode_commits(
@@ -1662,6 +1670,7 @@ class AsyncStatehouse:
         commits: Iterable[ReplayEvent | ExplainedCommit],
         *,
         namespace: str | None = None,
+        stale: bool = False,
     ) -> dict[int, DecodedCommit]:
         """Decode commits of a framework integration into steps, on any branch or subgraph.
 
@@ -1669,6 +1678,7 @@ class AsyncStatehouse:
             agent_id: The agent.
             commits: Events of its replay, or commits of an explanation. Their values are not used.
             namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
         Returns:
             The commits that an integration made, by commit_ts.
@@ -1681,7 +1691,7 @@ class AsyncStatehouse:
             for commit in commits
         }
         scope = self._namespace(namespace), agent_id
-        return await self._session.run(decoders.decode_commits, *scope, keys)
+        return await self._session.run(decoders.decode_commits, *scope, keys, stale)
 
     async def label(
         self,

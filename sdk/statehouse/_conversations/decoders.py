@@ -62,9 +62,11 @@ def is_framework_key(agent_id: str, key: str, framework: Framework | None = None
     )
 
 
-async def _source(session: Session, namespace: str, agent_id: str, at: At | None) -> Source:
-    head = await history.resolve(session, requests.resolve(namespace, agent_id, at))
-    return Source(session, namespace, agent_id, head.commit_ts)
+async def _source(
+    session: Session, namespace: str, agent_id: str, at: At | None, stale: bool
+) -> Source:
+    head = await history.resolve(session, requests.resolve(namespace, agent_id, at, stale=stale))
+    return Source(session, namespace, agent_id, head.commit_ts, stale)
 
 
 async def _detect(source: Source) -> tuple[Decoder | None, list[str]]:
@@ -74,9 +76,11 @@ async def _detect(source: Source) -> tuple[Decoder | None, list[str]]:
     return None, []
 
 
-async def list_paths(session: Session, namespace: str, agent_id: str, at: At | None) -> list[str]:
+async def list_paths(
+    session: Session, namespace: str, agent_id: str, at: At | None, stale: bool
+) -> list[str]:
     """Return the paths of an agent's conversations."""
-    return (await _detect(await _source(session, namespace, agent_id, at)))[1]
+    return (await _detect(await _source(session, namespace, agent_id, at, stale)))[1]
 
 
 async def read(
@@ -87,9 +91,10 @@ async def read(
     path: str | None,
     limit: int | None,
     before: str | None,
+    stale: bool,
 ) -> Conversation:
     """Read one page of a conversation."""
-    source = await _source(session, namespace, agent_id, at)
+    source = await _source(session, namespace, agent_id, at, stale)
     decoder, paths = await _detect(source)
     if decoder is None:
         raise NotFoundError(
@@ -107,7 +112,11 @@ async def read(
 
 
 async def decode_commits(
-    session: Session, namespace: str, agent_id: str, commits: Mapping[int, Sequence[str]]
+    session: Session,
+    namespace: str,
+    agent_id: str,
+    commits: Mapping[int, Sequence[str]],
+    stale: bool,
 ) -> dict[int, DecodedCommit]:
     """Decode the commits that an integration made, given the keys that each wrote."""
     decoded: dict[int, DecodedCommit] = {}
@@ -120,7 +129,7 @@ async def decode_commits(
         }
         if not owned:
             continue
-        source = await _source(session, namespace, agent_id, None)
+        source = await _source(session, namespace, agent_id, None, stale)
         steps = await decoder.steps(source, owned)
         decoded |= {
             commit_ts: DecodedCommit(

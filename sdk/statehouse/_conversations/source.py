@@ -31,6 +31,7 @@ class Source:
     namespace: str
     agent_id: str
     commit_ts: int
+    stale: bool = False
 
     def key(self, key: str, at: int | None = None) -> Get:
         """Build a query for a key."""
@@ -43,7 +44,7 @@ class Source:
     async def read(self, *queries: Get | Scan) -> list[Any]:
         """Run queries. Raises TrimmedError if any of them reads trimmed data."""
         messages = [requests.query(self.namespace, query) for query in queries]
-        request = requests.build(state.ReadManyRequest, queries=messages)
+        request = requests.build(state.ReadManyRequest, queries=messages, stale=self.stale)
         return (await reads.read_many(self.session, request))[0] if queries else []
 
     async def get(self, queries: Sequence[Get]) -> list[StateResult | Placeholder]:
@@ -87,7 +88,9 @@ class Source:
     async def keys(self, prefix: str) -> list[str]:
         """List the keys with a prefix."""
         query = requests.query(self.namespace, self.prefix(prefix))
-        request = requests.build(state.ReadManyRequest, queries=[query], preview_bytes=0)
+        request = requests.build(
+            state.ReadManyRequest, queries=[query], preview_bytes=0, stale=self.stale
+        )
         return [row.key for row in (await reads.read_many(self.session, request))[0][0]]
 
     async def scan(self, queries: Sequence[Scan]) -> list[Rows | Placeholder]:
@@ -114,6 +117,7 @@ class Source:
             agent_id=self.agent_id,
             key=row.key,
             newest_first=True,
+            stale=self.stale,
             limit=_VERSIONS_MAX,
             **requests.span(None, row.commit_ts - 1, None),
         )
@@ -123,7 +127,13 @@ class Source:
     async def events(self, prefix: str, since: int | None) -> list[ReplayEvent]:
         """Read the commits that wrote a range of keys, without their values."""
         request = requests.replay(
-            self.namespace, self.agent_id, since, self.commit_ts, prefix=prefix, preview_bytes=0
+            self.namespace,
+            self.agent_id,
+            since,
+            self.commit_ts,
+            prefix=prefix,
+            preview_bytes=0,
+            stale=self.stale,
         )
         try:
             async with aclosing(replay.events(self.session, request)) as batches:

@@ -1602,6 +1602,7 @@ class Statehouse:
         limit: int | None = None,
         before: str | None = None,
         namespace: str | None = None,
+        stale: bool = False,
     ) -> Conversation:
         """Read a thread or session that a framework integration stored.
 
@@ -1615,6 +1616,7 @@ class Statehouse:
             limit: Read only about this many of the latest steps.
             before: Read the previous page: pass `earlier` here and `commit_ts` as `at`.
             namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
         Returns:
             The messages, steps, runs and other state.
@@ -1627,10 +1629,15 @@ class Statehouse:
         if limit is not None and checked_number(limit, "limit") < 1:
             raise InvalidRequestError("limit must be at least 1; omit it to read all steps")
         scope = self._namespace(namespace), agent_id
-        return self._session.run(decoders.read, *scope, at, path, limit, before)
+        return self._session.run(decoders.read, *scope, at, path, limit, before, stale)
 
     def list_conversations(
-        self, agent_id: str, at: At | None = None, *, namespace: str | None = None
+        self,
+        agent_id: str,
+        at: At | None = None,
+        *,
+        namespace: str | None = None,
+        stale: bool = False,
     ) -> list[str]:
         """List the conversations in an agent.
 
@@ -1638,6 +1645,7 @@ class Statehouse:
             agent_id: The agent.
             at: Read at this commit_ts, timezone-aware datetime or label. Defaults to now.
             namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
         Returns:
             The values for `conversation(path=...)`: "" for the main conversation, and the names of
@@ -1648,7 +1656,9 @@ class Statehouse:
             PointOutOfRangeError: The point is after the latest commit, or a time before the first.
             TrimmedError: Retention has removed the point.
         """
-        return self._session.run(decoders.list_paths, self._namespace(namespace), agent_id, at)
+        return self._session.run(
+            decoders.list_paths, self._namespace(namespace), agent_id, at, stale
+        )
 
     def decode_commits(
         self,
@@ -1656,6 +1666,7 @@ class Statehouse:
         commits: Iterable[ReplayEvent | ExplainedCommit],
         *,
         namespace: str | None = None,
+        stale: bool = False,
     ) -> dict[int, DecodedCommit]:
         """Decode commits of a framework integration into steps, on any branch or subgraph.
 
@@ -1663,6 +1674,7 @@ class Statehouse:
             agent_id: The agent.
             commits: Events of its replay, or commits of an explanation. Their values are not used.
             namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
         Returns:
             The commits that an integration made, by commit_ts.
@@ -1675,7 +1687,7 @@ class Statehouse:
             for commit in commits
         }
         scope = self._namespace(namespace), agent_id
-        return self._session.run(decoders.decode_commits, *scope, keys)
+        return self._session.run(decoders.decode_commits, *scope, keys, stale)
 
     def label(
         self,
