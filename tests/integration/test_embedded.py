@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import stat
+import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -244,6 +245,26 @@ class TestLifetime:
         eventually(lambda: time.monotonic() > expired_s)
         with Statehouse(directory) as client:
             assert client.list_keys("agent") == ["kept"]
+
+    @pytest.mark.slow
+    def test_erased_value_leaves_the_disk_and_a_restored_backup_opens(self, directory, tmp_path):
+        def is_on_disk():
+            files = filter(Path.is_file, directory.rglob("*"))
+            return any(secret in file.read_bytes() for file in files)
+
+        secret, backup, restored = os.urandom(32), str(tmp_path / "backup"), tmp_path / "restored"
+        with Statehouse(directory) as client:
+            client.put("agent", "secret", secret)
+            client.put("agent", "key", "kept")
+            client.fork("agent", "fork")
+            assert is_on_disk()
+            assert not client.erase("agent", key="secret").waiting
+            Shell(SharedDirectory(directory)).output("backup", backup)
+        assert not is_on_disk()
+        restore = [*DAEMON, "restore", backup, "--no-erasures", "--data", restored]
+        subprocess.run(restore, check=True, capture_output=True)
+        with Statehouse(restored) as client:
+            assert client.get("fork", "key") == "kept"
 
     @pytest.mark.slow
     def test_long_temporary_directory(self, directory, tmp_path, monkeypatch):
