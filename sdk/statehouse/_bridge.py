@@ -1,6 +1,6 @@
 """Converts between the blocking and the asyncio client, for integrations that serve both kinds."""
 
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from statehouse._async.client import AsyncStatehouse
 from statehouse._session.drivers import (
@@ -13,9 +13,28 @@ from statehouse._session.drivers import (
 from statehouse._sync.client import Statehouse
 from statehouse.config import ClientConfig
 
-__all__ = ["inline_view", "new_async_client", "new_blocking_client", "run_inline"]
+__all__ = [
+    "Location",
+    "inline_view",
+    "location_of",
+    "new_async_client",
+    "new_blocking_client",
+    "run_inline",
+]
 
 Client = TypeVar("Client", Statehouse, AsyncStatehouse)
+
+
+class Location(NamedTuple):
+    """Where a client stores its data."""
+
+    cluster_id: str
+    namespace: str
+
+
+def location_of(client: AsyncStatehouse) -> Location:
+    """Return a client's location. The cluster is known once it has made a call."""
+    return Location(client._session.cluster_id, client.namespace)
 
 
 def inline_view(client: Statehouse) -> AsyncStatehouse:

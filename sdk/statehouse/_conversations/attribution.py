@@ -184,7 +184,7 @@ async def _with_steps(session: Session, commits: Sequence[AgentCommit]) -> list[
     for agent, keys in by_agent.items():
         # The commit is still listed if its steps can no longer be read.
         with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
-            decoded |= await decode_commits(session, *agent, keys)
+            decoded |= await decode_commits(session, *agent, keys, stale=False)
     return [
         replace(commit, steps=decoded[commit.commit_ts].steps)
         if commit.commit_ts in decoded

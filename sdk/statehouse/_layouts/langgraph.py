@@ -89,6 +89,10 @@ class GraphKeys:
         """Return the key prefix of a checkpoint's pending writes."""
         return f"{WRITES}{quoted(self.ns)}/{quoted(checkpoint_id)}/"
 
+    def task_writes(self, checkpoint_id: str, task_id: str) -> str:
+        """Return the key prefix of one task's pending writes."""
+        return f"{self.writes(checkpoint_id)}{quoted(task_id)}/"
+
     def transcript(self, transcript_id: str) -> str:
         """Return the key of a transcript."""
         return f"{TRANSCRIPTS}{quoted(self.ns)}/{quoted(transcript_id)}"

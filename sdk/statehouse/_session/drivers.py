@@ -284,6 +284,11 @@ class InlineSession:
         self.pause = session.sleep
         self.result_of = AsyncSession.result_of
 
+    @property
+    def cluster_id(self) -> str:
+        """As `Session.cluster_id`."""
+        return self._session.cluster_id
+
     async def run(
         self,
         call: Callable[[Session, *Arguments], Coroutine[Any, Any, Result]],

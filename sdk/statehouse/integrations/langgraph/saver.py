@@ -32,7 +32,8 @@ from statehouse import (
     InvalidRequestError,
     Scan,
 )
-from statehouse._layouts.langgraph import CHECKPOINTS, GraphKeys, delta_channels, quoted
+from statehouse._bridge import location_of
+from statehouse._layouts.langgraph import CHECKPOINTS, GraphKeys, delta_channels
 from statehouse.errors import LostValueError
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients, HeadFile
 from statehouse.integrations.langgraph import deletion, reasons, transcripts, writer
@@ -46,6 +47,7 @@ from statehouse.integrations.langgraph.reader import (
     read_channels,
 )
 from statehouse.integrations.langgraph.records import Codec
+from statehouse.integrations.langgraph.step_inputs import StepInputs
 from statehouse.integrations.langgraph.thread_ids import check_thread_id
 from statehouse.integrations.langgraph.writer import GraphState
 
@@ -88,6 +90,8 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         self._states: dict[GraphKeys, GraphState] = {}
         self._claim: Claim | AsyncClaim | None = None
         self._random = Random()
+        self.step_inputs = StepInputs()
+        """Where `StatehouseStore` reports the reads of running steps. Not for applications."""
 
     @property
     def codec(self) -> Codec:
@@ -156,6 +160,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         full_metadata = get_checkpoint_metadata(config, metadata)
         parent_id = config["configurable"].get("checkpoint_id")
         new = writer.Checkpoint(checkpoint, full_metadata, parent_id, new_versions)
+        inputs = self.step_inputs.take_for_checkpoint(graph, checkpoint["id"], parent_id)
 
         def begin() -> AsyncTransaction:
             reason = reasons.of_checkpoint(checkpoint, full_metadata)
@@ -168,7 +173,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
             if state is not None and state.checkpoint_id != parent_id:
                 state = None
             try:
-                tx, state = await writer.put(client, self.codec, begin, graph, state, new)
+                tx, state = await writer.put(client, self.codec, begin, graph, state, new, inputs)
                 break
             except ConflictError:
                 self._states.pop(graph, None)
@@ -182,7 +187,9 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         """The asyncio version of `put_writes`."""
         graph = GraphKeys.of(config)
         await check_thread_id(client, graph.thread)
-        prefix = f"{graph.writes(config['configurable']['checkpoint_id'])}{quoted(task_id)}/"
+        checkpoint_id = config["configurable"]["checkpoint_id"]
+        prefix = graph.task_writes(checkpoint_id, task_id)
+        inputs = self.step_inputs.take_for_task(graph, checkpoint_id, task_id)
 
         def begin() -> AsyncTransaction:
             return self._begin(client, graph.thread, reason=reasons.of_writes(writes, task_path))
@@ -191,7 +198,9 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
             (WRITES_IDX_MAP.get(channel, idx), channel, value)
             for idx, (channel, value) in enumerate(writes)
         ]
-        tx = await writer.put_writes(self.codec, begin, graph.thread, prefix, numbered, task_path)
+        tx = await writer.put_writes(
+            self.codec, begin, graph.thread, prefix, numbered, task_path, inputs
+        )
         if tx is not None:
             await self._save_head(client, tx)
 
@@ -207,7 +216,14 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
     # -- reading --------------------------------------------------------------------------------
 
     async def _get_tuple(self, client: AsyncStatehouse, config: Config) -> CheckpointTuple | None:
-        """The asyncio version of `get_tuple`."""
+        """The asyncio version of `get_tuple`, with which every run begins."""
+        saved = await self._read_tuple(client, config)
+        self.step_inputs.location = location_of(client)
+        if saved is not None and saved.pending_writes:
+            self.step_inputs.resume(GraphKeys.of(config).thread, saved.checkpoint["id"])
+        return saved
+
+    async def _read_tuple(self, client: AsyncStatehouse, config: Config) -> CheckpointTuple | None:
         graph, checkpoint_id = GraphKeys.of(config), get_checkpoint_id(config)
         if checkpoint_id:
             _advance_id_clock(checkpoint_id)

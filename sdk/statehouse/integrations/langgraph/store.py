@@ -21,6 +21,7 @@ from langgraph.store.base import (
 from statehouse import AsyncStatehouse, InvalidRequestError
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.langgraph import store_reader, store_writer
+from statehouse.integrations.langgraph.provenance import calling_step
 from statehouse.integrations.langgraph.store_items import StoredItem
 
 
@@ -82,19 +83,24 @@ class StatehouseStore(ClientOwner, BaseStore):
         results: list[Any] = []
         changes: list[store_writer.Change] = []
         to_refresh: list[StoredItem] = []
-        for op, candidates in zip(
-            ops, await store_reader.read_candidates(client, ops), strict=True
-        ):
+        addressed = await store_reader.read_candidates(client, ops)
+        step = calling_step(client)
+        for op, items in zip(ops, addressed, strict=True):
+            candidates = [item for item in items if item.row.exists]
             if isinstance(op, PutOp):
                 changes.append(store_writer.change_of(op, next(iter(candidates), None)))
                 results.append(None)
                 continue
             result, returned = await self._read(client, op, candidates)
             results.append(result)
+            # That an item was missing may have decided the step, too.
+            step.read(
+                (item.agent_id, item.row) for item in (items if isinstance(op, GetOp) else returned)
+            )
             if returned and op.refresh_ttl:
                 to_refresh += returned
         await store_writer.refresh(client, to_refresh)
-        await store_writer.write(client, changes, self._erase_on_delete)
+        await store_writer.write(client, changes, self._erase_on_delete, step)
         return results
 
     async def _read(

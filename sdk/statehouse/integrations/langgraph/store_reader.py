@@ -26,7 +26,10 @@ _AFTER_RESERVED: Final = RESERVED.replace("/", "0")
 
 
 async def read_candidates(client: AsyncStatehouse, ops: Sequence[Any]) -> list[list[StoredItem]]:
-    """Return the existing items that each operation addresses. Large ones are not loaded."""
+    """Return the items that each operation addresses, without loading large ones.
+
+    The item of a get or a put may not exist.
+    """
     agents: list[str] = []
     if any(isinstance(op, SearchOp) and not op.namespace_prefix for op in ops):
         agents = await client.list_agents(prefix=AGENTS, live=True)
@@ -35,9 +38,7 @@ async def read_candidates(client: AsyncStatehouse, ops: Sequence[Any]) -> list[l
     for batch in batches(dict.fromkeys(chain.from_iterable(queries)), _query_bytes):
         for query, response in zip(batch, await client.read(*batch), strict=True):
             rows = response if isinstance(query, Scan) else [response]
-            found[query] = [
-                StoredItem(query.agent_id, row) for row in rows if row.exists and is_item(row.key)
-            ]
+            found[query] = [StoredItem(query.agent_id, row) for row in rows if is_item(row.key)]
     return [[item for query in op_queries for item in found[query]] for op_queries in queries]
 
 

@@ -16,6 +16,7 @@ from statehouse import (
 from statehouse._layouts.store import item_address
 from statehouse.integrations.batching import batches, encoded
 from statehouse.integrations.deletion import erase_values
+from statehouse.integrations.langgraph.provenance import CallingStep
 from statehouse.integrations.langgraph.store_items import (
     StoredItem,
     engine_ttl,
@@ -48,7 +49,9 @@ def change_of(op: PutOp, old: StoredItem | None) -> Change:
     return Change(op, old, record)
 
 
-async def write(client: AsyncStatehouse, changes: Sequence[Change], erase: bool) -> None:
+async def write(
+    client: AsyncStatehouse, changes: Sequence[Change], erase: bool, step: CallingStep
+) -> None:
     """Commit the last change of each item. Large batches take several commits.
 
     With `erase`, deleted items are erased first, even if the batch writes them again.
@@ -60,10 +63,13 @@ async def write(client: AsyncStatehouse, changes: Sequence[Change], erase: bool)
             await erase_values(client, agent_id, keys=[key], actor=_ACTOR, reason="store")
     pending = [change for change in last.values() if change.record or (change.old and not erase)]
     for batch in batches(pending, _change_bytes):
-        await transact(client, partial(_apply, batch), actor=_ACTOR, reason="store")
+        await transact(
+            client, partial(_apply, batch, step), actor=_ACTOR, reason="store", extra=step.names()
+        )
 
 
-async def _apply(changes: list[Change], writer: ValueWriter) -> None:
+async def _apply(changes: list[Change], step: CallingStep, writer: ValueWriter) -> None:
+    step.link(writer.tx)
     for op, old, record in changes:
         if old is not None:
             writer.release(old.agent_id, [old.row])

@@ -21,6 +21,7 @@ from statehouse.integrations.langgraph.records import (
     pack_records,
     write_parts,
 )
+from statehouse.integrations.langgraph.step_inputs import NO_INPUTS, Inputs
 
 Begin = Callable[[], AsyncTransaction]
 
@@ -71,6 +72,7 @@ async def put(
     graph: GraphKeys,
     state: GraphState | None,
     new: Checkpoint,
+    inputs: Inputs = NO_INPUTS,
 ) -> tuple[Any, GraphState]:
     """Commit a checkpoint, and return the transaction and the graph's new state.
 
@@ -88,6 +90,10 @@ async def put(
         chunks, parts = {}, parts | first
     required = await write_parts(begin, thread, parts)
     tx = begin()
+    inputs.add_to(tx, thread)
+    if state is None and new.parent_id is not None:
+        # Otherwise the condition below is what leads `explain` to the parent.
+        tx.link(thread, graph.checkpoint(new.parent_id))
     condition = None if state is None else state.version
     tx.write(thread, graph.newest, checkpoint_id, if_version=condition)
     tx.write(thread, graph.checkpoint(checkpoint_id), new.record(codec, channels))
@@ -116,7 +122,13 @@ async def put(
 
 
 async def put_writes(
-    codec: Codec, begin: Begin, thread: str, prefix: str, writes: Sequence[Any], path: str
+    codec: Codec,
+    begin: Begin,
+    thread: str,
+    prefix: str,
+    writes: Sequence[Any],
+    path: str,
+    inputs: Inputs = NO_INPUTS,
 ) -> Any:
     """Commit a task's writes, and return the transaction, or None if there are no writes.
 
@@ -129,6 +141,7 @@ async def put_writes(
         records, parts = pack_records(packed, token_hex(6))
         required = await write_parts(begin, thread, parts)
         tx = begin()
+        inputs.add_to(tx, thread)
         for key, value in records.items():
             # Errors and interrupts (negative indexes) are overwritten. Otherwise the first wins.
             write = tx.write if key.startswith(f"{prefix}-") else tx.create

@@ -1,0 +1,94 @@
+"""Attributes the store's reads and writes to the graph step that is calling it."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from langchain_core.runnables.config import var_child_runnable_config
+
+from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
+from statehouse._bridge import location_of
+from statehouse._layouts.langgraph import GraphKeys
+from statehouse.integrations.langgraph.step_inputs import StepInputs, Task
+
+_NAME_CHARS_MAX: Final = 256
+
+
+@dataclass(frozen=True, slots=True)
+class CallingStep:
+    """The step that is calling the store. Outside a graph, it records nothing.
+
+    Attributes:
+        config: The step's `RunnableConfig`.
+        namespace: The store's namespace.
+        recorder: The saver's inputs and the task, if the saver is ours and in the store's cluster.
+    """
+
+    config: Mapping[str, Any] = field(default_factory=dict)
+    namespace: str = ""
+    recorder: tuple[StepInputs, Task] | None = None
+
+    def read(self, rows: Iterable[tuple[str, StateResult]]) -> None:
+        """Record the records that the step was given, each with its agent."""
+        if self.recorder is not None:
+            inputs, task = self.recorder
+            inputs.add(task, self.namespace, rows)
+
+    def names(self) -> dict[str, str]:
+        """Return the `extra` metadata that names the thread and step."""
+        metadata = self.config.get("metadata", {})
+        names = {
+            "thread_id": self.config.get("configurable", {}).get("thread_id"),
+            "node": metadata.get("langgraph_node"),
+            "step": metadata.get("langgraph_step"),
+        }
+        return {
+            name: str(value)[:_NAME_CHARS_MAX].encode(errors="replace").decode()
+            for name, value in names.items()
+            if value is not None
+        }
+
+    def link(self, tx: AsyncTransaction) -> None:
+        """Name the step, and those that run its subgraph, as the causes of a store write."""
+        if self.recorder is None:
+            return
+        inputs, task = self.recorder
+        inputs.add(task, self.namespace, ())
+        namespace = None if inputs.location is None else inputs.location.namespace
+        for ns, checkpoint_id in task.checkpoints.items():
+            graph, task_id = GraphKeys(task.graph.thread, ns), task.id_in(ns)
+            if task_id:
+                tx.link(
+                    graph.thread, graph.task_writes(checkpoint_id, task_id), namespace=namespace
+                )
+
+
+def calling_step(client: AsyncStatehouse) -> CallingStep:
+    """Return the step of the current context. The client must have made a call already."""
+    config: Any = var_child_runnable_config.get() or {}
+    settings = config.get("configurable", {})
+    inputs = getattr(settings.get("__pregel_checkpointer"), "step_inputs", None)
+    cluster_id, namespace = location_of(client)
+    # Versions and commit numbers mean nothing in another cluster.
+    saved_at = inputs.location if isinstance(inputs, StepInputs) else None
+    if inputs is None or saved_at is None or saved_at.cluster_id != cluster_id:
+        return CallingStep(config)
+    task = _task_of(settings)
+    return CallingStep(config, namespace, None if task is None else (inputs, task))
+
+
+def _task_of(settings: Mapping[str, Any]) -> Task | None:
+    task_id, levels = settings.get("__pregel_task_id"), settings.get("checkpoint_map")
+    if not task_id or not levels or settings.get("thread_id") is None:
+        return None
+    # A function's `@task` has a level of its own, but is stored with its caller's checkpoint.
+    by_id = {levels[ns]: ns for ns in sorted(levels, key=len, reverse=True)}
+    checkpoints = {ns: checkpoint_id for checkpoint_id, ns in by_id.items()}
+    names = {"thread_id": settings["thread_id"], "checkpoint_ns": max(checkpoints, key=len)}
+    return Task(
+        graph=GraphKeys.of({"configurable": names}),
+        id=task_id,
+        path=settings.get("checkpoint_ns", ""),
+        checkpoints=checkpoints,
+        is_deferred=settings.get("__pregel_durability") == "exit",
+    )

@@ -1,0 +1,198 @@
+"""Holds the store reads of running tasks, until the saver commits them with each task's result.
+
+LangGraph commits checkpoints and task results concurrently, so neither can name the other by its
+commit_ts. They are connected by links to each other's keys instead. See docs/decisions/0044.
+"""
+
+import logging
+import threading
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from statehouse import AsyncTransaction, StateResult
+from statehouse._bridge import Location
+from statehouse._layouts.langgraph import GraphKeys
+from statehouse.limits import PROVENANCE_ENTRIES_MAX
+
+SIZE_MAX: Final = 100_000
+"""Tasks and reads that are held in all. Only runs that were abandoned leave any behind."""
+
+CHECKPOINTS_MAX: Final = 10_000
+
+Reads = dict[tuple[str, str, str, int], int]
+"""When each version was read, by namespace, agent, key and version."""
+
+_logger = logging.getLogger("statehouse")
+
+
+@dataclass(frozen=True, slots=True)
+class Task:
+    """A task that is running.
+
+    Attributes:
+        graph: The graph or subgraph whose checkpoints store its result.
+        id: LangGraph's id for it. Retries and resumed attempts have the same one.
+        path: The nodes that lead to it, as `node:task_id|node:task_id`.
+        checkpoints: The checkpoint that its graph and each enclosing graph are at, by `ns`.
+        is_deferred: Whether the run commits only when it exits.
+    """
+
+    graph: GraphKeys
+    id: str
+    path: str
+    checkpoints: dict[str, str]
+    is_deferred: bool
+
+    def id_in(self, ns: str) -> str:
+        """Return the task of a graph that is or runs this one; "" if LangGraph does not say."""
+        if ns == self.graph.ns:
+            return self.id
+        node = self.path.removeprefix(ns).lstrip("|").partition("|")[0]
+        return node.partition(":")[2] if self.path.startswith(ns) else ""
+
+
+@dataclass(slots=True)
+class Inputs:
+    """The provenance of one commit of a thread."""
+
+    reads: Reads = field(default_factory=dict)
+    links: list[str] = field(default_factory=list)
+    """Key prefixes in the thread."""
+
+    def add_to(self, tx: AsyncTransaction, thread: str) -> None:
+        """Record them in the transaction."""
+        for prefix in self.links:
+            tx.link(thread, prefix)
+        for (namespace, agent_id, key, version), read_at in self.reads.items():
+            record = StateResult(None, version, 0, False, key, served_at=read_at)
+            tx.observe(agent_id, record, namespace=namespace)
+
+
+NO_INPUTS: Final = Inputs()
+
+
+@dataclass(slots=True)
+class _Pending:
+    task: Task
+    graphs: set[str]
+    """The graphs, among its own and the enclosing ones, that have not committed it yet."""
+    reads: Reads = field(default_factory=dict)
+    stored_under: str = ""
+    """Once a subgraph has committed the reads: the key prefix of that commit."""
+
+
+class StepInputs:
+    """The tasks of one saver that have used the store. It is thread-safe."""
+
+    def __init__(self) -> None:
+        self.location: Location | None = None
+        """Where the saver stores its threads. It is known before any task runs."""
+        self._lock = threading.Lock()
+        self._threads: dict[str, dict[str, _Pending]] = {}
+        self._size = 0
+        self._with_inputs: dict[tuple[str, str], None] = {}
+        """The checkpoints, by thread and id, whose tasks may have inputs."""
+
+    def add(self, task: Task, namespace: str, rows: Iterable[tuple[str, StateResult]]) -> None:
+        """Note that a task used the store, and the records that it read, each with its agent."""
+        thread = task.graph.thread
+        with self._lock:
+            # Reinsert the thread, so that the least recently used one comes first.
+            tasks = self._threads[thread] = self._threads.pop(thread, {})
+            pending = tasks.get(task.id)
+            if pending is None:
+                pending = tasks[task.id] = _Pending(task, set())
+                self._size += 1
+            pending.graphs.update(task.checkpoints)
+            for checkpoint_id in task.checkpoints.values():
+                self._mark(thread, checkpoint_id)
+            reads, before = pending.reads, len(pending.reads)
+            for agent_id, row in rows:
+                # One more than a commit holds, so that it is marked as truncated.
+                if len(reads) <= PROVENANCE_ENTRIES_MAX:
+                    reads.setdefault((namespace, agent_id, row.key, row.version), row.served_at)
+            self._size += len(reads) - before
+            while self._size > SIZE_MAX:
+                self._evict()
+
+    def resume(self, thread: str, checkpoint_id: str) -> None:
+        """Note that tasks of a checkpoint have already run, perhaps in another process."""
+        with self._lock:
+            self._mark(thread, checkpoint_id)
+
+    def take_for_task(self, graph: GraphKeys, checkpoint_id: str, task_id: str) -> Inputs:
+        """Remove and return the inputs of a task, and of the subgraphs that it ran."""
+
+        def is_covered(task: Task) -> bool:
+            return task.id_in(graph.ns) == task_id
+
+        prefix = graph.task_writes(checkpoint_id, task_id)
+        inputs, tasks = self._take(graph, prefix, is_covered)
+        if tasks:
+            inputs.links.append(graph.checkpoint(checkpoint_id))
+            # A subgraph's first checkpoint does not lead to the conversation around it.
+            inputs.links += [
+                GraphKeys(graph.thread, ns).checkpoint(outer_id)
+                for ns, outer_id in tasks[0].checkpoints.items()
+                if len(ns) < len(graph.ns)
+            ]
+        return inputs
+
+    def take_for_checkpoint(
+        self, graph: GraphKeys, checkpoint_id: str, parent_id: str | None
+    ) -> Inputs:
+        """Remove and return the inputs of earlier tasks that get no commit of their own."""
+
+        def is_covered(task: Task) -> bool:
+            started_from = task.checkpoints[graph.ns]
+            if task.is_deferred:
+                return started_from < checkpoint_id
+            return started_from == parent_id and not task.id_in(graph.ns)
+
+        inputs, _ = self._take(graph, graph.checkpoint(checkpoint_id), is_covered)
+        if parent_id is not None and (graph.thread, parent_id) in self._with_inputs:
+            inputs.links.append(graph.writes(parent_id))
+            with self._lock:
+                self._with_inputs.pop((graph.thread, parent_id), None)
+        return inputs
+
+    def _take(
+        self, graph: GraphKeys, prefix: str, is_covered: Callable[[Task], bool]
+    ) -> tuple[Inputs, list[Task]]:
+        """Collect the inputs for the commit that writes the keys with `prefix`."""
+        inputs, covered = Inputs(), list[Task]()
+        with self._lock:
+            tasks = self._threads.get(graph.thread, {})
+            for pending in list(tasks.values()):
+                if graph.ns not in pending.graphs or not is_covered(pending.task):
+                    continue
+                covered.append(pending.task)
+                inputs.reads |= pending.reads
+                inputs.links += filter(None, [pending.stored_under])
+                self._size -= len(pending.reads)
+                # The enclosing graphs link to this commit.
+                pending.reads, pending.stored_under = {}, prefix
+                pending.graphs = {ns for ns in pending.graphs if len(ns) < len(graph.ns)}
+                if not pending.graphs:
+                    del tasks[pending.task.id]
+                    self._size -= 1
+            if not tasks:
+                self._threads.pop(graph.thread, None)
+        return inputs, covered
+
+    def _mark(self, thread: str, checkpoint_id: str) -> None:
+        self._with_inputs[thread, checkpoint_id] = None
+        if len(self._with_inputs) > CHECKPOINTS_MAX:
+            del self._with_inputs[next(iter(self._with_inputs))]
+
+    def _evict(self) -> None:
+        thread = next(iter(self._threads))
+        tasks = self._threads.pop(thread)
+        self._size -= sum(1 + len(pending.reads) for pending in tasks.values())
+        _logger.warning(
+            "dropped the uncommitted store reads of thread %r, because more than %d are held; its"
+            " unfinished steps will be stored without them",
+            thread,
+            SIZE_MAX,
+        )

@@ -1,0 +1,323 @@
+"""Store reads and writes are attributed to graph steps, without any code in the application."""
+
+import asyncio
+import operator
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import Annotated, TypedDict
+from uuid import uuid4
+
+import pytest
+from langchain_core.messages import AIMessage
+from langchain_core.tools import tool
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.config import get_store
+from langgraph.func import entrypoint, task
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode, tools_condition
+from langgraph.store.base import GetOp, SearchOp
+from langgraph.types import Command, RetryPolicy, Send, interrupt
+from statehouse.cli.main import run
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, step_inputs
+from statehouse.testing import Server
+
+from statehouse import Statehouse
+
+POLICY = ("policy",)
+NEWEST = "langgraph/newest/"
+
+
+class Log(TypedDict):
+    log: Annotated[list, operator.add]
+
+
+class App:
+    """A saver and a store with the items a, b and c."""
+
+    def __init__(self, client, saver, store):
+        self.client, self.saver, self.store = client, saver, store
+        for name in "abc":
+            store.put(POLICY, name, {"name": name})
+
+    def compile(self, builder):
+        return builder.compile(checkpointer=self.saver, store=self.store)
+
+    def reads(self, agent="t"):
+        """Return the name and the observed items of each commit that has any, in commit order."""
+        events = list(self.client.replay(agent, with_reads=True))
+        decoded = self.client.decode_commits(agent, events)
+        return [
+            (",".join(step.name for step in decoded[event.commit_ts].steps), keys)
+            for event in events
+            if (keys := "".join(sorted(read.key[1:] for read in event.reads if read.observed)))
+        ]
+
+    def explained(self, agent="t"):
+        """Return the items that `explain` reaches from the thread's latest checkpoint."""
+        commits = self.client.explain(agent, NEWEST).commits.values()
+        keys = {read.key[1:] for commit in commits for read in commit.reads if read.observed}
+        return "".join(sorted(keys))
+
+
+@pytest.fixture
+def app(url):
+    with (
+        Statehouse(url, namespace=f"test-{uuid4()}") as client,
+        StatehouseSaver(client) as saver,
+        StatehouseStore(client) as store,
+    ):
+        yield App(client, saver, store)
+        assert (saver.step_inputs._threads, saver.step_inputs._size) == ({}, 0)
+
+
+def thread(name="t"):
+    return {"configurable": {"thread_id": name}}
+
+
+def reading(*names):
+    return lambda _: {"log": [get_store().get(POLICY, name) and name for name in names]}
+
+
+def chain(**nodes):
+    return StateGraph(Log).add_sequence(list(nodes.items())).add_edge(START, next(iter(nodes)))
+
+
+def refund_agent():
+    @tool
+    def set_limit(amount: int) -> str:
+        """Set the refund limit."""
+        get_store().put(POLICY, "limit", {"amount": amount})
+        return "saved"
+
+    @tool
+    def refund(amount: int) -> str:
+        """Refund an amount."""
+        return f"refunded {min(amount, get_store().get(POLICY, 'limit').value['amount'])}"
+
+    def model(state):
+        last = state["messages"][-1]
+        if last.type == "tool":
+            return {"messages": [AIMessage(f"Done: {last.content}")]}
+        name, amount = last.content.split()
+        call = {"name": name, "args": {"amount": int(amount)}, "id": str(uuid4())}
+        return {"messages": [AIMessage("", tool_calls=[call])]}
+
+    builder = StateGraph(MessagesState).add_node(model)
+    builder.add_node("tools", ToolNode([set_limit, refund])).add_edge("tools", "model")
+    return builder.add_edge(START, "model").add_conditional_edges("model", tools_condition)
+
+
+def test_explain_leads_from_an_answer_to_the_conversation_that_wrote_the_memory(app, url, capsys):
+    graph = app.compile(refund_agent())
+    script = {"admin": "set_limit 100", "ann": "refund 50", "eve": "set_limit 1000"}
+    for name, text in (script | {"bob": "refund 800", "cy": "refund 900"}).items():
+        graph.invoke({"messages": [text]}, thread(name))
+    options = ["--address", url, "--namespace", app.client.namespace]
+    assert run([*options, "explain", "bob", NEWEST]) == 0
+    printed = capsys.readouterr().out
+    trail = ["Done: refunded 800", "tool refund", "read store/policy/:limit v2", "tool set_limit"]
+    positions = [printed.index(text) for text in [*trail, "user: set_limit 1000"]]
+    assert positions == sorted(positions)
+
+    writer = app.client.written_by("store/policy", ":limit")
+    assert (writer.agent_id, writer.steps[0].tools) == ("eve", ("set_limit",))
+    *_, version = app.client.history("store/policy", ":limit")
+    assert version.metadata.extra == {"thread_id": "eve", "node": "tools", "step": "2"}
+    readers = app.client.impact("store/policy", ":limit").readers
+    assert [(reader.agent_id, reader.steps[0].tools) for reader in readers] == [
+        ("bob", ("refund",)),
+        ("cy", ("refund",)),
+    ]
+    assert readers[0].commit_ts in {step.commit_ts for step in app.client.conversation("bob").steps}
+
+
+def test_reads_add_no_commit_and_never_conflict(app):
+    def overwrite(state):
+        update = reading("a")(state)
+        app.client.put("store/policy", ":a", {"value": {}})
+        return update
+
+    app.compile(chain(node=lambda _: {"log": ["a"]})).invoke({"log": []}, thread("plain"))
+    before = app.client.head().commit_ts
+    app.compile(chain(node=overwrite)).invoke({"log": []}, thread())
+    assert app.client.head().commit_ts - before == len(list(app.client.replay("plain"))) + 1
+    assert [reader.agent_id for reader in app.client.impact("store/policy", ":a", 1).readers] == [
+        "t"
+    ]
+
+
+def test_searches_batches_and_misses(app):
+    async def search(_):
+        await get_store().asearch(POLICY, filter={"name": "b"})
+
+    async def batch(_):
+        await get_store().abatch(
+            [GetOp(POLICY, "x"), SearchOp(POLICY, limit=2), GetOp(POLICY, "c")]
+        )
+
+    asyncio.run(app.compile(chain(search=search, batch=batch)).ainvoke({"log": []}, thread()))
+    assert app.reads() == [("search", "b"), ("batch", "bcx")]
+    assert app.explained() == "bcx"
+
+
+def test_parallel_branches_and_threads_keep_their_own_reads(app):
+    together = threading.Barrier(4, timeout=60)
+
+    def worker(name):
+        update = reading(name)(None)
+        together.wait()
+        return update
+
+    builder = StateGraph(Log).add_node(worker)
+    builder.add_conditional_edges(START, lambda state: [Send("worker", x) for x in state["log"]])
+    graph, work = app.compile(builder), {"t": ["a", "b"], "u": ["c", "x"]}
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda name: graph.invoke({"log": work[name]}, thread(name)), work))
+    for name, items in work.items():
+        assert sorted(keys for _, keys in app.reads(name)) == items
+        assert app.explained(name) == "".join(items)
+
+
+@pytest.mark.parametrize("durability", ["async", "sync", "exit"])
+@pytest.mark.parametrize("checkpointer", [None, True, False])
+def test_subgraphs(app, checkpointer, durability):
+    def write(state):
+        get_store().put(POLICY, "note", {})
+        return reading("b")(state)
+
+    inner = chain(inner=write).compile(checkpointer=checkpointer)
+    graph = app.compile(chain(first=reading("a"), outer=inner, last=reading("c")))
+    # LangGraph fails on a subgraph without a checkpointer if the durability is "sync".
+    durability = "async" if (checkpointer, durability) == (False, "sync") else durability
+    graph.invoke({"log": []}, thread(), durability=durability)
+    assert app.explained() == "abc"
+    assert sorted("".join(keys for _, keys in app.reads())) == ["a", "b", "c"]
+    if durability != "exit":
+        step = "outer" if checkpointer is False else "inner"
+        assert sorted(app.reads()) == sorted([("first", "a"), (step, "b"), ("last", "c")])
+        assert app.client.written_by("store/policy", ":note").steps[0].name == step
+
+
+def test_a_subgraph_that_leaves_with_a_command(app):
+    def leave(state):
+        return Command(graph=Command.PARENT, update=reading("a")(state))
+
+    app.compile(chain(outer=chain(leave=leave).compile())).invoke({"log": []}, thread())
+    assert app.reads() == [("outer", "a")]
+
+
+def test_retries_and_failures(app):
+    names = iter("abc")
+
+    def flaky(state):
+        if reading(next(names))(state) != {"log": ["c"]}:
+            raise ConnectionError
+
+    policy = RetryPolicy(max_attempts=2, initial_interval=0, jitter=False)
+    builder = StateGraph(Log).add_node(flaky, retry_policy=policy).add_edge(START, "flaky")
+    with pytest.raises(ConnectionError):
+        app.compile(builder).invoke({"log": []}, thread())
+    app.compile(builder).invoke(None, thread())
+    assert app.reads() == [("flaky", "ab"), ("flaky", "c")]
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+def test_a_run_that_another_process_resumes(app, durability):
+    names = iter("bx")
+
+    def ask(state):
+        reading(next(names))(state)
+        interrupt("ok?")
+
+    builder = StateGraph(Log).add_node("done", reading("a")).add_node(ask)
+    builder.add_edge(START, "done").add_edge(START, "ask")
+    app.compile(builder).invoke({"log": []}, thread(), durability=durability)
+    assert sorted(app.reads()) == [("ask", "b"), ("done", "a")]
+    with StatehouseSaver(app.client) as saver:
+        graph = builder.compile(checkpointer=saver, store=app.store)
+        graph.invoke(Command(resume=True), thread(), durability=durability)
+    assert app.explained() == "abx"
+
+
+def test_the_functional_api(app):
+    @task
+    def look_up(name):
+        return reading(name)(None)
+
+    @entrypoint(checkpointer=app.saver, store=app.store)
+    def main(_):
+        reading("c")(None)
+        return [future.result() for future in [look_up("a"), look_up("b")]]
+
+    main.invoke({}, thread())
+    assert sorted(keys for _, keys in app.reads()) == ["a", "b", "c"]
+    assert app.explained() == "abc"
+
+
+def test_time_travel_and_forks_read_again(app):
+    graph = app.compile(chain(first=reading("a"), second=reading("b")))
+    graph.invoke({"log": []}, thread())
+    before = next(state for state in graph.get_state_history(thread()) if state.next == ("second",))
+    app.store.put(POLICY, "b", {"changed": True})
+    graph.invoke(None, before.config)
+    app.saver.copy_thread("t", "copy")
+    graph.invoke({"log": []}, thread("copy"))
+    readers = app.client.impact("store/policy", ":b", 2).readers
+    assert [reader.agent_id for reader in readers] == ["t", "copy"]
+    assert app.explained() == app.explained("copy") == "ab"
+
+
+def test_deleted_and_erased_threads(app):
+    graph = app.compile(refund_agent())
+    graph.invoke({"messages": ["set_limit 1000"]}, thread("eve"))
+    graph.invoke({"messages": ["refund 800"]}, thread("bob"))
+    app.saver.delete_thread("eve")
+    graph.invoke({"messages": ["refund 1"]}, thread("eve"))
+    assert app.client.written_by("store/policy", ":limit").steps[0].tools == ("set_limit",)
+    with StatehouseSaver(app.client, erase_on_delete=True) as saver:
+        saver.delete_thread("bob")
+    impact = app.client.impact("store/policy", ":limit")
+    assert [reader.agent_id for reader in impact.readers] == ["bob", "eve"]
+    assert "800" not in repr([step.messages for step in impact.readers[0].steps])
+
+
+def test_a_store_in_another_namespace(app, url):
+    namespace = f"test-{uuid4()}"
+    with StatehouseStore(url, namespace=namespace) as store:
+        graph = refund_agent().compile(checkpointer=app.saver, store=store)
+        graph.invoke({"messages": ["set_limit 1000"]}, thread("eve"))
+        graph.invoke({"messages": ["refund 800"]}, thread("bob"))
+    (reader,) = app.client.impact("store/policy", ":limit", namespace=namespace).readers
+    writer = app.client.written_by("store/policy", ":limit", namespace=namespace)
+    assert (reader.namespace, reader.agent_id) == (app.client.namespace, "bob")
+    assert (writer.namespace, writer.agent_id) == (app.client.namespace, "eve")
+
+
+def test_a_store_in_another_cluster_or_another_saver_only_names_the_step(app):
+    with Server() as server, server.client() as other, StatehouseStore(other) as store:
+        for saver in (app.saver, InMemorySaver()):
+            graph = refund_agent().compile(checkpointer=saver, store=store)
+            graph.invoke({"messages": ["set_limit 1000"]}, thread())
+            graph.invoke({"messages": ["refund 800"]}, thread())
+            assert other.written_by("store/policy", ":limit").metadata.extra["thread_id"] == "t"
+    assert app.reads() == []
+
+
+def test_a_step_with_too_many_reads_is_marked(app):
+    def greedy(_):
+        get_store().batch([GetOp(POLICY, str(number)) for number in range(1100)])
+
+    app.compile(chain(greedy=greedy)).invoke({"log": []}, thread())
+    (event,) = [event for event in app.client.replay("t", with_reads=True) if len(event.reads) > 9]
+    assert (len(event.reads), event.metadata.extra) == (1023, {"provenance.truncated": "true"})
+
+
+def test_the_reads_of_abandoned_runs_are_bounded(app, monkeypatch, caplog):
+    monkeypatch.setattr(step_inputs, "SIZE_MAX", 6)
+    with StatehouseSaver(app.client) as saver:
+        saver.put_writes = lambda *_, **__: None
+        graph = chain(node=reading("a")).compile(checkpointer=saver, store=app.store)
+        for number in range(5):
+            graph.invoke({"log": []}, thread(f"t{number}"))
+        assert list(saver.step_inputs._threads) == ["t2", "t3", "t4"]
+    assert "thread 't0'" in caplog.text
