@@ -40,7 +40,7 @@ class OpenAIAgentsDecoder(SessionDecoder):
         return ResumePoint(commit_ts, agent_prefix=_AGENTS, code_parts=code)
 
     def step(self, item: dict[str, Any], blank: Step) -> Step:
-        message = replace(_message_of(item), id=as_text(item.get("id")))
+        message = replace(message_of(item), id=as_text(item.get("id")))
         is_input = message.role in ("user", "system") or item.get("type") == "mcp_approval_response"
         step = replace(blank, name="input" if is_input else "", messages=(message,))
         if item.get("type") != "mcp_approval_request":
@@ -49,7 +49,8 @@ class OpenAIAgentsDecoder(SessionDecoder):
         return replace(step, status="interrupted", interrupts=(interrupt,))
 
 
-def _message_of(item: dict[str, Any]) -> Message:
+def message_of(item: dict[str, Any]) -> Message:
+    """Decode an item of the Responses API."""
     kind = as_text(item.get("type")) or "message"
     call_id = as_text(item.get("call_id") or item.get("approval_request_id") or item.get("id"))
     if kind == "message":

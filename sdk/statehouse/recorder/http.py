@@ -13,10 +13,12 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final, Self, TypeVar
+from urllib.parse import unquote
 
 from statehouse import InvalidRequestError
-from statehouse.recorder import format1, providers
+from statehouse.recorder import format1, providers, sse, uploads
 from statehouse.recorder.calls import Call
+from statehouse.recorder.digests import PLACEHOLDER
 from statehouse.recorder.recording import PendingCall, Recorder
 from statehouse.recorder.redaction import described, without_keys
 from statehouse.recorder.sessions import current
@@ -120,7 +122,7 @@ class _Transport:
         except BaseException as error:
             recorder.wait(buffer.end(error))
             raise
-        buffer.begin(response)
+        buffer.begin(request, response)
         stream = _stream_type(_Stream, self._library.SyncByteStream)(response, buffer)
         return _decoded_response(self._library, response, stream)
 
@@ -161,7 +163,7 @@ class _AsyncTransport:
         except BaseException as error:
             buffer.end(error)
             raise
-        buffer.begin(response)
+        buffer.begin(request, response)
         stream = _stream_type(_AsyncStream, self._library.AsyncByteStream)(response, buffer)
         return _decoded_response(self._library, response, stream)
 
@@ -185,8 +187,8 @@ class _ResponseBuffer:
         self._chunks: list[bytes] = []
         self._has_ended = False
 
-    def begin(self, response: Any) -> None:
-        """Note the status, the content type and the request id. Other headers may be secret."""
+    def begin(self, request: Any, response: Any) -> None:
+        """Note the status and the few headers that a replay needs. Others may be secret."""
         headers = response.headers
         self._response = {
             "status": response.status_code,
@@ -194,7 +196,11 @@ class _ResponseBuffer:
         }
         if request_id := next(filter(None, map(headers.get, REQUEST_IDS)), None):
             self._response["request_id"] = request_id
-        self._pending_call.note(status=response.status_code)
+        if upload := uploads.stored_headers(headers, self.recorder.digests.placeholder):
+            self._response["headers"] = upload
+        if uploads.needs_its_session(request, upload):
+            self._pending_call.note(incomplete=True)
+        self._pending_call.note(status=response.status_code, host=request.url.host)
 
     def add(self, chunk: bytes) -> None:
         if not self._chunks:
@@ -203,12 +209,18 @@ class _ResponseBuffer:
 
     def abandon(self) -> Future[None] | None:
         """Record a response that the application stopped reading."""
+        if self._has_ended:
+            return None
+        events = sse.parse(b"".join(self._chunks).decode(errors="replace"))
         # OpenAI's SDK stops at this marker, so such a response is complete.
-        if not self._has_ended and b"[DONE]" not in b"".join(self._chunks[-2:]):
-            self._pending_call.note(left=True)
-        return self.end()
+        if any(event.data == "[DONE]" for event in events):
+            return self.end()
+        self._pending_call.note(left=True)
+        return self.end(is_abandoned=True)
 
-    def end(self, error: BaseException | None = None) -> Future[None] | None:
+    def end(
+        self, error: BaseException | None = None, *, is_abandoned: bool = False
+    ) -> Future[None] | None:
         """Record what has arrived of the response. Later calls do nothing."""
         if self._has_ended:
             return None
@@ -217,6 +229,8 @@ class _ResponseBuffer:
         if self._chunks:
             response |= _stored(b"".join(self._chunks), response["content_type"])
         error_text = providers.error_text(response)
+        if not (error_text or is_abandoned) and providers.is_cut_short(response):
+            error_text = "the stream ended before its last event"
         if error is not None:
             kind = f"{type(error).__module__}.{type(error).__name__}"
             response["error"] = {"type": kind, "text": without_keys(str(error))}
@@ -310,7 +324,10 @@ def _stream_type(ours: type, theirs: type) -> Any:
 def _begin_call(recorder: Recorder, request: Any, content: bytes) -> Call | PendingCall:
     call_request = providers.request_of(request, content, recorder.digests)
     as_format_1 = partial(format1.model_request, request, content)
-    return recorder.begin_call(call_request, as_format_1, _retry(request))
+    placeholders = PLACEHOLDER.findall(unquote(str(request.url)))
+    return recorder.begin_call(
+        call_request, as_format_1, _retry(request), placeholders=placeholders
+    )
 
 
 def _retry(request: Any) -> int:
@@ -320,7 +337,7 @@ def _retry(request: Any) -> int:
 
 def _for_models(library: Any, request: Any, content: bytes, models: Mapping[str, str]) -> Any:
     """Redirect the request to another model, if the run substitutes one."""
-    if not models:
+    if not models or uploads.is_chunk(request):
         return request
     try:
         original = json.loads(content or b"null")
@@ -388,6 +405,7 @@ def _served(library: Any, request: Any, call: Call, recorder: Recorder) -> Any:
         raise error or library.ConnectError("the run recorded no response", request=request)
     # Disable the SDK's retries: the recording already includes their outcome.
     headers = {"content-type": response["content_type"], "x-should-retry": "false"}
+    headers |= response.get("headers", {})
     if "request_id" in response:
         headers |= dict.fromkeys(REQUEST_IDS, response["request_id"])
     if error is None:

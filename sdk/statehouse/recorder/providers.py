@@ -1,7 +1,7 @@
-"""Extracts the model name, token counts and a text preview from provider requests and responses.
+"""Extracts the model name, errors and a text preview from provider requests and responses.
 
 OpenAI, Anthropic and Google differ only in field names. An unknown shape never raises; it yields no
-tokens or no text.
+text.
 """
 
 import json
@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from statehouse.recorder import sse, uploads
 from statehouse.recorder.calls import MODEL, CallRequest
 from statehouse.recorder.digests import Digests
 from statehouse.recorder.redaction import storable, without_credentials
@@ -22,14 +23,11 @@ CLIENT_PARAMETER: Final = re.compile(rb"(key|api[-_]?key|api-version|beta)=", re
 """Query parameters that configure the provider's client, and are not part of the request."""
 NAMED_IN_PATH: Final = re.compile(r"(?<=models/)[^/:]+(?=:)")
 """Google puts the model name in the path."""
-INPUT_TOKENS: Final = (
-    *("prompt_tokens", "input_tokens", "promptTokenCount", "toolUsePromptTokenCount"),
-    *("total_input_tokens", "total_tool_use_tokens"),
-)
-OUTPUT_TOKENS: Final = (
-    *("completion_tokens", "output_tokens", "candidatesTokenCount", "thoughtsTokenCount"),
-    *("total_output_tokens", "total_thought_tokens"),
-)
+LAST_EVENTS: Final = {
+    "message_start": ("message_stop",),
+    "response.created": ("response.completed", "response.incomplete", "response.failed"),
+}
+"""The first event of Anthropic's and of OpenAI's Responses streams, and those that end them."""
 
 
 def request_of(request: Any, content: bytes, digests: Digests) -> CallRequest:
@@ -38,19 +36,26 @@ def request_of(request: Any, content: bytes, digests: Digests) -> CallRequest:
     Only a digest is kept of its query, and of a body that is not JSON.
     """
     fields: dict[str, Any] = {"target": target_of(request)}
+    if uploads.is_chunk(request):
+        fields["body"] = _upload_digest(request, content, digests)
+        return CallRequest(MODEL, fields["target"], fields)
     if content:
         try:
             fields["body"] = without_credentials(json.loads(content), digests.placeholder)
         except ValueError:
-            upload, content = upload_of(request, content)
-            # A form may hold a password, and so needs the slow digest.
-            fields["body"] = upload | {"digest": digests.placeholder(digests.of_bytes(content))}
+            fields["body"] = _upload_digest(request, content, digests)
     parameters = request.url.query.split(b"&")
     if query := b"&".join(part for part in parameters if not CLIENT_PARAMETER.match(part)):
         fields["query"] = digests.placeholder(query.decode("latin-1"))
     return CallRequest(
         MODEL, model_of(fields["target"], fields.get("body")) or fields["target"], fields
     )
+
+
+def _upload_digest(request: Any, content: bytes, digests: Digests) -> dict[str, Any]:
+    upload, content = upload_of(request, content)
+    # A form may hold a password, and so needs the slow digest.
+    return upload | {"digest": digests.placeholder(digests.of_bytes(content))}
 
 
 def target_of(request: Any) -> str:
@@ -84,47 +89,13 @@ def with_models(target: str, body: Any, models: Mapping[str, str]) -> tuple[str,
     return NAMED_IN_PATH.sub(lambda _: new, target), body
 
 
-def tokens_of(response: dict[str, Any]) -> dict[str, int] | None:
-    """Return the `input` and `output` token counts, and any `cache_read` and `cache_write`."""
-    counts: dict[str, Any] = {}
-    for item in _items(response):
-        for usage in (
-            _at(item, "usage"),
-            _at(item, "usageMetadata"),
-            _at(item, "response", "usage"),
-            _at(item, "message", "usage"),
-            _at(item, "interaction", "usage"),
-        ):
-            if isinstance(usage, dict):
-                counts |= {name: value for name, value in usage.items() if value is not None}
-
-    def count(*names: str) -> int:
-        return sum(value for name in names if isinstance(value := counts.get(name), int))
-
-    read = count("cache_read_input_tokens", "cachedContentTokenCount", "total_cached_tokens")
-    written = count("cache_creation_input_tokens")
-    for details in ("prompt_tokens_details", "input_tokens_details"):
-        cached = _at(counts, details, "cached_tokens")
-        read += cached if isinstance(cached, int) else 0
-    # Anthropic's input count excludes cached tokens; the other providers include them.
-    cached_separately = count("cache_read_input_tokens", "cache_creation_input_tokens")
-    tokens = {
-        "input": cached_separately + count(*INPUT_TOKENS),
-        "output": count(*OUTPUT_TOKENS),
-    }
-    if not any(tokens.values()):
-        return None  # Some models are billed by the second.
-    cache = {"cache_read": read, "cache_write": written}
-    return tokens | {name: size for name, size in cache.items() if size}
-
-
 def request_preview(request: dict[str, Any]) -> str:
     """Preview the last message sent to a model, or a tool's arguments."""
     if "arguments" in request:
         return _short(json.dumps(request["arguments"], ensure_ascii=False))
     body = request.get("body")
     for name in ("messages", "input", "contents", "prompt"):
-        if content := _at(body, name):
+        if content := at(body, name):
             return _short(_text(content[-1] if isinstance(content, list) else content))
     return ""
 
@@ -133,55 +104,90 @@ def response_preview(response: dict[str, Any]) -> str:
     """Preview a model's text and tool calls, or a tool's result."""
     if "result" in response:
         return _short(json.dumps(response["result"], ensure_ascii=False))
-    items = _items(response)
+    items = items_of(response)
     return _short("".join(_text(content) for item in items for content in _contents(item)))
 
 
-def _items(response: dict[str, Any]) -> list[Any]:
-    """The JSON of a response: one object, or all events of a stream."""
+def items_of(response: dict[str, Any]) -> list[Any]:
+    """Return the JSON of a response: its body, or each event or line of a stream."""
     if "body" in response:
-        return [response["body"]]
+        body = response["body"]
+        # Without `alt=sse`, Google streams the elements of an array.
+        return body if isinstance(body, list) and at(body, 0, "candidates") else [body]
+    if not sse.is_stream(response):
+        is_json = "json" in response.get("content_type", "")
+        lines = response.get("text", "").split("\n") if is_json else []
+        return [item for item in map(_json, lines) if item is not None]
     items = []
-    for line in response.get("text", "").splitlines():
-        if line.startswith("data:"):
-            try:
-                items.append(json.loads(line[5:]))
-            except ValueError:  # [DONE]
-                continue
+    for event in sse.parse(response["text"]):
+        # Google ends a failed stream with bare JSON instead of an event.
+        item = _json(event.text if event.data is None else event.data)
+        if event.type == "error" and not at(item, "error"):
+            item = {"error": item or event.data or "error"}
+        if item is not None:
+            items.append(item)
     return items
+
+
+def _json(text: str) -> Any:
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError):  # Such as [DONE], or a comment.
+        return None
 
 
 def _contents(item: Any) -> Iterator[Any]:
     """Yield the fields of a response or stream event that may contain text or a tool call."""
-    choice = _at(item, "choices", 0)
-    yield _at(choice, "message") or _at(choice, "delta")
-    yield _at(item, "output")
-    yield _at(item, "content")
-    yield _at(item, "content_block")
-    yield _at(item, "candidates", 0, "content")
-    yield _at(item, "steps")
-    yield _at(item, "step")
-    if _at(item, "event_type") == "step.delta" and _at(item, "delta", "type") == "text":
-        yield _at(item, "delta")
-    kind = str(_at(item, "type"))
+    choice = at(item, "choices", 0)
+    yield at(choice, "message") or at(choice, "delta")
+    yield at(item, "output")
+    yield at(item, "content")
+    yield at(item, "content_block")
+    yield at(item, "candidates", 0, "content")
+    yield at(item, "steps")
+    yield at(item, "step")
+    if at(item, "event_type") == "step.delta" and at(item, "delta", "type") == "text":
+        yield at(item, "delta")
+    kind = str(at(item, "type"))
     if kind.endswith("output_item.added"):
-        yield _at(item, "item")
+        yield at(item, "item")
     if kind.endswith(("output_text.delta", "content_block_delta")):
-        yield _at(item, "delta")
+        yield at(item, "delta")
 
 
 def error_text(response: dict[str, Any]) -> str:
     """Return the provider's error message, or "" if the call succeeded."""
     if response.get("status", 0) >= 400:
         body = response.get("body")
-        content = _at(body, "error", "message") or _at(body, "error") or response.get("text", "")
+        content = at(body, "error", "message") or at(body, "error") or response.get("text", "")
         return f"{response['status']} {_short(content) if isinstance(content, str) else ''}".strip()
     # Some errors arrive with a successful HTTP status.
-    for item in _items(response):
-        for result in (item, _at(item, "response"), _at(item, "interaction")):
-            if _at(result, "status") == "failed":
-                return f"failed {_short(str(_at(result, 'error', 'message') or ''))}".strip()
+    is_stream = sse.is_stream(response)
+    for item in items_of(response):
+        for result in (item, at(item, "response"), at(item, "interaction")):
+            if at(result, "status") == "failed":
+                return _failure(at(result, "error"))
+        # A resource such as a job or a file may have an `error`, although the request succeeded.
+        is_resource = not is_stream and (at(item, "id") or at(item, "name"))
+        if (error := at(item, "error")) and not is_resource:
+            return _failure(error)
+        if is_stream and "error" in (at(item, "type"), at(item, "event_type")):
+            return _failure(item)
+        choice = at(item, "choices", 0)
+        if at(choice, "error") or at(choice, "finish_reason") == "error":
+            return _failure(at(choice, "error"))
     return ""
+
+
+def _failure(error: Any) -> str:
+    message = error if isinstance(error, str) else at(error, "message") or at(error, "code")
+    return f"failed {_short(str(message or ''))}".strip()
+
+
+def is_cut_short(response: dict[str, Any]) -> bool:
+    """Return whether a stream lacks the event that must end it, as after a proxy's timeout."""
+    kinds = {str(at(item, "type")) for item in items_of(response) if "text" in response}
+    return any(first in kinds and kinds.isdisjoint(last) for first, last in LAST_EVENTS.items())
 
 
 def _text(content: Any, levels: int = 6) -> str:
@@ -194,13 +200,13 @@ def _text(content: Any, levels: int = 6) -> str:
     for name in ("text", "content", "parts", "output", "response", "tool_calls"):
         if text := _text(content.get(name), levels - 1):
             return text
-    function_name = _at(content, "function", "name") or _at(content, "functionCall", "name")
-    if _at(content, "type") in ("tool_use", "function_call"):
-        function_name = _at(content, "name")
-    return f"-> {function_name} " if function_name else ""
+    function_name = at(content, "function", "name") or at(content, "functionCall", "name")
+    if at(content, "type") in ("tool_use", "function_call"):
+        function_name = at(content, "name")
+    return f" [calls {function_name}] " if function_name else ""
 
 
-def _at(node: Any, *steps: str | int) -> Any:
+def at(node: Any, *steps: str | int) -> Any:
     """Follow a path through nested JSON, returning None if it does not exist."""
     for step in steps:
         if isinstance(node, dict) and isinstance(step, str):

@@ -32,7 +32,7 @@ from statehouse.recorder.calls import (
     CallRequest,
 )
 from statehouse.recorder.digests import PLACEHOLDER, Digests, new_salt
-from statehouse.recorder.prices import Prices, cost_of, totals_with
+from statehouse.recorder.prices import Prices, billing_of, totals_with
 from statehouse.recorder.redaction import Redact, Redaction, described
 from statehouse.recorder.requests import Conversations
 from statehouse.recorder.runs import row_names, rows_of
@@ -99,7 +99,7 @@ class Recorder:
         self._info = info or {}
         self.digests = Digests(self._info.get("salt") or new_salt())
         self._number = last_number
-        self._prices = prices or {}
+        self._prices = prices
         self._redaction = Redaction(redact)
         self._served = served
         self._earlier = earlier
@@ -138,8 +138,8 @@ class Recorder:
             call_request: The request, without credentials.
             as_format_1: Builds the same request as earlier releases stored it.
             retry: How many times the provider's SDK has already sent it.
-            placeholders: The placeholders among the arguments. If one stands for a secret in a
-                recorded response, the call must not be executed.
+            placeholders: The placeholders in the arguments or the URL. If one stands for a
+                secret in a recorded response, the call must not be executed.
         """
         call_request = self._redacted(call_request)
         format_1 = self._format_1(call_request, as_format_1()) if self._tape.has_format_1 else None
@@ -147,12 +147,7 @@ class Recorder:
             if call := self._recorded(call_request, retry, format_1):
                 return call
             if not self._withheld.isdisjoint(placeholders):
-                self._divergence = DivergenceError(
-                    f"{call_request} was not called: the model passed it a secret that is not"
-                    " recorded. Serve this tool from the recording, or fork at the preceding model"
-                    " call",
-                    request=call_request,
-                )
+                self._divergence = _withheld_error(call_request)
                 raise Stop
             if call_request.kind == MODEL and self.models:
                 target, body = call_request.request["target"], call_request.request.get("body")
@@ -206,9 +201,8 @@ class Recorder:
         if "error" in info:
             info["error"] = self._redaction.of(info["error"])[:ERROR_MAX]
         info["answered"] = providers.response_preview(response)
-        if call_request.kind == MODEL and (tokens := providers.tokens_of(response)):
-            info["tokens"] = tokens
-            info["cost"] = cost_of(self._prices, call_request.name, tokens)
+        if call_request.kind == MODEL:
+            info |= billing_of(self._prices, info, response)
         with self._lock:
             self._info = totals_with(self._info, info)
             call_row, _, response_row = row_names(number)
@@ -266,7 +260,8 @@ class Recorder:
         """Record calls from another run."""
         for call in calls:
             if self._writer:
-                self._writer.write(rows_of(call))
+                shortened = self._conversations.shorten(call.number, call.request)
+                self._writer.write(rows_of(replace(call, request=shortened)))
 
     def _unrepeated_calls(self) -> list[int]:
         """Return the calls of earlier attempts that this one did not repeat, even within a tool."""
@@ -387,6 +382,17 @@ class PendingCall:
             yield
         finally:
             within.reset(token)
+
+
+def _withheld_error(call_request: CallRequest) -> DivergenceError:
+    if call_request.kind == MODEL:
+        cause = "its upload session is not recorded. Fork at the call that starts the upload"
+    else:
+        cause = (
+            "the model passed it a secret that is not recorded. Serve this tool from the"
+            " recording, or fork at the preceding model call"
+        )
+    return DivergenceError(f"{call_request} was not called: {cause}", request=call_request)
 
 
 def _call_site() -> str:

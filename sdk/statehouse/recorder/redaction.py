@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from statehouse.recorder import sse
 from statehouse.recorder.digests import PLACEHOLDER
 
 LOG: Final = logging.getLogger("statehouse.recorder")
@@ -154,14 +155,13 @@ class Redaction:
 
         A changed text is stored in its first fragment, and the others are emptied.
         """
-        lines = text.split("\n")
+        blocks = sse.parse(text)
         events: dict[int, Any] = {}
-        for number, line in enumerate(lines):
-            if line.startswith("data:"):
-                try:
-                    events[number] = json.loads(line[5:])
-                except ValueError:  # [DONE]
-                    continue
+        for number, block in enumerate(blocks):
+            try:
+                events[number] = json.loads(block.data or "")
+            except ValueError:  # [DONE]
+                continue
         if not events:
             return str(self.of(text))
         fragments: dict[FieldPath, list[tuple[Any, Any]]] = {}
@@ -173,12 +173,12 @@ class Redaction:
             if redacted != joined:
                 for container, name in group:
                     container[name], redacted = redacted, ""
-        for number, event in events.items():
-            lines[number] = "data: " + json.dumps(self.of(event), ensure_ascii=False)
-        others = (number for number in range(len(lines)) if number not in events)
-        for number in others:
-            lines[number] = self.of(lines[number])
-        return "\n".join(lines)
+        return "".join(
+            block.with_data(json.dumps(self.of(events[number]), ensure_ascii=False), self.of)
+            if number in events
+            else re.sub(r"[^\r\n]+", lambda line: self.of(line[0]), block.text)
+            for number, block in enumerate(blocks)
+        )
 
 
 def _collect(node: Any, path: FieldPath, fragments: dict[FieldPath, list[tuple[Any, Any]]]) -> None:

@@ -5,16 +5,18 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, replace
 from datetime import datetime
+from importlib import import_module
 from pathlib import Path
 from secrets import token_hex
 from typing import Any, Final, Self
 from urllib.parse import quote
 
 from statehouse import Get, InvalidRequestError, NotFoundError, Scan, Statehouse
+from statehouse._extras import requires_extra
 from statehouse.formatting import Printable
-from statehouse.recorder.calls import FORMAT, Call
+from statehouse.recorder.calls import FORMAT, MODEL, Call
 from statehouse.recorder.connection import connect
-from statehouse.recorder.prices import Prices, check, cost_of, totals_with
+from statehouse.recorder.prices import Prices, billing_of, check, cost_of, totals_with
 from statehouse.recorder.requests import Conversations, restore
 from statehouse.recorder.writer import Rows, RunWriter
 
@@ -39,6 +41,12 @@ def key_of_run(run_id: str) -> str:
 def row_names(number: int) -> tuple[str, str, str]:
     """Return the key suffixes of a call's summary, request and response."""
     return f"/calls/{number:06}", f"/requests/{number:06}", f"/responses/{number:06}"
+
+
+def part_name(row_name: str, part: int) -> str:
+    """Return the key suffix of one part of a large request or response."""
+    _, kind, number = row_name.split("/")
+    return f"/parts/{number}/{kind}/{part:04}"
 
 
 def rows_of(call: Call) -> Rows:
@@ -180,20 +188,17 @@ class Run(Printable):
         Raises:
             InvalidRequestError: The price list has an unknown token type.
         """
-        models = [call for call in self.calls if "tokens" in call.info]
-        costs = [
-            call.info.get("cost")
-            if prices is None
-            else cost_of(check(prices), call.info["name"], call.info["tokens"])
-            for call in models
-        ]
+        calls = self.calls if prices is None else _repriced(self.calls, check(prices))
+        costs = [call.info.get("cost") for call in calls if "tokens" in call.info]
         return None if None in costs else round(sum(cost for cost in costs if cost), 9)
 
-    def reprice(self, prices: Prices, client: Statehouse | str | Path | None = None) -> Run:
-        """Recompute and store the run's costs from a corrected price list.
+    def reprice(
+        self, prices: Prices | None = None, client: Statehouse | str | Path | None = None
+    ) -> Run:
+        """Recompute and store the run's tokens and costs.
 
         Args:
-            prices: A price list as for `record`.
+            prices: A price list as for `record`. Defaults to the list prices of the `prices` extra.
             client: A client or a URL. Defaults to `Statehouse()`.
 
         Returns:
@@ -201,19 +206,19 @@ class Run(Printable):
 
         Raises:
             ConflictError: The run has changed since it was loaded.
+            ModuleNotFoundError: There is no price list, and the extra is not installed.
         """
+        if prices is None:
+            with requires_extra("prices"):
+                import_module("genai_prices")
         if not isinstance(client, Statehouse):
             with connect(client) as own:
                 return self.reprice(prices, own)
-        calls: list[Call] = []
+        calls = _repriced(self.calls, check(prices))
         zero_totals: dict[str, Any] = {"calls": {}, "tokens": {}, "cost": None, "unpriced_calls": 0}
         info = self.info | zero_totals
-        for call in self.calls:
-            if tokens := call.info.get("tokens"):
-                cost = cost_of(check(prices), call.info["name"], tokens)
-                call = replace(call, info=call.info | {"cost": cost})
+        for call in calls:
             info = totals_with(info, call.info) if call.response is not None else info
-            calls.append(call)
         run_key = key_of_run(self.run_id)
         writer = RunWriter(client, self.agent_id, self.run_id, run_key, since=self.commit_ts)
         changed = [new for new, old in zip(calls, self.calls, strict=True) if new != old]
@@ -230,6 +235,20 @@ class Run(Printable):
         if "error" in info:
             summary.append(info["error"])
         return [", ".join(summary), *map(str, self.calls)]
+
+
+def _repriced(calls: tuple[Call, ...], prices: Prices | None) -> tuple[Call, ...]:
+    return tuple(replace(call, info=call.info | _billing(call, prices)) for call in calls)
+
+
+def _billing(call: Call, prices: Prices | None) -> dict[str, Any]:
+    if call.kind != MODEL:
+        return {}
+    billing = billing_of(prices, call.info, call.response or {})
+    if billing or prices is None or "tokens" not in call.info:
+        return billing
+    # The response was erased.
+    return {"cost": cost_of(prices, call.info["name"], call.info["tokens"])}
 
 
 def _check_format(info: dict[str, Any], source: str) -> None:
@@ -261,7 +280,6 @@ def _reassemble(rows: Rows, key: str) -> dict[str, Any]:
     value: dict[str, Any] = rows[key]
     if "parts" not in value:
         return value
-    _, kind, number = key.split("/")
-    names = [f"/parts/{number}/{kind}/{part:04}" for part in range(value["parts"])]
+    names = [part_name(key, part) for part in range(value["parts"])]
     joined: dict[str, Any] = json.loads(b"".join(rows[name] for name in names))
     return joined

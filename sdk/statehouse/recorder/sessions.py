@@ -12,7 +12,7 @@ from pathlib import Path
 from secrets import token_hex
 from threading import Thread
 from types import MethodType
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Literal, ParamSpec, TypeVar
 
 from statehouse import (
     Claim,
@@ -26,6 +26,7 @@ from statehouse.recorder.calls import CLOCK, DONE, FORMAT, MODEL, RANDOM, TOOL, 
 from statehouse.recorder.connection import connect
 from statehouse.recorder.digests import new_salt
 from statehouse.recorder.prices import Prices, check, totals_with
+from statehouse.recorder.providers import error_text
 from statehouse.recorder.recording import (
     Recorder,
     libraries,
@@ -216,7 +217,8 @@ def record(
         client: A blocking client, which is never closed, or a URL. Defaults to `Statehouse()`.
         claim: The claim on the agent, if it has a single writer.
         prices: Per model, the price of a million tokens, such as
-            `{"gpt-5": {"input": 1.25, "output": 10, "cache_read": 0.125}}`.
+            `{"gpt-5": {"input": 1.25, "output": 10, "cache_read": 0.125}}`. Defaults to list prices
+            in US dollars, if the `prices` extra is installed.
         redact: Receives every string that would be stored, and returns the string to store.
 
     Returns:
@@ -276,11 +278,12 @@ def fork(
     agent_id: str,
     *,
     model: str | None = None,
+    state: Literal["start", "call"] | None = None,
     client: Statehouse | str | Path | None = None,
     prices: Prices | None = None,
     redact: Redact | None = None,
 ) -> Session:
-    """Fork an agent as it was before one call of a run, and record from there.
+    """Fork a run at one of its calls, and record from there.
 
     Earlier calls are served from the recording, and later ones are real.
 
@@ -289,6 +292,10 @@ def fork(
         call: The number of the first real call.
         agent_id: The new agent. The block must use it in place of the run's agent.
         model: Replaces the model of the first real model call, from there on.
+        state: Where the new agent's state comes from. With "start", it is as when the run began,
+            for a block that runs the whole application again. With "call", it is as before the
+            call, for a block that continues from there. Defaults to "start" if the agent holds a
+            framework's conversation, and otherwise to "call".
         client: A blocking client, which is never closed, or a URL. Defaults to `Statehouse()`.
         prices: A price list as for `record`.
         redact: A function as for `record`.
@@ -297,11 +304,13 @@ def fork(
         A context manager for `with` or `async with`, which is also a decorator.
 
     Raises:
-        InvalidRequestError: On entry, if the run has no such call.
+        InvalidRequestError: `state` is invalid or, on entry, the run has no such call.
         NotFoundError: On entry, if the run is not in this cluster.
     """
+    if state not in (None, "start", "call"):
+        raise InvalidRequestError(f'state={state!r}: it takes "start" or "call"')
     options = {"prices": check(prices), "redact": redact}
-    start = partial(_start_fork, run, call, agent_id, model, options)
+    start = partial(_start_fork, run, call, agent_id, model, state, options)
     return Session(lambda: _connected(client, start))
 
 
@@ -359,13 +368,19 @@ def _start_recording(
         raise InvalidRequestError(
             f"run {run_id!r} of agent {agent_id!r} is complete: replay it, or record another one"
         )
-    reusable = [call for call in before.calls if call.has_response and call.is_reusable]
+    reusable = [call for call in before.calls if _is_reusable(call)]
     last_number = max((call.number for call in before.calls), default=0)
     options = options | {"since": before.commit_ts, "last_number": last_number}
     options["earlier"] = without_retries(before.calls)
     info = {name: value for name, value in before.info.items() if name != "left_out"}
     tape = Tape(reusable, live=True, resuming=True)
     return _recording(client, names, tape, info, "run resumed", **options)
+
+
+def _is_reusable(call: Call) -> bool:
+    # Earlier releases recorded a stream that contains an error as done.
+    has_error = call.kind == MODEL and error_text(call.response or {})
+    return call.has_response and call.is_reusable and not has_error
 
 
 def _take_over(client: Statehouse, names: tuple[str, str], claim: Claim | None) -> None:
@@ -390,6 +405,7 @@ def _start_fork(
     number: int,
     agent_id: str,
     model: str | None,
+    state: str | None,
     options: dict[str, Any],
     client: Statehouse,
 ) -> Recorder:
@@ -397,32 +413,56 @@ def _start_fork(
     later = run.calls[len(earlier) :]
     if not later or later[0].number != number:
         raise InvalidRequestError(f"run {run.run_id!r} has no call {number}; print it to see them")
+    state, commit_ts = _fork_point(client, run, later[0], state)
     info = _new_run() | {"salt": run.info.get("salt")}
-    info["forked_from"] = {"agent_id": run.agent_id, "run_id": run.run_id, "call": number}
-    if excluded_calls := [skipped for skipped in run.info.get("left_out", ()) if skipped < number]:
-        info["left_out"] = excluded_calls
+    origin = {"agent_id": run.agent_id, "run_id": run.run_id, "call": number}
+    info["forked_from"] = origin | ({"state": state} if state == "start" else {})
+    left_out = [skipped for skipped in run.info.get("left_out", ()) if skipped < number]
+    reused = [call for call in earlier if call.has_response and call.number not in left_out]
+    if left_out and state == "start":
+        # The latest attempt continued from a checkpoint, but the block starts from the beginning.
+        reused = [call for call in earlier if call in reused or _is_reusable(call)]
+        options = options | {"earlier": without_retries(earlier)}
+    elif left_out:
+        info["left_out"] = left_out
     if model is not None:
         info["models"] = {_model_at(run, number): model}
     reason = f"run {run.run_id} from call {number} on"
-    client.fork(run.agent_id, agent_id, _first_commit(client, run, later[0]) - 1, reason=reason)
+    client.fork(run.agent_id, agent_id, commit_ts, reason=reason)
     for call in earlier:
         info = totals_with(info, call.info) if call.response is not None else info
     inherited = Run.load(agent_id, run.run_id, client)
     options = options | {"since": inherited.commit_ts, "last_number": number - 1}
-    reused = [call for call in run.executed_calls() if call.number < number and call.has_response]
     tape = Tape(reused, live=True, in_order="left_out" not in run.info)
     recorder = _recording(client, (agent_id, run.run_id), tape, info, reason, **options)
-    # Times and random numbers may have been recorded later than the call itself.
+    # Even with state="call", times and random numbers may have been committed after that call.
     recorder.copy([call for call in earlier if call not in inherited.calls])
     return recorder
 
 
-def _first_commit(client: Statehouse, run: Run, call: Call) -> int:
-    """Find the commit that first recorded a call. An earlier run may have used the same key."""
-    key = key_of_run(run.run_id) + row_names(call.number)[0]
+def _fork_point(client: Statehouse, run: Run, call: Call, state: str | None) -> tuple[str, int]:
+    """Return the `state` that applies, and the commit to fork at."""
+    if state is None:
+        # A framework would add the input to the conversation a second time.
+        has_conversation = client.list_conversations(run.agent_id, run.commit_ts or None)
+        state = "start" if has_conversation else "call"
+    if state == "start":
+        return state, _first_commit(client, run, "", "began_at", run.info["began_at"])
+    origin = run.info.get("forked_from", {})
+    if origin.get("state") == "start" and call.number < origin["call"]:
+        raise InvalidRequestError(
+            f"call {call.number} was copied from agent {origin['agent_id']!r}, which has the state"
+            " before it: fork the run of that agent"
+        )
+    call_row = row_names(call.number)[0]
+    return state, _first_commit(client, run, call_row, "asked_at", call.info["asked_at"]) - 1
+
+
+def _first_commit(client: Statehouse, run: Run, row: str, field: str, started_at: str) -> int:
+    """Find the commit that first wrote a row. An earlier run may have used the same key."""
     trimmed_ts = 0
-    for version in client.history(run.agent_id, key, verified=True):
-        if version.exists and version.value["asked_at"] == call.info["asked_at"]:
+    for version in client.history(run.agent_id, key_of_run(run.run_id) + row, verified=True):
+        if version.exists and version.value[field] == started_at:
             return trimmed_ts or version.commit_ts
         trimmed_ts = version.commit_ts if version.trimmed else 0
     raise NotFoundError(f"agent {run.agent_id!r} has no run {run.run_id!r} in this cluster")

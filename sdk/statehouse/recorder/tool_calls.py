@@ -9,13 +9,12 @@ import json
 import re
 from typing import Any, Final
 
+from statehouse.recorder import sse
 from statehouse.recorder.redaction import Hide, json_without_credentials, without_credentials
 
 Fragments = list[tuple[dict[str, Any], str]]
 """Each is the containing object and the field name."""
 
-_EVENT_END: Final = re.compile(r"(\r\n\r\n|\n\n|\r\r)")
-_LINE_END: Final = re.compile(r"\r\n|\n|\r")
 _ARGUMENTS: Final = re.compile(r'"(arguments|args|input|partial_json|partialArgs|delta)"\s*:')
 _ARGUMENT_DELTAS: Final = ("arguments.delta", "tool_call_input.delta")
 _VALUE_FIELDS: Final = ("stringValue", "numberValue")
@@ -30,12 +29,12 @@ def without_tool_credentials(response: dict[str, Any], hide: Hide) -> dict[str, 
     if "text" not in response:
         return response
     text, content_type = response["text"], response.get("content_type", "")
-    if "event-stream" in content_type or text.startswith(("data:", "event:")):
-        blocks = _EVENT_END.split(text)
-        return response | {"text": _redact_blocks(blocks, list(map(_data_of, blocks)), hide)}
+    if sse.is_stream(response):
+        return response | {"text": _redact_blocks(sse.parse(text), hide)}
     if "json" in content_type:  # JSON Lines, or a truncated body.
         lines = re.split("(\n)", text) if _subtype(content_type) != "json" else [text]
-        return response | {"text": _redact_blocks(lines, lines, hide)}
+        blocks = [sse.Event(line, "", line) for line in lines]
+        return response | {"text": _redact_blocks(blocks, hide)}
     return response
 
 
@@ -43,30 +42,22 @@ def _subtype(content_type: str) -> str:
     return content_type.partition(";")[0].rpartition("/")[2].strip()
 
 
-def _data_of(event: str) -> str:
-    return "\n".join(line[5:] for line in _LINE_END.split(event) if line.startswith("data:"))
-
-
-def _redact_blocks(blocks: list[str], payloads: list[str], hide: Hide) -> str:
-    """Rejoin the blocks, with a new payload in those that held a credential."""
-    events, redacted = {}, list(blocks)
-    for index, payload in enumerate(payloads):
+def _redact_blocks(blocks: list[sse.Event], hide: Hide) -> str:
+    """Rejoin the blocks, with new data in those that held a credential."""
+    events, redacted = {}, [block.text for block in blocks]
+    for index, block in enumerate(blocks):
         try:
-            events[index] = json.loads(payload)
+            events[index] = json.loads(block.data or "")
         except ValueError:
             # It is truncated, so no client can read it, and its secrets cannot be located.
-            if payload and (start := _ARGUMENTS.search(blocks[index])):
-                redacted[index] = blocks[index][: start.end()]
+            if block.data and (start := _ARGUMENTS.search(block.text)):
+                redacted[index] = block.text[: start.end()]
     before = {index: json.dumps(event) for index, event in events.items()}
     _Redactor(hide).redact(list(events.values()))
     for index, event in events.items():
-        if (after := json.dumps(event)) == before[index]:
-            continue
-        if blocks[index] == payloads[index]:
-            redacted[index] = after
-        else:
-            lines = [line for line in _LINE_END.split(blocks[index]) if line[:5] != "data:"]
-            redacted[index] = "\n".join([*filter(None, lines), f"data: {after}"])
+        if (after := json.dumps(event)) != before[index]:
+            block = blocks[index]
+            redacted[index] = after if block.text == block.data else block.with_data(after)
     return "".join(redacted)
 
 

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
+from statehouse.recorder.digests import Digests
 from statehouse.recorder.http import _ResponseBuffer, _Stream
+
+REQUEST = SimpleNamespace(headers={}, url=SimpleNamespace(host="localhost"))
 
 
 class Recorder:
@@ -11,6 +16,7 @@ class Recorder:
 
     def __init__(self):
         self.recorder = self
+        self.digests = Digests("salt")
         self.error = None
         self.recorded = {}
 
@@ -45,17 +51,20 @@ class Response:
 def test_partial_response_is_not_reused_on_resume(error):
     recorder, response = Recorder(), Response(error)
     reply = _ResponseBuffer(recorder)
-    reply.begin(response)
+    reply.begin(REQUEST, response)
     with pytest.raises(type(error)):
         list(_Stream(response, reply))
     assert recorder.error.startswith(type(error).__name__)
 
 
-@pytest.mark.parametrize(("chunk", "abandoned"), [(b"data: {}", True), (b"data: [DONE]", False)])
+@pytest.mark.parametrize(
+    ("chunk", "abandoned"),
+    [(b"data: {}", True), (b'data: {"text": "[DONE]"}', True), (b"data: [DONE]", False)],
+)
 def test_response_that_is_not_fully_read(chunk, abandoned):
     recorder = Recorder()
     reply = _ResponseBuffer(recorder)
-    reply.begin(Response())
+    reply.begin(REQUEST, Response())
     for _ in _Stream(Response(chunk=chunk), reply):
         break
     assert (recorder.error, recorder.recorded.get("left", False)) == ("", abandoned)
@@ -70,7 +79,7 @@ def test_failure_with_a_successful_status_is_recorded_as_failed(content_type, te
     recorder, response = Recorder(), Response()
     response.headers = {"content-type": content_type}
     reply = _ResponseBuffer(recorder)
-    reply.begin(response)
+    reply.begin(REQUEST, response)
     reply.add(template % b'{"status": "failed", "error": {"message": "overloaded"}}')
     reply.end()
     assert recorder.error == "failed overloaded"

@@ -1,4 +1,4 @@
-"""Costs come only from the user's price list, and are None if a price is missing."""
+"""Costs from the user's price list are None if a price is missing."""
 
 from __future__ import annotations
 

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 from statehouse.recorder import providers
 from statehouse.recorder.digests import Digests
+from statehouse.recorder.usage import tokens_of, usages_of
 
 
 def stream(*events):
@@ -88,7 +89,9 @@ RESPONSES = {
 @pytest.mark.parametrize("provider", RESPONSES)
 def test_tokens_and_text_of_a_response(provider):
     written = {"cache_write": 3} if "anthropic" in provider else {}
-    assert providers.tokens_of(RESPONSES[provider]) == {
+    reasoning = {"output_reasoning": 2} if "google" in provider else {}
+    assert tokens_of(usages_of(RESPONSES[provider])) == {
+        **reasoning,
         "input": 10,
         "output": 5,
         "cache_read": 4,
@@ -107,11 +110,41 @@ def test_tokens_and_text_of_a_response(provider):
     ],
 )
 def test_preview_names_the_called_tool(body):
-    assert providers.response_preview({"body": body}) == "-> look"
+    assert providers.response_preview({"body": body}) == "[calls look]"
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        stream({"id": "c1", "error": {"code": 502, "message": "busy"}, "choices": []}),
+        stream({"choices": [{"error": {"message": "busy"}, "finish_reason": "error"}]}),
+        stream({"type": "error", "code": "server_error", "message": "busy"}),
+        stream({"event_type": "error", "error": {"message": "busy"}}),
+        {"text": ": wait\r\revent: error\rdata: busy\r\r"},
+        {"text": 'data: {}\n\n{\n "error": {\n  "message": "busy"\n }\n}\n'},
+        {"text": '{"done": false}\n{"error": "busy"}\n', "content_type": "application/x-ndjson"},
+        {"body": [{"candidates": [{}]}, {"error": {"message": "busy"}}]},
+        {"body": {"error": {"message": "busy"}}},
+    ],
+)
+def test_error_with_a_successful_status(response):
+    assert providers.error_text(response | {"status": 200}) == "failed busy"
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        stream({"type": "response.completed", "response": {"error": None}}),
+        stream({"choices": [{"delta": {"content": 'a\ndata: {"error": "busy"}'}}]}),
+        {"body": {"id": "job-1", "status": "running", "error": {"message": None}}},
+    ],
+)
+def test_successful_response_has_no_error(response):
+    assert providers.error_text(response) == ""
 
 
 def test_stream_without_usage_has_no_tokens():
-    assert providers.tokens_of(stream({"choices": [{"delta": {"content": "a"}}]})) is None
+    assert tokens_of(usages_of(stream({"choices": [{"delta": {"content": "a"}}]}))) is None
 
 
 NAMES = (
@@ -139,7 +172,7 @@ def random_json(draw, levels=5):
 def test_unknown_response_shapes_never_raise():
     for seed in range(2000):
         body = random_json(Random(seed))
-        providers.tokens_of({"body": body})
+        usages_of({"body": body})
         texts = (
             providers.error_text({"body": body}),
             providers.error_text({"body": body, "status": 500}),

@@ -44,6 +44,14 @@ def test_stream_fragments_are_joined_before_redaction():
     assert stored["text"].endswith("data: [DONE]\n\n")
 
 
+def test_fragments_are_joined_with_any_line_ending_and_multiline_data():
+    text = events((0, "by 12"), (0, "34 5678."))["text"].replace(' "delta"', '\ndata: "delta"')
+    response = {"content_type": "text/event-stream", "text": "\ufeff" + text.replace("\n", "\r")}
+    stored = Redaction(hide).of(response)
+    assert "5678" not in stored["text"]
+    assert providers.response_preview(stored) == "by <card>."
+
+
 def test_stream_without_secrets_is_unchanged():
     response = events((0, "a "), (0, "well"))
     assert providers.response_preview(Redaction(hide).of(response)) == "a well"

@@ -1,0 +1,34 @@
+"""Google's resumable uploads, whose SDK reads response headers.
+
+A first request returns the URL of an upload session, and each chunk is then sent to that URL. The
+URL grants access to the session and may contain the API key, so its query is not stored. Chunks are
+matched by their content instead.
+"""
+
+from typing import Any, Final
+
+from statehouse.recorder.redaction import Hide
+
+_OFFSET: Final = "x-goog-upload-offset"
+_STATUS: Final = "x-goog-upload-status"
+_URL: Final = "x-goog-upload-url"
+
+
+def is_chunk(request: Any) -> bool:
+    """Return whether an HTTP request sends a part of a file to an upload session."""
+    return _OFFSET in request.headers
+
+
+def stored_headers(headers: Any, hide: Hide) -> dict[str, str]:
+    """Return the response headers that a replay of an upload needs."""
+    stored = {_STATUS: headers[_STATUS]} if _STATUS in headers else {}
+    if _URL in headers:
+        address, _, query = headers[_URL].partition("?")
+        stored[_URL] = f"{address}?upload_id={hide(query)}"
+    return stored
+
+
+def needs_its_session(request: Any, stored: dict[str, str]) -> bool:
+    """Return whether a resumed run must repeat the call: all but a whole file in one chunk."""
+    is_whole_file = stored.get(_STATUS) == "final" and request.headers.get(_OFFSET) == "0"
+    return bool(stored) and not is_whole_file
