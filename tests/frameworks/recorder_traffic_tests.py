@@ -162,6 +162,12 @@ def test_list_prices_are_the_default_and_are_not_mixed(provider, statehouse, mon
     run = Run.load("scout", "own", statehouse)
     assert run.cost() is None
     assert run.reprice(client=statehouse).info["cost"] == list_price
+    with record("scout", "euros", client=statehouse, prices={"m": {"input": 1, "output": 1}}):
+        for prompt in ("one", "two"):
+            OpenAI(provider.url).ask(prompt)
+    with fork(Run.load("scout", "euros", statehouse), 2, "scout-b", client=statehouse):
+        OpenAI(provider.url).ask("two")
+    assert Run.load("scout-b", "euros", statehouse).info["unpriced_calls"] == 1
 
 
 @pytest.fixture

@@ -210,10 +210,12 @@ class NamespaceView:
 
     # -- One key --------------------------------------------------------------------------------
 
-    async def get(self, agent_id: str, key: str, at: int) -> Any:
+    async def get(
+        self, agent_id: str, key: str, at: int, preview_bytes: int | None = PREVIEW_BYTES
+    ) -> Any:
         """Return the value of a key at a commit, or None."""
         record = await self.client.get_state(
-            agent_id, key, at=at, preview_bytes=PREVIEW_BYTES, **self._scope
+            agent_id, key, at=at, preview_bytes=preview_bytes, **self._scope
         )
         return record.value
 

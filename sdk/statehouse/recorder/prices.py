@@ -48,7 +48,7 @@ def _list_price(usage: Usage, info: Mapping[str, Any]) -> float | None:
         counts["web_searches"] = usage.web_searches
     return estimate_cost(
         # A request may name an alias or a deployment.
-        usage.model or info["name"],
+        (usage.model or info["name"]).removeprefix("models/"),
         counts,
         at=datetime.fromisoformat(info["asked_at"]),
         url=f"https://{info['host']}/" if "host" in info else None,

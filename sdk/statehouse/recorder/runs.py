@@ -216,13 +216,13 @@ class Run(Printable):
                 return self.reprice(prices, own)
         calls = _repriced(self.calls, check(prices))
         zero_totals: dict[str, Any] = {"calls": {}, "tokens": {}, "cost": None, "unpriced_calls": 0}
-        info = self.info | zero_totals
+        info = self.info | zero_totals | {"list_prices": prices is None}
         for call in calls:
             info = totals_with(info, call.info) if call.response is not None else info
         run_key = key_of_run(self.run_id)
         writer = RunWriter(client, self.agent_id, self.run_id, run_key, since=self.commit_ts)
         changed = [new for new, old in zip(calls, self.calls, strict=True) if new != old]
-        for start in range(0, len(changed), CALL_BATCH_SIZE):
+        for start in range(0, len(changed) or 1, CALL_BATCH_SIZE):
             rows = {
                 row_names(call.number)[0]: call.info for call in changed[start:][:CALL_BATCH_SIZE]
             }

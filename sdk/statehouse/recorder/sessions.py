@@ -346,6 +346,9 @@ def _recording(
     info = {name: value for name, value in info.items() if name not in ("ended_at", "error")}
     info |= {"state": "running", "libraries": libraries(), "recorder": token_hex(4)}
     info |= {"format": FORMAT, "salt": info.get("salt") or new_salt()}
+    if options["prices"] is None and info.get("cost") is not None and not info.get("list_prices"):
+        options["prices"] = {}  # The earlier calls may be priced in another currency.
+    info["list_prices"] = options["prices"] is None
     writer = RunWriter(client, *names, key_of_run(names[1]), since=since, claim=claim)
     # The run's own key looks like a user's. The second one makes a merge of it recognizable.
     writer.start({"": info, "/recorder": info["recorder"]}, reason)
@@ -414,7 +417,7 @@ def _start_fork(
     if not later or later[0].number != number:
         raise InvalidRequestError(f"run {run.run_id!r} has no call {number}; print it to see them")
     state, commit_ts = _fork_point(client, run, later[0], state)
-    info = _new_run() | {"salt": run.info.get("salt")}
+    info = _new_run() | {name: run.info.get(name) for name in ("salt", "list_prices")}
     origin = {"agent_id": run.agent_id, "run_id": run.run_id, "call": number}
     info["forked_from"] = origin | ({"state": state} if state == "start" else {})
     left_out = [skipped for skipped in run.info.get("left_out", ()) if skipped < number]

@@ -1,6 +1,7 @@
 """The list of runs, and the page of one run with its agents and recorded calls."""
 
 import asyncio
+import re
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -16,6 +17,7 @@ from statehouse import (
     ReplayEvent,
     StateResult,
 )
+from statehouse._conversations.content import as_time
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
 
@@ -29,6 +31,8 @@ LATENCY_MS_MAX: Final = 1e11
 """About three years. A larger latency cannot be a real measurement."""
 YEAR_MAX: Final = 9990
 """Leaves a margin before `datetime` overflows."""
+_OLD_TOOL_CALLS: Final = re.compile(r"(-> [\w.-]+ ?)+")
+"""How earlier releases previewed a response that only calls tools."""
 
 
 class CallInfo(dict[str, Any]):
@@ -64,6 +68,11 @@ class Call:
     """The commit of its last update, which is the response if there is one."""
 
     @property
+    def number(self) -> str:
+        """Its position in the run."""
+        return self.key.rpartition("/")[2].lstrip("0")
+
+    @property
     def duration(self) -> str:
         """The formatted latency, such as `230 ms` or `1.4 s`."""
         is_short = self.latency_ms < 1000
@@ -83,31 +92,79 @@ async def show_all(context: RequestContext) -> Response:
 
 
 async def show(context: RequestContext) -> Response:
-    """Render one run: a lane for each agent, the calls, and the log."""
+    """Render one run: a lane for each agent, the calls, and the log.
+
+    A recorder's fork keeps the run id. It is shown only if `id` selects it, and then alone.
+    """
     run_id, view = context.text("run"), await context.view()
     events = await _events(view, run_id)
     if not events:
         raise NotFoundError(f"there is no run {run_id!r} in namespace {context.namespace}")
+    runs = await _recorded_runs(view, run_id, [context.text("id"), *_lanes(events)])
+    forks = [agent_id for agent_id, run in runs.items() if isinstance(run["forked_from"], dict)]
+    originals = [agent_id for agent_id in runs if agent_id not in forks]
+    shown = [context.text("id")] if context.text("id") in forks else originals or forks[:1]
+    is_fork = not set(shown).isdisjoint(forks)
+    if forks:
+        others = [event for event in events if set(_lanes([event])).isdisjoint(forks)]
+        own = [] if is_fork else others
+        events = own or await view.events(shown[0], run_id=run_id, last=EVENTS, preview_bytes=0)
+    per_agent = await asyncio.gather(*(_calls(view, agent_id, run_id) for agent_id in shown))
+    calls = [call for agent_calls in per_agent for call in agent_calls]
+    return context.page(
+        "run.html",
+        axis=_axis([runs[agent_id] for agent_id in shown], events, calls, context.now),
+        calls=calls,
+        events=events[::-1],
+        forks=[agent_id for agent_id in forks if agent_id not in shown],
+        is_truncated=len(events) == EVENTS,
+        lanes=list(_lanes(events).items())[:LANES_MAX],
+        origin=runs[shown[0]]["forked_from"] if is_fork else None,
+        run_id=run_id,
+        runs=[runs[agent_id] for agent_id in shown],
+    )
+
+
+def _lanes(events: list[ReplayEvent]) -> dict[str, list[ReplayEvent]]:
+    """Group events by the agents that they changed."""
     lanes: dict[str, list[ReplayEvent]] = {}
     for event in events:
         for agent_id in dict.fromkeys(operation.agent_id for operation in event.operations):
             lanes.setdefault(agent_id, []).append(event)
-    recorded = await asyncio.gather(
-        *(_recorded(view, agent_id, run_id) for agent_id in list(lanes)[:LANES_MAX])
-    )
-    calls = [call for _, agent_calls in recorded for call in agent_calls]
+    return lanes
+
+
+async def _recorded_runs(
+    view: NamespaceView, run_id: str, agent_ids: list[str]
+) -> dict[str, CallInfo]:
+    """Return the run's totals in each agent that recorded it, including the origins of forks."""
+    runs: dict[str, CallInfo] = {}
+    pending = list(dict.fromkeys(filter(None, agent_ids)))[:LANES_MAX]
+    while pending and len(runs) < 2 * LANES_MAX:
+        agent_id = pending.pop(0)
+        with suppress(PermissionDeniedError):
+            if agent_id not in runs and (
+                run := await recorded_run(view, agent_id, run_id, view.head)
+            ):
+                runs[agent_id] = run
+                # A long fork may have pushed all of its origin's commits out of the page.
+                match run["forked_from"]:
+                    case {"agent_id": str() as origin}:
+                        pending.append(origin)
+    return runs
+
+
+def _axis(
+    runs: list[CallInfo], events: list[ReplayEvent], calls: list[Call], now: datetime
+) -> Axis:
+    """Span a recorded run's start and end, which exclude copied calls and later repricing."""
     times = [event.committed_at for event in events if event.committed_at]
     times += [timestamp for call in calls for timestamp in (call.started_at, call.finished_at)]
-    return context.page(
-        "run.html",
-        axis=Axis(min(times), max(times)),
-        calls=calls,
-        events=events[::-1],
-        is_truncated=len(events) == EVENTS,
-        lanes=list(lanes.items())[:LANES_MAX],
-        run_id=run_id,
-        runs=[run for run, _ in recorded if run],
-    )
+    starts = [as_time(run["began_at"]) for run in runs]
+    ends = [as_time(run["ended_at"]) for run in runs]
+    start = min(filter(None, starts), default=min(times, default=now))
+    end = max(filter(None, ends)) if ends and all(ends) else max(times, default=now)
+    return Axis(start, max(start, end))
 
 
 def _run_key(run_id: str) -> str:
@@ -152,7 +209,7 @@ def calls_of_event(agent_id: str, event: ReplayEvent) -> list[Call]:
     """Return the calls that a commit recorded, as of that commit."""
     prefix = f"{_run_key(event.metadata.run_id)}/calls/"
     calls = [
-        _call(agent_id, operation.key, operation.value, event.commit_ts)
+        parse_call(agent_id, operation.key, operation.value, event.commit_ts)
         for operation in event.operations
         if operation.system_change is None
         and not operation.deleted
@@ -166,18 +223,11 @@ async def _calls(view: NamespaceView, agent_id: str, run_id: str) -> list[Call]:
     records: list[StateResult] = []
     with suppress(InvalidRequestError):  # The ID is too long for a key.
         records = await view.keys(agent_id, view.head, prefix=prefix)
-    calls = (_call(agent_id, record.key, record.value, record.commit_ts) for record in records)
+    calls = (parse_call(agent_id, record.key, record.value, record.commit_ts) for record in records)
     return [call for call in calls if call]
 
 
-async def _recorded(view: NamespaceView, agent_id: str, run_id: str) -> tuple[CallInfo, list[Call]]:
-    """Return the totals and calls that the flight recorder stored in this agent, if any."""
-    return await asyncio.gather(
-        recorded_run(view, agent_id, run_id, view.head), _calls(view, agent_id, run_id)
-    )
-
-
-def _call(agent_id: str, key: str, info: Any, commit_ts: int) -> Call | None:
+def parse_call(agent_id: str, key: str, info: Any, commit_ts: int) -> Call | None:
     """Parse a recorded call. Return None if the value is not one."""
     if not isinstance(info, dict):
         return None
@@ -187,6 +237,8 @@ def _call(agent_id: str, key: str, info: Any, commit_ts: int) -> Call | None:
         return None
     if started_at.tzinfo is None or started_at.year > YEAR_MAX:
         return None
+    if _OLD_TOOL_CALLS.fullmatch(preview := str(info.get("answered"))):
+        info = info | {"answered": re.sub(r"-> (\S+)", r"[calls \1]", preview)}
     match info.get("latency_ms"):
         case int() | float() as latency_ms if 0 <= latency_ms < LATENCY_MS_MAX:
             return Call(agent_id, key, CallInfo(info), started_at, latency_ms, commit_ts)

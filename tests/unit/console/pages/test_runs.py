@@ -1,20 +1,22 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from statehouse.console.pages.runs import Axis, _call
+from statehouse.console.pages.runs import Axis, parse_call
 
 NOON = datetime(2026, 3, 2, 12, tzinfo=UTC)
 
 
 def test_call_is_positioned_on_the_axis():
-    call = _call("a", "k", {"asked_at": NOON.isoformat(), "latency_ms": 1500, "name": "gpt-5"}, 1)
+    call = parse_call(
+        "a", "k", {"asked_at": NOON.isoformat(), "latency_ms": 1500, "name": "gpt-5"}, 1
+    )
     axis = Axis(NOON - timedelta(seconds=1.5), NOON + timedelta(seconds=1.5))
     assert [axis.percent(at) for at in (call.started_at, call.finished_at)] == ["50.00%", "100.00%"]
 
 
 @pytest.mark.parametrize("latency", [None, "long", -1, 1e300, float("nan"), True])
 def test_invalid_latency_is_ignored(latency):
-    call = _call("a", "k", {"asked_at": NOON.isoformat(), "latency_ms": latency}, 1)
+    call = parse_call("a", "k", {"asked_at": NOON.isoformat(), "latency_ms": latency}, 1)
     assert call.finished_at - NOON <= timedelta(milliseconds=1)
 
 
@@ -31,7 +33,12 @@ def test_invalid_latency_is_ignored(latency):
     ],
 )
 def test_invalid_record_is_not_a_call(info):
-    assert _call("a", "k", info, 1) is None
+    assert parse_call("a", "k", info, 1) is None
+
+
+def test_tool_call_preview_of_an_earlier_release_has_no_arrow():
+    call = parse_call("a", "k", {"asked_at": NOON.isoformat(), "answered": "-> a -> b"}, 1)
+    assert call.info["answered"] == "[calls a] [calls b]"
 
 
 def test_axis_of_zero_length():
