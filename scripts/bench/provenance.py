@@ -11,7 +11,7 @@ import statistics
 import time
 from collections.abc import Callable
 from contextlib import nullcontext
-from typing import Any, Final, TypedDict
+from typing import Any, Final, NamedTuple, TypedDict
 from unittest.mock import patch
 from uuid import uuid4
 
@@ -38,6 +38,13 @@ class State(TypedDict):
     steps: int
 
 
+class Times(NamedTuple):
+    """The latency of a step, and the CPU time of the application's process."""
+
+    latency_ms: float
+    cpu_ms: float
+
+
 def _get(store: StatehouseStore) -> object:
     return store.get(("memory",), "0")
 
@@ -52,20 +59,27 @@ def _graph(saver: StatehouseSaver, store: StatehouseStore, work: Callable[..., o
     return builder.compile(checkpointer=saver, store=store)
 
 
-def _step_ms(graph: Any, *, records: bool) -> float:
-    """Return the mean time of a step in one run."""
+def _step_ms(graph: Any, *, records: bool) -> Times:
+    """Return the mean times of a step in one run."""
     disabled = patch.object(store_module, "calling_step", lambda _: CallingStep())
     with nullcontext() if records else disabled:
-        started_s = time.perf_counter()
+        started_s, cpu_s = time.perf_counter(), time.process_time()
         graph.invoke({"steps": 0}, {"configurable": {"thread_id": uuid4().hex}})
-        return (time.perf_counter() - started_s) * 1000 / STEPS
+        elapsed_s, cpu_s = time.perf_counter() - started_s, time.process_time() - cpu_s
+    return Times(elapsed_s * 1000 / STEPS, cpu_s * 1000 / STEPS)
 
 
-def _pair(graph: Any, number: int) -> tuple[float, float]:
-    """Return the time with and without provenance. Each goes first in every other pair."""
+def _pair(graph: Any, number: int) -> tuple[Times, Times]:
+    """Return the times with and without provenance. Each goes first in every other pair."""
     order = (True, False) if number % 2 else (False, True)
     times_ms = {records: _step_ms(graph, records=records) for records in order}
     return times_ms[True], times_ms[False]
+
+
+def _ratio(pairs: list[tuple[float, float]]) -> str:
+    """Format the median ratio, with its quartiles."""
+    low, median, high = statistics.quantiles([first / second for first, second in pairs])
+    return f"{median:.2f}x ({low:.2f} to {high:.2f})"
 
 
 def main() -> None:
@@ -76,15 +90,15 @@ def main() -> None:
     ):
         for number in range(ITEMS):
             store.put(("memory",), str(number), {"text": "x" * 200})
-        print("| A step with | With provenance | Without | Ratio (quartiles) |\n|---|---|---|---|")
+        print("| A step with | Latency | To no provenance | Client CPU ratio |\n|---|---|---|---|")
         for name, work in WORKLOADS.items():
             graph = _graph(saver, store, work)
             _pair(graph, 0)  # Warm up.
             pairs = [_pair(graph, number) for number in range(PAIRS)]
-            with_ms, without_ms = (statistics.median(side) for side in zip(*pairs, strict=True))
-            low, ratio, high = statistics.quantiles([first / second for first, second in pairs])
-            spread = f"{ratio:.2f}x ({low:.2f} to {high:.2f})"
-            print(f"| {name} | {with_ms:.2f} ms | {without_ms:.2f} ms | {spread} |")
+            latency_ms = statistics.median(first.latency_ms for first, _ in pairs)
+            latency = _ratio([(first.latency_ms, second.latency_ms) for first, second in pairs])
+            cpu = _ratio([(first.cpu_ms, second.cpu_ms) for first, second in pairs])
+            print(f"| {name} | {latency_ms:.2f} ms | {latency} | {cpu} |")
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ from langgraph.config import get_store
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
-from langgraph.store.base import GetOp, SearchOp
+from langgraph.store.base import GetOp, PutOp, SearchOp
 from langgraph.types import Command, RetryPolicy, Send, interrupt
 from statehouse.cli.main import run
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, step_inputs
@@ -32,12 +32,13 @@ class Log(TypedDict):
 
 
 class App:
-    """A saver and a store with the items a, b and c."""
+    """A saver and a store with the items a, b and c, and the deleted item x."""
 
     def __init__(self, client, saver, store):
         self.client, self.saver, self.store = client, saver, store
-        for name in "abc":
+        for name in "abcx":
             store.put(POLICY, name, {"name": name})
+        store.delete(POLICY, "x")
 
     def compile(self, builder):
         return builder.compile(checkpointer=self.saver, store=self.store)
@@ -149,6 +150,7 @@ def test_reads_add_no_commit_and_never_conflict(app):
 def test_searches_batches_and_misses(app):
     async def search(_):
         await get_store().asearch(POLICY, filter={"name": "b"})
+        await get_store().aget(POLICY, "never written")
 
     async def batch(_):
         await get_store().abatch(
@@ -305,8 +307,9 @@ def test_a_store_in_another_cluster_or_another_saver_only_names_the_step(app):
 
 def test_a_step_with_too_many_reads_is_marked(app):
     def greedy(_):
-        get_store().batch([GetOp(POLICY, str(number)) for number in range(1100)])
+        get_store().search(POLICY, limit=1100)
 
+    app.store.batch([PutOp(POLICY, str(number), {}) for number in range(1100)])
     app.compile(chain(greedy=greedy)).invoke({"log": []}, thread())
     (event,) = [event for event in app.client.replay("t", with_reads=True) if len(event.reads) > 9]
     assert (len(event.reads), event.metadata.extra) == (1023, {"provenance.truncated": "true"})

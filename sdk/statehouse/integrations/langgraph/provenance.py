@@ -32,7 +32,9 @@ class CallingStep:
         """Record the records that the step was given, each with its agent."""
         if self.recorder is not None:
             inputs, task = self.recorder
-            inputs.add(task, self.namespace, rows)
+            # A name that was never written may be user content, and could not be erased.
+            known = [(agent_id, row) for agent_id, row in rows if row.committed_at is not None]
+            inputs.add(task, self.namespace, known)
 
     def names(self) -> dict[str, str]:
         """Return the `extra` metadata that names the thread and step."""
