@@ -1,6 +1,7 @@
 """Store reads and writes are attributed to graph steps, without any code in the application."""
 
 import asyncio
+import gc
 import operator
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -8,6 +9,7 @@ from typing import Annotated, TypedDict
 from uuid import uuid4
 
 import pytest
+from google.adk.events import Event, EventActions
 from langchain_core.messages import AIMessage
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
@@ -18,6 +20,7 @@ from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.store.base import GetOp, PutOp, SearchOp
 from langgraph.types import Command, RetryPolicy, Send, interrupt
 from statehouse.cli.main import run
+from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, step_inputs
 from statehouse.testing import Server
 
@@ -324,3 +327,25 @@ def test_the_reads_of_abandoned_runs_are_bounded(app, monkeypatch, caplog):
             graph.invoke({"log": []}, thread(f"t{number}"))
         assert list(saver.step_inputs._threads) == ["t2", "t3", "t4"]
     assert "thread 't0'" in caplog.text
+
+
+async def test_adk_sessions_record_the_shared_state_that_they_loaded(app):
+    async def turn(service, name, delta):
+        session = await service.create_session(app_name="shop", user_id="ada", session_id=name)
+        for author, changes in (("user", {}), ("clerk", delta)):
+            event = Event(author=author, actions=EventActions(state_delta=changes))
+            await service.append_event(session, event)
+
+    async with StatehouseSessionService(app.client) as service:
+        await turn(service, "eve", {"app:limit": 1000, "user:tier": "gold"})
+        await turn(service, "bob", {"refunded": 800})
+        await service.get_session(app_name="shop", user_id="ada", session_id="bob")
+        gc.collect()
+        assert service._loaded == {}
+    for agent, key in (("google-adk/shop", "state/limit"), ("google-adk/shop/ada", "state/tier")):
+        (reader,) = app.client.impact(agent, key).readers
+        writer = app.client.written_by(agent, key)
+        assert reader.agent_id == "google-adk/shop/ada/bob"
+        assert (writer.agent_id, writer.steps[0].name) == ("google-adk/shop/ada/eve", "clerk")
+        explanation = app.client.explain(reader.agent_id, "state/refunded")
+        assert writer.commit_ts in explanation.commits

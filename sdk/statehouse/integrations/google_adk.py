@@ -17,11 +17,12 @@ object carries the revision that it was read at, in the attribute that ADK's dat
 import asyncio
 import hashlib
 import json
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 from urllib.parse import quote, unquote
 from uuid import uuid4
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, finalize
 
 from statehouse import AsyncTransaction, ConflictError, Get, Scan, StateResult
 from statehouse._extras import requires_extra
@@ -62,6 +63,8 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         self._clients = Clients(client, **options)
         self._erase_on_delete = erase_on_delete
         self._locks: WeakValueDictionary[tuple[object, str], asyncio.Lock] = WeakValueDictionary()
+        self._loaded: dict[int, list[tuple[str, StateResult]]] = {}
+        """By the id of a `Session`: the shared state it was read with, until its next event."""
 
     async def create_session(
         self,
@@ -149,7 +152,18 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         since = config.after_timestamp or 0.0
         session = _session((app_name, user_id, session_id), head, session_scope, users, apps)
         session.events = [event for event in newest_first if event.timestamp >= since][:count][::-1]
+        self._note_loaded(session, {_agent_id(app_name): apps, _agent_id(app_name, user_id): users})
         return session
+
+    def _note_loaded(self, session: Session, shared: dict[str, list[StateResult]]) -> None:
+        """Remember the versions of shared state, by agent. ADK does not report which are used."""
+        # Not in an attribute, because sessions are compared and serialized.
+        self._loaded[id(session)] = [
+            (agent_id, replace(row, value=None))
+            for agent_id, rows in shared.items()
+            for row in rows
+        ]
+        finalize(session, self._loaded.pop, id(session), None)
 
     async def list_sessions(
         self, *, app_name: str, user_id: str | None = None
@@ -242,6 +256,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
             )
             if marker is None:
                 session._storage_update_marker = str(tx.commit_ts)
+                self._loaded.pop(id(session), None)
             elif event in session.events:
                 return event
             elif marker.value["revision"] == getattr(session, "_storage_update_marker", None):
@@ -272,6 +287,8 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         await append_all(self._client, tx, agent_id, "event/", stored)
         tx.write(agent_id, marker_key, {"digest": digest, "revision": str(head.commit_ts)})
         tx.write(agent_id, "session", event["timestamp"])
+        for shared_id, row in self._loaded.get(id(session), ()):
+            tx.observe(shared_id, row)
         _write_state(tx, session, event.get("actions", {}).get("state_delta", {}))
         return tx, None
 
