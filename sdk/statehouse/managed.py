@@ -156,8 +156,8 @@ def check_no_references(operation: Operation, agent_id: str, values: Mapping[str
     for key, value in values.items():
         if operation not in _WHOLE_AGENT and is_reference(value):
             raise ManagedKeyError(
-                f"key {key!r} of agent {agent_id!r} refers to the parts of a large value, which this"
-                f" {operation} would not copy; nothing was written. Instead:"
+                f"key {key!r} of agent {agent_id!r} refers to the parts of a large value, which"
+                f" this {operation} would not copy; nothing was written. Instead:"
                 f" {_LARGE_VALUE_ALTERNATIVE}"
             )
 

@@ -8,9 +8,9 @@ from uuid import uuid4
 import pytest
 from claude_agent_sdk import InMemorySessionStore
 from claude_agent_sdk.testing import run_session_store_conformance
-from statehouse.integrations import batching, claude
-from statehouse.integrations.batching import store_large
+from statehouse.integrations import large_values
 from statehouse.integrations.claude import StatehouseSessionStore
+from statehouse.integrations.large_values import ValueWriter
 
 from statehouse import AsyncStatehouse, InvalidRequestError
 
@@ -139,18 +139,19 @@ def test_lone_surrogate_round_trips(statehouse):
 @pytest.mark.parametrize("key", [KEY, SUBAGENT])
 def test_a_transcript_that_is_deleted_while_it_grows_can_be_loaded(statehouse, monkeypatch, key):
     """The delete may happen before or after the commit that references a large entry's parts."""
-    monkeypatch.setattr(batching, "PART_BYTES_MAX", 1000)
+    monkeypatch.setattr(large_values, "PART_BYTES_MAX", 1000)
     large = [{"type": "user", "uuid": str(number), "text": "x" * 5000} for number in range(3)]
+
+    upload = ValueWriter.upload
 
     async def check(store):
         async def store_then_delete(*arguments):
-            stored = await store_large(*arguments)
+            await upload(*arguments)
             if deletions:
                 await deletions.pop()
-            return stored
 
         deletions = [store.delete(key)]
-        monkeypatch.setattr(claude, "store_large", store_then_delete)
+        monkeypatch.setattr(ValueWriter, "upload", store_then_delete)
         await store.append(key, large[:1])
         assert await store.load(key) == large[:1]
         for _ in range(5):

@@ -15,7 +15,7 @@ from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, UserPromptPart
 from statehouse.cli.main import cli
 from statehouse.errors import LostValueError
-from statehouse.integrations import batching
+from statehouse.integrations import large_values
 from statehouse.integrations.anthropic_memory import AsyncStatehouseMemoryTool
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
@@ -207,7 +207,7 @@ ALL = [*CONVERSATIONS, *COLLECTIONS]
 
 @pytest.fixture
 async def client(statehouse, monkeypatch):
-    monkeypatch.setattr(batching, "PART_BYTES_MAX", 2000)
+    monkeypatch.setattr(large_values, "PART_BYTES_MAX", 2000)
     async with AsyncStatehouse() as client:
         yield client
 
@@ -308,7 +308,7 @@ async def test_reads_need_no_version_that_retention_may_trim(client, kind):
 async def test_an_erased_part_is_a_typed_error(client, kind):
     driver = kind(client, "s")
     await written(driver, "a", LARGE)
-    (_, part, *_) = await client.list_keys(driver.agent_id, prefix="part/")
+    (_, part, *_) = await client.list_keys(driver.agent_id, prefix=".statehouse/part/")
     await client.erase(driver.agent_id, key=part, timeout=0)
     with pytest.raises(LostValueError):
         await driver.read()

@@ -96,7 +96,7 @@ def test_cache_is_shared_between_processes(statehouse):
 
 def test_oversized_response_is_not_cached(statehouse):
     with StatehouseCache() as cache:
-        cache.update("prompt", "model", [Generation(text="x" * 2 * MIB)])
+        cache.update("prompt", "model", [Generation(text="x" * 64 * MIB)])
         assert cache.lookup("prompt", "model") is None
 
 
@@ -119,7 +119,7 @@ def test_many_and_large_pairs_round_trip(statehouse):
             await store.amdelete(keys)
             assert [key async for key in store.ayield_keys()] == [key for key, _ in pairs[1500:]]
             with pytest.raises(TooLargeError):
-                await store.amset([("larger", b"x" * 2 * MIB)])
+                await store.amset([("larger", b"x" * 64 * MIB)])
 
     asyncio.run(run())
 

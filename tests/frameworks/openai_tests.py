@@ -8,8 +8,7 @@ from types import SimpleNamespace
 import pytest
 from agents import Agent, RunConfig, Runner, SQLiteSession
 from agents.memory import OpenAIResponsesCompactionSession, Session, SessionSettings
-from statehouse.integrations import openai_agents
-from statehouse.integrations.batching import store_large
+from statehouse.integrations.large_values import ValueWriter
 from statehouse.integrations.openai_agents import StatehouseSession
 
 from statehouse import AsyncStatehouse
@@ -88,18 +87,19 @@ def test_large_items_round_trip(statehouse):
 
 
 def test_a_session_that_is_cleared_while_a_photo_is_added_can_be_read(statehouse, monkeypatch):
+    upload = ValueWriter.upload
+
     async def run():
         async with AsyncStatehouse() as client:
             session = StatehouseSession("s", client)
 
             async def store_then_clear(*arguments):
-                stored = await store_large(*arguments)
+                await upload(*arguments)
                 if pending_clears:
                     await pending_clears.pop()
-                return stored
 
             pending_clears = [session.clear_session()]
-            monkeypatch.setattr(openai_agents, "store_large", store_then_clear)
+            monkeypatch.setattr(ValueWriter, "upload", store_then_clear)
             photo = {"role": "user", "content": "x" * 2_000_000}
             await session.add_items([photo])
             assert await session.get_items() == [photo]

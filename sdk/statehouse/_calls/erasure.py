@@ -8,9 +8,9 @@ from statehouse_proto.v2 import history_pb2 as wire
 
 from statehouse import errors
 from statehouse._calls import cluster
+from statehouse._calls.erasure_parts import part_erasures
 from statehouse._calls.erasure_progress import wait_until_cleared
 from statehouse._calls.transaction import BaseTransaction, committed
-from statehouse._layouts.parts import PARTS, parts_of_key, parts_of_prefix
 from statehouse._session.session import Session
 from statehouse._wire import requests
 from statehouse.models.events import ErasureChange, RemovalChange
@@ -178,14 +178,11 @@ async def _erase_parts(session: Session, request: ErasureRequest) -> None:
 
     This comes first: a write whose parts it erases then conflicts, and cannot commit without them.
     """
-    key, prefix = request.change.key, request.change.prefix
-    parts = parts_of_key(key) if key else prefix and parts_of_prefix(prefix)
-    if not parts or (key or prefix).startswith(PARTS):
-        return
-    request = request._replace(change=replace(request.change, key="", prefix=parts))
-    own = (await _preview(session, request)).own
-    if own.key_count:
-        await _commit(session, request, own)
+    for change in await part_erasures(session, request.namespace, request.agent_id, request.change):
+        parts_request = request._replace(change=change)
+        own = (await _preview(session, parts_request)).own
+        if own.key_count:
+            await _commit(session, parts_request, own)
 
 
 def _result(request: ErasureRequest, own: wire.ErasureReach, commit_ts: int) -> ErasureStatus:

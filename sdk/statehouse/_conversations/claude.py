@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 from typing import Any, Final
-from urllib.parse import quote, unquote
 
 from statehouse._conversations.content import (
     as_dict,
@@ -18,6 +17,8 @@ from statehouse._conversations.content import (
 )
 from statehouse._conversations.sessions import Entry, SessionDecoder
 from statehouse._conversations.source import Source
+from statehouse._layouts.names import name_or_segment
+from statehouse._layouts.sessions import claude_subpath, claude_subpath_of
 from statehouse.models.conversation import Conversation, Framework, Message, ResumePoint, Step
 
 _AGENTS: Final = "claude/"
@@ -37,13 +38,14 @@ class ClaudeDecoder(SessionDecoder):
         if not source.agent_id.startswith(_AGENTS):
             return []
         main = [""] if await source.has_or_had("summary") else []
-        return main + [unquote(key.removeprefix(_SUBPATHS)) for key in await source.keys(_SUBPATHS)]
+        (rows,) = await source.read(source.prefix(_SUBPATHS))
+        return main + list(map(claude_subpath_of, rows))
 
     def items_prefix(self, path: str) -> str:
-        return f"entry/{quote(path, safe='')}/"
+        return f"entry/{claude_subpath(path)}/"
 
     def path_of(self, key: str) -> str | None:
-        return unquote(key.split("/")[1]) if key.startswith("entry/") else None
+        return name_or_segment(key.split("/")[1]) if key.startswith("entry/") else None
 
     def parts_prefix(self, key: str) -> str:
         return f"part/{key.split('/')[1]}/"

@@ -14,8 +14,9 @@ from statehouse._conversations.content import (
     tool_call,
     usage_of,
 )
-from statehouse._conversations.sessions import Entry, SessionDecoder
+from statehouse._conversations.sessions import Entry, SessionDecoder, read_value
 from statehouse._conversations.source import Source
+from statehouse._layouts.sessions import adk_state_of
 from statehouse.errors import PermissionDeniedError
 from statehouse.models.conversation import (
     Conversation,
@@ -99,7 +100,8 @@ class GoogleAdkDecoder(SessionDecoder):
                 shared = replace(source, agent_id=agent_id)
                 (rows,) = await shared.scan([shared.prefix(_STATE)])
                 for row in as_list(rows):
-                    state[scope + unquote(row.key.removeprefix(_STATE))] = self.value(row)
+                    entry = adk_state_of(row.key, await read_value(shared, row))
+                    state |= {scope + name: value for name, value in entry.items()}
         return replace(conversation, state=state)
 
 

@@ -14,8 +14,10 @@ from statehouse._conversations.content import (
     tool_call,
     usage_of,
 )
-from statehouse._conversations.sessions import Entry, SessionDecoder
+from statehouse._conversations.sessions import Entry, SessionDecoder, read_value
 from statehouse._conversations.source import Source
+from statehouse._layouts.names import is_shortened
+from statehouse._layouts.sessions import pydantic_record_key
 from statehouse.models.conversation import (
     Conversation,
     Framework,
@@ -47,7 +49,7 @@ class PydanticAIDecoder(SessionDecoder):
         (first,) = await source.read(source.prefix(_RECORDS, limit=1))
         if not first or not {"head_id", "revision"} <= as_dict(first[0].value).keys():
             return []
-        return [unquote(key.removeprefix(_RECORDS)) for key in await source.keys(_RECORDS)]
+        return [await _conversation_id(source, key) for key in await source.keys(_RECORDS)]
 
     def items_prefix(self, path: str) -> str:
         return f"line/{quote(path, safe='')}/"
@@ -126,8 +128,15 @@ class PydanticAIDecoder(SessionDecoder):
 
 
 async def _record(source: Source, path: str) -> dict[str, Any]:
-    (row,) = await source.read(source.key(_RECORDS + quote(path, safe="")))
-    return as_dict(SessionDecoder.value(row))
+    (row,) = await source.read(source.key(pydantic_record_key(path)))
+    return as_dict(await read_value(source, row))
+
+
+async def _conversation_id(source: Source, key: str) -> str:
+    if not is_shortened(key):
+        return unquote(key.removeprefix(_RECORDS))
+    (row,) = await source.read(source.key(key))
+    return as_text(as_dict(await read_value(source, row)).get("conversation_id"))
 
 
 def _tool_call(part: dict[str, Any]) -> Any:

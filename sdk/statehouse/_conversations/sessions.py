@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from statehouse._conversations.content import MALFORMED_ERRORS, plain, unreadable
 from statehouse._conversations.source import Rows, Source
 from statehouse._layouts.items import decoded, is_large, join_parts, parts_prefix
+from statehouse._layouts.parts import is_reference, join, parts_of_row
 from statehouse.errors import LostValueError
 from statehouse.models.conversation import Conversation, Framework, Placeholder, ResumePoint, Step
 from statehouse.models.state import StateResult
@@ -132,18 +133,12 @@ class SessionDecoder(ABC):
         ]
         return sorted(entries, key=lambda entry: entry.row.key), boundary is not None
 
-    @staticmethod
-    def value(row: StateResult) -> Any:
-        """Return the value in a row that is not stored in parts."""
-        try:
-            return plain(decoded(row.value))
-        except MALFORMED_ERRORS:
-            return Placeholder.of("malformed")
-
     async def item(self, source: Source, row: StateResult) -> Any:
         """Return the item in a row, which may be stored in parts."""
-        if not is_large(row):
-            return self.value(row)
+        return await self._joined(source, row) if is_large(row) else await read_value(source, row)
+
+    async def _joined(self, source: Source, row: StateResult) -> Any:
+        """Return a large item that an earlier release wrote."""
         try:
             prefix = parts_prefix(self.parts_prefix(row.key), row)
             (parts,) = await source.scan([source.prefix(prefix, row.served_at)])
@@ -176,6 +171,21 @@ class SessionDecoder(ABC):
         return replace(
             step, messages=tuple(replace(message, **origin) for message in step.messages)
         )
+
+
+async def read_value(source: Source, row: StateResult) -> Any:
+    """Return the JSON value in a row, which may refer to parts."""
+    try:
+        if not is_reference(row.value):
+            return plain(decoded(row.value))
+        (parts,) = await source.scan([source.prefix(parts_of_row(row), row.served_at)])
+        if isinstance(parts, Placeholder):
+            return parts
+        return plain(decoded(join(source.agent_id, row, parts)))
+    except LostValueError:
+        return Placeholder.of("erased")
+    except MALFORMED_ERRORS:
+        return Placeholder.of("malformed")
 
 
 async def _erased(source: Source, prefix: str, boundary: StateResult | None) -> Rows:

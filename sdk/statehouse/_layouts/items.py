@@ -1,10 +1,13 @@
-"""JSON items of any size: a large item's value is [name, count], and its bytes are in parts."""
+"""JSON items, and the large ones of earlier releases, whose value is [name, count] of their parts.
+
+Large values are now stored as `parts` describes.
+"""
 
 import json
 from collections.abc import Sequence
 from typing import Any
 
-from statehouse.errors import LostValueError
+from statehouse._layouts.parts import concatenate
 from statehouse.models.state import StateResult
 
 
@@ -14,7 +17,7 @@ def decoded(value: Any) -> Any:
 
 
 def is_large(row: StateResult) -> bool:
-    """Return whether the row's item is stored in parts."""
+    """Return whether the row's item is stored in parts, in the layout of earlier releases."""
     return isinstance(row.value, list)
 
 
@@ -23,15 +26,10 @@ def parts_prefix(prefix: str, row: Any) -> str:
     return f"{prefix}{row.value[0]}/"
 
 
-def join_parts(agent_id: str, row: StateResult, parts: Sequence[StateResult]) -> Any:
+def join_parts(agent_id: str, row: Any, parts: Sequence[StateResult]) -> Any:
     """Return a large item, given the rows under its `parts_prefix`.
 
     Raises:
         LostValueError: A part was erased or deleted.
     """
-    if len(parts) != row.value[1]:
-        raise LostValueError(
-            f"key {row.key!r} of agent {agent_id!r} cannot be read: {len(parts)} of its"
-            f" {row.value[1]} parts are left; erase that key too, to read the other items"
-        )
-    return json.loads(b"".join(part.value for part in parts))
+    return json.loads(concatenate(agent_id, row, parts, row.value[1]))

@@ -2,14 +2,16 @@
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, Self
 from urllib.parse import quote, unquote
 
 import msgspec
 
+from statehouse._layouts.names import SUFFIX_BYTES, fit, fit_segment, is_shortened, name_or_segment
 from statehouse.errors import LostValueError
+from statehouse.limits import NAME_BYTES_MAX
 
 THREAD_KEYS: Final = "langgraph/"
 CHECKPOINTS: Final = "langgraph/checkpoint/"
@@ -32,6 +34,14 @@ SENDS: Final = "__pregel_tasks"
 WHOLE_CHECKPOINT: Final = "__statehouse_checkpoint__"
 """The only channel of an imported checkpoint that could not be split, such as an encrypted one."""
 
+LARGE_METADATA: Final = "__statehouse_metadata__"
+"""The channel of the metadata fields that do not fit in a checkpoint's record."""
+
+_NS_BYTES_MAX: Final = 924
+"""The longest quoted checkpoint namespace that leaves room for the key of a pending write."""
+
+_CHANNEL_BYTES_MAX: Final = NAME_BYTES_MAX - len("/000000")
+
 # Kinds of imported values that the source did not pass through the application's serializer.
 PLAIN_JSON: Final = "statehouse-json"
 SERIALIZED_LIST: Final = "statehouse-list"
@@ -45,10 +55,34 @@ def quoted(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class GraphKeys:
-    """The keys of one graph in a thread; `ns` is "" for the outer graph, else names a subgraph."""
+    """The keys of one graph in a thread; `ns` is "" for the outer graph, else names a subgraph.
 
-    thread: str
-    ns: str
+    Either name may also be given in the shortened form that its agent id or its keys have.
+    """
+
+    thread_id: str = field(compare=False)
+    ns: str = field(compare=False)
+    thread: str = field(init=False)
+    """The agent id."""
+    segment: str = field(init=False)
+    """How `ns` appears in keys."""
+
+    def __post_init__(self) -> None:
+        is_segment = is_shortened(self.ns) and "/" not in self.ns
+        segment = self.ns if is_segment else fit_segment(quoted(self.ns), _NS_BYTES_MAX)
+        object.__setattr__(self, "thread", fit(self.thread_id))
+        object.__setattr__(self, "segment", segment)
+
+    @property
+    def shortened_names(self) -> list[str] | None:
+        """The "names" field of a checkpoint's record, if its address does not have them in full."""
+        is_whole = self.thread == self.thread_id and not is_shortened(self.segment)
+        return None if is_whole else [self.thread_id, self.ns]
+
+    def named(self, names: list[str] | None) -> Self:
+        """Return the same graph with the full names from a record. A copy keeps its thread id."""
+        thread_id, ns = names or (self.thread_id, self.ns)
+        return type(self)(thread_id if fit(thread_id) == self.thread else self.thread_id, ns)
 
     @classmethod
     def of(cls, config: dict[str, Any]) -> Self:
@@ -60,26 +94,29 @@ class GraphKeys:
     def of_checkpoint(cls, thread: str, key: str) -> tuple[Self, str]:
         """Parse a checkpoint's key into its graph and id."""
         ns, _, checkpoint_id = key.removeprefix(CHECKPOINTS).partition("/")
-        return cls(thread, unquote(ns)), unquote(checkpoint_id)
+        return cls(thread, name_or_segment(ns)), unquote(checkpoint_id)
 
     @property
     def checkpoints(self) -> str:
         """The key prefix of its checkpoints."""
-        return f"{CHECKPOINTS}{quoted(self.ns)}/"
+        return f"{CHECKPOINTS}{self.segment}/"
 
     @property
     def channels(self) -> str:
         """The key prefix of its channels."""
-        return f"{CHANNELS}{quoted(self.ns)}/"
+        return f"{CHANNELS}{self.segment}/"
 
     @property
     def newest(self) -> str:
         """The key of the latest checkpoint's id. Every commit that changes a channel writes it."""
-        return f"{NEWEST}{quoted(self.ns)}"
+        return f"{NEWEST}{self.segment}"
 
     def channel(self, name: str) -> str:
         """Return the key prefix of a channel's chunks, without the trailing slash."""
-        return f"{self.channels}{quoted(name)}"
+        prefix = f"{self.channels}{quoted(name)}"
+        if len(prefix) <= _CHANNEL_BYTES_MAX:
+            return prefix
+        return self.channels + fit(quoted(name), SUFFIX_BYTES)
 
     def checkpoint(self, checkpoint_id: str) -> str:
         """Return the key of a checkpoint."""
@@ -87,7 +124,7 @@ class GraphKeys:
 
     def writes(self, checkpoint_id: str) -> str:
         """Return the key prefix of a checkpoint's pending writes."""
-        return f"{WRITES}{quoted(self.ns)}/{quoted(checkpoint_id)}/"
+        return f"{WRITES}{self.segment}/{quoted(checkpoint_id)}/"
 
     def task_writes(self, checkpoint_id: str, task_id: str) -> str:
         """Return the key prefix of one task's pending writes."""
@@ -95,12 +132,12 @@ class GraphKeys:
 
     def transcript(self, transcript_id: str) -> str:
         """Return the key of a transcript."""
-        return f"{TRANSCRIPTS}{quoted(self.ns)}/{quoted(transcript_id)}"
+        return f"{TRANSCRIPTS}{self.segment}/{quoted(transcript_id)}"
 
     def config(self, checkpoint_id: str) -> dict[str, Any]:
         """Return the LangGraph config for one of its checkpoints."""
-        names = {"thread_id": self.thread, "checkpoint_ns": self.ns, "checkpoint_id": checkpoint_id}
-        return {"configurable": names}
+        names = {"thread_id": self.thread_id, "checkpoint_ns": self.ns}
+        return {"configurable": names | {"checkpoint_id": checkpoint_id}}
 
 
 def delta_channels(metadata: Mapping[str, Any]) -> Iterable[str]:

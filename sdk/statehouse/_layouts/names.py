@@ -6,17 +6,23 @@ lists such names also stores them in a value.
 """
 
 import re
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Final
+from urllib.parse import quote, unquote
 
 from statehouse.limits import NAME_BYTES_MAX
 
 RESERVED: Final = ".statehouse/"
 """The key prefix of the integrations' shared bookkeeping."""
 
+NAMES: Final = f"{RESERVED}names"
+"""The key that stores the names which are shortened in its agent's id."""
+
 SUFFIX_BYTES: Final = 34
 """What `fit` adds to the beginning of a name: `%%` and 128 bits in hexadecimal."""
 
+_SEGMENT_BYTES: Final = 200
 _SUFFIX: Final = re.compile(r"%%[0-9a-f]{32}\Z")
 _REJECTED: Final = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")
 
@@ -38,3 +44,45 @@ def fit_prefix(prefix: str, bytes_max: int = NAME_BYTES_MAX) -> str:
 def is_shortened(name: str) -> bool:
     """Return whether a name ends as those that `fit` has shortened."""
     return _SUFFIX.search(name) is not None
+
+
+def fit_segment(quoted: str, bytes_max: int) -> str:
+    """Like `fit`, for a quoted name in the middle of keys. Its shortened form leaves them room."""
+    return quoted if len(quoted) <= bytes_max else fit(quoted, min(bytes_max, _SEGMENT_BYTES))
+
+
+def name_or_segment(segment: str) -> str:
+    """Reverse `fit_segment` where possible. A shortened segment stands for its name."""
+    return segment if is_shortened(segment) else unquote(segment)
+
+
+def agent_path(root: str, names: Sequence[str], depth: int) -> str:
+    """Return the agent id `<root>/<name>/...`, in a hierarchy of `depth` names."""
+    whole, shortened = _paths(root, names, depth)
+    return whole if len(whole) <= NAME_BYTES_MAX else shortened
+
+
+def child_prefixes(root: str, names: Sequence[str], depth: int) -> set[str]:
+    """Return the prefixes of all agent ids below `agent_path(root, names, depth)`."""
+    return {f"{path}/" for path in _paths(root, names, depth) if len(path) < NAME_BYTES_MAX}
+
+
+def shortened_names(agent_id: str, names: Sequence[str]) -> dict[str, str]:
+    """Return the value of an agent's `NAMES` key: the names of the shortened segments of its id."""
+    pairs = zip(agent_id.split("/")[1:], names, strict=True)
+    return {segment: name for segment, name in pairs if is_shortened(segment)}
+
+
+def path_names(agent_id: str, shortened: Mapping[str, str]) -> tuple[str, ...]:
+    """Reverse `agent_path`, given the agent's `shortened_names`."""
+    return tuple(shortened.get(segment) or unquote(segment) for segment in agent_id.split("/")[1:])
+
+
+def _paths(root: str, names: Sequence[str], depth: int) -> tuple[str, str]:
+    """Return the whole path, and the one that leaves room for a segment at each further level."""
+    whole = shortened = root
+    for level, name in enumerate(names, 1):
+        room = NAME_BYTES_MAX - len(shortened) - 1 - (depth - level) * (SUFFIX_BYTES + 1)
+        quoted = quote(name, safe="")
+        whole, shortened = f"{whole}/{quoted}", f"{shortened}/{fit_segment(quoted, room)}"
+    return whole, shortened

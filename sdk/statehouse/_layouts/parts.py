@@ -48,6 +48,16 @@ def parts_of_row(row: Any) -> str:
     return parts_of_token(row.key, row.value[REFERENCE][0])
 
 
+def upload_of(key: str) -> str:
+    """Return the key prefix that a part shares with the others of its write."""
+    return key[: key.rindex("/") + 1]
+
+
+def refers_to(row: StateResult, upload: str) -> bool:
+    """Return whether a row's value is the parts with this key prefix."""
+    return is_reference(row.value) and parts_of_row(row) == upload
+
+
 def join(agent_id: str, row: Any, parts: Sequence[StateResult]) -> Any:
     """Return the JSON value or bytes that a row refers to, given the rows under `parts_of_row`.
 
@@ -55,7 +65,9 @@ def join(agent_id: str, row: Any, parts: Sequence[StateResult]) -> Any:
         LostValueError: A part was erased or deleted.
     """
     _, count, is_json = row.value[REFERENCE]
-    data = concatenate(agent_id, row, [p for p in parts if not p.key.endswith(OWNER)], count)
+    data = concatenate(
+        agent_id, row, [part for part in parts if not part.key.endswith(OWNER)], count
+    )
     return json.loads(data) if is_json else data
 
 

@@ -16,13 +16,14 @@ from statehouse._extras import requires_extra
 from statehouse.integrations.batching import OPERATIONS_MAX
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import finish_erasures, schedule_erasure
+from statehouse.integrations.large_values import ValueWriter, load_rows, transact
 
 with requires_extra("anthropic"):
     from anthropic.lib.tools import BetaAbstractMemoryTool, BetaAsyncAbstractMemoryTool, ToolError
 
 from collections.abc import Callable
 
-from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
+from statehouse import AsyncStatehouse, StateResult
 
 _ACTOR: Final = "anthropic-memory"
 _ROOT: Final = "/memories"
@@ -38,7 +39,7 @@ class StatehouseMemoryTool(ClientOwner, BetaAbstractMemoryTool):
 
     Each command reads all files, so use a separate agent for each memory. A command is one commit,
     unless it deletes more than 1,000 files. Commands raise `ToolError` for the model's mistakes,
-    `TooLargeError` for a file above 1 MiB, and the client's errors.
+    `TooLargeError` for a file above 64 MiB, and the client's errors.
 
     Args:
         client: A client or a URL. A client that you pass in is never closed.
@@ -119,14 +120,16 @@ async def _execute(
     erase = erase_on_delete and command.command in _DELETING
     metadata: dict[str, Any] = {"actor": _ACTOR, "reason": command.command}
 
-    async def apply(tx: AsyncTransaction) -> str | None:
-        rows = await tx.scan_prefix(agent_id, f"{_ROOT}/")
-        return _apply(tx, agent_id, command, rows, erase)
+    async def apply(writer: ValueWriter) -> str | None:
+        rows = await writer.tx.scan_prefix(agent_id, f"{_ROOT}/")
+        if command.command != "view":
+            writer.release(agent_id, rows)
+        return _apply(writer, agent_id, command, await load_rows(client, agent_id, rows), erase)
 
     if erase:
         # Do this first: the retry of an interrupted delete fails, because its file is gone.
         await finish_erasures(client, agent_id, **metadata)
-    while (text := await client.transact(apply, **metadata)) is None:
+    while (text := await transact(client, apply, **metadata)) is None:
         pass
     if erase:
         await finish_erasures(client, agent_id, **metadata)
@@ -134,7 +137,7 @@ async def _execute(
 
 
 def _apply(
-    tx: AsyncTransaction, agent_id: str, command: Any, rows: list[StateResult], erase: bool
+    writer: ValueWriter, agent_id: str, command: Any, rows: list[StateResult], erase: bool
 ) -> str | None:
     """Apply a command to the files, write the changes, and return the result for the model.
 
@@ -148,18 +151,18 @@ def _apply(
     paths = {key: _path_after(command, path) for key, (path, _) in stored.items()}
     deleted = [key for key, path in paths.items() if path not in files]
     for key in deleted[:OPERATIONS_MAX]:
-        tx.delete(agent_id, key)
+        writer.tx.delete(agent_id, key)
     for key, path in paths.items():
         if path in files and before.get(path) != files[path]:
-            tx.write(agent_id, key, {"path": path, "text": files[path]})
+            writer.put(agent_id, key, {"path": path, "text": files[path]})
     for path in files.keys() - paths.values():
-        tx.write(agent_id, f"{_ROOT}/{token_hex(16)}", {"path": path, "text": files[path]})
+        writer.put(agent_id, f"{_ROOT}/{token_hex(16)}", {"path": path, "text": files[path]})
     if erase and command is _CLEAR:
-        schedule_erasure(tx, agent_id, prefixes=[f"{_ROOT}/"])
+        schedule_erasure(writer.tx, agent_id, prefixes=[f"{_ROOT}/"])
     elif erase:
-        schedule_erasure(tx, agent_id, keys=deleted[:OPERATIONS_MAX])
+        schedule_erasure(writer.tx, agent_id, keys=deleted[:OPERATIONS_MAX])
     elif files == before:
-        tx.abort()
+        writer.tx.abort()
     return text if len(deleted) <= OPERATIONS_MAX else None
 
 

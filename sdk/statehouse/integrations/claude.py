@@ -5,7 +5,7 @@ The agent is named `claude/<project>/<session>`. Its keys:
     entry/<subpath>/<order>    an entry; the main transcript has no subpath, a subagent's has one
     uuid/<subpath>/<marker>    deduplicates entries. The marker is the entry's uuid, or its offset
                                from a neighbor that has one; then the value lists entry hashes.
-    part/<subpath>/<name>/<n>  parts of an entry above 1 MiB, whose value is [name, count]
+    part/<subpath>/<name>/<n>  parts of a large entry that an earlier release wrote
     subpath/<subpath>          exists for each subagent transcript
     summary                    what the SDK shows in session lists; updated with each main entry
 """
@@ -16,22 +16,18 @@ from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
 from typing import Any, Final
-from urllib.parse import quote, unquote
+from urllib.parse import quote
 
 from statehouse import AsyncTransaction, Get, InvalidRequestError, StateResult
 from statehouse._extras import requires_extra
-from statehouse._layouts.items import decoded
-from statehouse.integrations.batching import (
-    OPERATIONS_MAX,
-    append_all,
-    batches,
-    encoded,
-    load_large,
-    new_salt,
-    store_large,
-)
+from statehouse._layouts.names import agent_path, fit, is_shortened
+from statehouse._layouts.parts import parts_of_prefix
+from statehouse._layouts.sessions import claude_subpath, claude_subpath_of
+from statehouse.integrations.agent_names import list_names, store_names
+from statehouse.integrations.batching import OPERATIONS_MAX, batches, encoded
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import delete_agent, finish_erasures, schedule_erasure
+from statehouse.integrations.large_values import ValueWriter, load_items, transact
 
 with requires_extra("claude"):
     from claude_agent_sdk import (
@@ -45,6 +41,7 @@ with requires_extra("claude"):
     )
 
 _ACTOR: Final = "claude-agent-sdk"
+_ROOT: Final = "claude"
 _TRANSCRIPT_KINDS: Final = ("entry", "uuid", "part")
 """Deleted in this order, so that an entry never exists without its marker and its parts."""
 
@@ -86,8 +83,8 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
             entries: The entries. As the SDK requires, a batch with no uuid is never deduplicated.
         """
         for batch in batches(_marked(entries), lambda item: len(json.dumps(item.entry)), 2):
-            append = partial(self._append, key=key, batch=batch, salt=new_salt())
-            await self._client.transact(append, actor=_ACTOR)
+            append = partial(self._append, key=key, batch=batch)
+            await transact(self._client, append, actor=_ACTOR)
 
     async def load(self, key: SessionKey) -> list[SessionStoreEntry] | None:
         """Read a transcript.
@@ -102,7 +99,7 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
             LostValueError: Part of a large entry was erased.
         """
         rows = await self._client.scan_prefix(_agent_id(key), f"entry/{_subpath(key)}/")
-        return await load_large(self._client, _agent_id(key), _parts(key), rows) or None
+        return await load_items(self._client, _agent_id(key), rows, _parts(key)) or None
 
     async def list_sessions(self, project_key: str) -> list[SessionStoreListEntry]:
         """List a project's sessions.
@@ -114,7 +111,7 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
             Each session's id, and the time of its last entry in Unix milliseconds.
         """
         summaries = await self._summaries(project_key, preview_bytes=0)
-        return [{"session_id": name, "mtime": _mtime_ms(row)} for name, row in summaries.items()]
+        return [{"session_id": name, "mtime": _mtime_ms(row)} for name, _, row in summaries]
 
     async def list_session_summaries(self, project_key: str) -> list[SessionSummaryEntry]:
         """List a project's sessions with their summaries.
@@ -125,10 +122,11 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
         Returns:
             The fields of `list_sessions`, and the SDK's summary as "data".
         """
-        return [
-            {"session_id": name, "mtime": _mtime_ms(row), "data": decoded(row.value)}
-            for name, row in (await self._summaries(project_key)).items()
-        ]
+        summaries: list[SessionSummaryEntry] = []
+        for name, agent_id, row in await self._summaries(project_key):
+            (data,) = await load_items(self._client, agent_id, [row])
+            summaries.append({"session_id": name, "mtime": _mtime_ms(row), "data": data})
+        return summaries
 
     async def delete(self, key: SessionKey) -> None:
         """Delete a session with all its transcripts, or one subagent transcript.
@@ -163,61 +161,66 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
         Returns:
             Their subpaths.
         """
-        keys = await self._client.list_keys(_agent_id(key), prefix="subpath/")
-        return [unquote(name.removeprefix("subpath/")) for name in keys]
+        rows = await self._client.scan_prefix(_agent_id(key), "subpath/")
+        return list(map(claude_subpath_of, rows))
 
-    async def _summaries(self, project_key: str, **options: Any) -> dict[str, StateResult]:
-        """Return the summary rows of a project, by session id."""
-        prefix = f"claude/{_quoted(project_key)}/"
-        agents = await self._client.list_agents(prefix=prefix, live=True)
-        summaries: dict[str, StateResult] = {}
-        for start in range(0, len(agents), OPERATIONS_MAX):
-            batch = agents[start : start + OPERATIONS_MAX]
+    async def _summaries(
+        self, project_key: str, **options: Any
+    ) -> list[tuple[str, str, StateResult]]:
+        """Return the id, the agent and the summary row of each session of a project."""
+        names = await list_names(self._client, _ROOT, [project_key], depth=2)
+        summaries = []
+        for batch in batches(names, len):
             rows = await self._client.read(
                 *[Get(agent_id, "summary") for agent_id in batch], **options
             )
-            summaries |= {
-                unquote(agent_id.removeprefix(prefix)): row
+            summaries += [
+                (names[agent_id][1], agent_id, row)
                 for agent_id, row in zip(batch, rows, strict=True)
                 if row.exists
-            }
+            ]
         return summaries
 
     async def _append(
-        self, tx: AsyncTransaction, key: SessionKey, batch: list[_MarkedEntry], salt: bytes
+        self, writer: ValueWriter, key: SessionKey, batch: list[_MarkedEntry]
     ) -> None:
-        agent_id, subpath = _agent_id(key), _subpath(key)
+        tx, agent_id, subpath = writer.tx, _agent_id(key), _subpath(key)
         entries = await self._mark_new(tx, agent_id, f"uuid/{subpath}/", batch)
         if not entries:
             tx.abort()
             return
-        stored = await store_large(self._client, tx, agent_id, _parts(key), entries, _ACTOR, salt)
-        await append_all(self._client, tx, agent_id, f"entry/{subpath}/", stored)
+        await writer.append(agent_id, f"entry/{subpath}/", [encoded(entry)[0] for entry in entries])
+        store_names(tx, agent_id, [key["project_key"], key["session_id"]])
         if subpath:
-            tx.create(agent_id, f"subpath/{subpath}", None)
+            tx.create(
+                agent_id, f"subpath/{subpath}", key["subpath"] if is_shortened(subpath) else None
+            )
             return
         before = await tx.get_state(agent_id, "summary")
         summary: SessionSummaryEntry | None = None
         if before.exists:
-            data = decoded(before.value)
+            (data,) = await load_items(self._client, agent_id, [before])
             summary = {"session_id": key["session_id"], "mtime": 0, "data": data}
         new_summary = fold_session_summary(summary, key, entries)
-        tx.write(agent_id, "summary", encoded(new_summary["data"])[0])
+        writer.release(agent_id, [before])
+        writer.put(agent_id, "summary", encoded(new_summary["data"])[0])
 
     async def _mark_new(
         self, tx: AsyncTransaction, agent_id: str, prefix: str, batch: list[_MarkedEntry]
     ) -> list[SessionStoreEntry]:
         """Return the entries that are not stored yet, and write their markers."""
-        rows = await tx.get_many(agent_id, [prefix + item.marker for item in batch if item.marker])
+        rows = await tx.get_many(
+            agent_id, [fit(prefix + item.marker) for item in batch if item.marker]
+        )
         digests: dict[str, Any] = {key: row.value or [] for key, row in rows.items() if row.exists}
         # Earlier releases put the hash in the key. A transaction would store the names it reads.
-        old_keys = [f"{prefix}+{item.digest}" for item in batch if item.digest]
+        old_keys = [fit(f"{prefix}+{item.digest}") for item in batch if item.digest]
         old_markers = await self._client.get_many(agent_id, old_keys)
         new = []
         for item in batch:
-            key = prefix + item.marker
+            key, old_key = fit(prefix + item.marker), fit(f"{prefix}+{item.digest}")
             if item.digest:
-                if item.digest in digests.get(key, []) or old_markers[f"{prefix}+{item.digest}"]:
+                if item.digest in digests.get(key, []) or old_markers[old_key]:
                     continue
                 digests[key] = [*digests.get(key, []), item.digest]
                 tx.write(agent_id, key, digests[key])
@@ -253,7 +256,8 @@ async def _delete_batch(tx: AsyncTransaction, key: SessionKey, erase: bool) -> b
     agent_id, subpath = _agent_id(key), _subpath(key)
     prefixes = [f"{kind}/{subpath}/" for kind in _TRANSCRIPT_KINDS]
     keys: list[str] = []
-    for prefix in prefixes:
+    # Parts are deleted even if no entry refers to them yet, so that its commit conflicts.
+    for prefix in filter(None, [*prefixes, parts_of_prefix(prefixes[0])]):
         keys += await tx.list_keys(agent_id, prefix=prefix, limit=OPERATIONS_MAX - len(keys))
     has_more = len(keys) == OPERATIONS_MAX
     listing = await tx.get_state(agent_id, f"subpath/{subpath}")
@@ -270,15 +274,15 @@ async def _delete_batch(tx: AsyncTransaction, key: SessionKey, erase: bool) -> b
 
 
 def _agent_id(key: Mapping[str, Any]) -> str:
-    return f"claude/{_quoted(key['project_key'])}/{_quoted(key['session_id'])}"
+    return agent_path(_ROOT, [key["project_key"], key["session_id"]], depth=2)
 
 
 def _subpath(key: Mapping[str, Any]) -> str:
-    return _quoted(key.get("subpath") or "")
+    return claude_subpath(key.get("subpath") or "")
 
 
 def _parts(key: Mapping[str, Any]) -> str:
-    """Return the key prefix of a transcript's parts."""
+    """Return the key prefix of the parts that earlier releases wrote for a transcript."""
     return f"part/{_subpath(key)}/"
 
 

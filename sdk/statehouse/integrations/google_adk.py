@@ -6,7 +6,7 @@ A session's agent is named `google-adk/<app>/<user>/<session>`. User-scoped stat
     session            the time of the last event; null before the first
     state/<key>        a state value, in the agent of its scope
     event/<order>      an event
-    part/<name>/<n>    parts of a large event, whose value is [name, count]
+    part/<name>/<n>    parts of a large event that an earlier release wrote
     stored/<hash>      deduplicates events, by a hash of their id and time. The value has a hash of
                        the event, and the revision that it was appended to.
 
@@ -18,18 +18,22 @@ import asyncio
 import hashlib
 import json
 from dataclasses import replace
+from copy import deepcopy
 from functools import partial
 from typing import Any, Final
-from urllib.parse import quote, unquote
 from uuid import uuid4
 from weakref import WeakValueDictionary, finalize
 
-from statehouse import AsyncTransaction, ConflictError, Get, Scan, StateResult
+from statehouse import AsyncTransaction, Get, Scan, StateResult
 from statehouse._extras import requires_extra
 from statehouse._layouts.items import decoded
-from statehouse.integrations.batching import append_all, encoded, load_large, new_salt, store_large
+from statehouse._layouts.names import agent_path
+from statehouse._layouts.sessions import adk_state_entry, adk_state_of
+from statehouse.integrations.agent_names import list_names, store_names
+from statehouse.integrations.batching import encoded
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import delete_agent
+from statehouse.integrations.large_values import ValueWriter, load_items, load_rows, transact
 
 with requires_extra("google-adk"):
     from google.adk.errors import StaleSessionError
@@ -37,10 +41,12 @@ with requires_extra("google-adk"):
     from google.adk.errors.session_not_found_error import SessionNotFoundError
     from google.adk.events.event import Event
     from google.adk.sessions import BaseSessionService, Session, State
+    from google.adk.sessions._session_util import make_json_safe_state
     from google.adk.sessions.base_session_service import GetSessionConfig, ListSessionsResponse
 
 _ACTOR: Final = "google-adk"
-_PARTS: Final = "part/"
+_ROOT: Final = "google-adk"
+_DEPTH: Final = 3
 _LIST_BATCH_SIZE: Final = 300
 """Each session uses up to three of the 1,024 queries that one read allows."""
 
@@ -90,24 +96,8 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         """
         session_id = (session_id or "").strip() or str(uuid4())
         session = Session(app_name=app_name, user_id=user_id, id=session_id, state=state or {})
-        tx = self._client.begin_transaction(actor=_ACTOR, reason="session created")
-        agent_id = _agent_id(app_name, user_id, session_id)
-        # A new session must not adopt what a partial erasure left of an earlier one.
-        head, *leftovers = await tx.read(
-            Get(agent_id, "session"),
-            Scan(agent_id, "event/", limit=1),
-            Scan(agent_id, "state/", limit=1),
-        )
-        if any(leftovers) and not head.exists:
-            raise AlreadyExistsError(
-                f"Session with id {session_id} was partly erased. Delete it to reuse its id."
-            )
-        tx.write(agent_id, "session", None, if_absent=True)
-        _write_state(tx, session, session.model_dump(mode="json")["state"])
-        try:
-            await tx.commit()
-        except ConflictError:
-            raise AlreadyExistsError(f"Session with id {session_id} already exists.") from None
+        create = partial(_create, session=session)
+        await transact(self._client, create, actor=_ACTOR, reason="session created")
         names = {"app_name": app_name, "user_id": user_id, "session_id": session_id}
         return await self.get_session(**names) or session
 
@@ -147,10 +137,12 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         )
         if not head.exists:
             return None
-        stored = await load_large(self._client, agent_id, _PARTS, rows[0] if rows else [])
+        stored = await load_items(self._client, agent_id, rows[0] if rows else [])
         newest_first = list(map(Event.model_validate, stored))
         since = config.after_timestamp or 0.0
-        session = _session((app_name, user_id, session_id), head, session_scope, users, apps)
+        shared = await self._state(apps, app_name) | await self._state(users, app_name, user_id)
+        state = await self._state(session_scope, app_name, user_id, session_id)
+        session = _session((app_name, user_id, session_id), head, state | shared)
         session.events = [event for event in newest_first if event.timestamp >= since][:count][::-1]
         self._note_loaded(session, {_agent_id(app_name): apps, _agent_id(app_name, user_id): users})
         return session
@@ -177,11 +169,10 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         Returns:
             The sessions, the most recently updated last.
         """
-        prefix = _agent_id(app_name, *([] if user_id is None else [user_id])) + "/"
-        agents = await self._client.list_agents(prefix=prefix, live=True)
-        names = [tuple(unquote(part) for part in agent_id.split("/")[2:]) for agent_id in agents]
-        # Skip the agents of user-scoped state, which have no session id.
-        names = [name for name in names if len(name) == 2]
+        parent = [app_name] if user_id is None else [app_name, user_id]
+        names = [
+            name[1:] for name in (await list_names(self._client, _ROOT, parent, _DEPTH)).values()
+        ]
         sessions: list[Session] = []
         for start in range(0, len(names), _LIST_BATCH_SIZE):
             sessions += await self._read_sessions(app_name, names[start : start + _LIST_BATCH_SIZE])
@@ -197,12 +188,27 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
             agent_id = _agent_id(app_name, *name)
             queries += [Get(agent_id, "session"), Scan(agent_id, "state/")]
         apps, *rows = await self._client.read(*queries)
-        user_rows, rows = dict(zip(users, rows, strict=False)), rows[len(users) :]
-        return [
-            _session((app_name, *name), head, session_scope, user_rows[name[0]], apps)
-            for name, head, session_scope in zip(names, rows[::2], rows[1::2], strict=True)
-            if head.exists
-        ]
+        app_state = await self._state(apps, app_name)
+        user_states = {
+            user_id: await self._state(user_rows, app_name, user_id)
+            for user_id, user_rows in zip(users, rows, strict=False)
+        }
+        rows, sessions = rows[len(users) :], []
+        for name, head, session_scope in zip(names, rows[::2], rows[1::2], strict=True):
+            if head.exists:
+                state = await self._state(session_scope, app_name, *name)
+                state |= deepcopy(app_state | user_states[name[0]])
+                sessions.append(_session((app_name, *name), head, state))
+        return sessions
+
+    async def _state(self, rows: list[StateResult], *names: str) -> dict[str, Any]:
+        """Decode the state rows of an app, a user or a session, with the prefix of that scope."""
+        scope = (State.APP_PREFIX, State.USER_PREFIX, "")[len(names) - 1]
+        return {
+            scope + name: value
+            for row in await load_rows(self._client, _agent_id(*names), rows)
+            for name, value in adk_state_of(row.key, decoded(row.value)).items()
+        }
 
     async def delete_session(self, *, app_name: str, user_id: str, session_id: str) -> None:
         """Delete a session, if it exists. Shared state is kept.
@@ -226,7 +232,9 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         Returns:
             The values by key, without the `user:` prefix.
         """
-        return _state(await self._client.scan_prefix(_agent_id(app_name, user_id), "state/"))
+        rows = await self._client.scan_prefix(_agent_id(app_name, user_id), "state/")
+        state = await self._state(rows, app_name, user_id)
+        return {name.removeprefix(State.USER_PREFIX): value for name, value in state.items()}
 
     async def append_event(self, session: Session, event: Event) -> Event:
         """Store an event and its state changes in one commit, then add it to `session`.
@@ -248,11 +256,12 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         if event.partial:
             return event
         agent_id = _agent_id(session.app_name, session.user_id, session.id)
-        append = partial(self._append, session=session, event=_as_json(event), salt=new_salt())
+        delta = _storable(event.actions.state_delta)
+        append = partial(self._append, session=session, event=_as_json(event), delta=delta)
         # Tasks that share one `Session` object must not make each other stale.
         async with self._locks.setdefault((asyncio.get_running_loop(), agent_id), asyncio.Lock()):
-            tx, marker = await self._client.transact(
-                append, actor=_ACTOR, run_id=event.invocation_id
+            tx, marker = await transact(
+                self._client, append, actor=_ACTOR, run_id=event.invocation_id
             )
             if marker is None:
                 session._storage_update_marker = str(tx.commit_ts)
@@ -267,10 +276,10 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
             return event
 
     async def _append(
-        self, tx: AsyncTransaction, session: Session, event: dict[str, Any], salt: bytes
+        self, writer: ValueWriter, session: Session, event: dict[str, Any], delta: dict[str, Any]
     ) -> tuple[AsyncTransaction, Any]:
         """Store the event. Return the transaction, and the marker if it was already stored."""
-        agent_id = _agent_id(session.app_name, session.user_id, session.id)
+        tx, agent_id = writer.tx, _agent_id(session.app_name, session.user_id, session.id)
         marker_key, digest = f"stored/{_digest([event['id'], event['timestamp']])}", _digest(event)
         head, marker = await tx.read(Get(agent_id, "session"), Get(agent_id, marker_key))
         if not head.exists:
@@ -283,13 +292,12 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
                 f"Session {session.id} was modified in storage after it was loaded, so the event"
                 " was not appended. Reload the session before appending more events."
             )
-        stored = await store_large(self._client, tx, agent_id, _PARTS, [event], _ACTOR, salt)
-        await append_all(self._client, tx, agent_id, "event/", stored)
+        await writer.append(agent_id, "event/", [encoded(event)[0]])
         tx.write(agent_id, marker_key, {"digest": digest, "revision": str(head.commit_ts)})
         tx.write(agent_id, "session", event["timestamp"])
         for shared_id, row in self._loaded.get(id(session), ()):
             tx.observe(shared_id, row)
-        _write_state(tx, session, event.get("actions", {}).get("state_delta", {}))
+        await _write_state(writer, session, delta)
         return tx, None
 
     async def _is_stale(
@@ -300,10 +308,37 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
             return bool(revision != str(head.commit_ts))
         # The object was built by hand or deserialized: it is current if it has the last event.
         rows = await tx.scan_prefix(agent_id, "event/", limit=1, reverse=True)
-        last = await load_large(self._client, agent_id, _PARTS, rows)
+        last = await load_items(self._client, agent_id, rows)
         if session.events:
             return not last or last[0]["id"] != session.events[-1].id
         return bool(last) and head.value != session.last_update_time
+
+
+async def _create(writer: ValueWriter, session: Session) -> None:
+    names = session.app_name, session.user_id, session.id
+    agent_id = _agent_id(*names)
+    head, *leftovers = await writer.tx.read(
+        Get(agent_id, "session"),
+        Scan(agent_id, "event/", limit=1),
+        Scan(agent_id, "state/", limit=1),
+    )
+    if head.exists:
+        raise AlreadyExistsError(f"Session with id {session.id} already exists.")
+    # A new session must not adopt what a partial erasure left of an earlier one.
+    if any(leftovers):
+        raise AlreadyExistsError(
+            f"Session with id {session.id} was partly erased. Delete it to reuse its id."
+        )
+    writer.tx.write(agent_id, "session", None)
+    store_names(writer.tx, agent_id, names)
+    await _write_state(writer, session, _storable(session.state))
+
+
+def _storable(state: dict[str, Any]) -> dict[str, Any]:
+    """Convert state to JSON as ADK's own services do, without its `temp:` keys."""
+    kept = {key: value for key, value in state.items() if not key.startswith(State.TEMP_PREFIX)}
+    storable: dict[str, Any] = make_json_safe_state(kept)
+    return storable
 
 
 def _digest(value: Any) -> str:
@@ -319,10 +354,11 @@ def _as_json(event: Event) -> dict[str, Any]:
     return fields
 
 
-def _write_state(tx: AsyncTransaction, session: Session, state: dict[str, Any]) -> None:
+async def _write_state(writer: ValueWriter, session: Session, state: dict[str, Any]) -> None:
     """Write each value to the agent of its scope."""
     app, user = _agent_id(session.app_name), _agent_id(session.app_name, session.user_id)
     session_scope = _agent_id(session.app_name, session.user_id, session.id)
+    addresses = []
     for key, value in state.items():
         if key.startswith(State.APP_PREFIX):
             agent_id, name = app, key.removeprefix(State.APP_PREFIX)
@@ -330,31 +366,25 @@ def _write_state(tx: AsyncTransaction, session: Session, state: dict[str, Any]) 
             agent_id, name = user, key.removeprefix(State.USER_PREFIX)
         else:
             agent_id, name = session_scope, key
-        if not key.startswith(State.TEMP_PREFIX):
-            tx.write(agent_id, f"state/{quote(name, safe='')}", encoded(value)[0])
+        stored_key, stored = adk_state_entry(name, value)
+        writer.put(agent_id, stored_key, encoded(stored)[0])
+        addresses.append((agent_id, stored_key))
+    await writer.release_keys(addresses)
 
 
-def _session(
-    names: tuple[str, ...], head: Any, session_scope: Any, users: Any, apps: Any
-) -> Session:
-    """Build a session without events from its `session` row and the state rows of each scope."""
+def _session(names: tuple[str, ...], head: Any, state: dict[str, Any]) -> Session:
+    """Build a session without events from its `session` row."""
     app_name, user_id, session_id = names
     session = Session(
         app_name=app_name,
         user_id=user_id,
         id=session_id,
-        state=_state(session_scope)
-        | _state(apps, State.APP_PREFIX)
-        | _state(users, State.USER_PREFIX),
+        state=state,
         last_update_time=head.value or head.committed_at.timestamp(),
     )
     session._storage_update_marker = str(head.commit_ts)
     return session
 
 
-def _state(rows: list[StateResult], scope: str = "") -> dict[str, Any]:
-    return {scope + unquote(row.key.removeprefix("state/")): decoded(row.value) for row in rows}
-
-
 def _agent_id(*names: str) -> str:
-    return "/".join(["google-adk", *[quote(name, safe="") for name in names]])
+    return agent_path(_ROOT, names, _DEPTH)

@@ -9,14 +9,15 @@ To keep those readable, each bytes entry starts with a copy of the secret.
 """
 
 import hmac
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from secrets import token_bytes
 from typing import Any, Final
 
-from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError, Get, Scan
+from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
+from statehouse._layouts.names import RESERVED
+from statehouse._layouts.parts import is_reference
+from statehouse.integrations.large_values import ValueWriter, transact
 
-RESERVED: Final = ".statehouse/"
-"""The prefix of the secret and of the derived names."""
 SECRET: Final = f"{RESERVED}secret"
 ENTRIES: Final = f"{RESERVED}entry/"
 SECRET_BYTES: Final = 32
@@ -26,6 +27,13 @@ _ATTEMPTS_MAX: Final = 16
 def key_of(secret: bytes, name: str) -> str:
     """Return the storage key for a name."""
     return ENTRIES + hmac.digest(secret, name.encode(errors="surrogatepass"), "sha256").hex()
+
+
+def start_of(value: Any) -> bytes:
+    """Return a bytes entry, or the beginning that the reference of a large one repeats."""
+    if is_reference(value):
+        return bytes.fromhex(value.get("start", ""))
+    return value if isinstance(value, bytes) else b""
 
 
 class HashedKeys:
@@ -49,8 +57,7 @@ class HashedKeys:
         if stored.exists:
             return bytes(stored.value)
         (entries,) = await reader.read(Scan(self._agent_id, ENTRIES, limit=1), **options)
-        has_copy = entries and isinstance(entries[0].value, bytes)
-        return bytes(entries[0].value[:SECRET_BYTES]) if has_copy else b""
+        return start_of(entries[0].value)[:SECRET_BYTES] if entries else b""
 
     async def read(
         self, client: AsyncStatehouse, names: Sequence[str], plain_keys: Sequence[str]
@@ -72,25 +79,17 @@ class HashedKeys:
     async def write(
         self,
         client: AsyncStatehouse,
-        write: Callable[[AsyncTransaction, bytes], None],
+        write: Callable[[ValueWriter, bytes], Awaitable[None]],
         **metadata: Any,
     ) -> None:
-        """Commit the writes of `write(tx, secret)`, creating the secret if necessary."""
-        for attempts_left in reversed(range(_ATTEMPTS_MAX)):
-            tx = client.begin_transaction(**metadata)
-            stored = await tx.get_state(self._agent_id, SECRET)
-            secret = (await self.secret(tx, stored)) or token_bytes(SECRET_BYTES)
-            try:
-                write(tx, secret)
-            except Exception:
-                tx.abort()
-                raise
+        """Commit the writes of `write(writer, secret)`, creating the secret if necessary."""
+
+        async def attempt(writer: ValueWriter) -> None:
+            # This conflicts if another process creates the secret, or clears the agent.
+            stored = await writer.tx.get_state(self._agent_id, SECRET)
+            secret = (await self.secret(writer.tx, stored)) or token_bytes(SECRET_BYTES)
+            await write(writer, secret)
             if not stored.exists:
-                tx.write(self._agent_id, SECRET, secret)
-            try:
-                await tx.commit()
-                return
-            except ConflictError:
-                # Another process created the secret, or cleared the agent.
-                if not attempts_left:
-                    raise
+                writer.tx.write(self._agent_id, SECRET, secret)
+
+        await transact(client, attempt, attempts=_ATTEMPTS_MAX, **metadata)

@@ -17,22 +17,27 @@ from typing import Any, Final
 
 from statehouse import (
     AsyncStatehouse,
-    AsyncTransaction,
     InvalidRequestError,
     Preview,
     TooLargeError,
 )
 from statehouse._extras import requires_extra
+from statehouse._layouts.names import RESERVED, fit
 from statehouse.integrations.batching import OPERATIONS_MAX, batches
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import delete_agent, erase_values
 from statehouse.integrations.key_names import (
     ENTRIES,
-    RESERVED,
     SECRET,
     SECRET_BYTES,
     HashedKeys,
     key_of,
+    start_of,
+)
+from statehouse.integrations.large_values import (
+    ValueWriter,
+    load_rows,
+    transact,
 )
 
 with requires_extra("langchain"):
@@ -48,7 +53,9 @@ with requires_extra("langchain"):
     from langchain_core.stores import BaseStore
 
 _ACTOR: Final = "langchain"
-_KEY_BYTES_MAX: Final = 1024
+_KEY_BYTES_MAX: Final = 65_535
+_PREVIEW_BYTES: Final = 1024
+"""Listing keys reads this much of each entry, and reads it again if its key is longer."""
 _LENGTH_BYTES: Final = 2
 _HEADER_BYTES: Final = SECRET_BYTES + _LENGTH_BYTES
 _KEY_BATCH_SIZE: Final = OPERATIONS_MAX // 2
@@ -72,7 +79,7 @@ _loads: Final = unwrap(loads)
 class StatehouseCache(ClientOwner, BaseCache):
     """A cache for `set_llm_cache` that all processes share. Supports sync and async calls.
 
-    Responses above 1 MiB are not cached. Every method can raise the client's errors.
+    Responses above 64 MiB are not cached. Every method can raise the client's errors.
 
     Args:
         client: A client or a URL. A client that you pass in is never closed.
@@ -95,7 +102,7 @@ class StatehouseCache(ClientOwner, BaseCache):
         self._clients = Clients(client, **options)
         self._agent_id = agent_id
         self._keys = HashedKeys(agent_id)
-        self._ttl = ttl
+        self._ttl = timedelta(seconds=ttl) if isinstance(ttl, int | float) else ttl
         self._erase_on_delete = erase_on_delete
 
     async def _lookup(
@@ -105,7 +112,7 @@ class StatehouseCache(ClientOwner, BaseCache):
         name = _cache_key(prompt, llm_string)
         (new,), (old,) = await self._keys.read(client, [name], [name])
         # Once the new key has been written, the legacy key is permanently stale.
-        row = new if new.commit_ts else old
+        row: Any = (await load_rows(client, self._agent_id, [new if new.commit_ts else old]))[0]
         # LangChain can serialize some objects that it cannot load. Treat those as a cache miss.
         with suppress(ImportError, NotImplementedError, ValueError):
             if row.exists:
@@ -121,8 +128,10 @@ class StatehouseCache(ClientOwner, BaseCache):
             [dumps(generation) for generation in generations],
         )
 
-        def write(tx: AsyncTransaction, secret: bytes) -> None:
-            tx.write(self._agent_id, key_of(secret, name), texts, ttl=self._ttl)
+        async def write(writer: ValueWriter, secret: bytes) -> None:
+            key = key_of(secret, name)
+            writer.put(self._agent_id, key, texts, ttl=self._ttl)
+            await writer.release_keys([(self._agent_id, key)])
 
         with suppress(TooLargeError):
             await self._keys.write(client, write, actor=_ACTOR)
@@ -149,7 +158,7 @@ class StatehouseCache(ClientOwner, BaseCache):
         return await self._lookup(self._client, prompt, llm_string)
 
     def update(self, prompt: str, llm_string: str, return_val: Sequence[Any]) -> None:
-        """Cache a response, unless it exceeds 1 MiB.
+        """Cache a response, unless it exceeds 64 MiB.
 
         Args:
             prompt: The serialized prompt.
@@ -178,7 +187,7 @@ class StatehouseCache(ClientOwner, BaseCache):
 class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
     """A `ByteStore` for embeddings and documents. Supports sync and async calls.
 
-    A key is limited to 1,024 bytes, and a key with its value to just under 1 MiB. Large batches
+    A key is limited to 65,535 bytes, and a key with its value to 64 MiB. Large batches
     take several commits; a failed `mset` or `mdelete` is safe to retry. Every method can raise the
     client's errors.
 
@@ -209,6 +218,7 @@ class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
         for start in range(0, len(keys), _KEY_BATCH_SIZE):
             batch = keys[start : start + _KEY_BATCH_SIZE]
             rows, old_rows = await self._keys.read(client, batch, _legacy_keys(batch))
+            rows = await load_rows(client, self._agent_id, rows)
             old_values = {row.key: row.value for row in old_rows}
             values += [
                 _unpack(row.value)[1] if row.exists else old_values.get(key)
@@ -219,13 +229,16 @@ class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
     async def _mset(self, client: AsyncStatehouse, pairs: Sequence[tuple[str, bytes]]) -> None:
         """The asyncio version of `mset`."""
 
-        def write(
-            tx: AsyncTransaction, secret: bytes, batch: list[Any], replaced: list[str]
+        async def write(
+            writer: ValueWriter, secret: bytes, batch: list[Any], replaced: list[str]
         ) -> None:
-            for key, value in batch:
-                tx.write(self._agent_id, key_of(secret, key), _pack(secret, key, bytes(value)))
+            for key, value in dict(batch).items():
+                start = _entry_start(secret, key)
+                header = {"start": start.hex()}
+                writer.put(self._agent_id, key_of(secret, key), start + bytes(value), header=header)
             for key in replaced:
-                tx.delete(self._agent_id, key)
+                writer.tx.delete(self._agent_id, key)
+            await writer.release_keys((self._agent_id, key_of(secret, key)) for key, _ in batch)
 
         for batch in batches(pairs, lambda pair: len(pair[0]) + len(pair[1]), operations=2):
             old_keys = _legacy_keys([key for key, _ in batch])
@@ -242,20 +255,26 @@ class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
             if self._erase_on_delete:
                 written = [row.key for row in (*old_rows, *rows) if row.commit_ts]
                 await erase_values(client, self._agent_id, keys=written, actor=_ACTOR)
-            elif live := [row.key for row in (*old_rows, *rows) if row.exists]:
-                tx = client.begin_transaction(actor=_ACTOR)
-                for key in live:
-                    tx.delete(self._agent_id, key)
-                await tx.commit()
+            elif live := [row for row in (*old_rows, *rows) if row.exists]:
+                await transact(client, partial(self._delete_rows, live), actor=_ACTOR)
+
+    async def _delete_rows(self, rows: list[Any], writer: ValueWriter) -> None:
+        writer.release(self._agent_id, rows)
+        for row in rows:
+            writer.tx.delete(self._agent_id, row.key)
 
     async def _list_keys(self, client: AsyncStatehouse, prefix: str) -> list[str]:
         stored = await client.get_state(self._agent_id, SECRET)
-        at, preview_bytes = stored.served_at, _HEADER_BYTES + _KEY_BYTES_MAX
+        at, preview_bytes = stored.served_at, _PREVIEW_BYTES
         secret = await self._keys.secret(client, stored, at=at)
         rows = await client.scan_prefix(self._agent_id, ENTRIES, at=at, preview_bytes=preview_bytes)
-        keys = set(_legacy_keys(await client.list_keys(self._agent_id, prefix=prefix, at=at)))
+        plain_keys = await client.list_keys(self._agent_id, prefix=fit(prefix), at=at)
+        keys = set(_legacy_keys(plain_keys))
         for row in rows:
-            key, _ = _unpack(row.value.start if isinstance(row.value, Preview) else row.value)
+            start = start_of(row.value.start if isinstance(row.value, Preview) else row.value)
+            if len(start) < _key_end(start):
+                start = start_of(await client.get(self._agent_id, row.key, at=at))
+            key, _ = _unpack(start)
             # `mget` does not find what was written under another secret.
             if key.startswith(prefix) and key_of(secret, key) == row.key:
                 keys.add(key)
@@ -283,7 +302,7 @@ class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
             key_value_pairs: The keys and their values.
 
         Raises:
-            InvalidRequestError: A key exceeds 1,024 bytes.
+            InvalidRequestError: A key exceeds 65,535 bytes.
             TooLargeError: A value exceeds the size limit.
         """
         self._clients.run(self._mset, key_value_pairs)
@@ -329,16 +348,20 @@ def _cache_key(prompt: str, llm_string: str) -> str:
 
 def _legacy_keys(keys: Sequence[str]) -> list[str]:
     """Return the store keys that an earlier release may have stored unhashed."""
-    return [key for key in keys if not key.startswith(RESERVED)]
+    return [key for key in keys if key and fit(key) == key and not key.startswith(RESERVED)]
 
 
-def _pack(secret: bytes, key: str, value: bytes) -> bytes:
+def _entry_start(secret: bytes, key: str) -> bytes:
     name = key.encode()
     if len(name) > _KEY_BYTES_MAX:
         raise InvalidRequestError(f"a key has {len(name)} bytes; the limit is {_KEY_BYTES_MAX}")
-    return secret + len(name).to_bytes(_LENGTH_BYTES) + name + value
+    return secret + len(name).to_bytes(_LENGTH_BYTES) + name
+
+
+def _key_end(start: bytes) -> int:
+    return _HEADER_BYTES + int.from_bytes(start[SECRET_BYTES:_HEADER_BYTES])
 
 
 def _unpack(stored: Any) -> tuple[str, bytes]:
-    end = _HEADER_BYTES + int.from_bytes(stored[SECRET_BYTES:_HEADER_BYTES])
+    end = _key_end(stored)
     return stored[_HEADER_BYTES:end].decode(), stored[end:]

@@ -20,14 +20,16 @@ from statehouse import (
     AsyncStatehouse,
     AsyncTransaction,
     ConflictError,
+    Get,
     OutcomeUnknownError,
+    Preview,
     Scan,
     StatehouseError,
     StateResult,
     TooLargeError,
     UnavailableError,
 )
-from statehouse._layouts import parts
+from statehouse._layouts import items, parts
 from statehouse._layouts.parts import OWNER, PARTS, REFERENCE, is_reference
 from statehouse.integrations.batching import BYTES_MAX, batches
 from statehouse.limits import TTL_US_MAX
@@ -111,8 +113,17 @@ class ValueWriter:
 
     def release(self, agent_id: str, rows: Iterable[StateResult]) -> None:
         """Have the parts of rows that the transaction replaces or deletes deleted after it."""
-        if any(is_reference(row.value) for row in rows):
+        if any(is_reference(row.value) or _is_reference_preview(row.value) for row in rows):
             self.agents_to_sweep.add(agent_id)
+
+    async def release_keys(self, addresses: Iterable[tuple[str, str]]) -> None:
+        """Like `release`, for (agent id, key) pairs that the transaction has not read."""
+        queries = [Get(*address) for address in addresses]
+        if queries:
+            # Outside the transaction, so that blind writes do not conflict.
+            rows = await self._client.read(*queries, preview_bytes=_INLINE_BYTES_MIN)
+            for query, row in zip(queries, rows, strict=True):
+                self.release(query.agent_id, [row])
 
     async def append(self, agent_id: str, prefix: str, values: Sequence[Any]) -> None:
         """Append values after the last key with the prefix.
@@ -152,7 +163,7 @@ class ValueWriter:
             )
         if ttl is not None:
             ttl = min(ttl + UPLOAD_TIME_MAX, timedelta(microseconds=TTL_US_MAX))
-        token, starts = token_hex(8), range(0, len(data), PART_BYTES_MAX)
+        token, starts = token_hex(16), range(0, len(data), PART_BYTES_MAX)
         prefix = parts.parts_of_token(key, token)
         for number, start in enumerate(starts):
             part = data[start : start + PART_BYTES_MAX]
@@ -237,8 +248,8 @@ async def sweep(
         live: list[Any] = [marker for marker in markers.values() if marker.exists]
         owners = await client.get_many(agent_id, {marker.value for marker in live})
         for marker in live:
-            prefix, owner = _upload_of(marker.key), owners[marker.value]
-            if is_reference(owner.value) and parts.parts_of_row(owner) == prefix:
+            prefix, owner = parts.upload_of(marker.key), owners[marker.value]
+            if parts.refers_to(owner, prefix):
                 continue
             is_abandoned = now - marker.committed_at > UPLOAD_TIME_MAX
             if prefix in finished or owner.commit_ts > marker.commit_ts or is_abandoned:
@@ -254,7 +265,7 @@ async def _delete_upload(
     tx = client.begin_transaction(actor=actor, reason="unused parts of a large value")
     tx.require(agent_id, owner.key, unchanged_since=owner.served_at)
     tx.require(agent_id, marker.key, unchanged_since=at)
-    for key in await client.list_keys(agent_id, prefix=_upload_of(marker.key), at=at):
+    for key in await client.list_keys(agent_id, prefix=parts.upload_of(marker.key), at=at):
         tx.delete(agent_id, key)
     await tx.commit()
 
@@ -276,21 +287,43 @@ async def load_rows(
     return loaded
 
 
+async def load_items(
+    client: AsyncStatehouse, agent_id: str, rows: Sequence[StateResult], old_parts: str = "part/"
+) -> list[Any]:
+    """Return the JSON objects in rows that were written with `encoded`.
+
+    `old_parts` is the key prefix under which earlier releases stored the parts of large items.
+
+    Raises:
+        LostValueError: A part of an item was erased or deleted.
+    """
+    loaded = []
+    for row in await load_rows(client, agent_id, rows):
+        if items.is_large(row):
+            prefix = items.parts_prefix(old_parts, row)
+            stored = await client.scan_prefix(agent_id, prefix, at=row.served_at)
+            loaded.append(items.join_parts(agent_id, row, stored))
+        else:
+            loaded.append(items.decoded(row.value))
+    return loaded
+
+
 def _serialized(value: Any) -> bytes:
     if isinstance(value, bytes):
         return value
     try:
         return msgspec.json.encode(value)
-    except TypeError:  # msgspec is faster, but rejects subclasses of str.
-        return json.dumps(value, ensure_ascii=False).encode()
+    except (TypeError, ValueError):  # msgspec rejects subclasses of str, and lone surrogates.
+        return json.dumps(value).encode()
+
+
+def _is_reference_preview(value: Any) -> bool:
+    """Return whether a value is the beginning of a reference that has a long header."""
+    return isinstance(value, Preview) and str(value.start).startswith(f'{{"{REFERENCE}"')
 
 
 def _part_bytes(part: _Part) -> int:
     return 2 * (len(part.agent_id) + len(part.key)) + len(part.owner) + len(part.data)
-
-
-def _upload_of(key: str) -> str:
-    return key[: key.rindex("/") + 1]
 
 
 def _position(prefix: str, key: str) -> int:

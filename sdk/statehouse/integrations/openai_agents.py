@@ -1,7 +1,6 @@
 """Sessions for the OpenAI Agents SDK, with one agent per session.
 
-The agent is named `openai-agents/<session id>`. Its keys are `item/<order>`, and
-`part/<name>/<number>` for the parts of large items.
+The agent is named `openai-agents/<session id>`. Its keys are `item/<order>`.
 """
 
 from __future__ import annotations
@@ -11,18 +10,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from statehouse import AsyncTransaction, StateResult
+from statehouse import StateResult
 from statehouse._extras import requires_extra
 from statehouse._layouts.items import is_large, parts_prefix
-from statehouse.integrations.batching import (
-    OPERATIONS_MAX,
-    append_all,
-    load_large,
-    new_salt,
-    store_large,
-)
+from statehouse._layouts.names import fit
+from statehouse.integrations.batching import OPERATIONS_MAX, encoded
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import delete_agent, finish_erasures, schedule_erasure
+from statehouse.integrations.large_values import ValueWriter, load_items, transact
 
 with requires_extra("openai-agents"):
     from agents import TResponseInputItem
@@ -37,7 +32,7 @@ Result = TypeVar("Result")
 
 _ACTOR: Final = "openai-agents"
 _ITEMS: Final = "item/"
-_PARTS: Final = "part/"
+_OLD_PARTS: Final = "part/"
 _REPLACED_MAX: Final = 500
 """Each item needs a delete and a write, and a transaction allows 1,024 operations."""
 
@@ -81,7 +76,7 @@ class StatehouseSession(ClientOwner):
         self.session_id = session_id
         self.session_settings = coerce_session_settings(session_settings or {})
         self._clients = Clients(client, **options)
-        self._agent_id = f"openai-agents/{session_id}"
+        self._agent_id = fit(f"openai-agents/{session_id}")
         self._erase_on_delete = erase_on_delete
 
     async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
@@ -116,8 +111,8 @@ class StatehouseSession(ClientOwner):
         async def add() -> None:
             for start in range(0, len(items), OPERATIONS_MAX):
                 batch = items[start : start + OPERATIONS_MAX]
-                write = partial(self._add, items=batch, salt=new_salt())
-                await self._client.transact(write, actor=_ACTOR)
+                write = partial(self._add, items=batch)
+                await transact(self._client, write, actor=_ACTOR)
 
         await await_session_mutation(add())
 
@@ -151,7 +146,7 @@ class StatehouseSession(ClientOwner):
         items = await self._load(last)
 
         async def replace_suffix(start: int, output: list[TResponseInputItem]) -> bool:
-            replace = partial(self._replace, rows=last[start:], items=output, salt=new_salt())
+            replace = partial(self._replace, rows=last[start:], items=output)
             return await self._delete(replace, "session compacted")
 
         return _Snapshot(items, len(rows) <= limit, replace_suffix)
@@ -161,64 +156,61 @@ class StatehouseSession(ClientOwner):
         return bool(snapshot and snapshot.complete and await snapshot.replace_suffix(0, items))
 
     async def _load(self, rows: list[StateResult]) -> list[Any]:
-        return await load_large(self._client, self._agent_id, _PARTS, rows)
+        return await load_items(self._client, self._agent_id, rows)
 
-    async def _add(
-        self, tx: AsyncTransaction, items: list[TResponseInputItem], salt: bytes
-    ) -> None:
-        stored = await store_large(self._client, tx, self._agent_id, _PARTS, items, _ACTOR, salt)
-        await append_all(self._client, tx, self._agent_id, _ITEMS, stored)
+    async def _add(self, writer: ValueWriter, items: list[TResponseInputItem]) -> None:
+        await writer.append(self._agent_id, _ITEMS, [encoded(item)[0] for item in items])
 
     async def _delete(
-        self, change: Callable[[AsyncTransaction], Awaitable[Result]], reason: str
+        self, change: Callable[[ValueWriter], Awaitable[Result]], reason: str
     ) -> Result:
         """Commit a transaction that deletes items, then run the erasures that it scheduled."""
-        result = await self._client.transact(change, actor=_ACTOR, reason=reason)
+        result = await transact(self._client, change, actor=_ACTOR, reason=reason)
         if self._erase_on_delete:
             await finish_erasures(self._client, self._agent_id, actor=_ACTOR, reason=reason)
         return result
 
     async def _replace(
         self,
-        tx: AsyncTransaction,
+        writer: ValueWriter,
         rows: list[StateResult],
         items: list[TResponseInputItem],
-        salt: bytes,
     ) -> bool:
         """Replace the items of these rows. Return False if they are no longer the last ones."""
-        last = await tx.scan_prefix(self._agent_id, _ITEMS, limit=len(rows), reverse=True)
+        last = await writer.tx.scan_prefix(self._agent_id, _ITEMS, limit=len(rows), reverse=True)
         if not rows or _versions(last[::-1]) != _versions(rows):
-            tx.abort()
+            writer.tx.abort()
             return False
-        await self._delete_last(tx, rows)
-        await self._add(tx, items, salt)
+        await self._delete_last(writer, rows)
+        await self._add(writer, items)
         return True
 
-    async def _pop(self, tx: AsyncTransaction) -> Any:
-        last = await tx.scan_prefix(self._agent_id, _ITEMS, limit=1, reverse=True)
+    async def _pop(self, writer: ValueWriter) -> Any:
+        last = await writer.tx.scan_prefix(self._agent_id, _ITEMS, limit=1, reverse=True)
         if not last:
-            tx.abort()
+            writer.tx.abort()
             return None
         (item,) = await self._load(last)
-        await self._delete_last(tx, last)
+        await self._delete_last(writer, last)
         return item
 
-    async def _delete_last(self, tx: AsyncTransaction, rows: list[StateResult]) -> None:
+    async def _delete_last(self, writer: ValueWriter, rows: list[StateResult]) -> None:
         """Delete the last items of the session."""
+        writer.release(self._agent_id, rows)
         for row in rows:
-            tx.delete(self._agent_id, row.key)
+            writer.tx.delete(self._agent_id, row.key)
         if not self._erase_on_delete:
             return
         parts = _parts_of(rows)
         if parts:
             # Earlier releases let equal items share their parts.
-            parts -= _parts_of(await tx.scan_prefix(self._agent_id, _ITEMS))
+            parts -= _parts_of(await writer.tx.scan_prefix(self._agent_id, _ITEMS))
         keys = [row.key for row in rows]
-        schedule_erasure(tx, self._agent_id, keys=keys, prefixes=sorted(parts))
+        schedule_erasure(writer.tx, self._agent_id, keys=keys, prefixes=sorted(parts))
 
 
 def _parts_of(rows: list[StateResult]) -> set[str]:
-    return {parts_prefix(_PARTS, row) for row in rows if is_large(row)}
+    return {parts_prefix(_OLD_PARTS, row) for row in rows if is_large(row)}
 
 
 def _versions(rows: list[StateResult]) -> list[tuple[str, int]]:

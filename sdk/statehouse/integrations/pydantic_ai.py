@@ -6,7 +6,7 @@ line, so reading a history takes one scan per branch point. The keys:
     record/<conversation>       a conversation without its messages
     entry/<id>                  an entry's location: [line, position]
     line/<first id>/<position>  the entry
-    part/<name>/<number>        parts of a large entry, whose value is [name, count]
+    part/<name>/<number>        parts of a large entry that an earlier release wrote
     deleted/<conversation>/<n>  a deleted conversation whose messages are not erased yet
 """
 
@@ -24,10 +24,13 @@ from urllib.parse import quote
 from statehouse import AsyncTransaction, Get, Scan, StateResult
 from statehouse._extras import requires_extra
 from statehouse._layouts.items import is_large, parts_prefix
+from statehouse._layouts.names import fit_segment
+from statehouse._layouts.sessions import PYDANTIC_RECORDS, pydantic_record_key
 from statehouse.errors import LostValueError
-from statehouse.integrations.batching import OPERATIONS_MAX, load_large, new_salt, store_large
+from statehouse.integrations.batching import OPERATIONS_MAX
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import delete_job, erase_values
+from statehouse.integrations.large_values import ValueWriter, load_items, transact
 
 with requires_extra("pydantic-ai"):
     from pydantic import TypeAdapter
@@ -40,8 +43,10 @@ with requires_extra("pydantic-ai"):
     )
 
 _ACTOR: Final = "pydantic-ai"
-_PARTS: Final = "part/"
+_OLD_PARTS: Final = "part/"
 _DELETED: Final = "deleted/"
+_JOB_NAME_BYTES_MAX: Final = 983
+"""The longest conversation id that leaves room for the rest of an erasure job's key."""
 _DELETION: Final[dict[str, Any]] = {"actor": _ACTOR, "reason": "conversation deleted"}
 _ENTRY_BATCH_SIZE: Final = 500
 """Each entry uses two of the 1,024 operations that a transaction allows."""
@@ -87,8 +92,8 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         Returns:
             Its record, or None if it does not exist.
         """
-        row = await self._client.get_state(self._agent_id, _record_key(conversation_id))
-        return _decoded(_RECORD, row.value) if row.exists else None
+        row = await self._client.get_state(self._agent_id, pydantic_record_key(conversation_id))
+        return await self._record(row) if row.exists else None
 
     async def read_records(
         self, *, scope: str | None = None, limit: int | None = None
@@ -102,8 +107,8 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         Returns:
             Their records, the most recently saved first.
         """
-        rows = await self._client.scan_prefix(self._agent_id, "record/")
-        records = [_decoded(_RECORD, row.value) for row in rows]
+        rows = await self._client.scan_prefix(self._agent_id, PYDANTIC_RECORDS)
+        records = [await self._record(row) for row in rows]
         records = [record for record in records if scope is None or record.scope == scope]
         records.sort(key=lambda record: record.updated_at, reverse=True)
         return records[:limit]
@@ -127,14 +132,15 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
             ConversationConflict: The revision differs, or a referenced entry no longer exists.
         """
         arguments: dict[str, Any] = {"record": record, "expected_revision": expected_revision}
-        arguments["salt"] = new_salt()
         while len(new_entries) > _ENTRY_BATCH_SIZE:
             first, new_entries = new_entries[:_ENTRY_BATCH_SIZE], new_entries[_ENTRY_BATCH_SIZE:]
-            await self._client.transact(
-                partial(self._write, entries=first, is_final=False, **arguments), actor=_ACTOR
+            await transact(
+                self._client,
+                partial(self._write, entries=first, is_final=False, **arguments),
+                actor=_ACTOR,
             )
-        await self._client.transact(
-            partial(self._write, entries=new_entries, **arguments), actor=_ACTOR
+        await transact(
+            self._client, partial(self._write, entries=new_entries, **arguments), actor=_ACTOR
         )
 
     async def write_details(
@@ -160,16 +166,16 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
             ConversationConflict: The revision or an expected field differs.
         """
 
-        async def write(tx: AsyncTransaction) -> ConversationRecord:
+        async def write(writer: ValueWriter) -> ConversationRecord:
             # A revision is expected, so there is a record.
-            stored: Any = await self._stored(tx, conversation_id, expected_revision)
+            stored: Any = await self._stored(writer, conversation_id, expected_revision)
             if any(getattr(stored, name) != value for name, value in (expected or {}).items()):
                 raise ConversationConflict(conversation_id)
             changed: ConversationRecord = replace(stored, **details)
-            tx.write(self._agent_id, _record_key(conversation_id), _encoded(_RECORD, changed))
+            self._put_record(writer, changed)
             return changed
 
-        return await self._client.transact(write, actor=_ACTOR)
+        return await transact(self._client, write, actor=_ACTOR)
 
     async def delete(self, conversation_id: str, *, scope: str | None = None) -> None:
         """Delete a conversation, and finish the erasures of interrupted deletes.
@@ -193,14 +199,15 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
             ConversationConflict: The revision differs.
         """
 
-        async def delete(tx: AsyncTransaction) -> None:
-            stored: Any = await self._stored(tx, conversation_id, expected_revision)
-            tx.delete(self._agent_id, _record_key(conversation_id))
+        async def delete(writer: ValueWriter) -> None:
+            tx = writer.tx
+            stored: Any = await self._stored(writer, conversation_id, expected_revision)
+            tx.delete(self._agent_id, pydantic_record_key(conversation_id))
             if self._erase_on_delete:
                 job = {"conversation_id": conversation_id, "lines": await self._lines([stored])}
                 tx.write(self._agent_id, _jobs_prefix(conversation_id) + token_hex(16), job)
 
-        await self._client.transact(delete, **_DELETION)
+        await transact(self._client, delete, **_DELETION)
         if self._erase_on_delete:
             await self._finish_erasures()
 
@@ -213,7 +220,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         jobs: list[Any] = await self._client.scan_prefix(self._agent_id, _DELETED)
         used = await self._lines(await self.read_records()) if jobs else {}
         for job in jobs:
-            keys, prefixes = [_record_key(job.value["conversation_id"])], []
+            keys, prefixes = [pydantic_record_key(job.value["conversation_id"])], []
             parts: list[str] = []
             for line, last in job.value["lines"].items():
                 after = _line_key(line, used[line]) if line in used else ""
@@ -223,7 +230,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
                     keys += [row.key for row in rows]
                 else:
                     prefixes.append(_line_key(line))
-                parts += [parts_prefix(_PARTS, row) for row in rows if is_large(row)]
+                parts += [parts_prefix(_OLD_PARTS, row) for row in rows if is_large(row)]
             erase = partial(erase_values, self._client, self._agent_id, before=job.commit_ts)
             # Erase parts first: only their entries refer to them.
             await erase(prefixes=parts, **_DELETION)
@@ -243,7 +250,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
             for row in await self._existing(_line_key(line, 0) for line in new_lines):
                 # A history cannot be read past a lost entry, so it uses nothing before it.
                 with suppress(LostValueError):
-                    (first,) = await load_large(self._client, self._agent_id, _PARTS, [row])
+                    (first,) = await load_items(self._client, self._agent_id, [row])
                     tips += [first["parent_id"]] if first["parent_id"] else []
         return lines
 
@@ -294,7 +301,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
                 reverse=True,
                 after=_line_key(line, position + 1),
             )
-            stored = await load_large(self._client, self._agent_id, _PARTS, rows)
+            stored = await load_items(self._client, self._agent_id, rows)
             entries = [_decoded(_ENTRY, entry) for entry in stored]
             # A scan skips what was erased, so each entry must be the parent of the one after it.
             expected = [head_id, *(entry.parent_id for entry in entries[:-1])]
@@ -308,35 +315,33 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         return newest_first[::-1]
 
     async def _stored(
-        self, tx: AsyncTransaction, conversation_id: str, expected_revision: str | None
+        self, writer: ValueWriter, conversation_id: str, expected_revision: str | None
     ) -> ConversationRecord | None:
-        """Return the stored record. Raises ConversationConflict if its revision differs."""
-        row = await tx.get_state(self._agent_id, _record_key(conversation_id))
-        stored = _decoded(_RECORD, row.value) if row.exists else None
+        """Return the record to replace. Raises ConversationConflict if its revision differs."""
+        row = await writer.tx.get_state(self._agent_id, pydantic_record_key(conversation_id))
+        writer.release(self._agent_id, [row])
+        stored = await self._record(row) if row.exists else None
         if (stored.revision if stored else None) != expected_revision:
             raise ConversationConflict(conversation_id)
         return stored
 
     async def _write(
         self,
-        tx: AsyncTransaction,
+        writer: ValueWriter,
         record: ConversationRecord,
         entries: Sequence[ConversationEntry],
         expected_revision: str | None,
-        salt: bytes,
         is_final: bool = True,
     ) -> None:
-        conversation_id = record.conversation_id
-        stored = await self._stored(tx, conversation_id, expected_revision)
-        encoded = [_encoded(_ENTRY, entry) for entry in entries]
-        large = self._agent_id, _PARTS, encoded, _ACTOR, salt
+        tx, conversation_id = writer.tx, record.conversation_id
+        stored = await self._stored(writer, conversation_id, expected_revision)
         before, line, position = None, "", 0
-        for entry, value in zip(entries, await store_large(self._client, tx, *large), strict=True):
+        for entry in entries:
             if before is not None and entry.parent_id == before:
                 position += 1
             else:
                 line, position = await self._next_location(tx, entry, conversation_id)
-            tx.write(self._agent_id, _line_key(line, position), value)
+            writer.put(self._agent_id, _line_key(line, position), _encoded(_ENTRY, entry))
             tx.write(self._agent_id, _entry_key(entry.id), [line, position])
             before = entry.id
         if not is_final:
@@ -347,7 +352,20 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
                 await self._require_source(tx, record.forked_from, conversation_id)
         if stored:
             record = replace(record, title=stored.title, metadata=stored.metadata)
-        tx.write(self._agent_id, _record_key(conversation_id), _encoded(_RECORD, record))
+        self._put_record(writer, record)
+
+    def _put_record(self, writer: ValueWriter, record: ConversationRecord) -> None:
+        fields = _encoded(_RECORD, record)
+        # The conversation decoder recognizes a store by these fields.
+        header = {name: fields[name] for name in ("head_id", "revision")}
+        writer.put(
+            self._agent_id, pydantic_record_key(record.conversation_id), fields, header=header
+        )
+
+    async def _record(self, row: StateResult) -> ConversationRecord:
+        (fields,) = await load_items(self._client, self._agent_id, [row])
+        record: ConversationRecord = _decoded(_RECORD, fields)
+        return record
 
     async def _next_location(
         self, tx: AsyncTransaction, entry: ConversationEntry, conversation_id: str
@@ -373,7 +391,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
     ) -> None:
         """Reject a fork of a conversation whose messages may be about to be erased."""
         source, jobs = await tx.read(
-            Get(self._agent_id, _record_key(source_id)),
+            Get(self._agent_id, pydantic_record_key(source_id)),
             Scan(self._agent_id, _jobs_prefix(source_id), limit=1),
         )
         if jobs or not source.exists:
@@ -396,12 +414,8 @@ def _location(row: StateResult) -> tuple[str, int]:
     return line, position
 
 
-def _record_key(conversation_id: str) -> str:
-    return f"record/{quote(conversation_id, safe='')}"
-
-
 def _jobs_prefix(conversation_id: str) -> str:
-    return f"{_DELETED}{quote(conversation_id, safe='')}/"
+    return f"{_DELETED}{fit_segment(quote(conversation_id, safe=''), _JOB_NAME_BYTES_MAX)}/"
 
 
 def _entry_key(entry_id: str) -> str:

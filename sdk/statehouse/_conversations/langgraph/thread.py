@@ -5,7 +5,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from typing import Any, Final
-from urllib.parse import unquote
 
 from statehouse._conversations.langgraph.changes import Edge, MessageChannel
 from statehouse._conversations.langgraph.graph import Checkpoint, GraphReader
@@ -24,6 +23,7 @@ from statehouse._layouts.langgraph import (
     WRITES,
     GraphKeys,
 )
+from statehouse._layouts.names import is_shortened, name_or_segment
 from statehouse.models.conversation import Conversation, Framework, Message, Placeholder, Step
 
 _MESSAGES: Final = "messages"
@@ -48,7 +48,7 @@ class LangGraphDecoder:
         """Return the graphs in a thread."""
         rows, root = await source.read(source.prefix(NEWEST), source.key(NEWEST))
         return ([""] if await source.erased([root]) else []) + [
-            unquote(row.key[len(NEWEST) :]) for row in rows
+            await _path_of(source, row.key[len(NEWEST) :]) for row in rows
         ]
 
     async def read(
@@ -69,7 +69,7 @@ class LangGraphDecoder:
                     graph, checkpoint_id = GraphKeys.of_checkpoint(source.agent_id, key)
                     checkpoints[graph.ns][commit_ts] = checkpoint_id
                 elif key.startswith(WRITES) and key.count("/") == 5:
-                    path, checkpoint_id = map(unquote, key.split("/")[2:4])
+                    path, checkpoint_id = map(name_or_segment, key.split("/")[2:4])
                     writes[path][commit_ts] = checkpoint_id
         steps: dict[int, list[Step]] = {}
         for path in checkpoints.keys() | writes.keys():
@@ -184,6 +184,17 @@ def _subgraphs_of(paths: list[str]) -> _Subgraphs:
         *outer, task = parts[:-1] if parts[-1].isdigit() and len(parts) > 1 else parts
         subgraphs.setdefault(("|".join(outer), task.rpartition(":")[2]), []).append(path)
     return subgraphs
+
+
+async def _path_of(source: Source, segment: str) -> str:
+    """Return the checkpoint namespace of a key segment. A shortened one is in its records."""
+    if is_shortened(segment):
+        checkpoints = GraphKeys(source.agent_id, segment).checkpoints
+        (rows,) = await source.read(source.prefix(checkpoints, limit=1, reverse=True))
+        match rows and rows[0].value:
+            case {"names": [_, str(path)]}:
+                return path
+    return name_or_segment(segment)
 
 
 def _page(chain: list[Checkpoint], limit: int | None, since: int) -> tuple[list[Edge], str | None]:

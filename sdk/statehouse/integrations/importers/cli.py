@@ -152,7 +152,7 @@ def _copy_store(database: Database) -> Counts:
     ):
         for row in rows:
             with _skip_invalid(f"store item {row[1]!r} in {row[0]!r}", counts):
-                copy_item(clients.blocking, row, counts)
+                clients.run(copy_item, row, counts)
     return counts
 
 

@@ -14,6 +14,7 @@ from statehouse._layouts.langgraph import (
     stored_writes,
     unpack_records,
 )
+from statehouse._layouts.names import fit
 from statehouse.errors import LostValueError
 from statehouse.integrations.importers.counts import Counts
 from statehouse.integrations.importers.langgraph_tables import SaverTables
@@ -29,7 +30,7 @@ async def copy_thread(
     client: AsyncStatehouse, source: SaverTables, thread: str, counts: Counts
 ) -> None:
     """Copy the missing checkpoints of a thread, unless it was continued in Statehouse."""
-    await check_thread_id(client, thread)
+    await check_thread_id(client, fit(thread))
     ids = [(GraphKeys(thread, ns), name) for ns, name in source.checkpoint_ids(thread)]
     copier = _ThreadCopier(client, source, (await _was_continued(client, source, thread, ids)))
     skipped = 0
@@ -49,7 +50,7 @@ async def _was_continued(
     client: AsyncStatehouse, source: SaverTables, thread: str, ids: list[tuple[GraphKeys, str]]
 ) -> bool:
     """Whether Statehouse has checkpoints, or writes after its newest, that the source lacks."""
-    keys = await client.list_keys(thread, prefix=CHECKPOINTS)
+    keys = await client.list_keys(fit(thread), prefix=CHECKPOINTS)
     stored = [GraphKeys.of_checkpoint(thread, key) for key in keys]
     if not set(ids).issuperset(stored):
         return True
@@ -102,7 +103,8 @@ class _ThreadCopier:
         rows = await self._client.scan_prefix(graph.thread, graph.channels, at=record.commit_ts)
         channels = read_channels(_CODEC, graph, record, rows)
         values = {name: value for name, (_, value) in channels.items()}
-        is_equal = record.value | {"values": {}} == checkpoint.record(_CODEC, {})
+        fields = {name: field for name, field in record.value.items() if name != "names"}
+        is_equal = fields | {"values": {}} == checkpoint.record(_CODEC, {})
         if not is_equal or values != checkpoint.content["channel_values"]:
             advice = "; to replace it, delete the thread there and import again"
             raise ValueError(

@@ -5,10 +5,12 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any
 
-from statehouse import ConflictError, Statehouse
+from statehouse import AsyncStatehouse, ConflictError
 from statehouse._layouts.store import item_address
 from statehouse.integrations.importers.counts import Counts
 from statehouse.integrations.importers.database import Database
+from statehouse.integrations.langgraph.store_items import StoredItem, engine_ttl, put_record
+from statehouse.integrations.large_values import ValueWriter, transact
 
 
 def item_rows(database: Database) -> Iterator[Any]:
@@ -21,7 +23,7 @@ def item_rows(database: Database) -> Iterator[Any]:
     )
 
 
-def copy_item(client: Statehouse, row: Any, counts: Counts) -> None:
+async def copy_item(client: AsyncStatehouse, row: Any, counts: Counts) -> None:
     """Copy an item with its timestamps and remaining TTL, unless it has expired.
 
     It replaces the copy of an earlier import, but never what the application wrote in Statehouse.
@@ -43,19 +45,28 @@ def copy_item(client: Statehouse, row: Any, counts: Counts) -> None:
     record |= {field: _utc(time).isoformat() for field, time in times.items() if time}
     if ttl_minutes is not None:
         record["ttl_minutes"] = ttl_minutes
-    agent_id, key = item_address(tuple(prefix.split(".")), name)
-    stored = client.get_state(agent_id, key)
-    if stored.exists and _is_same(stored.value["value"], value):
+    namespace = tuple(prefix.split("."))
+    agent_id, key = item_address(namespace, name)
+    stored = await client.get_state(agent_id, key)
+    old = (await StoredItem(agent_id, stored).loaded(client)).record if stored.exists else None
+    if old is not None and _is_same(old["value"], value):
         counts.present += 1
         return
-    if stored.exists and not stored.value.get("imported"):
+    if old is not None and not old.get("imported"):
         raise ValueError("Statehouse has a different value for it")
+
+    async def write(writer: ValueWriter) -> Any:
+        ttl = None if remaining is None else engine_ttl(remaining.total_seconds() / 60)
+        writer.release(agent_id, [stored])
+        put_record(writer, namespace, name, record, ttl=ttl, if_version=stored.version)
+        return writer.tx
+
     try:
-        with client.begin_transaction(actor="langgraph", reason="import") as tx:
-            tx.write(agent_id, key, record, ttl=remaining, if_version=stored.version)
+        tx = await transact(client, write, actor="langgraph", reason="import", attempts=1)
     except ConflictError:
         raise ValueError("another client wrote it during the import") from None
-    if client.get_state(agent_id, key, at=tx.commit_ts).value != record:
+    copy = StoredItem(agent_id, await client.get_state(agent_id, key, at=tx.commit_ts))
+    if not record.items() <= (await copy.loaded(client)).record.items():
         raise ValueError("its copy differs from the source")
     counts.new += 1
 

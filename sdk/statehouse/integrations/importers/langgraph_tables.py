@@ -66,7 +66,7 @@ class SaverTables:
         rows = self._database.query(
             f"SELECT {parent}, type, checkpoint, metadata FROM checkpoints"
             f" WHERE {_GRAPH_CONDITION} AND {self._id} = ?",
-            *(graph.thread, graph.ns, checkpoint_id),
+            *(graph.thread_id, graph.ns, checkpoint_id),
         )
         for parent_id, kind, content, metadata in rows:
             if self._has_blobs:
@@ -85,7 +85,7 @@ class SaverTables:
         rows = self._database.query(
             f"SELECT {path}, task_id, idx, channel, type, {value} FROM {self._writes}"
             f" WHERE {_GRAPH_CONDITION} AND {condition}",
-            *(graph.thread, graph.ns, parameter),
+            *(graph.thread_id, graph.ns, parameter),
         )
         return sorted(
             StoredWrite(path, task, idx, channel, _serialized(kind, data))
@@ -100,7 +100,7 @@ class SaverTables:
         blobs = self._database.query(
             "SELECT channel, type, blob FROM jsonb_each_text(?::jsonb) v JOIN checkpoint_blobs b"
             f" ON b.channel = v.key {version} WHERE {_GRAPH_CONDITION} AND type != 'empty'",
-            *(json.dumps(versions), graph.thread, graph.ns),
+            *(json.dumps(versions), graph.thread_id, graph.ns),
         )
         values |= {name: _serialized(kind, data) for name, kind, data in blobs}
         if fields["v"] < _SENDS_CHANNEL_FORMAT:

@@ -110,14 +110,25 @@ async def delete_for_runs(
 async def prune(
     client: AsyncStatehouse, codec: Codec, begin: Begin, thread: str, erase: bool
 ) -> None:
-    """Delete all checkpoints except each graph's latest and those that it depends on."""
-    keys = await client.list_keys(thread, prefix=CHECKPOINTS)
+    """Delete all checkpoints except each graph's latest and those that it depends on.
+
+    As in the PostgreSQL saver, a subgraph call is deleted with the checkpoint that it started from.
+    """
+    keys = dict.fromkeys(await client.list_keys(thread, prefix=CHECKPOINTS))
     # The keys are sorted, so each graph's latest checkpoint wins.
     newest = {GraphKeys.of_checkpoint(thread, key)[0]: key for key in keys}
-    retained = set(newest.values())
-    for graph, key in newest.items():
-        record = await client.get_state(thread, key)
-        retained |= await _dependencies(client, codec, graph, record)
+    root, retained = GraphKeys(thread, ""), set[str]()
+    for graph in sorted(newest, key=lambda graph: graph != root):
+        record: Any = await client.get_state(thread, newest[graph])
+        if not record.exists:
+            continue
+        # The namespace of one call has a task id; that of a subgraph with its own memory has none.
+        is_call = ":" in graph.named(record.value.get("names")).ns
+        caller = (codec.metadata(record.value["metadata"]).get("parents") or {}).get("")
+        # LangGraph commits in the background, so a running call's caller may not be stored yet.
+        if is_call and caller and (key := root.checkpoint(caller)) in keys and key not in retained:
+            continue
+        retained |= {record.key, *await _dependencies(client, codec, graph, record)}
     if erase:
         await check_no_copies(client, thread)
     await _delete(client, begin, thread, set(keys) - retained, "pruning")

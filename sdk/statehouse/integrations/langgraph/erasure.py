@@ -11,7 +11,6 @@ from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from typing import Any, Final
-from urllib.parse import unquote
 
 from statehouse import (
     AsyncStatehouse,
@@ -30,6 +29,7 @@ from statehouse._layouts.langgraph import (
     WRITES,
     GraphKeys,
 )
+from statehouse._layouts.names import name_or_segment
 from statehouse.errors import LostValueError
 from statehouse.integrations.batching import batches
 from statehouse.integrations.deletion import erase_values
@@ -118,7 +118,9 @@ async def _unreachable_entries(
     client: AsyncStatehouse, codec: Codec, thread: str, logs: list[Any]
 ) -> set[str]:
     unreachable: set[str] = set()
-    namespaces = (unquote(row.key.removeprefix(TRANSCRIPTS).partition("/")[0]) for row in logs)
+    namespaces = (
+        name_or_segment(row.key.removeprefix(TRANSCRIPTS).partition("/")[0]) for row in logs
+    )
     for ns, _ in groupby(namespaces):
         graph, refs = GraphKeys(thread, ns), []
         for record in await client.scan_prefix(thread, graph.checkpoints):

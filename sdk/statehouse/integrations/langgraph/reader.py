@@ -1,6 +1,7 @@
 """Finds checkpoints and loads their channel values."""
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -10,6 +11,7 @@ from statehouse import AsyncStatehouse, Get, Scan, TrimmedError
 from statehouse._layouts.chunks import CHUNK_BYTES_MAX, Layout, chunk_keys, join
 from statehouse._layouts.langgraph import (
     CHECKPOINTS,
+    LARGE_METADATA,
     WHOLE_CHECKPOINT,
     GraphKeys,
     delta_channels,
@@ -17,9 +19,11 @@ from statehouse._layouts.langgraph import (
     stored_writes,
     unpack_records,
 )
+from statehouse._layouts.names import fit
 from statehouse.errors import LostValueError
 from statehouse.integrations.batching import batches
 from statehouse.integrations.langgraph.records import Codec
+from statehouse.integrations.langgraph.store_filters import field_at
 
 Write = tuple[str, str, Any]
 """Task id, channel and value."""
@@ -154,12 +158,14 @@ def checkpoint_of(
     """Build LangGraph's `CheckpointTuple`."""
     content = dict(record.value)
     del content["values"]
+    graph = graph.named(content.pop("names", None))
     parent_id, metadata = content.pop("parent"), content.pop("metadata")
     values = {name: value for name, (_, value) in channels.items()}
+    large_metadata = values.pop(LARGE_METADATA, {})
     return CheckpointTuple(
         graph.config(content["id"]),
         values.get(WHOLE_CHECKPOINT) or {**content, "channel_values": values},
-        codec.metadata(metadata),
+        {**codec.metadata(metadata), **large_metadata},
         graph.config(parent_id) if parent_id else None,
         writes,
     )
@@ -263,7 +269,7 @@ async def find(
     ns, requested_id = names.get("checkpoint_ns"), names.get("checkpoint_id")
     until = get_checkpoint_id(before) if before else None
     # A missing thread id means all threads. An empty one does not.
-    threads = None if (thread_id := names.get("thread_id")) is None else [str(thread_id)]
+    threads = None if (thread_id := names.get("thread_id")) is None else [fit(str(thread_id))]
     matches = []
     for thread in (await client.list_agents(live=True)) if threads is None else threads:
         prefix, page = CHECKPOINTS, dict[str, Any]()
@@ -278,7 +284,12 @@ async def find(
             ):
                 continue
             metadata = codec.metadata(record.value["metadata"]) if filter else {}
-            if all(metadata.get(name) == value for name, value in (filter or {}).items()):
+            if filter and LARGE_METADATA in record.value["values"]:
+                with suppress(LostValueError):  # Such a checkpoint is not listed anyway.
+                    metadata = metadata | await load_channel(
+                        client, codec, graph, record, LARGE_METADATA
+                    )
+            if all(field_at(metadata, name) == value for name, value in (filter or {}).items()):
                 matches.append((checkpoint_id, graph, record))
     matches.sort(key=lambda match: match[0], reverse=True)
     return [(graph, record) for _, graph, record in matches[:limit]]

@@ -34,6 +34,7 @@ from statehouse import (
 )
 from statehouse._bridge import location_of
 from statehouse._layouts.langgraph import CHECKPOINTS, GraphKeys, delta_channels
+from statehouse._layouts.names import fit
 from statehouse.errors import LostValueError
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients, HeadFile
 from statehouse.integrations.langgraph import deletion, reasons, transcripts, writer
@@ -114,8 +115,8 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         Raises:
             InvalidRequestError: The thread id is reserved for another integration.
         """
-        self._clients.run(check_thread_id, str(thread_id))
-        with self._clients.blocking.claim(str(thread_id), **options) as claim:
+        self._clients.run(check_thread_id, _agent_id(thread_id))
+        with self._clients.blocking.claim(_agent_id(thread_id), **options) as claim:
             yield self._with_claim(claim)
 
     @asynccontextmanager
@@ -129,8 +130,8 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         Yields:
             A saver that may write the thread.
         """
-        await check_thread_id(self._client, str(thread_id))
-        async with self._client.claim(str(thread_id), **options) as claim:
+        await check_thread_id(self._client, _agent_id(thread_id))
+        async with self._client.claim(_agent_id(thread_id), **options) as claim:
             yield self._with_claim(claim)
 
     def _with_claim(self, claim: Claim | AsyncClaim) -> Self:
@@ -161,6 +162,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         parent_id = config["configurable"].get("checkpoint_id")
         new = writer.Checkpoint(checkpoint, full_metadata, parent_id, new_versions)
         inputs = self.step_inputs.take_for_checkpoint(graph, checkpoint["id"], parent_id)
+        new = new.with_small_metadata(self.codec)
 
         def begin() -> AsyncTransaction:
             reason = reasons.of_checkpoint(checkpoint, full_metadata)
@@ -263,7 +265,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
 
     async def _delete_thread(self, client: AsyncStatehouse, thread_id: str) -> None:
         """The asyncio version of `delete_thread`."""
-        thread = str(thread_id)
+        thread = _agent_id(thread_id)
         await check_thread_id(client, thread)
         # Removing the agent would release this saver's own claim.
         is_held = self._claim is not None and self._claim.agent_id == thread
@@ -280,7 +282,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
 
     async def _copy_thread(self, client: AsyncStatehouse, source_id: str, target_id: str) -> None:
         """The asyncio version of `copy_thread`."""
-        source, target = str(source_id), str(target_id)
+        source, target = _agent_id(source_id), _agent_id(target_id)
         for thread in (source, target):
             await check_thread_id(client, thread)
         if await client.list_keys(source, prefix=CHECKPOINTS, limit=1):
@@ -291,9 +293,12 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         self, client: AsyncStatehouse, thread_ids: Sequence[str], strategy: str
     ) -> None:
         """The asyncio version of `prune`."""
+        if isinstance(thread_ids, str):
+            # Each of its characters would be taken for a thread id.
+            raise TypeError("thread_ids must be a sequence of ids, not a str; nothing was deleted")
         if strategy not in ("keep_latest", "delete"):
             raise InvalidRequestError(f"strategy is {strategy!r}; use 'keep_latest' or 'delete'")
-        for thread_id in map(str, thread_ids):
+        for thread_id in map(_agent_id, thread_ids):
             if strategy == "delete":
                 await self._delete_thread(client, thread_id)
             else:
@@ -457,12 +462,13 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
 
         Args:
             thread_ids: The threads.
-            strategy: "keep_latest" keeps the latest checkpoint of each graph and its dependencies.
-                "delete" deletes the threads.
+            strategy: "keep_latest" keeps the latest checkpoint of each graph and its dependencies,
+                but no subgraph call of a deleted checkpoint. "delete" deletes the threads.
 
         Raises:
             InvalidRequestError: The strategy is unknown, or pruning would erase history that a
                 copy of the thread needs.
+            TypeError: `thread_ids` is a single string.
         """
         self._clients.run(self._prune, thread_ids, strategy)
 
@@ -521,6 +527,10 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         # Branches reuse version numbers; the random suffix distinguishes them.
         number = 0 if current is None else int(str(current).partition(".")[0])
         return f"{number + 1:010}.{self._random.getrandbits(32):08x}"
+
+
+def _agent_id(thread_id: Any) -> str:
+    return fit(str(thread_id))
 
 
 def _advance_id_clock(checkpoint_id: str) -> None:

@@ -46,7 +46,7 @@ def compile_filter(filter: Mapping[str, Any] | None) -> Filter:
                 f" '{field}.{name}' for a nested field"
             )
     return lambda value: all(
-        _holds(_field(value, field), name, operand) for field, name, operand in conditions
+        _holds(field_at(value, field), name, operand) for field, name, operand in conditions
     )
 
 
@@ -58,7 +58,7 @@ def matches(condition: MatchCondition, namespace: Namespace) -> bool:
     return extra >= 0 and all(wanted in ("*", label) for wanted, label in pairs)
 
 
-def _field(value: Any, path: str) -> Any:
+def field_at(value: Any, path: str) -> Any:
     """Return the field with this name, or else at this dotted path. None if it is missing."""
     if path in value:
         return value[path]

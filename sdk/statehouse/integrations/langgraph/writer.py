@@ -5,13 +5,13 @@ happens, the data is orphaned and the next checkpoint deletes it.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from secrets import token_hex
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError
 from statehouse._layouts.chunks import Layout, split
-from statehouse._layouts.langgraph import WRITES, GraphKeys, Packed, delta_channels
+from statehouse._layouts.langgraph import LARGE_METADATA, WRITES, GraphKeys, Packed, delta_channels
 from statehouse.integrations.langgraph import transcripts
 from statehouse.integrations.langgraph.records import (
     INLINE_BYTES_MAX,
@@ -24,6 +24,10 @@ from statehouse.integrations.langgraph.records import (
 from statehouse.integrations.langgraph.step_inputs import NO_INPUTS, Inputs
 
 Begin = Callable[[], AsyncTransaction]
+
+METADATA_BYTES_MAX: Final = 250_000
+_OWN_METADATA: Final = ("source", "step", "parents", "run_id", "counters_since_delta_snapshot")
+"""LangGraph's own fields, which the saver reads from the record."""
 
 DELETES_MAX: Final = 500
 """Per transaction, out of its 1,024 operations."""
@@ -54,6 +58,15 @@ class Checkpoint:
     changed: Any
     lost: tuple[str, ...] = ()
     """Channels of a rewritten checkpoint whose values were already erased or trimmed."""
+
+    def with_small_metadata(self, codec: Codec) -> Self:
+        """Move large metadata fields to a channel, which stores them once while they are equal."""
+        if len(as_json(codec.plain(self.metadata))) <= METADATA_BYTES_MAX:
+            return self
+        small = {name: field for name, field in self.metadata.items() if name in _OWN_METADATA}
+        large = {name: field for name, field in self.metadata.items() if name not in small}
+        values = self.content["channel_values"] | {LARGE_METADATA: large}
+        return replace(self, content=self.content | {"channel_values": values}, metadata=small)
 
     def record(self, codec: Codec, channels: dict[str, tuple[Any, Layout]]) -> dict[str, Any]:
         """Build the checkpoint's record: everything except the channel values."""
@@ -96,7 +109,8 @@ async def put(
         tx.link(thread, graph.checkpoint(new.parent_id))
     condition = None if state is None else state.version
     tx.write(thread, graph.newest, checkpoint_id, if_version=condition)
-    tx.write(thread, graph.checkpoint(checkpoint_id), new.record(codec, channels))
+    names = {"names": graph.shortened_names} if graph.shortened_names else {}
+    tx.write(thread, graph.checkpoint(checkpoint_id), names | new.record(codec, channels))
     for key, part in (chunks | records).items():
         tx.write(thread, key, part)
     for append in appends:

@@ -1,0 +1,64 @@
+"""Finds the parts of the large values that an erasure of a key or a prefix selects."""
+
+from contextlib import aclosing
+from dataclasses import replace
+from typing import Any
+
+from statehouse_proto.v2 import state_pb2 as state
+
+from statehouse._calls import reads, replay
+from statehouse._layouts import parts
+from statehouse._session.session import Session
+from statehouse._wire import requests
+from statehouse.models.events import ErasureChange
+from statehouse.models.state import Get, Scan
+
+
+async def part_erasures(
+    session: Session, namespace: str, agent_id: str, change: ErasureChange
+) -> list[ErasureChange]:
+    """Return the erasures of the parts. Some may select nothing.
+
+    Parts are older than their value, so those of a current value that `before` spares are left out.
+    """
+    key, prefix = change.key, change.prefix
+    selected = parts.parts_of_key(key) if key else prefix and parts.parts_of_prefix(prefix)
+    if not selected or (key or prefix).startswith(parts.PARTS):
+        return []
+    change = replace(change, key="", prefix=selected)
+    spared = await _spared_uploads(session, namespace, agent_id, change) if change.before else {}
+    if not spared:
+        return [change]
+    start = min(spared.values())
+    request = requests.replay(
+        namespace, agent_id, start, change.before - 1, prefix=selected, preview_bytes=0
+    )
+    async with aclosing(replay.events(session, request)) as batches:
+        events = [event async for batch in batches for event in batch]
+    keys = [op.key for event in events for op in event.operations if op.key.startswith(selected)]
+    others = sorted(set(map(parts.upload_of, keys)) - spared.keys())
+    return [replace(change, before=start), *(replace(change, prefix=other) for other in others)]
+
+
+async def _spared_uploads(
+    session: Session, namespace: str, agent_id: str, change: ErasureChange
+) -> dict[str, int]:
+    """Return the first commit of each upload that straddles `before`."""
+
+    async def read(query: Get | Scan, **options: Any) -> Any:
+        queries = [requests.query(namespace, query)]
+        request = requests.build(state.ReadManyRequest, queries=queries, **options)
+        return (await reads.read_many(session, request))[0][0]
+
+    starts: dict[str, int] = {}
+    for row in await read(Scan(agent_id, change.prefix), preview_bytes=0):
+        if row.commit_ts < change.before:
+            upload = parts.upload_of(row.key)
+            starts[upload] = min(row.commit_ts, starts.get(upload, row.commit_ts))
+    spared = {}
+    for upload, start in starts.items():
+        marker = await read(Get(agent_id, upload + parts.OWNER))
+        owner = await read(Get(agent_id, marker.value)) if marker.exists else None
+        if owner and owner.commit_ts >= change.before and parts.refers_to(owner, upload):
+            spared[upload] = start
+    return spared
