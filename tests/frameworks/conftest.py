@@ -3,8 +3,12 @@
 import json
 import multiprocessing
 import os
+import shutil
+import subprocess
 import sys
+import tempfile
 from importlib.metadata import version
+from pathlib import Path
 from uuid import uuid4
 
 import pytest
@@ -15,6 +19,47 @@ from statehouse.testing import LocalCluster
 def url(statehouse_server):
     """The node that all these tests share, each in its own namespace."""
     return statehouse_server.url
+
+
+@pytest.fixture(scope="session")
+def postgres():
+    """The URL of a temporary PostgreSQL server, from Debian's `postgresql` package."""
+    bin_directories = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
+    assert bin_directories, "PostgreSQL is not installed: apt-get install postgresql"
+    with tempfile.TemporaryDirectory(prefix="postgres-") as directory:
+        run_as = []
+        if os.getuid() == 0:  # PostgreSQL refuses to run as root.
+            run_as = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
+            shutil.chown(directory, "postgres")
+
+        def run(executable, *arguments):
+            command = [
+                *run_as,
+                bin_directories[-1] / executable,
+                "-D",
+                f"{directory}/data",
+                *arguments,
+            ]
+            subprocess.run(command, check=True, stdout=subprocess.DEVNULL, cwd=directory)
+
+        run("initdb", "-U", "postgres", "--auth=trust", "--no-sync", "--locale=C", "-E", "UTF8")
+        options = f"-c listen_addresses='' -k {directory}"
+        run("pg_ctl", "-w", "-l", f"{directory}/log", "-o", options, "start")
+        try:
+            yield f"postgresql://postgres@/postgres?host={directory}"
+        finally:
+            run("pg_ctl", "-w", "-m", "immediate", "stop")
+
+
+@pytest.fixture
+def postgres_database(postgres):
+    """The URL of a new database on that server."""
+    import psycopg
+
+    name = f"test_{uuid4().hex}"
+    with psycopg.connect(postgres, autocommit=True) as connection:
+        connection.execute(f"CREATE DATABASE {name}")
+    return postgres.replace("/postgres?", f"/{name}?")
 
 
 @pytest.fixture

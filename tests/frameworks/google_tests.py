@@ -1,7 +1,8 @@
-"""Applies the same random operations to our session service and ADK's in-memory one."""
+"""Applies the same operations to our session service and ADK's for SQLite and PostgreSQL."""
 
 import asyncio
 import random
+from datetime import UTC, datetime
 
 import pytest
 from google.adk.errors import StaleSessionError
@@ -9,16 +10,23 @@ from google.adk.errors.already_exists_error import AlreadyExistsError
 from google.adk.errors.session_not_found_error import SessionNotFoundError
 from google.adk.events.event import Event
 from google.adk.events.event_actions import EventActions
-from google.adk.sessions import InMemorySessionService, Session
+from google.adk.sessions import DatabaseSessionService, Session
 from google.adk.sessions.base_session_service import GetSessionConfig
 from google.adk.sessions.sqlite_session_service import SqliteSessionService
 from google.genai import types
+from pydantic import BaseModel
 from statehouse.integrations.google_adk import StatehouseSessionService
 
 from statehouse import AsyncStatehouse
 
-STEPS = 100
-KEYS = ["plain", "a/b ü", "user:name", "app:limit", "temp:scratch"]
+STEPS = 150
+KEYS = ["plain", "a/b ü", "user:name", "app:limit", "temp:scratch", "记" * 120]
+USERS = ["a", "b", "记" * 120]
+
+
+class Profile(BaseModel):
+    name: str = "Ada"
+    city: str | None = None
 
 
 def plain(session):
@@ -27,19 +35,20 @@ def plain(session):
 
 
 def random_state(chance):
-    values = [None, 1, 0.5, "ü", [1, {"x": None}], "half an emoji: \ud83d"]
+    values = [None, 1, 0.5, "ü", [1, {"x": None}], Profile(), datetime(2026, 3, 1, tzinfo=UTC)]
+    values += [b"text", b"\xfb\xff", (1, 2), {1: "a"}, len]
     return {key: chance.choice(values) for key in chance.sample(KEYS, chance.randint(0, 3))}
 
 
 def random_event(chance, number):
     parts = [
-        types.Part(text=f"event {number}, half an emoji: \ud83d"),
+        types.Part(text=f"event {number}"),
         types.Part.from_bytes(data=b"\xff\0", mime_type="a/b"),
     ]
     return Event(
         author="user",
         invocation_id=f"run-{number}",
-        timestamp=1000.0 + number,
+        timestamp=4e9 + number,
         content=types.Content(role="user", parts=parts),
         actions=EventActions(state_delta=random_state(chance)),
     )
@@ -51,12 +60,12 @@ def random_steps(seed, count):
     for number in range(count):
         names = {
             "app_name": "app/1",
-            "user_id": chance.choice("ab"),
-            "session_id": chance.choice(["s", "t/1"]),
+            "user_id": chance.choice(USERS),
+            "session_id": chance.choice(["s", "t/1", "話" * 120]),
         }
         config = GetSessionConfig(
             num_recent_events=chance.choice([None, 0, 1, 3]),
-            after_timestamp=chance.choice([None, 990.0 + number]),
+            after_timestamp=chance.choice([None, 4e9 - 10 + number]),
         )
         kind = chance.choices(kinds, [15, 50, 20, 10, 5])[0]
         argument = {
@@ -78,31 +87,50 @@ async def step(service, kind, names, argument):
         case "append":
             if session := await service.get_session(**names):
                 event = argument.model_copy(deep=True)
-                for _ in range(2):  # The second time, it already exists.
-                    await service.append_event(session, event)
-            return plain(session)
+                await service.append_event(session, event)
+            return plain(await service.get_session(**names))
         case "get":
             return plain(await service.get_session(**names, config=argument))
         case "list":
             listed = await service.list_sessions(app_name=names["app_name"], user_id=argument)
-            return list(map(plain, listed.sessions))
+            return sorted(
+                map(plain, listed.sessions), key=lambda item: (item["user_id"], item["id"])
+            )
         case "delete":
             return await service.delete_session(**names)
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_service_matches_the_in_memory_service(statehouse, seed, on_page):
-    async def run():
-        async with AsyncStatehouse() as client:
-            ours, theirs = StatehouseSessionService(client), InMemorySessionService()
-            for kind, names, argument in random_steps(seed, STEPS):
-                expected = await step(theirs, kind, names, argument)
-                assert await step(ours, kind, names, argument) == expected, (kind, argument)
-                user = {"app_name": names["app_name"], "user_id": names["user_id"]}
-                assert await ours.get_user_state(**user) == await theirs.get_user_state(**user)
+@pytest.mark.parametrize("database", ["SQLite", "PostgreSQL"])
+async def test_service_matches_the_database_services(
+    statehouse, database, request, tmp_path, on_page
+):
+    if database == "SQLite":
+        theirs = SqliteSessionService(str(tmp_path / "adk.db"))
+    else:
+        url = request.getfixturevalue("postgres_database")
+        theirs = DatabaseSessionService(url.replace("postgresql:", "postgresql+asyncpg:"))
+    async with StatehouseSessionService() as ours:
+        for kind, names, argument in random_steps(database, STEPS):
+            expected = await step(theirs, kind, names, argument)
+            assert await step(ours, kind, names, argument) == expected, (kind, argument)
+            user = {"app_name": names["app_name"], "user_id": names["user_id"]}
+            assert await ours.get_user_state(**user) == await theirs.get_user_state(**user)
+    await theirs.close()
+    on_page("google-adk", f"differential test with its service for {database}", passed=STEPS)
 
-    asyncio.run(run())
-    on_page("google-adk", "differential test with `InMemorySessionService`", passed=STEPS)
+
+def test_half_an_emoji_is_stored_and_an_event_is_stored_once(statehouse):
+    async def check(service):
+        text = "half an emoji: \ud83d"
+        session = await service.create_session(**NAMES, state={"first": text})
+        content = types.Content(role="user", parts=[types.Part(text=text)])
+        event = Event(author="user", content=content, actions=EventActions(state_delta={"b": text}))
+        for _ in range(2):
+            await service.append_event(session, event)
+        stored = await service.get_session(**NAMES)
+        assert (stored.state, stored.events) == ({"first": text, "b": text}, [event])
+
+    with_service(check)
 
 
 NAMES = {"app_name": "shop", "user_id": "ada", "session_id": "s"}

@@ -1,66 +1,161 @@
-"""Compares our LangGraph store with the official in-memory one, and tests TTLs and limits."""
+"""Compares our LangGraph store with those for SQLite and PostgreSQL, and tests TTLs and limits."""
 
 import asyncio
 import random
 import time
-from uuid import uuid4
+from dataclasses import make_dataclass
+from datetime import UTC, date, datetime
+from enum import Enum
+from itertools import product
+from uuid import UUID, uuid4
 
+import pytest
 from langgraph.store.base import GetOp, ListNamespacesOp, MatchCondition, PutOp, SearchOp
-from langgraph.store.memory import InMemoryStore
+from langgraph.store.postgres import PostgresStore
+from langgraph.store.sqlite import SqliteStore
 from statehouse.integrations.langgraph import StatehouseStore
 
 from statehouse import Statehouse
 
 STEPS = 200
+TITLE = "differential test with `SqliteStore` and `PostgresStore`"
+LONG = "记" * 130
 NAMESPACES = [
-    *[("u1",), ("u1", "mem"), ("u1", "mem/x"), ("u1", "mem", "deep")],
-    *[("u2", "a:b"), ("u2", "mem"), ("ü/1", "*")],
+    *[("u1",), ("u1", "mem"), ("u1", "mem/x"), ("u1", "mem", "deep"), ("u1-x",), ("u1", " !")],
+    *[("u2", "a:b"), ("u2", "mem"), ("ü/1", "*"), ("line\nbreak",), (LONG * 3,)],
+    *[("u1", LONG), ("u1", LONG, "a"), ("u1", f"{LONG}b")],
 ]
-KEYS = ["k", "a/b", "k:1", "x y", "é", ":"]
-FILTERS = [None, {"n": {"$gte": 2}}, {"s": "a"}]
-CONDITIONS = [None, (MatchCondition("prefix", ("u1",)),), (MatchCondition("suffix", ("mem",)),)]
+KEYS = ["k", "a/b", "k:1", "x y", "é", ":", "", LONG, f"{LONG}2"]
+FILTERS = [None, {"n": {"$gte": 2}}, {"s": "a"}, {"n": {"$gt": 1, "$ne": 3}, "s": "b"}]
+PATHS = [("prefix", ("u1",)), ("suffix", ("mem",)), ("prefix", ("*", "mem")), ("prefix", ())]
+PATHS += [("prefix", ("u1", LONG)), ("suffix", ("mem", "*"))]
 
 
-class FullNamespaces(InMemoryStore):
-    """The official store lists namespaces that became empty, too."""
-
-    def _handle_list_namespaces(self, op):
-        for name in [name for name, items in self._data.items() if not items]:
-            del self._data[name]
-        return super()._handle_list_namespaces(op)
+@pytest.fixture
+def stores(url, postgres_database):
+    """Our store, then the two official ones."""
+    with (
+        StatehouseStore(url, namespace=f"test-{uuid4()}") as ours,
+        SqliteStore.from_conn_string(":memory:") as sqlite,
+        PostgresStore.from_conn_string(postgres_database) as postgres,
+    ):
+        sqlite.setup()
+        postgres.setup()
+        yield ours, sqlite, postgres
 
 
 def operation(chance):
     name, key = chance.choice(NAMESPACES), chance.choice(KEYS)
     value = {"n": chance.randint(0, 5), "s": chance.choice("ab"), "l": [1, {"x": None}]}
-    depth, conditions = chance.choice([None, 1, 2]), chance.choice(CONDITIONS)
+    conditions = tuple(MatchCondition(*path) for path in chance.sample(PATHS, chance.randint(0, 2)))
     prefix = name[: chance.randint(0, len(name))]
     return chance.choice(
         [
             PutOp(name, key, value),
+            PutOp(name, key, value),
             PutOp(name, key, None),
             GetOp(name, key),
             SearchOp(prefix, filter=chance.choice(FILTERS), limit=1000),
-            ListNamespacesOp(max_depth=depth, match_conditions=conditions, limit=1000),
+            ListNamespacesOp(conditions, chance.choice([None, 1, 2]), 5, chance.randint(0, 2)),
         ]
     )
 
 
 def plain(result):
-    """A result without timestamps or search order."""
-    if isinstance(result, list):
-        return sorted(map(plain, result), key=repr)
+    """A result without timestamps. Items are sorted, because those of one commit have no order."""
+    if isinstance(result, list) and result and hasattr(result[0], "key"):
+        return sorted(map(plain, result), key=lambda item: item[:2])
     return (result.namespace, result.key, result.value) if hasattr(result, "key") else result
 
 
-def test_random_operations_match_the_in_memory_store(url, on_page):
-    chance, theirs = random.Random(7), FullNamespaces()
-    with StatehouseStore(url, namespace=f"test-{uuid4()}") as ours:
-        for _ in range(STEPS):
-            operations = [operation(chance) for _ in range(chance.randint(1, 4))]
-            expected = theirs.batch(operations)
-            assert plain(ours.batch(operations)) == plain(expected), operations
-    on_page("langgraph", "differential test with `InMemoryStore`", passed=STEPS)
+def outcome(function, *arguments):
+    try:
+        return function(*arguments)
+    except (TypeError, ValueError) as error:
+        return next(kind for kind in type(error).__mro__ if "statehouse" not in kind.__module__)
+
+
+def test_random_operations_match_both_stores(stores, on_page):
+    chance = random.Random(7)
+    for _ in range(STEPS):
+        operations = [operation(chance) for _ in range(chance.randint(1, 4))]
+        ours, sqlite, postgres = (list(map(plain, store.batch(operations))) for store in stores)
+        assert ours == sqlite == postgres, operations
+    on_page("langgraph", TITLE, passed=STEPS)
+
+
+def test_filters_match_sqlite_and_what_only_postgres_supports(stores, on_page):
+    scalars = [None, True, False, 0, 1, 7, 10, -2.5, "", "7", "10", "high", "2026-03-01", "é"]
+    containers = [[1, 2], {"a": 1}]
+    values = [{}, *({"field": value} for value in scalars + containers)]
+    values += [{"field": {"a": 10}}, {"odd field": 1}]
+    for store in stores:
+        store.batch([PutOp(("items",), str(key), value) for key, value in enumerate(values)])
+
+    def found(filter):
+        def search(store):
+            return {item.key for item in store.search(("items",), filter=filter, limit=100)}
+
+        return [outcome(search, store) for store in stores]
+
+    operators = ["$eq", "$ne", "$gt", "$gte", "$lt", "$lte"]
+    filters = [{"field": value} for value in [*scalars, [1, 2], {}, {"a": 1}, {"$in": [1]}]]
+    filters += [{"field": {name: value}} for name, value in product(operators, scalars[1:])]
+    filters += [{"field": {"$ne": None}}, {"field.a": 1}, {"field.a": {"$gt": 2}}]
+    for filter in filters:
+        ours, sqlite, _ = found(filter)
+        assert ours == sqlite, filter
+    only_postgres = [{"odd field": 1}, *({"field": {"$eq": value}} for value in containers)]
+    for filter in only_postgres:
+        ours, _, postgres = found(filter)
+        assert ours == postgres != set(), filter
+    on_page("langgraph", TITLE, passed=len(filters) + len(only_postgres))
+
+
+def test_values_read_back_as_from_a_store_that_accepts_them(stores):
+    def round_trip(store, value):
+        store.put(("values",), "key", {"value": value})
+        return store.get(("values",), "key").value
+
+    ours, sqlite, postgres = stores
+    typed = [datetime(2026, 3, 1, 12, tzinfo=UTC), datetime(2026, 3, 1), date(2026, 3, 1)]
+    typed += [UUID(int=7), Enum("Color", "RED").RED, make_dataclass("Point", "x")(1)]
+    for value in [*typed, (1, 2), float("nan"), float("inf"), "nul \0", b"bytes", object()]:
+        assert outcome(round_trip, ours, value) == outcome(round_trip, sqlite, value), value
+    for value in [{1: "a", None: "b"}, 10**30]:
+        assert round_trip(ours, value)["value"] in (value, round_trip(postgres, value)["value"])
+
+
+@pytest.mark.parametrize("namespace", [("a.b",), ("a", ""), ("a", 1), ("a\0",)])
+def test_invalid_labels_are_rejected_before_anything_is_written(stores, namespace):
+    condition = MatchCondition("prefix", namespace)
+    for invalid in [
+        *[GetOp(namespace, "key"), PutOp(namespace, "key", {})],
+        *[SearchOp(namespace), ListNamespacesOp((condition,))],
+    ]:
+        errors = {outcome(store.batch, [PutOp(("a",), "key", {}), invalid]) for store in stores}
+        assert [error.__name__ for error in errors] == ["InvalidNamespaceError"]
+    assert stores[0].list_namespaces() == []
+
+
+@pytest.mark.parametrize("config", [None, {}, {"refresh_on_read": False}])
+def test_the_same_reads_renew_a_ttl_as_in_postgres(stores, config):
+    ours, _, postgres = stores
+    for store in (ours, postgres):
+        store.ttl_config = config
+        store.put(("ada",), "key", {}, ttl=60)
+
+    def expiries():
+        client = ours._clients.blocking
+        row = postgres.conn.execute("SELECT expires_at FROM store").fetchone()
+        return client.get_state("store/ada", ":key").version, row["expires_at"]
+
+    for method, refresh_ttl in product(["get", "search"], [None, True, False]):
+        before, arguments = expiries(), ["key"] if method == "get" else []
+        for store in (ours, postgres):
+            getattr(store, method)(("ada",), *arguments, refresh_ttl=refresh_ttl)
+        ours_renewed, postgres_renewed = (a != b for a, b in zip(before, expiries(), strict=True))
+        assert ours_renewed == postgres_renewed, (method, refresh_ttl)
 
 
 def test_update_keeps_created_at_and_sorts_first(url):
@@ -73,8 +168,7 @@ def test_update_keeps_created_at_and_sorts_first(url):
 
 
 def test_item_expires_unless_it_is_read(url):
-    ttl_config = {"refresh_on_read": True}
-    with StatehouseStore(url, namespace="ttl", ttl_config=ttl_config) as store:
+    with StatehouseStore(url, namespace="ttl") as store:
         store.put(("user",), "kept", {}, ttl=4 / 60)
         store.put(("user",), "ended", {}, ttl=4 / 60)
         updated_at = store.get(("user",), "kept").updated_at

@@ -10,6 +10,8 @@ from statehouse._conversations.langgraph.thread import LangGraphDecoder
 from statehouse._conversations.openai_agents import OpenAIAgentsDecoder
 from statehouse._conversations.pydantic_ai import PydanticAIDecoder
 from statehouse._conversations.source import Source
+from statehouse._layouts.names import NAMES
+from statehouse._layouts.parts import PARTS
 from statehouse._session.session import Session
 from statehouse._wire import requests
 from statehouse.errors import NotFoundError
@@ -55,7 +57,7 @@ DECODERS: Final[tuple[Decoder, ...]] = (
 
 def is_framework_key(agent_id: str, key: str, framework: Framework | None = None) -> bool:
     """Return whether a key's name fits the layout of a framework's integration, or of any."""
-    return any(
+    return key.startswith((PARTS, NAMES)) or any(
         decoder.owns(agent_id, key)
         for decoder in DECODERS
         if framework in (None, decoder.framework)

@@ -1,0 +1,21 @@
+"""Runs LangGraph's own saver and store tests. The graph tests are in `by_hand`, except a few."""
+
+import pytest
+
+from tests.frameworks.upstream.suites import check_suite
+
+pytestmark = pytest.mark.timeout(900)
+
+GRAPH_FILES_IN_CI = ["test_interruption.py", "test_subgraph_persistence.py", "test_time_travel.py"]
+
+
+@pytest.mark.parametrize(
+    "package", ["langgraph-checkpoint-sqlite", "langgraph-checkpoint-postgres"]
+)
+def test_saver_and_store_tests(package, url, on_page):
+    check_suite(package, [], url, on_page, "its own saver and store tests")
+
+
+def test_graph_tests_of_interrupts_subgraphs_and_time_travel(url, on_page):
+    title = "its own graph tests: interrupts, subgraphs and time travel"
+    check_suite("langgraph", GRAPH_FILES_IN_CI, url, on_page, title)

@@ -1,0 +1,189 @@
+"""The engine's limits on values and names do not reach the users of any integration."""
+
+import os
+from types import SimpleNamespace
+from urllib.parse import quote
+
+import pytest
+from google.adk.events.event import Event
+from google.adk.events.event_actions import EventActions
+from langchain_core.outputs import Generation
+from langgraph.graph import START, MessagesState, StateGraph
+from pydantic_ai import Agent
+from pydantic_ai.conversation import Conversation
+from statehouse._layouts.parts import PARTS
+from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
+from statehouse.integrations.claude import StatehouseSessionStore
+from statehouse.integrations.google_adk import StatehouseSessionService
+from statehouse.integrations.langchain import StatehouseByteStore, StatehouseCache
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.openai_agents import StatehouseSession
+from statehouse.integrations.pydantic_ai import StatehouseConversationStore
+
+from statehouse import TooLargeError
+
+MIB = 1024 * 1024
+LARGE = "secret " * 200_000
+LONG = "記/\n" * 400
+
+
+def live_parts(client):
+    return [key for agent in client.list_agents() for key in client.list_keys(agent, prefix=PARTS)]
+
+
+def test_store_item_of_64_mib(statehouse):
+    value = {"text": "x" * (64 * MIB - 100)}
+    with StatehouseStore(statehouse) as store:
+        store.put(("files",), "log", value)
+        assert store.get(("files",), "log").value == value
+        with pytest.raises(TooLargeError):
+            store.put(("files",), "log", {"text": "x" * 64 * MIB})
+        store.delete(("files",), "log")
+    assert statehouse.list_agents(live=True) == []
+
+
+def test_large_store_item_is_searched_renewed_and_erased(statehouse):
+    namespace, value = (LONG, LONG), {"text": LARGE, "kind": "log"}
+    with StatehouseStore(statehouse, erase_on_delete=True) as store:
+        store.put(namespace, LONG, {"text": LARGE}, ttl=60)
+        created_at = store.get(namespace, LONG).created_at
+        store.put(namespace, LONG, value, ttl=60)
+        (item,) = store.search((), filter={"kind": "log"})
+        assert (item.namespace, item.key, item.created_at) == (namespace, LONG, created_at)
+        assert (item.value, store.list_namespaces()) == (value, [namespace])
+        assert len(live_parts(statehouse)) == 3
+        store.delete(namespace, LONG)
+    assert not any(op.value for event in statehouse.replay() for op in event.operations)
+
+
+def test_store_items_of_earlier_releases_keep_their_keys(statehouse):
+    key = "記" * 113
+    statehouse.put("store/ada", f"a%2Fb/:{quote(key)}", {"value": {"old": True}})
+    with StatehouseStore(statehouse) as store:
+        assert store.get(("ada", "a/b"), key).value == {"old": True}
+        assert [item.key for item in store.search(("ada",))] == [key]
+
+
+def nested_graph(saver, name, levels):
+    graph = StateGraph(MessagesState).add_node(name, lambda _: {"messages": [("ai", "done")]})
+    graph.add_edge(START, name)
+    for _ in range(levels):
+        graph = StateGraph(MessagesState).add_node(name, graph.compile()).add_edge(START, name)
+    return graph.compile(saver)
+
+
+@pytest.mark.parametrize(
+    ("name", "levels"), [("агент_проверки_документов", 7), ("記" * 120, 1)], ids=["nested", "long"]
+)
+def test_long_names_of_threads_subgraphs_and_nodes(statehouse, name, levels):
+    config = {"configurable": {"thread_id": LONG}}
+    with StatehouseSaver(statehouse, erase_on_delete=True) as saver:
+        graph = nested_graph(saver, name, levels)
+        graph.invoke({"messages": ["hi"]}, config)
+        saver.prune([LONG])
+        checkpoints = list(saver.list(None))
+        names = [checkpoint.config["configurable"] for checkpoint in checkpoints]
+        assert {name["thread_id"] for name in names} == {LONG}
+        paths = {name["checkpoint_ns"] for name in names}
+        assert sorted(path.count(name) for path in paths) == list(range(levels + 1))
+        assert [saver.get_tuple(checkpoint.config) for checkpoint in checkpoints] == checkpoints
+        graph.invoke({"messages": ["again"]}, config)
+        (agent_id,) = statehouse.list_agents()
+        assert max(path.count(name) for path in statehouse.list_conversations(agent_id)) == levels
+        step = statehouse.conversation(agent_id).steps[-1]
+        for _ in range(levels):
+            step = step.subgraphs[0].steps[-1]
+        assert step.messages[-1].text == "done"
+        saver.delete_thread(LONG)
+    assert statehouse.list_agents() == []
+
+
+def test_large_metadata_is_stored_once_and_can_be_filtered(statehouse):
+    config = {"configurable": {"thread_id": "thread", "document": LARGE, "user": "ada"}}
+    with StatehouseSaver(statehouse) as saver:
+        graph = nested_graph(saver, "answer", 0)
+        graph.invoke({"messages": ["hi"]}, config)
+        state = graph.get_state(config)
+        assert (state.metadata["document"], list(state.values)) == (LARGE, ["messages"])
+        assert len(list(saver.list(config, filter={"user": "ada", "source": "loop"}))) == 2
+    values = [op.value for event in statehouse.replay() for op in event.operations]
+    assert sum(len(value) for value in values if isinstance(value, bytes)) < 1.5 * len(LARGE)
+
+
+async def test_adk(statehouse):
+    names = {"app_name": LONG, "user_id": LONG, "session_id": f"{LONG}1"}
+    state = {LONG: LARGE, "user:document": LARGE}
+    async with StatehouseSessionService() as service:
+        session = await service.create_session(**names, state=state)
+        (listed,) = (await service.list_sessions(app_name=LONG)).sessions
+        assert (listed.id, listed.user_id, listed.state) == (session.id, LONG, state)
+        assert (
+            statehouse.conversation(
+                max(statehouse.list_agents(), key=lambda agent: agent.count("/"))
+            ).state
+            == state
+        )
+        actions = EventActions(state_delta=dict.fromkeys(state, "small"))
+        await service.append_event(session, Event(author="user", actions=actions))
+    assert live_parts(statehouse) == []
+
+
+async def test_openai_agents(statehouse):
+    item = {"role": "user", "content": LARGE}
+    async with StatehouseSession(LONG) as session:
+        await session.add_items([item])
+        assert statehouse.conversation(*statehouse.list_agents()).messages[0].text == LARGE
+        assert await session.pop_item() == item
+    assert live_parts(statehouse) == []
+
+
+async def test_claude(statehouse):
+    key = {"project_key": LONG, "session_id": LONG}
+    subagent = key | {"subpath": LONG}
+    entry = {"type": "user", "uuid": LONG, "message": {"role": "user", "content": LARGE}}
+    async with StatehouseSessionStore(erase_on_delete=True) as store:
+        await store.append(key, [{"type": "custom-title", "customTitle": "title " * 200_000}])
+        for _ in range(2):
+            await store.append(subagent, [entry])
+        assert (await store.load(subagent), await store.list_subkeys(key)) == ([entry], [LONG])
+        (summary,) = await store.list_session_summaries(LONG)
+        assert (summary["session_id"], len(str(summary["data"])) > MIB) == (LONG, True)
+        (message,) = statehouse.conversation(*statehouse.list_agents(), path=LONG).messages
+        assert message.text == LARGE
+        await store.delete(subagent)
+    assert not any("secret" in str(op.value) for e in statehouse.replay() for op in e.operations)
+
+
+async def test_pydantic_ai(statehouse):
+    async with StatehouseConversationStore(erase_on_delete=True) as store:
+        await store.save(
+            await Agent("test").run(LARGE, conversation=Conversation(conversation_id=LONG))
+        )
+        assert (await store.load(LONG)).messages[0].parts[0].content == LARGE
+        assert statehouse.conversation("pydantic-ai", path=LONG).messages[0].text == LARGE
+        await store.delete(LONG)
+    assert live_parts(statehouse) == []
+
+
+def test_langchain(statehouse):
+    pairs = {LONG: os.urandom(2 * MIB), "large": os.urandom(2 * MIB), f"{LONG}2": b"small"}
+    with StatehouseByteStore(statehouse) as store:
+        store.mset(list(pairs.items()))
+        assert store.mget(list(pairs)) == list(pairs.values())
+        assert list(store.yield_keys()) == sorted(pairs)
+        assert list(store.yield_keys(prefix=LONG)) == [LONG, f"{LONG}2"]
+        store.mset([(LONG, b"small")])
+        store.mdelete(["large"])
+    assert live_parts(statehouse) == []
+    with StatehouseCache(statehouse, ttl=3600) as cache:
+        cache.update("prompt", "model", [Generation(text=LARGE)])
+        assert cache.lookup("prompt", "model") == [Generation(text=LARGE)]
+
+
+def test_anthropic_memory(statehouse):
+    path = "/memories/log"
+    with StatehouseMemoryTool(statehouse) as tool:
+        tool.create(SimpleNamespace(command="create", path=path, file_text=LARGE))
+        assert LARGE in tool.view(SimpleNamespace(command="view", path=path, view_range=None))
+        tool.delete(SimpleNamespace(command="delete", path=path))
+    assert live_parts(statehouse) == []

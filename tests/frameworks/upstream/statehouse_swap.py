@@ -1,0 +1,154 @@
+"""A pytest plugin that runs LangGraph's own tests on Statehouse. See `suites.py`.
+
+It replaces LangGraph's savers and stores for SQLite and PostgreSQL with ours. The tests themselves
+are not changed. Each database that a test opens becomes a namespace on one node.
+"""
+
+import os
+import tomllib
+from fnmatch import fnmatchcase
+from importlib import import_module
+from pathlib import Path
+from uuid import NAMESPACE_URL, uuid4, uuid5
+
+import psycopg
+import pytest
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+
+PACKAGE = os.environ["UPSTREAM_PACKAGE"]
+EXCLUSIONS = tomllib.loads(Path(__file__).with_name("exclusions.toml").read_text())[PACKAGE]
+
+# Of the variants that differ only in their backend or connection, one is run.
+VARIANTS = {
+    "sync_checkpointer": {"sqlite"},
+    "async_checkpointer": {"sqlite_aio"},
+    "sync_store": {"postgres"},
+    "async_store": {"postgres_aio"},
+    "cache": {"memory", "sqlite"},
+    "store": {"default", "memory"},
+    "saver_name": {"base"},
+    "name": {"base", "sync-base", "async-base"},
+    "conn_string": {"memory"},
+    "conn_type": {"memory"},
+}
+GRAPH_FIXTURES = {"sync_checkpointer", "async_checkpointer", "sync_store", "async_store"}
+
+opened = []
+"""The savers and stores of the current test."""
+
+
+class Done:
+    """The result of a method that is a coroutine in the asyncio classes only."""
+
+    def __await__(self):
+        yield from ()
+
+
+class StandIn:
+    """Adds the methods with which the tests open and maintain a database. Ours needs none."""
+
+    def __init__(self, conn=None, pipe=None, **options):
+        is_shared = isinstance(conn, str) and conn != ":memory:"
+        test = os.environ["PYTEST_CURRENT_TEST"].rpartition(" ")[0]
+        namespace = uuid5(NAMESPACE_URL, f"{PACKAGE} {test} {conn}") if is_shared else uuid4()
+        if "ttl" in options:
+            options["ttl_config"] = options.pop("ttl")
+        super().__init__(os.environ["UPSTREAM_URL"], namespace=str(namespace), **options)
+        opened.append(self)
+
+    @classmethod
+    def from_conn_string(cls, conn_string, **options):
+        return cls(conn_string, **options)
+
+    def setup(self, *_, **__):
+        return Done()
+
+    start_ttl_sweeper = stop_ttl_sweeper = sweep_ttl = setup
+
+
+class Saver(StandIn, StatehouseSaver):
+    pass
+
+
+class Store(StandIn, StatehouseStore):
+    MIGRATIONS = ()
+
+
+class AdminConnection(Done):
+    """Lets the fixtures create, empty and drop PostgreSQL databases, and nothing else."""
+
+    def execute(self, statement, *_):
+        assert statement.startswith(("CREATE DATABASE", "DROP DATABASE", "DELETE FROM")), statement
+        return Done()
+
+    def __await__(self):
+        yield from ()
+        return self
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        pass
+
+    async def __aenter__(self):
+        return self
+
+    async def __aexit__(self, *_):
+        pass
+
+
+def pytest_load_initial_conftests():
+    for module, stand_in, names in [
+        ("checkpoint.sqlite.aio", Saver, ["AsyncSqliteSaver"]),
+        ("checkpoint.sqlite", Saver, ["SqliteSaver"]),
+        ("checkpoint.postgres.aio", Saver, ["AsyncPostgresSaver"]),
+        ("checkpoint.postgres", Saver, ["PostgresSaver"]),
+        ("store.sqlite.aio", Store, ["AsyncSqliteStore"]),
+        ("store.sqlite", Store, ["SqliteStore", "AsyncSqliteStore"]),
+        ("store.postgres", Store, ["PostgresStore", "AsyncPostgresStore"]),
+    ]:
+        for name in names:
+            setattr(import_module(f"langgraph.{module}"), name, stand_in)
+    for connection in (psycopg.Connection, psycopg.AsyncConnection):
+        connection.connect = lambda *_, **__: AdminConnection()
+
+
+def is_selected(item):
+    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+    if PACKAGE == "langgraph" and not GRAPH_FIXTURES & parameters.keys():
+        return False
+    return all(parameters[name] in VARIANTS[name] for name in VARIANTS.keys() & parameters.keys())
+
+
+def pytest_collection_modifyitems(config, items):
+    items[:] = filter(is_selected, items)
+    files = {item.path.name for item in items}
+    for exclusion in EXCLUSIONS:
+        for pattern in exclusion["tests"]:
+            # "test" also selects "test[parameters]".
+            matches = [
+                item
+                for item in items
+                if fnmatchcase(item.nodeid.removeprefix("tests/").partition("[")[0], pattern)
+            ]
+            if not matches and pattern.partition("::")[0] in files:
+                raise pytest.UsageError(f"exclusions.toml: {pattern} matches no test")
+            for item in matches:
+                item.add_marker(pytest.mark.skip(reason=exclusion["reason"]))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item):
+    result = yield
+    assert opened, "this test passes without Statehouse; list it in exclusions.toml"
+    return result
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item):
+    try:
+        return (yield)
+    finally:
+        while opened:
+            opened.pop().close()

@@ -1,0 +1,174 @@
+"""A value in parts behaves as one value, and leaves no parts behind."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+from statehouse._layouts.parts import PARTS, REFERENCE
+from statehouse.errors import LostValueError
+from statehouse.integrations import large_values
+from statehouse.integrations.clients import Clients
+from statehouse.integrations.large_values import ValueWriter, load_rows, sweep, transact
+
+from statehouse import ConflictError, ManagedKeyError, TooLargeError
+
+FIRST, SECOND = "first " * 500, "second " * 500
+
+
+@pytest.fixture(autouse=True)
+def small_parts(monkeypatch):
+    monkeypatch.setattr(large_values, "PART_BYTES_MAX", 1000)
+
+
+def put(client, value, key="key", agent_id="agent", **options):
+    async def write(writer):
+        writer.put(agent_id, key, value, **options)
+        await writer.release_keys([(agent_id, key)])
+        return writer.tx
+
+    return (
+        Clients(client).run(lambda inline: transact(inline, write, actor="", attempts=2)).commit_ts
+    )
+
+
+def get(client, key="key", agent_id="agent", at=None):
+    row = client.get_state(agent_id, key, at=at)
+    return Clients(client).run(load_rows, agent_id, [row])[0].value
+
+
+def uploads(client, agent_id="agent"):
+    return {key.rpartition("/")[0] for key in client.list_keys(agent_id, prefix=PARTS)}
+
+
+def history(client):
+    return str([op.value for event in client.replay() for op in event.operations])
+
+
+def after_upload(monkeypatch, action):
+    """Run an action once, between the commits of the parts and the commit of their reference."""
+    upload = ValueWriter.upload
+
+    async def upload_then_act(*arguments):
+        await upload(*arguments)
+        monkeypatch.setattr(ValueWriter, "upload", upload)
+        action()
+
+    monkeypatch.setattr(ValueWriter, "upload", upload_then_act)
+
+
+def test_every_version_is_readable_and_only_the_current_one_has_live_parts(statehouse):
+    values = [FIRST, b"\xff" * 2500, {REFERENCE: ["forged", 1, True]}, "small"]
+    commits = []
+    for value in values:
+        commits.append(put(statehouse, value))
+        assert len(uploads(statehouse)) == (value != "small")
+    assert [get(statehouse, at=commit_ts) for commit_ts in commits] == values
+    visible = [get(statehouse, at=at) for at in range(commits[0], commits[1] + 1)]
+    assert visible == [FIRST] * (len(visible) - 1) + [values[1]]
+
+
+def test_a_fork_and_its_parent_replace_a_value_independently(statehouse):
+    put(statehouse, FIRST)
+    statehouse.fork("agent", "fork")
+    put(statehouse, SECOND)
+    assert get(statehouse, agent_id="fork") == FIRST
+    put(statehouse, "small", agent_id="fork")
+    assert (get(statehouse), uploads(statehouse, "fork")) == (SECOND, set())
+
+
+def test_a_failed_write_leaves_no_parts(statehouse, monkeypatch):
+    put(statehouse, "small")
+    with pytest.raises(ConflictError):
+        put(statehouse, FIRST, if_version=7)
+    monkeypatch.setattr(large_values, "LARGE_VALUE_BYTES_MAX", len(FIRST))
+    with pytest.raises(TooLargeError):
+        put(statehouse, SECOND)
+    assert (get(statehouse), uploads(statehouse)) == ("small", set())
+
+
+def test_the_parts_of_a_crashed_writer_are_deleted_once_they_are_old(statehouse, monkeypatch):
+    def crash():
+        raise KeyboardInterrupt
+
+    after_upload(monkeypatch, crash)
+    with pytest.raises(KeyboardInterrupt):
+        put(statehouse, FIRST, "crashed")
+    put(statehouse, FIRST)
+    assert len(uploads(statehouse)) == 2
+    monkeypatch.setattr(large_values, "UPLOAD_TIME_MAX", timedelta(seconds=-1))
+    put(statehouse, SECOND)
+    assert (get(statehouse), len(uploads(statehouse))) == (SECOND, 1)
+
+
+@pytest.mark.parametrize("interference", ["sweep", "erasure"])
+def test_a_write_that_loses_its_parts_starts_again(statehouse, monkeypatch, interference):
+    put(statehouse, "small")
+    monkeypatch.setattr(large_values, "UPLOAD_TIME_MAX", timedelta(seconds=-1))
+    actions = {
+        "sweep": lambda: Clients(statehouse).run(sweep, "agent", ""),
+        "erasure": lambda: statehouse.erase("agent", key="key", timeout=0),
+    }
+    after_upload(monkeypatch, actions[interference])
+    put(statehouse, FIRST)
+    assert (get(statehouse), len(uploads(statehouse))) == (FIRST, 1)
+
+
+@pytest.mark.parametrize("key", ["key", "k" * 1024], ids=["short", "long"])
+@pytest.mark.parametrize("selector", ["key", "prefix"])
+def test_an_erasure_reaches_the_parts_of_all_versions_and_forks(statehouse, key, selector):
+    put(statehouse, FIRST, key)
+    statehouse.fork("agent", "fork")
+    put(statehouse, SECOND, key)
+    put(statehouse, SECOND, key, "fork")
+    put(statehouse, "other " * 500, "other")
+    selection = {"key": key} if selector == "key" else {"prefix": "k"}
+    statehouse.erase("agent", **selection, forks=True, timeout=0)
+    assert "first" not in history(statehouse)
+    assert "second" not in history(statehouse)
+    assert (get(statehouse, "other"), uploads(statehouse, "fork")) == ("other " * 500, set())
+
+
+def test_an_erasure_of_older_versions_spares_the_parts_of_a_newer_one(statehouse, monkeypatch):
+    put(statehouse, FIRST)
+    after_upload(monkeypatch, lambda: put(statehouse, "other " * 500, "key2"))
+    monkeypatch.setattr(large_values, "sweep", lambda *_: sweep(_[0], "nobody", ""))
+    statehouse.erase("agent", prefix="key", before=put(statehouse, SECOND), timeout=0)
+    assert get(statehouse) == SECOND
+    assert "first" not in history(statehouse)
+    assert "other" not in history(statehouse)
+
+
+def test_a_missing_part_is_a_typed_error(statehouse):
+    put(statehouse, FIRST)
+    statehouse.erase("agent", key=statehouse.list_keys("agent", prefix=PARTS)[0], timeout=0)
+    with pytest.raises(LostValueError):
+        get(statehouse)
+
+
+def test_generic_operations_never_restore_a_reference_without_its_parts(statehouse):
+    first, second = put(statehouse, FIRST), put(statehouse, "small")
+    statehouse.fork("agent", "fork")
+    put(statehouse, SECOND, agent_id="fork")
+    for operation in [
+        lambda: statehouse.revert("agent", second),
+        lambda: statehouse.rollback("agent", first, prefix="key"),
+        lambda: statehouse.merge("fork", "agent"),
+        lambda: statehouse.merge("fork", "agent", prefix="key"),
+    ]:
+        with pytest.raises(ManagedKeyError):
+            operation()
+    statehouse.rollback("agent", first)
+    assert get(statehouse) == FIRST
+
+
+@pytest.mark.slow
+def test_parts_expire_after_their_value(statehouse, monkeypatch):
+    monkeypatch.setattr(large_values, "UPLOAD_TIME_MAX", timedelta(seconds=1))
+    commit_ts = put(statehouse, FIRST, ttl=timedelta(seconds=1))
+    expired = []
+    for event in statehouse.watch("agent", start_ts=commit_ts + 1):
+        expired += [operation.key for operation in event.operations]
+        if not statehouse.list_keys("agent", at=event.commit_ts):
+            break
+    assert expired[0] == "key"
