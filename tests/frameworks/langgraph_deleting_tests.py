@@ -5,6 +5,7 @@ from uuid import uuid4
 import pytest
 from langchain_core.messages import HumanMessage
 from langgraph.checkpoint.base import empty_checkpoint
+from langgraph.checkpoint.postgres import PostgresSaver
 from statehouse.integrations.langgraph import (
     LostValueError,
     StatehouseSaver,
@@ -289,3 +290,28 @@ async def test_the_store_erases_all_values_of_a_deleted_item(url, client):
             await store.adelete(namespace, key)
         assert [item.key for item in await store.asearch(())] == ["ab"]
     assert not is_in_history(client, "secret")
+
+
+def test_prune_rejects_a_single_thread_id(saver):
+    two_steps(saver).invoke({"log": ["a"]}, THREAD)
+    with pytest.raises(TypeError, match="not a str"):
+        saver.prune("thread", strategy="delete")
+    assert saver.get_tuple(THREAD) is not None
+
+
+def test_prune_keeps_the_same_subgraphs_as_postgres(saver, postgres_database):
+    def put(saver, ns, metadata):
+        config = {"configurable": {"thread_id": "t", "checkpoint_ns": ns}}
+        return saver.put(config, empty_checkpoint(), metadata, {})["configurable"]["checkpoint_id"]
+
+    def pruned(saver):
+        older, latest = put(saver, "", {}), put(saver, "", {})
+        callers = {"done:1": older, "waiting:2": latest, "running:3": "unsaved", "memory": older}
+        for ns, caller in [*callers.items()] * 2:
+            put(saver, ns, {"parents": {"": caller}})
+        saver.prune(["t"])
+        return sorted(item.config["configurable"]["checkpoint_ns"] for item in saver.list(THREAD))
+
+    with PostgresSaver.from_conn_string(postgres_database) as official:
+        official.setup()
+        assert pruned(saver) == pruned(official) == ["", "memory", "running:3", "waiting:2"]

@@ -80,7 +80,6 @@ def test_long_names_of_threads_subgraphs_and_nodes(statehouse, name, levels):
     with StatehouseSaver(statehouse, erase_on_delete=True) as saver:
         graph = nested_graph(saver, name, levels)
         graph.invoke({"messages": ["hi"]}, config)
-        saver.prune([LONG])
         checkpoints = list(saver.list(None))
         names = [checkpoint.config["configurable"] for checkpoint in checkpoints]
         assert {name["thread_id"] for name in names} == {LONG}
@@ -94,6 +93,9 @@ def test_long_names_of_threads_subgraphs_and_nodes(statehouse, name, levels):
         for _ in range(levels):
             step = step.subgraphs[0].steps[-1]
         assert step.messages[-1].text == "done"
+        saver.prune([LONG])
+        (kept,) = saver.list(None)
+        assert kept.config["configurable"]["thread_id"] == LONG
         saver.delete_thread(LONG)
     assert statehouse.list_agents() == []
 

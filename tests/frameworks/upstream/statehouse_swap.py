@@ -73,12 +73,15 @@ class Saver(StandIn, StatehouseSaver):
 class Store(StandIn, StatehouseStore):
     MIGRATIONS = ()
 
+    def _cursor(self):
+        return AdminConnection()
+
 
 class AdminConnection(Done):
     """Lets the fixtures create, empty and drop PostgreSQL databases, and nothing else."""
 
     def execute(self, statement, *_):
-        assert statement.startswith(("CREATE DATABASE", "DROP DATABASE", "DELETE FROM")), statement
+        assert statement.startswith(("CREATE DATABASE", "DROP ", "DELETE FROM")), statement
         return Done()
 
     def __await__(self):
