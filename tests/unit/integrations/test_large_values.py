@@ -167,7 +167,7 @@ def test_parts_expire_after_their_value(statehouse, monkeypatch):
     monkeypatch.setattr(large_values, "UPLOAD_TIME_MAX", timedelta(seconds=1))
     commit_ts = put(statehouse, FIRST, ttl=timedelta(seconds=1))
     expired = []
-    for event in statehouse.watch("agent", start_ts=commit_ts + 1):
+    for event in statehouse.watch("agent", after=commit_ts):
         expired += [operation.key for operation in event.operations]
         if not statehouse.list_keys("agent", at=event.commit_ts):
             break
