@@ -1,6 +1,7 @@
 """Imports real files of the official stores, and resumes their threads and sessions."""
 
 import asyncio
+import json
 import shutil
 import sqlite3
 from contextlib import closing
@@ -292,7 +293,8 @@ def test_rejected_session_does_not_block_the_others(statehouse, tmp_path):
     file = tmp_path / "sessions.db"
 
     async def write():
-        for name, content in (("odd" * 500, "too long a name"), ("plain", "yes")):
+        too_deep = json.loads("[" * 600 + "]" * 600)
+        for name, content in (("odd", too_deep), ("plain", "yes")):
             official = SQLiteSession(name, file)
             await official.add_items([{"role": "user", "content": content}])
             official.close()

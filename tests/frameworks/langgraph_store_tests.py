@@ -15,7 +15,8 @@ from langgraph.store.postgres import PostgresStore
 from langgraph.store.sqlite import SqliteStore
 from statehouse.integrations.langgraph import StatehouseStore
 
-from statehouse import Statehouse
+from statehouse import Grant, Statehouse
+from tests.helpers.secure_cluster import SecureCluster
 
 STEPS = 200
 TITLE = "differential test with `SqliteStore` and `PostgresStore`"
@@ -178,6 +179,24 @@ def test_item_expires_unless_it_is_read(url):
             assert store.get(("user",), "kept").updated_at == updated_at
             time.sleep(0.2)
         assert store.get(("user",), "kept") is not None
+
+
+def test_a_user_who_may_only_read_gets_an_item_without_renewing_it(tmp_path):
+    value = {"text": "x" * 1_500_000}
+    with SecureCluster(tmp_path, nodes=1) as cluster:
+        cluster.create_user("writer", Grant.on("default/store/ada", "read", "write"))
+        cluster.create_user("reader", Grant.on("default/store/ada", "read"))
+        with cluster.client("writer") as writer, StatehouseStore(writer) as store:
+            store.batch(
+                [PutOp(("ada",), "small", {}, ttl=60), PutOp(("ada",), "large", value, ttl=60)]
+            )
+        with cluster.client("reader") as reader, StatehouseStore(reader) as store:
+            assert store.get(("ada",), "small").value == {}
+            assert store.get(("ada",), "large").value == value
+            assert [reader.get_state("store/ada", key).version for key in (":small", ":large")] == [
+                1,
+                1,
+            ]
 
 
 def test_a_deleted_thread_leaves_the_memory_of_a_user_with_the_same_name(url):

@@ -17,8 +17,8 @@ object carries the revision that it was read at, in the attribute that ADK's dat
 import asyncio
 import hashlib
 import json
-from dataclasses import replace
 from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 from uuid import uuid4
