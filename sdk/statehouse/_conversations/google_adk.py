@@ -94,7 +94,7 @@ class GoogleAdkDecoder(SessionDecoder):
         """Add the state of the session, and of its user and app if the caller may read them."""
         user = source.agent_id.rpartition("/")[0]
         scopes = {"": source.agent_id, "user:": user, "app:": user.rpartition("/")[0]}
-        state = {}
+        state: dict[str, Any] = {}
         for scope, agent_id in scopes.items():
             with suppress(PermissionDeniedError):
                 shared = replace(source, agent_id=agent_id)

@@ -63,7 +63,10 @@ class StoredItem:
         """Convert a loaded item to LangGraph's `Item` or `SearchItem`."""
         namespace, key = self.names
         times = {"created_at": self.created_at, "updated_at": self.updated_at}
-        return kind(namespace=namespace, key=key, value=self.record["value"], **times, **fields)
+        item: AnyItem = kind(
+            namespace=namespace, key=key, value=self.record["value"], **times, **fields
+        )
+        return item
 
     def _time(self, field: str) -> datetime:
         text = self.record.get(field)

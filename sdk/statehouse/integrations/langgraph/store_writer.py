@@ -97,7 +97,7 @@ async def _refresh_batch(client: AsyncStatehouse, items: dict[tuple[str, str], S
         for item in items.values():
             times = {"created_at": item.created_at, "updated_at": item.updated_at}
             record = item.record | {name: time.isoformat() for name, time in times.items()}
-            ttl = engine_ttl(record["ttl_minutes"])
+            ttl = engine_ttl(item.record["ttl_minutes"])
             put_record(writer, *item.names, record, ttl=ttl, if_version=item.row.version)
 
     while items:
