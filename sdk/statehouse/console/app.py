@@ -29,9 +29,11 @@ from statehouse.console.pages import (
     cluster,
     compare,
     find,
+    impact,
     key,
     merge,
     removed,
+    run_list,
     runs,
     similar_decisions,
 )
@@ -47,10 +49,11 @@ PAGES = {
     "/cluster": cluster.show,
     "/compare": compare.show,
     "/find": find.show,
+    "/impact": impact.show,
     "/key": key.show,
     "/selection": agent.show_selection,
     "/run": runs.show,
-    "/runs": runs.show_all,
+    "/runs": run_list.show,
     "/value": key.download,
 }
 STATUS = {InvalidRequestError: 400, PermissionDeniedError: 403, NotFoundError: 404}

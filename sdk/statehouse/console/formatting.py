@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from markupsafe import Markup, escape
 
-from statehouse import ABSENT, FieldChange, Preview, ReplayEvent, json_diff
+from statehouse import ABSENT, FieldChange, Placeholder, Preview, ReplayEvent, json_diff
 
 LINE_WIDTH: Final = 160
 TEXT_LENGTH_MAX: Final = 20_000
@@ -17,6 +17,8 @@ NOTABLE_BYTES: Final = 2000
 """Larger values are shown with their size."""
 KEYS_SHOWN: Final = 40
 """Maximum number of keys listed for one commit."""
+MESSAGES_SHOWN: Final = 50
+"""Maximum number of messages shown for one step."""
 HUES: Final = 8
 _INVISIBLE: Final = re.compile("[\u061c\u200b\u200e\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]")
 """Bidirectional overrides and zero-width characters."""
@@ -40,6 +42,8 @@ def line(value: Any, width: int = LINE_WIDTH) -> Markup:
     """Format a value as one line of about `width` characters, with field names in grey."""
     if value is ABSENT:
         return Markup("<em>nothing</em>")
+    if isinstance(value, Placeholder):
+        return Markup("<em>{}</em>").format(value)
     if isinstance(value, bytes):
         return Markup("<em>{} of bytes</em>").format(size_text(len(value)))
     if isinstance(value, Preview):
@@ -146,6 +150,13 @@ def span(seconds: float) -> str:
         if seconds >= from_s:
             return f"{seconds // length_s:.0f} {unit}"
     return f"{seconds:.0f} s"
+
+
+def dollars(amount: float) -> str:
+    """Format a cost, such as `$1.20` or `$0.0031`."""
+    if 0 < amount < 0.0001:
+        return "< $0.0001"
+    return f"${amount:,.2f}" if amount >= 1 or not amount else f"${amount:.4f}"
 
 
 def ago(timestamp: datetime, now: datetime) -> Markup:

@@ -12,14 +12,21 @@ from typing import Any, Final
 from statehouse import (
     ABSENT,
     Activity,
+    AgentCommit,
     AsyncStatehouse,
+    Conversation,
+    DecodedCommit,
     Explanation,
+    Impact,
     KeyVersion,
     Label,
     Lineage,
     Operation,
     PermissionDeniedError,
+    PointOutOfRangeError,
     Read,
+    RecentAgent,
+    RecentAgents,
     RecentRuns,
     ReplayEvent,
     StateResult,
@@ -105,6 +112,16 @@ class NamespaceView:
         self.head = head
         self._scope: dict[str, Any] = {"namespace": namespace, "stale": True}
 
+    def of(self, namespace: str) -> "NamespaceView":
+        """Return the view of another namespace at the same commit."""
+        return NamespaceView(self.client, namespace, self.head)
+
+    def point(self, at: int | None) -> int:
+        """Validate a commit_ts from a URL. It defaults to the latest."""
+        if at is not None and at > self.head:
+            raise PointOutOfRangeError(f"commit {at} does not exist yet; the latest is {self.head}")
+        return self.head if at is None else at
+
     # -- Events ---------------------------------------------------------------------------------
 
     async def events(self, agent_id: str, **options: Any) -> list[ReplayEvent]:
@@ -138,9 +155,10 @@ class NamespaceView:
 
     async def inputs(self, event: ReplayEvent) -> list[Input]:
         """Return the keys that a commit read, with the commits that had set them."""
-        return await asyncio.gather(*map(self._input, (event.reads or ())[:READS_SHOWN]))
+        return await asyncio.gather(*map(self.input, (event.reads or ())[:READS_SHOWN]))
 
-    async def _input(self, read: Read) -> Input:
+    async def input(self, read: Read) -> Input:
+        """Return the commit that had set a key when it was read."""
         if not read.commit_ts:
             return Input(read, None, None)
         events = self.client.replay(
@@ -171,6 +189,20 @@ class NamespaceView:
         events = [event for events in per_agent for event in events]
         return sorted(events, key=lambda event: -event.commit_ts)
 
+    async def recent_agents(
+        self, prefix: str, before: int | None, limit: int, delimiter: str = ""
+    ) -> RecentAgents:
+        """Return a page of the agents with this prefix, by their last commit, newest first."""
+        try:
+            return await self.client.recent_agents(
+                prefix, delimiter=delimiter, before=before, limit=limit, **self._scope
+            )
+        except PermissionDeniedError:
+            events = await self.latest(prefix)
+        events = [event for event in events if before is None or event.commit_ts < before]
+        agents = tuple(RecentAgent(event.agent_id, event) for event in events[:limit])
+        return RecentAgents(agents, agents[-1].last.commit_ts if len(events) > limit else None)
+
     async def recent_runs(self, prefix: str, before: int | None = None) -> RecentRuns:
         """Return a page of the runs with this prefix, newest first."""
         return await self.client.recent_runs(
@@ -196,6 +228,27 @@ class NamespaceView:
                 return min(events, key=lambda event: event.commit_ts, default=None)
             after = names[-1]
         return None
+
+    # -- Conversations --------------------------------------------------------------------------
+
+    async def list_conversations(self, agent_id: str) -> list[str]:
+        """Return the paths of an agent's conversations, if the user may read them."""
+        with suppress(PermissionDeniedError, PointOutOfRangeError):
+            return await self.client.list_conversations(agent_id, self.head, **self._scope)
+        return []
+
+    async def conversation(
+        self, agent_id: str, at: int | str | None, path: str, limit: int | None, before: str = ""
+    ) -> Conversation:
+        """Return one page of a conversation."""
+        options: dict[str, Any] = {"path": path or None, "limit": limit, "before": before or None}
+        return await self.client.conversation(agent_id, at or self.head, **options, **self._scope)
+
+    async def decode_commits(
+        self, agent_id: str, events: list[ReplayEvent]
+    ) -> dict[int, DecodedCommit]:
+        """Return the steps that these events recorded."""
+        return await self.client.decode_commits(agent_id, events, **self._scope)
 
     # -- Relations ------------------------------------------------------------------------------
 
@@ -233,6 +286,17 @@ class NamespaceView:
         """Return the provenance of a key's value at a commit."""
         return await self.client.explain(agent_id, key, at, limit=limit, **self._scope)
 
+    async def written_by(self, agent_id: str, key: str, version: int) -> AgentCommit | None:
+        """Return the step or the commit that wrote a version."""
+        return await self.client.written_by(agent_id, key, version, **self._scope)
+
+    async def impact(
+        self, agent_id: str, key: str, version: int | None, after: int, limit: int
+    ) -> Impact:
+        """Return a page of the commits that read a version."""
+        options: dict[str, Any] = self._scope | {"after": after, "limit": limit}
+        return await self.client.impact(agent_id, key, version, **options)
+
     # -- Time -----------------------------------------------------------------------------------
 
     async def activity(self, agent_id: str, **options: Any) -> Activity:
@@ -260,15 +324,15 @@ class NamespaceView:
 
     # -- State ----------------------------------------------------------------------------------
 
-    async def key_groups(self, agent_id: str, at: int, after: str = "") -> list[KeyGroup]:
+    async def key_groups(self, agent_id: str, at: int, after: str = "", limit: int = KEYS_PER_PAGE) -> list[KeyGroup]:
         """Return the agent's keys at a commit, grouped by prefix. Large groups are truncated."""
         groups: dict[str, KeyGroup] = {}
         while len(groups) < KEY_GROUPS_MAX:
-            records = await self.keys(agent_id, at, after=after)
+            records = await self.keys(agent_id, at, after=after, limit=limit)
             for record in records:
                 name = key_group_of(record.key)
                 groups.setdefault(name, KeyGroup(name, [])).records.append(record)
-            if len(records) < KEYS_PER_PAGE:
+            if len(records) < limit:
                 break
             # The last group may be huge, so skip the rest of it.
             name = key_group_of(records[-1].key)
@@ -279,10 +343,10 @@ class NamespaceView:
         return [groups[name] for name in sorted(groups)]
 
     async def keys(
-        self, agent_id: str, at: int, prefix: str = "", after: str = ""
+        self, agent_id: str, at: int, prefix: str = "", after: str = "", limit: int = KEYS_PER_PAGE
     ) -> list[StateResult]:
         """Return a page of keys, with long values truncated."""
-        options: dict[str, Any] = self._scope | {"at": at, "after": after, "limit": KEYS_PER_PAGE}
+        options: dict[str, Any] = self._scope | {"at": at, "after": after, "limit": limit}
         return await self.client.scan_prefix(
             agent_id, prefix, preview_bytes=PREVIEW_BYTES, **options
         )

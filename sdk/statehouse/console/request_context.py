@@ -12,7 +12,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse
 
 from statehouse import ABSENT, AsyncStatehouse
-from statehouse.console import formatting, timeline
+from statehouse.console import costs, formatting, memory, timeline, transcript
 from statehouse.console.live import ChangeFeed
 from statehouse.console.nodes import Nodes
 from statehouse.console.queries import NamespaceView, before, open_view
@@ -41,10 +41,18 @@ def _templates() -> Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    environment.globals |= {"ABSENT": ABSENT, "KEYS_SHOWN": formatting.KEYS_SHOWN}
+    environment.globals |= {
+        "ABSENT": ABSENT,
+        "KEYS_SHOWN": formatting.KEYS_SHOWN,
+        "MESSAGES_SHOWN": formatting.MESSAGES_SHOWN,
+        "TEXT_LENGTH_MAX": formatting.TEXT_LENGTH_MAX,
+    }
     environment.tests["startswith"] = str.startswith
     for function in (
         before,
+        costs.cost_of,
+        costs.tokens_of,
+        formatting.dollars,
         formatting.fields,
         formatting.headline,
         formatting.hue,
@@ -54,7 +62,10 @@ def _templates() -> Environment:
         formatting.text,
         formatting.trace_id,
         formatting.full_value,
+        memory.memory_name,
         timeline.bars_path,
+        transcript.last_text,
+        transcript.own_messages,
     ):
         environment.globals[function.__name__] = function
     return environment
@@ -93,9 +104,14 @@ class RequestContext:
         return view
 
     def link(self, page: str, /, **arguments: Any) -> str:
-        """Build the URL of a page, omitting empty arguments."""
-        if self.namespace != self.console.client.namespace:
-            arguments["ns"] = self.namespace
+        """Build the URL of a page, omitting empty arguments.
+
+        The namespace is kept, and so is the raw view in links to the same agent.
+        """
+        if (namespace := arguments.pop("ns", self.namespace)) != self.console.client.namespace:
+            arguments["ns"] = namespace
+        if page in ("agent", "compare") and arguments.get("id") == self.text("id"):
+            arguments.setdefault("raw", self.text("raw"))
         query = {name: value for name, value in arguments.items() if value not in (None, "", [])}
         return f"/{page}" + (f"?{urlencode(query, doseq=True)}" if query else "")
 

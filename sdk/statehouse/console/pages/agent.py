@@ -1,4 +1,4 @@
-"""The agent page: its timeline, its log, and the selected commit with the state at that point."""
+"""The agent page: its timeline, and either its conversation or its log and the selected commit."""
 
 import asyncio
 from datetime import timedelta
@@ -6,7 +6,8 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
-from statehouse import Label, Lineage, PointOutOfRangeError, ReplayEvent
+from statehouse import Label, Lineage, ReplayEvent
+from statehouse.console.pages import conversation
 from statehouse.console.pages.runs import Call, calls_of_event, calls_of_log, recorded_run
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
@@ -21,22 +22,24 @@ async def show(context: RequestContext) -> Response:
     agent_id, at = context.text("id"), context.number("at")
     start, end = context.number("from"), context.number("to")
     view = await context.view()
-    variables, log, timeline, lineage, labels = await asyncio.gather(
-        _selection(context, view, at),
-        view.log(agent_id, min(at or view.head, view.head)),
+    paths = await view.list_conversations(agent_id)
+    is_raw = not paths or bool(context.text("raw"))
+    variables, timeline, lineage, labels = await asyncio.gather(
+        _commits(context, view) if is_raw else conversation.variables(context, view, paths),
         view.timeline(agent_id, start, end),
         view.lineage(agent_id),
         view.labels(agent_id),
     )
     first, last = start or 0, end or view.head
-    calls = await calls_of_log(view, agent_id, log)
+    calls = variables.pop("calls", [])
     return context.page(
         "agent.html",
         calls=_by_column(timeline, [call for call in calls if first <= call.commit_ts <= last]),
         follows=at is None,
+        has_conversation=bool(paths),
+        is_raw=is_raw,
         lineage=lineage,
         markers=[marker for marker in _markers(labels, lineage) if first <= marker[2] <= last],
-        log=list(zip(log, _pauses(log), strict=True)),
         timeline=timeline,
         zoomed_from=start or 0,
         zoomed_to=end or 0,
@@ -45,18 +48,25 @@ async def show(context: RequestContext) -> Response:
 
 
 async def show_selection(context: RequestContext) -> Response:
-    """Render only the selected commit, for the script to swap in."""
+    """Render only the selected step or commit, for the script to swap in."""
     view = await context.view()
-    return context.page("selection.html", **await _selection(context, view, context.number("at")))
+    if not context.text("raw") and (paths := await view.list_conversations(context.text("id"))):
+        return context.page("step.html", **await conversation.variables(context, view, paths))
+    return context.page("selection.html", **await _selection(context, view))
 
 
-async def _selection(
-    context: RequestContext, view: NamespaceView, at: int | None
-) -> dict[str, Any]:
+async def _commits(context: RequestContext, view: NamespaceView) -> dict[str, Any]:
+    agent_id = context.text("id")
+    selection, log = await asyncio.gather(
+        _selection(context, view), view.log(agent_id, view.point(context.number("at")) or view.head)
+    )
+    calls = await calls_of_log(view, agent_id, log)
+    return selection | {"calls": calls, "log": list(zip(log, _pauses(log), strict=True))}
+
+
+async def _selection(context: RequestContext, view: NamespaceView) -> dict[str, Any]:
     agent_id, opened = context.text("id"), context.texts("open")
-    if at is not None and at > view.head:
-        raise PointOutOfRangeError(f"commit {at} does not exist yet; the latest is {view.head}")
-    at = view.head if at is None else at
+    at = view.point(context.number("at"))
     selection, key_groups = await asyncio.gather(
         view.selection(agent_id, at), view.key_groups(agent_id, at, context.text("after"))
     )

@@ -1,19 +1,23 @@
 """The start page: agents ordered by their last commit, with recent activity."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
 
 from starlette.responses import Response
 
-from statehouse import PermissionDeniedError, RecentAgent, RecentAgents
+from statehouse import Conversation, NotFoundError, PermissionDeniedError, RecentAgent, TrimmedError
+from statehouse._conversations.decoders import is_framework_key
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
 
 ROWS: Final = 40
 HOURS: Final = 12
 COLUMNS: Final = 72
+PREVIEW_STEPS: Final = 8
+"""How far to look back for the last message of a conversation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +29,7 @@ class Row:
     """The name of the agent or group. A group with one agent shows that agent."""
     events: int
     bars: list[tuple[int, int]]
+    conversation: Conversation | None = None
 
     @property
     def is_prefix(self) -> bool:
@@ -36,7 +41,7 @@ async def show(context: RequestContext) -> Response:
     """Render one page of agents."""
     view = await context.view()
     prefix = context.text("prefix")
-    page = await _recent(context, view, prefix)
+    page = await view.recent_agents(prefix, context.number("before"), ROWS, "/")
     rows = await asyncio.gather(*(_row(view, context, agent) for agent in page.agents))
     namespaces = await context.console.client.list_namespaces(stale=True)
     return context.page(
@@ -50,21 +55,6 @@ async def show(context: RequestContext) -> Response:
     )
 
 
-async def _recent(context: RequestContext, view: NamespaceView, prefix: str) -> RecentAgents:
-    try:
-        return await context.console.client.recent_agents(
-            prefix,
-            delimiter="/",
-            before=context.number("before"),
-            limit=ROWS,
-            namespace=context.namespace,
-            stale=True,
-        )
-    except PermissionDeniedError:
-        latest = [RecentAgent(event.agent_id, event) for event in await view.latest(prefix)]
-        return RecentAgents(tuple(latest[:ROWS]), None)
-
-
 async def _row(view: NamespaceView, context: RequestContext, agent: RecentAgent) -> Row:
     if agent.agents > 1:
         return Row(agent, agent.agent_id, 0, [])
@@ -72,4 +62,12 @@ async def _row(view: NamespaceView, context: RequestContext, agent: RecentAgent)
     since = context.now - timedelta(hours=HOURS)
     activity = await view.activity(name, start_ts=since, end_ts=context.now, columns=COLUMNS)
     bars = [(column, count) for column, count in enumerate(activity.counts) if count]
-    return Row(agent, name, activity.events, bars)
+    return Row(agent, name, activity.events, bars, await _conversation(view, name, agent))
+
+
+async def _conversation(view: NamespaceView, name: str, agent: RecentAgent) -> Conversation | None:
+    """Return the end of the agent's conversation, if its last commit belongs to it."""
+    if any(is_framework_key(name, operation.key) for operation in agent.last.operations):
+        with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
+            return await view.conversation(name, None, "", PREVIEW_STEPS)
+    return None

@@ -16,12 +16,14 @@ from statehouse import (
     ConflictError,
     ErasureStatus,
     InvalidRequestError,
+    NotFoundError,
     Preview,
     StatehouseError,
     values,
 )
 from statehouse.console import formatting
 from statehouse.console.forms import metadata, read_form, wait_until_visible
+from statehouse.console.pages import conversation
 from statehouse.console.request_context import RequestContext, number_in
 from statehouse.managed import check_unmanaged
 
@@ -37,6 +39,27 @@ async def _fork(context: RequestContext, form: Form, options: dict[str, Any]) ->
         at -= 1
     point = await context.console.client.fork(context.text("id"), name, at, **options)
     return point.forked_at, context.link("agent", id=name)
+
+
+async def _branch(context: RequestContext, form: Form, options: dict[str, Any]) -> Outcome:
+    """Fork a conversation at the point from which its framework can continue after a step."""
+    agent_id, name, view = context.text("id"), form.get("name", ""), await context.view()
+    transcript = await conversation.locate(context, view, await view.list_conversations(agent_id))
+    step = transcript.selected
+    if step is None or step.id != context.text("step") or step.resume is None:
+        raise NotFoundError("that step cannot be resumed; select it again in the conversation")
+    if not name:
+        raise InvalidRequestError("the fork needs a name")
+    point, fork_id = step.resume, step.resume.agent_id(name)
+    fork = await context.console.client.fork(agent_id, fork_id, point.commit_ts, **options)
+    return fork.forked_at, context.page(
+        "forked.html",
+        agent_id=agent_id,
+        code=point.code(name),
+        conversation_path=transcript.conversation.path,
+        fork_id=fork_id,
+        point=point,
+    )
 
 
 async def _label(context: RequestContext, form: Form, options: dict[str, Any]) -> Outcome:
@@ -120,6 +143,8 @@ class Change:
     """The label of the form's name field, or "" if it has none."""
     is_final: bool = False
     """Whether the change is irreversible."""
+    can_exclude: bool = False
+    """Whether the form offers to leave out the selected commit."""
 
 
 CHANGES: Final = {
@@ -130,6 +155,15 @@ CHANGES: Final = {
         "Creates an independent agent with this agent's state at commit {at}. Run your application"
         " under the new name, then compare the two and merge them if you want.",
         "Name of the new agent",
+        can_exclude=True,
+    ),
+    "branch": Change(
+        "Fork from here",
+        "Fork",
+        _branch,
+        "Creates an independent copy of the conversation, at the nearest point from which it can"
+        " continue after this step. You then get the line of code that resumes it.",
+        "Name of the new thread",
     ),
     "label": Change(
         "Label this commit",

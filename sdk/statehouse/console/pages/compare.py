@@ -1,14 +1,17 @@
-"""The compare page: a key-by-key diff of two points or two agents."""
+"""The compare page: two points or two agents, as conversations or key by key."""
 
 import asyncio
-from typing import Final
+from contextlib import suppress
+from typing import Any, Final
 
 from starlette.responses import Response
 
+from statehouse import Conversation, NotFoundError
 from statehouse.console.queries import PREVIEW_BYTES, NamespaceView
 from statehouse.console.request_context import RequestContext, number_in
 
 KEYS_SHOWN: Final = 200
+BRANCH_MESSAGES: Final = 100
 
 
 async def show(context: RequestContext) -> Response:
@@ -16,6 +19,23 @@ async def show(context: RequestContext) -> Response:
     agent_id, other = context.text("id"), context.text("other")
     view = await context.view()
     points = [_point(context.text(name)) or view.head for name in ("a", "b")]
+    variables: dict[str, Any] = {
+        "a": context.text("a"),
+        "agent_id": agent_id,
+        "b": context.text("b"),
+        "conversation_path": context.text("path"),
+        "is_raw": bool(context.text("raw")),
+        "labels": await view.labels(agent_id),
+        "other": "" if other == agent_id else other,
+    }
+    if not context.text("raw") and (branches := await _branches(context, view, points)):
+        return context.page(
+            "compare.html",
+            BRANCH_MESSAGES=BRANCH_MESSAGES,
+            branches=branches,
+            diff=branches[0].compare(branches[1]),
+            **variables,
+        )
     diff = await context.console.client.diff(
         agent_id,
         *points,
@@ -27,15 +47,27 @@ async def show(context: RequestContext) -> Response:
     is_fork = bool(other) and await _share_ancestor(view, agent_id, other)
     return context.page(
         "compare.html",
-        a=context.text("a"),
-        agent_id=agent_id,
-        b=context.text("b"),
+        branches=[],
         diff=diff,
         is_fork=is_fork,
         keys=diff.keys[:KEYS_SHOWN],
-        labels=await view.labels(agent_id),
-        other="" if other == agent_id else other,
+        **variables,
     )
+
+
+async def _branches(
+    context: RequestContext, view: NamespaceView, points: list[int | str]
+) -> list[Conversation]:
+    """Return both sides as conversations, or nothing unless both are one."""
+    agents = context.text("id"), context.text("other") or context.text("id")
+    if not await view.list_conversations(agents[0]):
+        return []
+    with suppress(NotFoundError):
+        return [
+            await view.conversation(agent_id, at, context.text("path"), None)
+            for agent_id, at in zip(agents, points, strict=True)
+        ]
+    return []
 
 
 async def _share_ancestor(view: NamespaceView, *agents: str) -> bool:

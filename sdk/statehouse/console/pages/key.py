@@ -8,6 +8,7 @@ from starlette.responses import Response
 
 from statehouse import KeyVersion, NotFoundError, json_diff
 from statehouse.console.formatting import TEXT_LENGTH_MAX, text
+from statehouse.console.memory import read_origin
 from statehouse.console.provenance import reasons
 from statehouse.console.request_context import RequestContext
 
@@ -26,6 +27,7 @@ async def show(context: RequestContext) -> Response:
         view.explain(agent_id, key, at, COMMITS_EXPLAINED),
     )
     entries = reasons(explanation)
+    origin = await read_origin(view, agent_id, key, versions[0].version) if versions else None
     return context.page(
         "key.html",
         agent_id=agent_id,
@@ -33,6 +35,7 @@ async def show(context: RequestContext) -> Response:
         blame=blame(versions),
         key=key,
         more=versions[-1].version if len(versions) == VERSIONS else None,
+        origin=origin if origin and origin.commit.agent_id != agent_id else None,
         paged=before is not None,
         reasons=entries,
         omitted=len(explanation.commits) - len({entry.commit.commit_ts for entry in entries}),

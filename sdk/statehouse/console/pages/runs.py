@@ -1,4 +1,4 @@
-"""The list of runs, and the page of one run with its agents and recorded calls."""
+"""The page of one run with its agents and recorded calls."""
 
 import asyncio
 import re
@@ -82,13 +82,6 @@ class Call:
     def finished_at(self) -> datetime:
         """When the response was complete."""
         return self.started_at + timedelta(milliseconds=self.latency_ms)
-
-
-async def show_all(context: RequestContext) -> Response:
-    """Render a page of runs, newest first."""
-    view = await context.view()
-    page = await view.recent_runs(context.text("prefix"), context.number("before"))
-    return context.page("runs.html", next=page.next, prefix=context.text("prefix"), runs=page.runs)
 
 
 async def show(context: RequestContext) -> Response:

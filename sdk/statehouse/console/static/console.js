@@ -54,7 +54,11 @@ function replace(name, from) {
   fill(old, fresh.childNodes);
 }
 
-// -- Changing the selected commit.
+// -- Changing the selected commit. In a conversation, the log is the transcript and lists steps.
+const isTranscript = part("log")?.matches(".transcript");
+const logItems = () => [...part("log").querySelectorAll("li:not(.pause)")];
+const identity = ({ dataset }) => dataset.step ?? dataset.at;
+const isSelectedItem = (item) => identity(item.firstElementChild) === identity(selectedEvent());
 const prefetched = new Map();  // prefetched pages of the next and previous commit, by URL
 const show = latestOnly(async (address, { push = true } = {}) => {
   clearTimeout(prefetchTimer);  // otherwise a slow response would start loading the log during a drag
@@ -65,6 +69,11 @@ const show = latestOnly(async (address, { push = true } = {}) => {
   if (push) {
     history.replaceState(null, "", `/agent${query}`);
     document.querySelector(".follow").ariaCurrent = `${!searchParams.has("at")}`;
+    for (const link of document.querySelectorAll("[data-views] a")) {
+      const view = new URL(link.href);
+      if (searchParams.has("at")) view.searchParams.set("at", searchParams.get("at"));
+      link.href = view;
+    }
   }
   highlightSelection();
   schedulePrefetch();
@@ -75,7 +84,7 @@ let prefetchTimer;
 function schedulePrefetch() {
   clearTimeout(prefetchTimer);
   prefetchTimer = setTimeout(async () => {
-    if (!part("log").querySelector(`[data-at="${selectedEvent()?.dataset.at}"]`)) {
+    if (selectedEvent() && !logItems().some(isSelectedItem)) {
       const page = await fetchPage(location.href);
       for (const name of ["log", "calls"]) replace(name, page);
       highlightSelection();
@@ -101,8 +110,8 @@ function highlightSelection() {
   slider.ariaValueText = `commit ${number} of ${events}`;
   // The log is a single tab stop; the arrow keys move within it.
   const log = part("log"), hasFocus = log.contains(document.activeElement);
-  for (const item of log.querySelectorAll("li:not(.pause)")) {
-    const isSelected = item.firstElementChild.dataset.at === at;
+  for (const item of logItems()) {
+    const isSelected = isSelectedItem(item);
     item.classList.toggle("selected", isSelected);
     item.firstElementChild.tabIndex = isSelected ? 0 : -1;
     item.firstElementChild.ariaCurrent = `${isSelected}`;
@@ -113,9 +122,10 @@ function highlightSelection() {
 
 // Scrolls the log, never the page.
 function reveal(log, selected) {
-  const from = log.scrollTop, height = log.clientHeight;
-  if (!selected || (selected.offsetTop >= from && selected.offsetTop + selected.offsetHeight <= from + height)) return;
-  log.scrollTop = [...log.children].find((item) => item.offsetTop > selected.offsetTop - height / 2).offsetTop;
+  if (!selected) return;
+  const frame = log.getBoundingClientRect(), { top, bottom } = selected.getBoundingClientRect();
+  const isVisible = top >= frame.top - 1 && bottom <= frame.bottom + 1, fillsFrame = top < frame.bottom && bottom > frame.top && bottom - top > frame.height / 2;
+  if (!isVisible && !fillsFrame) log.scrollTop += top - frame.top - frame.height / 3;
 }
 
 const moveCursor = (column) => timeline.querySelector(".cursor").setAttribute("x", `${(column + .4) / timeline.dataset.columns * 100}%`);
@@ -129,6 +139,7 @@ function drag(event) {
   moveCursor(nearest);
   const address = new URL(location.href);
   address.searchParams.set("at", at);
+  for (const name of ["step", "before", "upto"]) address.searchParams.delete(name);
   show(address);
 }
 
@@ -141,10 +152,14 @@ if (timeline) {
   });
   timeline.addEventListener("pointermove", (event) => { if (event.buttons && timeline.hasPointerCapture(event.pointerId)) drag(event); });
   main.addEventListener("click", (event) => {
-    const link = event.target.closest("a");
+    // A click anywhere on a step selects it, unless it selects text or expands a message.
+    const step = getSelection().isCollapsed && !event.target.closest("summary") && event.target.closest(".step");
+    const link = event.target.closest("a") ?? (step && step.firstElementChild);
     if (!link || event.metaKey || event.ctrlKey || event.shiftKey || event.button) return;
     const address = new URL(link.href.baseVal ?? link.href, location), { searchParams } = address;
     if (address.pathname !== "/agent" || searchParams.get("id") !== agent || !searchParams.has("at") || link.matches(".zoom-reset")) return;
+    const current = new URLSearchParams(location.search);
+    if (["raw", "ns"].some((name) => searchParams.get(name) !== current.get(name))) return;
     event.preventDefault();
     // Expanding a key group does not change the selected commit.
     if (link.dataset.open && document.querySelector(".follow").ariaCurrent === "true") searchParams.delete("at");
@@ -189,7 +204,7 @@ timeline?.addEventListener("wheel", (event) => {
 
 document.addEventListener("keydown", (event) => {
   if (event.target.closest("input, textarea, select, dialog") || event.metaKey || event.ctrlKey || event.altKey) return;
-  const inLog = part("log")?.contains(event.target) && { ArrowDown: "prev", ArrowUp: "next" }[event.key];
+  const inLog = part("log")?.contains(event.target) && (isTranscript ? { ArrowDown: "next", ArrowUp: "prev" } : { ArrowDown: "prev", ArrowUp: "next" })[event.key];
   const step = inLog || { ArrowLeft: "prev", ArrowRight: "next", h: "prev", l: "next", H: "prev", L: "next" }[event.key];
   if (step && selection) {
     event.preventDefault();
@@ -201,9 +216,9 @@ document.addEventListener("keydown", (event) => {
   if (event.key === "/") { event.preventDefault(); document.querySelector(".find input").focus(); }
 });
 
-// Jumps to the nearest commit of another run. The log is sorted newest first.
+// Jumps to the nearest commit or step of another run.
 function stepRun(forward) {
-  const items = [...part("log").querySelectorAll("li:not(.pause)")], index = items.findIndex((item) => item.matches(".selected"));
+  const items = isTranscript ? logItems().reverse() : logItems(), index = items.findIndex((item) => item.matches(".selected"));
   const candidates = forward ? items.slice(0, index).reverse() : items.slice(index + 1);
   (candidates.find((item) => item.dataset.run !== items[index]?.dataset.run) ?? candidates.at(-1))?.firstElementChild.click();
 }
@@ -227,6 +242,13 @@ document.addEventListener("click", async (event) => {
   });
   dialog.showModal();
 });
+
+// Some pages scan history before they respond.
+document.addEventListener("click", (event) => {
+  const link = event.target.closest("a[data-slow]");
+  if (link && !(event.metaKey || event.ctrlKey || event.shiftKey)) link.ariaBusy = "true";
+});
+addEventListener("pageshow", () => document.querySelectorAll("[aria-busy]").forEach((link) => { link.ariaBusy = null; }));
 
 // -- The board is defined by its URL; the last one is kept in local storage.
 const board = "board" in (main?.dataset ?? {});

@@ -1,0 +1,139 @@
+"""The long-term memory that steps read and wrote, and the conversations that it came from."""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+from statehouse import (
+    AgentCommit,
+    NotFoundError,
+    PermissionDeniedError,
+    Read,
+    ReplayEvent,
+    Step,
+    TrimmedError,
+)
+from statehouse._layouts import store
+from statehouse.console.queries import NamespaceView
+from statehouse.console.transcript import applied_at, last_text
+
+PROMPT_STEPS: Final = 16
+"""How far to look back from a write for the user's message that led to it."""
+WRITES_MAX: Final = 100
+"""Maximum number of commits to memory that one page looks up."""
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    """A step's read or write of one version of a key. Version 0 is a read that found nothing."""
+
+    step: Step
+    target: Read
+    is_write: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The commit that produced a version, and the user's last message before it, if any."""
+
+    commit: AgentCommit
+    prompt: str
+
+
+@dataclass(frozen=True, slots=True)
+class Memory:
+    """One version of a key, with the value that it replaced."""
+
+    target: Read
+    is_retained: bool
+    is_erased: bool
+    before: Any
+    value: Any
+    origin: Origin | None
+
+
+def memory_name(agent_id: str, key: str) -> str:
+    """Name a key as the application does: a store item by its namespace and key."""
+    if not _is_store_item(agent_id, key):
+        return f"{agent_id}/{key}"
+    labels, name = store.item_names(agent_id, key, {})
+    return "/".join([*labels, name])
+
+
+def _is_store_item(agent_id: str, key: str) -> bool:
+    return agent_id.startswith(store.AGENTS) and store.is_item(key)
+
+
+def _content(target: Read, value: Any) -> Any:
+    """Remove the store's envelope from a value."""
+    is_record = _is_store_item(target.agent_id, target.key) and isinstance(value, dict)
+    return value.get("value", value) if is_record else value
+
+
+async def accesses(view: NamespaceView, agent_id: str, steps: Sequence[Step]) -> list[Access]:
+    """Return what these steps read and wrote, in the order of the steps."""
+    # If steps share a commit, its reads are shown with the last one.
+    by_commit = {step.commit_ts: step for step in steps if step.status != "pending"}
+    if not by_commit:
+        return []
+    options: dict[str, Any] = {"end_ts": max(by_commit), "with_reads": True, "preview_bytes": 0}
+    try:
+        events = await view.events(agent_id, start_ts=min(by_commit), **options)
+    except TrimmedError:
+        events = await view.events(agent_id, **options)
+    recorded = {event.commit_ts: event for event in events if event.commit_ts in by_commit}
+    causes = [cause for event in recorded.values() for cause in event.metadata.caused_by]
+    causes = causes[-WRITES_MAX:]
+    written = await asyncio.gather(*(_written(view, cause) for cause in causes))
+    writes = dict(zip(causes, written, strict=True))
+    return [
+        access
+        for commit_ts, step in by_commit.items()
+        if commit_ts in recorded
+        for access in _accesses_of(step, recorded[commit_ts], writes)
+    ]
+
+
+def _accesses_of(step: Step, event: ReplayEvent, writes: dict[int, list[Read]]) -> list[Access]:
+    reads = [Access(step, read, False) for read in event.reads or () if read.observed]
+    written = [target for cause in event.metadata.caused_by for target in writes.get(cause, ())]
+    return reads + [Access(step, target, True) for target in written]
+
+
+async def _written(view: NamespaceView, commit_ts: int) -> list[Read]:
+    """Return the store items that a commit wrote."""
+    with suppress(TrimmedError):
+        if event := await view.first(start_ts=commit_ts, end_ts=commit_ts):
+            return [
+                Read(view.namespace, item.agent_id, item.key, item.version, commit_ts)
+                for item in event.operations
+                if _is_store_item(item.agent_id, item.key)
+            ]
+    return []
+
+
+async def read_memory(view: NamespaceView, target: Read, *, with_origin: bool = True) -> Memory:
+    """Read a version and the one before it, and find out who wrote it."""
+    item = await view.input(target)
+    origin = None
+    if with_origin and item.operation:
+        origin = await read_origin(view.of(target.namespace), target.agent_id, target.key, target.version)
+    before, value = (_content(target, value) for value in (item.before, item.value))
+    is_erased = item.operation is not None and item.operation.erased
+    return Memory(target, item.is_retained, is_erased, before, value, origin)
+
+
+async def read_origin(view: NamespaceView, agent_id: str, key: str, version: int) -> Origin | None:
+    """Return who wrote a version, as far as it is retained and the user may read it."""
+    commit, prompt = None, ""
+    with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
+        commit = await view.written_by(agent_id, key, version)
+        if commit and commit.steps:
+            step = commit.steps[-1]
+            conversation = await view.of(commit.namespace).conversation(
+                commit.agent_id, applied_at(step), step.path, PROMPT_STEPS
+            )
+            prompt = last_text(conversation.steps, "user")
+    return Origin(commit, prompt) if commit else None

@@ -1,0 +1,132 @@
+"""The conversation view of an agent that a framework wrote: a transcript, and the selected step."""
+
+import asyncio
+from contextlib import suppress
+from typing import Any, Final
+
+from statehouse import NotFoundError, ReplayEvent, StateResult, Step, TrimmedError
+from statehouse._conversations.decoders import is_framework_key
+from statehouse.console.memory import Access, Memory, accesses, read_memory
+from statehouse.console.queries import NamespaceView
+from statehouse.console.request_context import RequestContext
+from statehouse.console.transcript import Position, Transcript, applied_at, read_transcript
+
+MEMORIES: Final = 8
+"""Maximum number of reads, and of writes, that are shown with their values."""
+OTHER_KEYS: Final = 12
+
+
+async def locate(context: RequestContext, view: NamespaceView, paths: list[str]) -> Transcript:
+    """Read the page and select the step that the URL specifies."""
+    agent_id, at = context.text("id"), view.point(context.number("at"))
+    position = Position(
+        at=at,
+        path=context.text("path") or await _default_path(view, agent_id, at, paths),
+        step_id=context.text("step"),
+        before=context.text("before"),
+        upto=context.number("upto"),
+    )
+    return await read_transcript(view, agent_id, position)
+
+
+async def _default_path(view: NamespaceView, agent_id: str, at: int, paths: list[str]) -> str:
+    """Return the main conversation or, if the agent has none, the one that a commit wrote."""
+    if "" in paths or not paths:
+        return ""
+    events = await view.events(agent_id, end_ts=at, last=1, preview_bytes=0)
+    decoded = await view.decode_commits(agent_id, events)
+    written = (step.path for commit in decoded.values() for step in commit.steps)
+    return next((path for path in written if path in paths), paths[0])
+
+
+async def variables(
+    context: RequestContext, view: NamespaceView, paths: list[str]
+) -> dict[str, Any]:
+    """Return the template variables of the transcript and of its selected step."""
+    agent_id, at = context.text("id"), view.point(context.number("at"))
+    transcript, selection = await asyncio.gather(
+        locate(context, view, paths), view.selection(agent_id, at)
+    )
+    step = transcript.selected
+    used, state, keys = await asyncio.gather(
+        accesses(view, agent_id, transcript.steps),
+        _state(view, transcript),
+        _other_keys(view, agent_id, at),
+    )
+    reads = _reads_up_to(transcript, used)
+    writes = [access for access in used if access.is_write and access.step is step]
+    known, written = await asyncio.gather(_memories(view, reads), _memories(view, writes))
+    by_step: dict[str, list[Access]] = {}
+    for access in used:
+        by_step.setdefault(access.step.id, []).append(access)
+    return {
+        "accesses": by_step,
+        "agent_id": agent_id,
+        "is_other_commit": bool(selection) and _is_other_commit(agent_id, selection.event),
+        "other_keys": keys,
+        "page_arguments": {
+            "id": agent_id,
+            "path": transcript.conversation.path,
+            "before": context.text("before"),
+            "upto": context.number("upto"),
+        },
+        "paths": [] if "" in paths else paths,
+        "reads": known,
+        "reads_omitted": len(reads) - len(known),
+        "selection": selection,
+        "state": state,
+        "transcript": transcript,
+        "writes": written,
+        "writes_omitted": len(writes) - len(written),
+    }
+
+
+def _reads_up_to(transcript: Transcript, used: list[Access]) -> list[Access]:
+    """Return the versions that the page's steps read up to the selected one, latest read first.
+
+    An answer rarely reads anything itself: it repeats what an earlier tool call has read.
+    """
+    if transcript.selected is None:
+        return []
+    latest: dict[tuple[str, str, str, int], Access] = {}
+    order = {step.id: index for index, step in enumerate(transcript.steps)}
+    for access in reversed(used):
+        read, step, selected = access.target, access.step, transcript.selected
+        # A step's subgraphs are listed after it, but they ran before it ended.
+        is_earlier = order[step.id] <= order[selected.id] or _contains(selected, step)
+        if is_earlier and not access.is_write:
+            latest.setdefault((read.namespace, read.agent_id, read.key, read.version), access)
+    return list(latest.values())
+
+
+def _contains(outer: Step, step: Step) -> bool:
+    nested = (inner for subgraph in outer.subgraphs for inner in subgraph.steps)
+    return any(inner is step or _contains(inner, step) for inner in nested)
+
+
+async def _memories(view: NamespaceView, used: list[Access]) -> list[tuple[Access, Memory]]:
+    shown = used[:MEMORIES]
+    memories = await asyncio.gather(
+        *(read_memory(view, access.target, with_origin=not access.is_write) for access in shown)
+    )
+    return list(zip(shown, memories, strict=True))
+
+
+async def _state(view: NamespaceView, transcript: Transcript) -> dict[str, Any]:
+    """Return the state after the selected step, without the messages."""
+    if step := transcript.selected:
+        with suppress(NotFoundError, TrimmedError):
+            agent_id = transcript.conversation.agent_id
+            return dict((await view.conversation(agent_id, applied_at(step), step.path, 1)).state)
+    return {}
+
+
+async def _other_keys(view: NamespaceView, agent_id: str, at: int) -> list[StateResult]:
+    """Return keys that the application wrote to the same agent."""
+    groups = await view.key_groups(agent_id, at, limit=OTHER_KEYS)
+    records = (record for group in groups for record in group.records)
+    return [record for record in records if not is_framework_key(agent_id, record.key)]
+
+
+def _is_other_commit(agent_id: str, event: ReplayEvent) -> bool:
+    return not any(is_framework_key(agent_id, operation.key) for operation in event.operations)

@@ -1,0 +1,33 @@
+"""The impact page: the threads and steps that read one version of a key."""
+
+from typing import Final
+
+from starlette.responses import Response
+
+from statehouse import AgentCommit, Read
+from statehouse.console.memory import read_memory
+from statehouse.console.request_context import RequestContext
+
+READERS: Final = 100
+
+
+async def show(context: RequestContext) -> Response:
+    """Render one page of readers, grouped by thread, in the order of their first read."""
+    agent_id, key, view = context.text("id"), context.text("key"), await context.view()
+    after = context.number("after") or 0
+    impact = await view.impact(agent_id, key, context.number("version"), after, READERS)
+    memory = await read_memory(
+        view, Read(view.namespace, agent_id, key, impact.version, impact.commit_ts)
+    )
+    threads: dict[tuple[str, str], list[AgentCommit]] = {}
+    for reader in impact.readers:
+        threads.setdefault((reader.namespace, reader.agent_id), []).append(reader)
+    return context.page(
+        "impact.html",
+        agent_id=agent_id,
+        impact=impact,
+        is_complete=not after and impact.next is None,
+        key=key,
+        memory=memory,
+        threads=threads,
+    )

@@ -1,0 +1,161 @@
+"""The list of runs: calls to a framework such as `invoke`, and commits that share a `run_id`."""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any, Final
+
+from starlette.responses import Response
+
+from statehouse import (
+    Conversation,
+    ConversationRun,
+    NotFoundError,
+    PermissionDeniedError,
+    RecentAgent,
+    RecentRun,
+    TrimmedError,
+)
+from statehouse.console.costs import cost_of, tokens_of
+from statehouse.console.pages.runs import recorded_run
+from statehouse.console.queries import NamespaceView
+from statehouse.console.request_context import RequestContext
+from statehouse.console.transcript import last_text
+
+AGENTS: Final = 20
+"""The number of agents whose conversations one page reads."""
+PATHS: Final = 10
+"""The number of conversations that are read from an agent that has no main one."""
+RECENT_STEPS: Final = 40
+THREAD_STEPS: Final = 400
+"""The steps that are read for one page of a single conversation's runs."""
+STATUSES: Final = ("failed", "interrupted")
+_RECORDED_STATUS: Final = {"done": "completed", "failed": "failed", "running": "pending"}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Row:
+    """One run. Its status is "" if only its commits are known."""
+
+    title: str
+    address: str
+    agents: tuple[str, ...]
+    status: str
+    error: str
+    ended_at: datetime | None
+    duration: timedelta | None
+    tokens: int
+    cost: float | None
+    is_partial: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Listing:
+    """One page of runs."""
+
+    rows: list[Row]
+    next: dict[str, Any]
+    """The query parameters of the next page, if there is one."""
+    longer: list[tuple[str, str]]
+    """The agent and path of each conversation that has more runs than those listed."""
+
+
+async def show(context: RequestContext) -> Response:
+    """Render a page of the runs of all agents or of one conversation, newest first."""
+    view, status = await context.view(), context.text("status")
+    listing = await (_of_thread if context.text("id") else _of_namespace)(context, view)
+    rows = [row for row in listing.rows if row.status == status or not status]
+    rows.sort(key=lambda row: row.ended_at or context.now, reverse=True)
+    scope = {name: context.text(name) for name in ("id", "path", "prefix")}
+    return context.page(
+        "runs.html", listing=listing, rows=rows, scope=scope, status=status, statuses=STATUSES
+    )
+
+
+async def _of_thread(context: RequestContext, view: NamespaceView) -> Listing:
+    page = await view.conversation(
+        context.text("id"),
+        context.number("upto"),
+        context.text("path"),
+        THREAD_STEPS,
+        context.text("before"),
+    )
+    cursor = {"before": page.earlier, "upto": page.commit_ts} if page.earlier else {}
+    return Listing([_conversation_row(context, page, run) for run in page.runs], cursor, [])
+
+
+async def _of_namespace(context: RequestContext, view: NamespaceView) -> Listing:
+    prefix, before = context.text("prefix"), context.number("before")
+    tagged, recent = await asyncio.gather(
+        view.recent_runs(prefix, before), view.recent_agents(prefix, before, AGENTS)
+    )
+    # Both lists are ordered by their last commit. The page ends where the shorter one does.
+    end = max(tagged.next or 0, recent.next or 0)
+    agents = [agent for agent in recent.agents if agent.last.commit_ts >= end]
+    runs = [run for run in tagged.runs if run.last.commit_ts >= end]
+    per_agent = await asyncio.gather(*(_conversations(view, agent) for agent in agents))
+    pages = [page for read, _ in per_agent for page in read]
+    rows = [_conversation_row(context, page, run) for page in pages for run in page.runs]
+    listed = {run.id for page in pages for run in page.runs}
+    others = await asyncio.gather(*(_tagged_row(context, view, run) for run in runs))
+    rows += [row for row in others if row.status or row.title not in listed]
+    longer = [(page.agent_id, page.path) for page in pages if page.earlier]
+    longer += [address for _, unread in per_agent for address in unread]
+    return Listing(rows, {"before": end} if end else {}, longer)
+
+
+async def _conversations(
+    view: NamespaceView, agent: RecentAgent
+) -> tuple[list[Conversation], list[tuple[str, str]]]:
+    """Return the last page of an agent's conversations, and the addresses of those left out."""
+    paths = await view.list_conversations(agent.agent_id)
+    paths = [""] if "" in paths else paths
+    pages = []
+    for path in paths[:PATHS]:
+        with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
+            pages.append(await view.conversation(agent.agent_id, None, path, RECENT_STEPS))
+    return pages, [(agent.agent_id, path) for path in paths[PATHS:]]
+
+
+def _conversation_row(context: RequestContext, page: Conversation, run: ConversationRun) -> Row:
+    last = next((step for step in reversed(run.steps) if step.status == run.status), run.steps[-1])
+    names = ", ".join(dict.fromkeys(step.name for step in run.steps if step.name))
+    return Row(
+        title=last_text(run.steps, "user") or names or run.id,
+        address=context.link(
+            "agent", id=page.agent_id, path=page.path, at=last.commit_ts, step=last.id
+        ),
+        agents=(page.agent_id,),
+        status=run.status,
+        error=last.error,
+        ended_at=run.ended_at,
+        duration=run.duration,
+        tokens=tokens_of(run),
+        cost=cost_of(run),
+        is_partial=run.is_partial,
+    )
+
+
+async def _tagged_row(context: RequestContext, view: NamespaceView, run: RecentRun) -> Row:
+    recorded = await asyncio.gather(
+        *(recorded_run(view, agent_id, run.run_id, view.head) for agent_id in run.agents)
+    )
+    info: dict[str, Any] = next(filter(None, recorded), {})
+    tokens = info["tokens"] if isinstance(info.get("tokens"), dict) else {}
+    counts = (tokens.get(name) for name in ("input", "output"))
+    started_at, ended_at = run.first.committed_at, run.last.committed_at
+    # Later commits can have the same run_id, for example those of a fork.
+    with suppress(TypeError, ValueError):
+        ended_at = datetime.fromisoformat(info.get("ended_at", "")).astimezone(context.now.tzinfo)
+    return Row(
+        title=run.run_id,
+        address=context.link("run", run=run.run_id),
+        agents=run.agents,
+        status=_RECORDED_STATUS.get(str(info.get("state")), ""),
+        error=str(info.get("error") or ""),
+        ended_at=ended_at,
+        duration=ended_at - started_at if ended_at and started_at else None,
+        tokens=sum(count for count in counts if isinstance(count, int)),
+        cost=info["cost"] if isinstance(info.get("cost"), int | float) else None,
+    )

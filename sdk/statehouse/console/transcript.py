@@ -1,0 +1,128 @@
+"""Read the page of a conversation around a commit, and select one of its steps."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from statehouse import Conversation, Message, NotFoundError, Step
+from statehouse.console.queries import NamespaceView
+
+STEPS: Final = 40
+"""The size of a page. It does not depend on the length of the conversation."""
+LATER_COMMITS: Final = 24
+"""A page continues for this many commits after the selected one."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Position:
+    """A place in a conversation, as a URL specifies it."""
+
+    at: int
+    path: str = ""
+    step_id: str = ""
+    """Distinguishes the steps of one commit."""
+    before: str = ""
+    """The cursor of an earlier page, which is read as of the commit `upto`."""
+    upto: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Transcript:
+    """One page of a conversation, with a selected step unless it is empty."""
+
+    conversation: Conversation
+    selected: Step | None
+    later: int | None
+    """The first commit after the page, or None if the page is the latest."""
+
+    @property
+    def steps(self) -> list[Step]:
+        """All steps, including those of subgraphs, in the order in which they are shown."""
+        return list(flatten(self.conversation.steps))
+
+    def neighbor(self, offset: int) -> Step | None:
+        """Return the step at this distance from the selected one, if it is on the page."""
+        steps = self.steps
+        index = next(index for index, step in enumerate(steps) if step is self.selected) + offset
+        return steps[index] if 0 <= index < len(steps) else None
+
+
+def flatten(steps: Iterable[Step]) -> Iterator[Step]:
+    """Yield each step, followed by the steps of its subgraphs."""
+    for step in steps:
+        yield step
+        for subgraph in step.subgraphs:
+            yield from flatten(subgraph.steps)
+
+
+def own_messages(step: Step) -> list[Message]:
+    """Return the messages of a step, except those that it passes on from its subgraphs."""
+    nested = flatten(inner for subgraph in step.subgraphs for inner in subgraph.steps)
+    shown = {message.id for inner in nested for message in inner.messages if message.id}
+    return [message for message in step.messages if message.id not in shown]
+
+
+def last_text(steps: Iterable[Step], *roles: str) -> str:
+    """Return the text of the last message that has text and one of these roles."""
+    messages = (message for step in steps for message in step.messages if message.role in roles)
+    return next((message.text for message in reversed(list(messages)) if message.text), "")
+
+
+async def read_transcript(view: NamespaceView, agent_id: str, position: Position) -> Transcript:
+    """Read the page that contains a position."""
+    at, path = position.at, position.path
+    if position.before:
+        page = await view.conversation(agent_id, position.upto, path, STEPS, position.before)
+        last = page.steps[-1] if page.steps else None
+        later = await _next_commit(view, agent_id, applied_at(last) if last else at)
+        return Transcript(page, _with_id(page, position.step_id) or last, later or page.commit_ts)
+    following = await view.events(
+        agent_id, start_ts=at + 1, limit=LATER_COMMITS + 1, preview_bytes=0
+    )
+    later = following[-1].commit_ts if len(following) > LATER_COMMITS else None
+    page = await view.conversation(agent_id, later - 1 if later else view.head, path, STEPS)
+    if selected := _with_id(page, position.step_id) or _of_commit(page, at):
+        return Transcript(page, selected, later)
+    if not following:
+        return Transcript(page, _latest(page), None)
+    # The commit is bookkeeping, or it is on a branch that the conversation has since left.
+    with suppress(NotFoundError):  # The conversation began later.
+        then = await view.conversation(agent_id, at, path, STEPS)
+        if selected := _with_id(then, position.step_id) or _latest(then):
+            if same := _with_id(page, selected.id):
+                return Transcript(page, same, later)
+            if selected.status != "pending":
+                return Transcript(then, selected, following[0].commit_ts)
+    return Transcript(page, next(iter(page.steps), None), later)
+
+
+def applied_at(step: Step) -> int:
+    """Return the first commit whose state includes the result of a step."""
+    return max(step.commit_ts, step.resume.commit_ts if step.resume else 0)
+
+
+async def _next_commit(view: NamespaceView, agent_id: str, at: int) -> int | None:
+    events = await view.events(agent_id, start_ts=at + 1, limit=1, preview_bytes=0)
+    return events[0].commit_ts if events else None
+
+
+def _with_id(page: Conversation, step_id: str) -> Step | None:
+    return next((step for step in flatten(page.steps) if step.id == step_id), None)
+
+
+def _finished(page: Conversation) -> list[Step]:
+    return [step for step in flatten(page.steps) if step.status != "pending"]
+
+
+def _of_commit(page: Conversation, at: int) -> Step | None:
+    """Return the last step that a commit recorded, or else that it applied."""
+    steps = _finished(page)
+    matches = [step for step in steps if step.commit_ts == at]
+    matches = matches or [step for step in steps if applied_at(step) == at]
+    return matches[-1] if matches else None
+
+
+def _latest(page: Conversation) -> Step | None:
+    steps = _finished(page) or page.steps
+    return steps[-1] if steps else None
