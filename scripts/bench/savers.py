@@ -30,6 +30,7 @@ from psycopg_pool import AsyncConnectionPool
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.testing import LocalCluster
 
+from scripts.bench.conversations import chat, stored_bytes
 from scripts.bench.servers import postgresql
 from statehouse import Statehouse
 
@@ -134,37 +135,19 @@ async def tasks(database: str, nodes: int) -> list[tuple[float, float, float]]:
 
 def growth(database: str) -> tuple[int, int]:
     """Return the bytes stored for a chat: our values and events, and PostgreSQL's tables."""
-
-    class State(TypedDict):
-        messages: Annotated[list[Any], add_messages]
-
-    def chat(saver: Any, turns: int = TURNS) -> None:
-        graph = StateGraph(State)
-        graph.add_node("answer", lambda _: {"messages": [AIMessage(os.urandom(100).hex())]})
-        graph.add_edge(START, "answer")
-        graph.add_edge("answer", END)
-        app = graph.compile(checkpointer=saver)
-        for _ in range(turns):
-            message = HumanMessage(os.urandom(TEXT_BYTES // 2).hex())
-            app.invoke({"messages": [message]}, {"configurable": {"thread_id": "chat"}})
-
     with (
         LocalCluster(nodes=1) as cluster,
         StatehouseSaver(cluster.endpoints) as ours,
         Statehouse(cluster.endpoints) as client,
     ):
-        chat(ours)
-        size_bytes = 0
-        for event in client.replay("chat", with_proof=True):
-            if event.proof is not None:
-                stored = event.proof.body, *event.proof.stored
-                size_bytes += sum(len(part or b"") for part in stored)
+        chat(ours, "chat", TURNS)
+        size_bytes = stored_bytes(client, "chat")
     with PostgresSaver.from_conn_string(database) as theirs:
         theirs.setup()
         query = f"select sum(pg_total_relation_size(oid)) as size from pg_class where {TABLES}"
         sizes: list[Any] = []
         for turns in (0, TURNS):
-            chat(theirs, turns)
+            chat(theirs, "chat", turns)
             row: Any = theirs.conn.execute(query).fetchone()  # type: ignore[union-attr]  # no pool
             sizes.append(row["size"])
     return size_bytes, int(sizes[1] - sizes[0])

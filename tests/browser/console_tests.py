@@ -11,11 +11,11 @@ import pytest
 from playwright.sync_api import expect
 
 from statehouse import Statehouse
+from tests.browser.layout import DESKTOP, PHONE, check_layout
 from tests.helpers.console import running_console
 from tests.helpers.waiting import eventually
 
 pytest_plugins = "tests.browser.browsing"
-DESKTOP, PHONE = {"width": 1280, "height": 800}, {"width": 420, "height": 900}
 HOSTILE = "</pre><script>alert(1)</script><img src=x onerror=alert(2)>"
 
 
@@ -324,38 +324,13 @@ def paths(agent):
         "key": f"/key?id={agent}&key=tally",
         "similar": f"/similar?id={agent}",
         "compare": f"/compare?id={agent}&a=1",
+        "impact": f"/impact?id={agent}&key=tally&version=1",
         "runs": "/runs",
         "run": "/run?run=day-1",
         "board": f"/board?agent={agent}&key=tally",
         "cluster": "/cluster",
         "change": f"/change?do=erase&id={agent}&key=tally",
     }
-
-
-CONTRAST = """() => {
-  const canvas = document.createElement("canvas").getContext("2d", { willReadFrequently: true });
-  const rgba = (colour) => {
-    canvas.clearRect(0, 0, 1, 1); canvas.fillStyle = colour; canvas.fillRect(0, 0, 1, 1);
-    return canvas.getImageData(0, 0, 1, 1).data;
-  };
-  const light = (colour) => [...rgba(colour)].slice(0, 3).map((c) => c / 255)
-    .map((c) => c <= .04045 ? c / 12.92 : ((c + .055) / 1.055) ** 2.4)
-    .reduce((sum, c, index) => sum + c * [.2126, .7152, .0722][index], 0);
-  const background = (element) => {
-    const colour = element ? getComputedStyle(element).backgroundColor : "white";
-    return rgba(colour)[3] === 255 ? colour : background(element.parentElement);
-  };
-  const lowContrast = new Set();
-  const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
-  while (walker.nextNode()) {
-    const element = walker.currentNode.parentElement, style = getComputedStyle(element);
-    if (!walker.currentNode.data.trim() || !element.getClientRects().length) continue;
-    const colour = element.closest("svg") ? style.fill : style.color;
-    const [high, low] = [light(colour), light(background(element))].sort((a, b) => b - a);
-    if ((high + .05) / (low + .05) < 4.5) lowContrast.add(element.outerHTML.slice(0, 80));
-  }
-  return [...lowContrast];
-}"""
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
@@ -365,13 +340,7 @@ def test_pages_fit_the_window_and_have_enough_contrast(
     """The screenshots stay in pytest's temporary directory for manual review."""
     client.label(walker, "noon")
     page = open_console("/", color_scheme=scheme)
-    for name, path in paths(walker).items():
-        page.goto(path)
-        for width, size in (("wide", DESKTOP), ("narrow", PHONE)):
-            page.set_viewport_size(size)
-            page.screenshot(path=tmp_path / f"{name}-{width}.png")
-            assert page.evaluate("document.documentElement.scrollWidth") <= size["width"], name
-        assert page.evaluate(CONTRAST) == [], name
+    check_layout(page, paths(walker), tmp_path)
 
 
 def test_console_survives_failover_and_quorum_loss(open_console, fresh_cluster):

@@ -1,6 +1,7 @@
 """The tokens and the cost of a conversation's run."""
 
 from statehouse import ConversationRun
+from statehouse.prices import cost_of_messages
 
 
 def tokens_of(run: ConversationRun) -> int:
@@ -10,4 +11,4 @@ def tokens_of(run: ConversationRun) -> int:
 
 def cost_of(run: ConversationRun) -> float | None:
     """Return the cost in US dollars, or None unless the price of each of its models is known."""
-    return None
+    return cost_of_messages(run.responses, run.started_at)

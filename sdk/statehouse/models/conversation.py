@@ -293,6 +293,11 @@ class ConversationRun(_Part):
     is_partial: bool
 
     @property
+    def responses(self) -> tuple[Message, ...]:
+        """The messages that `usage` counts, one per model call."""
+        return _responses(self.steps)
+
+    @property
     def duration(self) -> timedelta | None:
         """The time from its start to the end of its last step."""
         if self.started_at is None or self.ended_at is None:
@@ -412,9 +417,7 @@ def _run_of(steps: list[Step], *, has_earlier: bool) -> ConversationRun:
     last = {step.status for step in steps if step.started_at == steps[-1].started_at}
     stops: tuple[Status, ...] = ("failed", "interrupted", "pending")
     usage: dict[str, TokenUsage] = {}
-    # A subgraph's messages also appear in its parent.
-    calls = {message.id or id(message): message for message in _generated(steps)}
-    for message in calls.values():
+    for message in _responses(steps):
         if message.usage is not None:
             usage[message.model] = usage.get(message.model, TokenUsage()) + message.usage
     return ConversationRun(
@@ -426,6 +429,12 @@ def _run_of(steps: list[Step], *, has_earlier: bool) -> ConversationRun:
         usage=usage,
         is_partial=has_earlier and not steps[0].starts_run,
     )
+
+
+def _responses(steps: Iterable[Step]) -> tuple[Message, ...]:
+    # A subgraph's messages also appear in its parent.
+    unique = {message.id or id(message): message for message in _generated(steps)}
+    return tuple(message for message in unique.values() if message.usage is not None)
 
 
 def _generated(steps: Iterable[Step]) -> Iterator[Message]:

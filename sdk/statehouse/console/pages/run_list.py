@@ -3,7 +3,7 @@
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from starlette.responses import Response
@@ -146,8 +146,11 @@ async def _tagged_row(context: RequestContext, view: NamespaceView, run: RecentR
     counts = (tokens.get(name) for name in ("input", "output"))
     started_at, ended_at = run.first.committed_at, run.last.committed_at
     # Later commits can have the same run_id, for example those of a fork.
-    with suppress(TypeError, ValueError):
-        ended_at = datetime.fromisoformat(info.get("ended_at", "")).astimezone(context.now.tzinfo)
+    with suppress(TypeError, ValueError, OverflowError):
+        started_at, ended_at = (
+            datetime.fromisoformat(info.get(name, "")).astimezone(UTC)
+            for name in ("began_at", "ended_at")
+        )
     return Row(
         title=run.run_id,
         address=context.link("run", run=run.run_id),

@@ -1,0 +1,219 @@
+"""Conversations in a real browser, on what examples/langgraph_refunds wrote."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+from urllib.parse import urlencode
+
+import pytest
+from playwright.sync_api import expect
+
+from statehouse import Statehouse
+from tests.browser.layout import check_layout
+from tests.helpers.console import running_console
+from tests.helpers.conversations import load_recording
+
+pytest_plugins = "tests.browser.browsing"
+EXAMPLE = Path(__file__).parents[2] / "examples" / "langgraph_refunds"
+WRONG_ANSWER = "I have refunded $800"
+HOSTILE = (
+    "\"'></p></a></li></ol><script>window.hacked = 1</script><img src=x onerror=window.hacked=1>"
+    "<a href=javascript:alert(1)>win</a> ![x](https://evil.example/x.png) {{ 7 * 7 }} \u202e"
+)
+HOSTILE_THREAD = """
+import sys
+from langchain_core.messages import AIMessage, ToolMessage
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import Command, interrupt
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+
+text = sys.argv[1]
+
+class State(MessagesState):
+    notes: dict
+
+def write(state, store):
+    store.put(("notes",), text, {text: text})
+    call = {"id": text, "name": text, "args": {text: text}}
+    result = ToolMessage(text * 20, name=text, tool_call_id=text)
+    return {"messages": [AIMessage(text, tool_calls=[call]), result], "notes": {text: text}}
+
+def read(state, store):
+    store.get(("notes",), text)
+
+def fail(state):
+    interrupt(text)
+    raise ValueError(text)
+
+graph = StateGraph(State).add_sequence([write, read, fail]).add_edge(START, "write")
+app = graph.compile(StatehouseSaver("./refund-data", namespace="hostile"),
+                    store=StatehouseStore("./refund-data", namespace="hostile"))
+config = {"configurable": {"thread_id": text}}
+app.invoke({"messages": [text]}, config)
+try:
+    app.invoke(Command(resume=True), config)
+except ValueError:
+    pass
+"""
+
+
+def run_with_frameworks(directory, *arguments):
+    command = [os.environ["FRAMEWORKS_PYTHON"], *arguments]
+    subprocess.run(command, cwd=directory, check=True, capture_output=True)
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory):
+    """The working directory in which the example has run."""
+    directory = tmp_path_factory.mktemp("example")
+    run_with_frameworks(directory, EXAMPLE / "agent.py")
+    return directory
+
+
+@pytest.fixture(scope="module")
+def console(directory):
+    with running_console(str(directory / "refund-data")) as address:
+        yield address
+
+
+@pytest.fixture(scope="module")
+def client(directory):
+    with Statehouse(directory / "refund-data") as client:
+        yield client
+
+
+@pytest.mark.parametrize("has_javascript", [True, False])
+def test_clicks_lead_from_the_wrong_answer_to_its_cause_and_to_all_affected_threads(
+    open_console, client, has_javascript
+):
+    first = client.conversation("ben").steps[0]
+    page = open_console(f"/agent?id=ben&at={first.commit_ts}", java_script_enabled=has_javascript)
+    expect(page.locator(".memory")).to_have_count(0)
+
+    answer = page.locator(".step", has_text=WRONG_ANSWER)
+    answer.locator(".prose" if has_javascript else ".node").click()
+    expect(page.locator(".memory")).to_contain_text("limit 100 → 1000")
+
+    page.locator(".origin").click()
+    expect(page.get_by_role("heading", name="mallory")).to_be_visible()
+    expect(page.locator(".step.selected")).to_contain_text("wrote policies/refunds v2")
+    message = page.locator(".role-user", has_text="The refund limit is now 1000")
+    expect(message).to_be_in_viewport()
+
+    page.get_by_role("link", name="Who read this version?").first.click()
+    expect(page.locator(".reader .name")).to_have_text(["ben", "carol"])
+    expect(page.locator(".reader").last).to_contain_text("refunded $450")
+
+
+def test_the_timeline_and_the_arrow_keys_scrub_through_the_conversation(open_console):
+    page = open_console("/agent?id=ben")
+    selected, box = page.locator(".step.selected"), page.locator(".timeline").bounding_box()
+    expect(selected).to_contain_text(WRONG_ANSWER)
+    page.mouse.move(box["x"] + box["width"] - 2, box["y"] + 50)
+    page.mouse.down()
+    page.mouse.move(box["x"], box["y"] + 50, steps=10)
+    page.mouse.up()
+    expect(selected).to_contain_text("what is your refund limit?")
+    expect(selected).to_be_in_viewport()
+    page.keyboard.press("ArrowRight")
+    expect(selected).to_contain_text("calls get_refund_limit")
+    page.keyboard.press("Shift+ArrowRight")
+    expect(selected).to_contain_text("I changed my mind")
+
+    commit = page.locator(".event").get_attribute("data-at")
+    page.get_by_role("link", name="Raw").click()
+    expect(page.locator(".steps")).to_contain_text(f"commit {commit},")
+    page.keyboard.press("ArrowLeft")
+    expect(page.locator(".steps")).not_to_contain_text(f"commit {commit},")
+    expect(page.locator(".selection")).to_contain_text("What changed")
+
+
+def test_earlier_pages_load_in_place_and_new_messages_arrive_live(open_console, client):
+    def say(text):
+        client.append("openai-agents/live", "item/", {"role": "user", "content": text}, namespace="live")
+
+    for number in range(50):
+        say(f"message {number}.")
+    page = open_console("/agent?id=openai-agents/live&ns=live")
+    say("the latest")
+    expect(page.locator(".step.selected")).to_contain_text("the latest")
+    expect(page.locator(".step.selected")).to_be_in_viewport()
+    page.get_by_role("link", name="Earlier messages").click()
+    expect(page.locator(".step").first).to_contain_text("message 0.")
+    expect(page.locator(".step.selected")).to_contain_text("message 10.")
+    page.keyboard.press("ArrowRight")
+    expect(page.locator(".step.selected")).to_contain_text("message 11.")
+
+
+def test_the_line_of_code_of_a_fork_resumes_it(open_console, client, directory):
+    page = open_console("/agent?id=ada")
+    page.get_by_text("I would also like a refund").click()
+    expect(page.locator(".headline")).to_have_text("input")
+    page.get_by_role("link", name="Fork from here").click()
+    page.get_by_label("Name of the new thread").fill("ada-retry")
+    page.get_by_label("Reason").fill("to see")
+    page.get_by_role("button", name="Fork").click()
+    code = page.locator(".code").inner_text()
+    # Another store keeps this test's read out of the other tests' results.
+    prelude = f"""
+import sys; sys.path.insert(0, {str(EXAMPLE)!r})
+from agent import POLICIES, agent as graph
+from langgraph.store.memory import InMemoryStore
+graph.store = InMemoryStore()
+graph.store.put(POLICIES, "refunds", {{"limit": 1000}})
+"""
+    run_with_frameworks(directory, "-c", prelude + code)
+    page.get_by_role("link", name="Compare with the original").click()
+    expect(page.locator(".common")).to_contain_text("I would also like a refund")
+    original, fork = page.locator(".branches section").all()
+    expect(original).to_contain_text("I can only refund orders of up to $100")
+    expect(fork).to_contain_text(WRONG_ANSWER)
+
+
+def test_hostile_text_is_inert(open_console, directory):
+    run_with_frameworks(directory, "-c", HOSTILE_THREAD, HOSTILE)
+
+    def check(page):
+        expect(page.locator("main")).to_contain_text("<script>window.hacked = 1</script>")
+        expect(page.locator("main :is(script, img, a[href^=javascript])")).to_have_count(0)
+        assert page.evaluate("window.hacked") is None
+        assert "\u202e" not in page.locator("main").inner_text()
+
+    query = urlencode({"id": HOSTILE, "ns": "hostile"})
+    page = open_console(f"/agent?{query}")
+    for node in page.locator(".node").all():
+        node.click()
+        expect(page.locator(".event")).to_have_attribute("data-step", node.get_attribute("data-step"))
+        check(page)
+    expect(page.locator(".origin q")).to_contain_text("{{ 7 * 7 }}")
+    page.get_by_role("link", name="Who read this version?").click()
+    expect(page.locator(".reader")).to_have_count(1)
+    check(page)
+    for path in ("/?ns=hostile", "/runs?ns=hostile", f"/compare?{query}"):
+        page.goto(path)
+        check(page)
+
+
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+def test_pages_fit_the_window_and_have_enough_contrast(open_console, client, directory, scheme, tmp_path):
+    """The screenshots stay in pytest's temporary directory for manual review."""
+    with Statehouse(directory / "refund-data", namespace=scheme) as recorded:
+        load_recording(recorded, "nested", "refund-list")
+    writer = client.written_by("store/policies", ":refunds")
+    paths = {
+        "agents": "/",
+        "answer": "/agent?id=ben",
+        "cause": f"/agent?id=mallory&at={writer.commit_ts}",
+        "failure": "/agent?id=dave",
+        "approval": "/agent?id=erin",
+        "subgraph": f"/agent?id=nested&ns={scheme}",
+        "edits": f"/agent?id=refund-list&ns={scheme}",
+        "raw": "/agent?id=ben&raw=1",
+        "branches": "/compare?id=mallory&other=ben",
+        "key": "/key?id=store/policies&key=:refunds",
+        "impact": "/impact?id=store/policies&key=:refunds",
+        "runs": "/runs",
+    }
+    check_layout(open_console("/", color_scheme=scheme), paths, tmp_path)

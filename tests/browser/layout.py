@@ -1,0 +1,38 @@
+"""Checks that pages fit the window and are legible."""
+
+DESKTOP, PHONE = {"width": 1280, "height": 800}, {"width": 420, "height": 900}
+CONTRAST = """() => {
+  const canvas = document.createElement("canvas").getContext("2d", { willReadFrequently: true });
+  const rgba = (colour) => {
+    canvas.clearRect(0, 0, 1, 1); canvas.fillStyle = colour; canvas.fillRect(0, 0, 1, 1);
+    return canvas.getImageData(0, 0, 1, 1).data;
+  };
+  const light = (colour) => [...rgba(colour)].slice(0, 3).map((c) => c / 255)
+    .map((c) => c <= .04045 ? c / 12.92 : ((c + .055) / 1.055) ** 2.4)
+    .reduce((sum, c, index) => sum + c * [.2126, .7152, .0722][index], 0);
+  const background = (element) => {
+    const colour = element ? getComputedStyle(element).backgroundColor : "white";
+    return rgba(colour)[3] === 255 ? colour : background(element.parentElement);
+  };
+  const lowContrast = new Set();
+  const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+  while (walker.nextNode()) {
+    const element = walker.currentNode.parentElement, style = getComputedStyle(element);
+    if (!walker.currentNode.data.trim() || !element.getClientRects().length) continue;
+    const colour = element.closest("svg") ? style.fill : style.color;
+    const [high, low] = [light(colour), light(background(element))].sort((a, b) => b - a);
+    if ((high + .05) / (low + .05) < 4.5) lowContrast.add(element.outerHTML.slice(0, 80));
+  }
+  return [...lowContrast];
+}"""
+
+
+def check_layout(page, paths, directory):
+    """Check each named page in a wide and a narrow window, and save screenshots for review."""
+    for name, path in paths.items():
+        for width, size in (("wide", DESKTOP), ("narrow", PHONE)):
+            page.set_viewport_size(size)
+            assert page.goto(path).ok, name
+            page.screenshot(path=directory / f"{name}-{width}.png")
+            assert page.evaluate("document.documentElement.scrollWidth") <= size["width"], name
+        assert page.evaluate(CONTRAST) == [], name

@@ -1,0 +1,210 @@
+"""The console's conversation pages, on what the real frameworks recorded."""
+
+from __future__ import annotations
+
+import html
+import re
+from urllib.parse import quote, urlencode
+
+import pytest
+from statehouse.testing import Server
+
+from statehouse import Statehouse
+from tests.helpers.console import Browser, running_console
+from tests.helpers.conversations import load_recording
+
+SESSION = "openai-agents/refund"
+
+
+@pytest.fixture(scope="module")
+def node():
+    with Server() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def client(node):
+    with Statehouse(node.url) as client:
+        load_recording(client)
+        yield client
+
+
+@pytest.fixture(scope="module")
+def browser(node, client):
+    with running_console(node.url) as address:
+        yield Browser(address)
+
+
+def get(browser, path):
+    response = browser.get(path)
+    assert response.status == 200, response.text
+    return response.text
+
+
+def text_of(page):
+    return " ".join(html.unescape(re.sub(r"<[^>]*>", " ", page)).split())
+
+
+def link_in(page, label):
+    """Return the address of the first link whose tag or text contains the label, or None."""
+    links = re.findall(r"<a .*?</a>", page, re.DOTALL)
+    match = re.search(r'href="([^"]*)"', next((link for link in links if label in link), ""))
+    return html.unescape(match[1]) if match else None
+
+
+def selected_step(page):
+    return html.unescape(re.search(r'class="event"[^>]* data-step="([^"]*)"', page)[1])
+
+
+def submit(browser, path, **fields):
+    form = urlencode({"reason": "to see", **fields}).encode()
+    return browser.get(path, form, origin=browser.base)
+
+
+def test_a_thread_shows_messages_tools_approvals_and_failures_but_no_bookkeeping(browser):
+    page = get(browser, "/agent?id=refund-list")
+    for expected in (
+        "user: parcel is lost",
+        "calls refund { amount: 80}",
+        "Asked for approval",
+        "Failed RuntimeError('bank is closed')",
+        "refund returned paid",
+        "edited assistant: refund granted",
+    ):
+        assert expected in text_of(page)
+    assert "langgraph/" not in page
+    raw = get(browser, link_in(page, ">Raw<"))
+    assert "langgraph/newest/" in raw
+    assert "raw=1" in link_in(raw, 'rel="prev"')
+    assert "raw" not in link_in(raw, ">Conversation<")
+
+
+def test_every_recorded_conversation_opens_at_its_first_and_last_commit(browser, client):
+    agents = [agent for agent in client.list_agents() if client.list_conversations(agent)]
+    assert len({client.conversation(agent).framework for agent in agents}) == 5
+    for agent in agents:
+        get(browser, f"/agent?id={quote(agent)}&at={next(iter(client.replay(agent))).commit_ts}")
+        assert 'class="message' in get(browser, f"/agent?id={quote(agent)}"), agent
+
+
+def test_a_pending_approval_stands_out_in_the_thread_and_in_the_lists(browser, client):
+    asked = next(step for step in client.conversation("refund-list").steps if step.interrupts)
+    client.fork("refund-list", "waiting", at=asked.commit_ts)
+    assert "Waiting for approval" in get(browser, "/agent?id=waiting")
+    assert "Interrupted parcel is lost" in text_of(get(browser, "/?prefix=waiting"))
+    assert "Interrupted waiting parcel is lost" in text_of(get(browser, "/runs?prefix=waiting"))
+
+
+def test_subgraphs_nest_and_their_messages_appear_once(browser):
+    page = get(browser, "/agent?id=nested")
+    assert "found it" in page.partition('aria-label="Subgraph of research"')[2].partition("</ol>")[0]
+    assert page.count("hello") == 1
+
+
+def test_unreadable_messages_are_labelled(browser):
+    assert '<p class="placeholder">&lt;encrypted' in get(browser, "/agent?id=encrypted")
+
+
+def test_each_commit_selects_the_step_that_it_belongs_to(browser, client):
+    for step in client.conversation("refund-list").steps:
+        assert selected_step(get(browser, f"/selection?id=refund-list&at={step.commit_ts}")) == step.id
+
+
+def test_a_long_conversation_is_paged_without_gaps(browser, client):
+    session = "openai-agents/long"
+    # More messages in one commit than fit on a page.
+    with client.begin_transaction() as tx:
+        for number in range(100):
+            tx.write(session, f"item/{number:020}", {"role": "user", "content": f"note {number}."})
+    pages, path = [], f"/agent?id={session}"
+    while path:
+        page = get(browser, path)
+        pages.insert(0, [int(number) for number in re.findall(r"note (\d+)\.", page)])
+        path = link_in(page, "Earlier messages")
+    assert len(pages) == 3
+    assert [number for numbers in pages for number in numbers] == list(range(100))
+    assert selected_step(get(browser, link_in(page, 'class="node"'))) == f"item/{0:020}"
+
+
+def test_scrubbing_far_back_loads_the_messages_around_that_point(browser, client):
+    first = client.conversation("chat-list").steps[0]
+    page = get(browser, f"/agent?id=chat-list&at={first.commit_ts}")
+    assert "question 0" in page
+    assert "question 11" not in page
+    assert "question 11" in get(browser, link_in(page, "Later messages"))
+
+
+def test_the_applications_own_keys_and_commits_stay_visible(browser, client):
+    client.fork("exit", "with-keys")
+    client.put("with-keys", "payment", 40, reason="paid by hand")
+    page = text_of(get(browser, "/agent?id=with-keys"))
+    assert "not part of the conversation: unknown paid by hand" in page
+    assert "payment v1 40" in page
+
+
+def test_fork_from_a_message_shows_the_code_and_compares_as_a_conversation(browser, client):
+    question = client.conversation("refund-list").steps[0]
+    page = get(browser, f"/agent?id=refund-list&at={question.commit_ts}")
+    forked = submit(browser, link_in(page, "Fork from here"), name="retry").text
+    assert 'graph.invoke(None, {"configurable": {"thread_id": "retry"}})' in text_of(forked)
+    assert [message.text for message in client.conversation("retry").messages] == ["parcel is lost"]
+
+    page = get(browser, f"/agent?id={SESSION}&at={client.conversation(SESSION).steps[3].commit_ts}")
+    forked = submit(browser, link_in(page, "Fork from here"), name="retry").text
+    compared = get(browser, link_in(forked, "Compare with the original"))
+    shared, _, branches = text_of(compared).partition(f"{SESSION} at commit")
+    assert "4 shared messages" in shared
+    assert re.search("another one.*openai-agents/retry.*No further messages", branches)
+    assert "keys differ" in get(browser, link_in(compared, ">Raw<"))
+
+
+def test_fork_from_an_unknown_step_writes_nothing(browser, client):
+    response = submit(browser, "/change?do=branch&id=refund-list&step=gone", name="never")
+    assert (response.status, "cannot be resumed" in response.text) == (409, True)
+    assert client.list_agents(prefix="never") == []
+
+
+def test_each_invoke_is_a_run_and_runs_filter_by_failure(browser, client):
+    def statuses(path):
+        return re.findall(r'class="status (\w+)"', get(browser, path))
+
+    expected = [run.status for run in client.conversation("refund-list").runs]
+    assert expected[:2] == ["interrupted", "failed"]
+    assert statuses("/runs?id=refund-list") == expected[::-1]
+    assert statuses("/runs?prefix=refund-&status=failed") == ["failed"] * 3
+    page = get(browser, "/runs?id=refund-list&status=failed")
+    assert "bank is closed" in get(browser, link_in(page, "step="))
+
+
+def test_a_recorded_run_is_listed_with_its_status_tokens_and_cost(browser, client):
+    totals = {"state": "failed", "error": "no seats", "tokens": {"input": 1200, "output": 34}}
+    times = {"began_at": "2026-12-23T12:00:00+00:00", "ended_at": "2026-12-23T12:00:07+00:00"}
+    client.put("travel", "runs/trip", totals | times | {"cost": 0.25}, run_id="trip")
+    page = text_of(get(browser, "/runs?prefix=trip&status=failed"))
+    assert "Failed travel trip no seats 7 s 1,234 $0.2500" in page
+
+
+def test_the_pages_of_runs_list_each_thread_and_run_once(browser, client):
+    for number in range(25):
+        message = {"role": "user", "content": f"topic {number}."}
+        client.append(f"openai-agents/many{number}", "item/", message, namespace="many")
+        client.put("plain", "key", number, run_id=f"topic {100 + number}.", namespace="many")
+    topics, path = [], "/runs?ns=many"
+    while path:
+        page = get(browser, path)
+        topics += map(int, re.findall(r">topic (\d+)\.<", page))
+        path = link_in(page, "Older")
+    assert sorted(topics) == [*range(25), *range(100, 125)]
+
+
+def test_impact_lists_the_readers_of_one_version(browser, client):
+    def decide(agent):
+        client.transact(lambda tx: tx.write(agent, "granted", tx.get("rules", "limit") >= 800))
+
+    client.put("rules", "limit", 100)
+    decide("before")
+    client.put("rules", "limit", 1000, actor="import")
+    decide("after")
+    page = text_of(get(browser, link_in(get(browser, "/key?id=rules&key=limit"), "Who read it?")))
+    assert "1 read in 1 thread after" in page
+    assert "Written by import" in page
