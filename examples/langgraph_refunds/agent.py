@@ -8,7 +8,6 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain.tools import ToolRuntime, tool
 from scripted_model import ScriptedModel
-
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
 POLICIES = ("policies",)

@@ -54,8 +54,7 @@ def console(url: str) -> Iterator[tuple[OpenerDirector, str]]:
     command += ["console", "--listen", "127.0.0.1:0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
-            assert process.stdout is not None
-            address = process.stdout.readline().strip()
+            address = next(iter(process.stdout or ())).strip()
             browser = build_opener(ProxyHandler({}), HTTPCookieProcessor())
             browser.open(address).close()
             yield browser, address

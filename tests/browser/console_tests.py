@@ -11,7 +11,7 @@ import pytest
 from playwright.sync_api import expect
 
 from statehouse import Statehouse
-from tests.browser.layout import DESKTOP, PHONE, check_layout
+from tests.browser.layout import check_layout
 from tests.helpers.console import running_console
 from tests.helpers.waiting import eventually
 

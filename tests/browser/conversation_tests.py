@@ -132,7 +132,9 @@ def test_the_timeline_and_the_arrow_keys_scrub_through_the_conversation(open_con
 
 def test_earlier_pages_load_in_place_and_new_messages_arrive_live(open_console, client):
     def say(text):
-        client.append("openai-agents/live", "item/", {"role": "user", "content": text}, namespace="live")
+        client.append(
+            "openai-agents/live", "item/", {"role": "user", "content": text}, namespace="live"
+        )
 
     for number in range(50):
         say(f"message {number}.")
@@ -185,7 +187,9 @@ def test_hostile_text_is_inert(open_console, directory):
     page = open_console(f"/agent?{query}")
     for node in page.locator(".node").all():
         node.click()
-        expect(page.locator(".event")).to_have_attribute("data-step", node.get_attribute("data-step"))
+        expect(page.locator(".event")).to_have_attribute(
+            "data-step", node.get_attribute("data-step")
+        )
         check(page)
     expect(page.locator(".origin q")).to_contain_text("{{ 7 * 7 }}")
     page.get_by_role("link", name="Who read this version?").click()
@@ -197,7 +201,9 @@ def test_hostile_text_is_inert(open_console, directory):
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_pages_fit_the_window_and_have_enough_contrast(open_console, client, directory, scheme, tmp_path):
+def test_pages_fit_the_window_and_have_enough_contrast(
+    open_console, client, directory, scheme, tmp_path
+):
     """The screenshots stay in pytest's temporary directory for manual review."""
     with Statehouse(directory / "refund-data", namespace=scheme) as recorded:
         load_recording(recorded, "nested", "refund-list")

@@ -97,7 +97,9 @@ def test_a_pending_approval_stands_out_in_the_thread_and_in_the_lists(browser, c
 
 def test_subgraphs_nest_and_their_messages_appear_once(browser):
     page = get(browser, "/agent?id=nested")
-    assert "found it" in page.partition('aria-label="Subgraph of research"')[2].partition("</ol>")[0]
+    assert (
+        "found it" in page.partition('aria-label="Subgraph of research"')[2].partition("</ol>")[0]
+    )
     assert page.count("hello") == 1
 
 
@@ -107,7 +109,9 @@ def test_unreadable_messages_are_labelled(browser):
 
 def test_each_commit_selects_the_step_that_it_belongs_to(browser, client):
     for step in client.conversation("refund-list").steps:
-        assert selected_step(get(browser, f"/selection?id=refund-list&at={step.commit_ts}")) == step.id
+        assert (
+            selected_step(get(browser, f"/selection?id=refund-list&at={step.commit_ts}")) == step.id
+        )
 
 
 def test_a_long_conversation_is_paged_without_gaps(browser, client):

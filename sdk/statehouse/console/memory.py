@@ -119,7 +119,9 @@ async def read_memory(view: NamespaceView, target: Read, *, with_origin: bool = 
     item = await view.input(target)
     origin = None
     if with_origin and item.operation:
-        origin = await read_origin(view.of(target.namespace), target.agent_id, target.key, target.version)
+        origin = await read_origin(
+            view.of(target.namespace), target.agent_id, target.key, target.version
+        )
     before, value = (_content(target, value) for value in (item.before, item.value))
     is_erased = item.operation is not None and item.operation.erased
     return Memory(target, item.is_retained, is_erased, before, value, origin)

@@ -324,7 +324,9 @@ class NamespaceView:
 
     # -- State ----------------------------------------------------------------------------------
 
-    async def key_groups(self, agent_id: str, at: int, after: str = "", limit: int = KEYS_PER_PAGE) -> list[KeyGroup]:
+    async def key_groups(
+        self, agent_id: str, at: int, after: str = "", limit: int = KEYS_PER_PAGE
+    ) -> list[KeyGroup]:
         """Return the agent's keys at a commit, grouped by prefix. Large groups are truncated."""
         groups: dict[str, KeyGroup] = {}
         while len(groups) < KEY_GROUPS_MAX:
