@@ -61,7 +61,7 @@ except ValueError:
 
 def run_with_frameworks(directory, *arguments):
     command = [os.environ["FRAMEWORKS_PYTHON"], *arguments]
-    subprocess.run(command, cwd=directory, check=True, capture_output=True)
+    subprocess.run(command, cwd=directory, check=True)
 
 
 @pytest.fixture(scope="module")

@@ -134,8 +134,8 @@ def test_scrubbing_far_back_loads_the_messages_around_that_point(browser, client
     first = client.conversation("chat-list").steps[0]
     page = get(browser, f"/agent?id=chat-list&at={first.commit_ts}")
     assert "question 0" in page
-    assert "question 11" not in page
-    assert "question 11" in get(browser, link_in(page, "Later messages"))
+    assert "question 6" not in page
+    assert "question 6" in get(browser, link_in(page, "Later messages"))
 
 
 def test_the_applications_own_keys_and_commits_stay_visible(browser, client):

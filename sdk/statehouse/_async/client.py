@@ -1490,6 +1490,7 @@ class AsyncStatehouse:
         after: int = 0,
         progress: Callable[[int, int], object] | None = None,
         namespace: str | None = None,
+        stale: bool = False,
     ) -> Impact:
         """Find the steps and transactions that read a version of a key: the reverse of `explain`.
 
@@ -1504,6 +1505,7 @@ class AsyncStatehouse:
             after: The `next` of the previous page.
             progress: Called during the scan with the number of commits scanned and the total.
             namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
         Returns:
             One page of readers, oldest first.
@@ -1524,10 +1526,18 @@ class AsyncStatehouse:
         """
         _check_positive(version=version, limit=limit)
         names = attribution.Key(self._namespace(namespace), agent_id, key)
-        return await self._session.run(attribution.impact, names, version, after, limit, progress)
+        return await self._session.run(
+            attribution.impact, names, version, after, limit, progress, stale
+        )
 
     async def written_by(
-        self, agent_id: str, key: str, version: int | None = None, *, namespace: str | None = None
+        self,
+        agent_id: str,
+        key: str,
+        version: int | None = None,
+        *,
+        namespace: str | None = None,
+        stale: bool = False,
     ) -> AgentCommit | None:
         """Find the conversation and step that wrote a version of a key, such as a store item.
 
@@ -1536,6 +1546,7 @@ class AsyncStatehouse:
             key: The key.
             version: Defaults to the latest.
             namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
         Returns:
             The step's commit. If there is no such step or the caller may not read it, the commit
@@ -1547,7 +1558,7 @@ class AsyncStatehouse:
         """
         _check_positive(version=version)
         names = attribution.Key(self._namespace(namespace), agent_id, key)
-        return await self._session.run(attribution.written_by, names, version)
+        return await self._session.run(attribution.written_by, names, version, stale)
 
     async def diff(
         self,

@@ -38,15 +38,16 @@ async def impact(
     after: int,
     limit: int | None,
     progress: Progress | None,
+    stale: bool,
 ) -> Impact:
     """Return one page of the commits that read a version."""
-    origin = await _origin(session, key, version)
+    origin = await _origin(session, key, version, stale)
     if origin is None:
         subject = "was never written" if version is None else f"has no version {version}"
         raise NotFoundError(f"key {key.key!r} of agent {key.agent_id!r} {subject}")
-    request = requests.build(wire.ImpactRequest, **key._asdict(), after=after)
+    request = requests.build(wire.ImpactRequest, **key._asdict(), after=after, stale=stale)
     request.version = origin.first
-    request.last_version = await _last_refresh(session, key, origin.requested)
+    request.last_version = await _last_refresh(session, key, origin.requested, stale)
     start, trimmed, end = max(after, origin.commit_ts), False, 0
     readers: list[AgentCommit] = []
     while True:
@@ -64,19 +65,21 @@ async def impact(
         *key,
         version=origin.requested,
         commit_ts=origin.commit_ts,
-        readers=tuple(await _with_steps(session, readers)),
+        readers=tuple(await _with_steps(session, readers, stale)),
         next=last.through if last.through < end else None,
         trimmed=trimmed,
         served_at=last.served_at,
     )
 
 
-async def written_by(session: Session, key: Key, version: int | None) -> AgentCommit | None:
+async def written_by(
+    session: Session, key: Key, version: int | None, stale: bool
+) -> AgentCommit | None:
     """Return the commit of the step that wrote a version, or else the write itself."""
-    origin = await _origin(session, key, version)
+    origin = await _origin(session, key, version, stale)
     if origin is None:
         return None
-    fields = {**key._asdict(), "version": origin.first, "limit": _EXPLAINED_MAX}
+    fields = {**key._asdict(), "version": origin.first, "limit": _EXPLAINED_MAX, "stale": stale}
     explanation = await history.explain(session, requests.build(wire.ExplainRequest, **fields))
     write = explanation.root
     if write is None:
@@ -84,7 +87,7 @@ async def written_by(session: Session, key: Key, version: int | None) -> AgentCo
     # A step is committed after its writes, and earlier commits belong to earlier attempts.
     later = [explanation.commits.get(ts) for ts in write.linked if ts > write.commit_ts]
     commits = [write, *(commit for commit in later if commit is not None and commit.txn_id)]
-    candidates = await _with_steps(session, [_agent_commit(item, key) for item in commits])
+    candidates = await _with_steps(session, [_agent_commit(item, key) for item in commits], stale)
     return next((commit for commit in candidates if commit.steps), candidates[0])
 
 
@@ -104,9 +107,9 @@ def _is_refresh(metadata: Metadata) -> bool:
     return (metadata.actor, metadata.reason) == ("langgraph", "read")
 
 
-async def _origin(session: Session, key: Key, version: int | None) -> _Origin | None:
+async def _origin(session: Session, key: Key, version: int | None, stale: bool) -> _Origin | None:
     after = 0 if version is None else version + 1
-    rows = await _refreshes(session, key, after, newest_first=True)
+    rows = await _refreshes(session, key, after, newest_first=True, stale=stale)
     if not rows:
         return None
     requested = version or rows[0].version
@@ -119,13 +122,13 @@ async def _origin(session: Session, key: Key, version: int | None) -> _Origin | 
     return _Origin(requested, first.version, first.commit_ts)
 
 
-async def _last_refresh(session: Session, key: Key, version: int) -> int:
-    rows = await _refreshes(session, key, version, newest_first=False)
+async def _last_refresh(session: Session, key: Key, version: int, stale: bool) -> int:
+    rows = await _refreshes(session, key, version, newest_first=False, stale=stale)
     return max([row.version for row in rows if _is_refresh(row.metadata)], default=version)
 
 
 async def _refreshes(
-    session: Session, key: Key, after: int, *, newest_first: bool
+    session: Session, key: Key, after: int, *, newest_first: bool, stale: bool
 ) -> list[KeyVersion]:
     """Return the versions after one, through the first that is not a refresh.
 
@@ -135,7 +138,9 @@ async def _refreshes(
     rows: list[KeyVersion] = []
     # Most keys are never refreshed, so read one version before streaming them all.
     for limit in (1, 0):
-        request = requests.build(wire.VersionsRequest, **key._asdict(), **fields, limit=limit)
+        request = requests.build(
+            wire.VersionsRequest, **key._asdict(), **fields, limit=limit, stale=stale
+        )
         async with aclosing(history.versions(session, request)) as batches:
             async for batch in batches:
                 for row in batch:
@@ -176,7 +181,9 @@ def _agent_commit(commit: ReplayEvent | ExplainedCommit, key: Key) -> AgentCommi
     return AgentCommit(*agent, commit.commit_ts, commit.committed_at, commit.metadata, keys)
 
 
-async def _with_steps(session: Session, commits: Sequence[AgentCommit]) -> list[AgentCommit]:
+async def _with_steps(
+    session: Session, commits: Sequence[AgentCommit], stale: bool
+) -> list[AgentCommit]:
     by_agent: dict[tuple[str, str], dict[int, Sequence[str]]] = {}
     for commit in commits:
         by_agent.setdefault((commit.namespace, commit.agent_id), {})[commit.commit_ts] = commit.keys
@@ -184,7 +191,7 @@ async def _with_steps(session: Session, commits: Sequence[AgentCommit]) -> list[
     for agent, keys in by_agent.items():
         # The commit is still listed if its steps can no longer be read.
         with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
-            decoded |= await decode_commits(session, *agent, keys, stale=False)
+            decoded |= await decode_commits(session, *agent, keys, stale=stale)
     return [
         replace(commit, steps=decoded[commit.commit_ts].steps)
         if commit.commit_ts in decoded

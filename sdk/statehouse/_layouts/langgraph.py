@@ -13,6 +13,8 @@ from statehouse._layouts.names import SUFFIX_BYTES, fit, fit_segment, is_shorten
 from statehouse.errors import LostValueError
 from statehouse.limits import NAME_BYTES_MAX
 
+STORE_WRITES: Final = "store_writes"
+"""In a step's `extra` metadata: the commit_ts of its store writes, separated by spaces."""
 THREAD_KEYS: Final = "langgraph/"
 CHECKPOINTS: Final = "langgraph/checkpoint/"
 CHANNELS: Final = "langgraph/channel/"

@@ -1486,6 +1486,7 @@ class Statehouse:
         after: int = 0,
         progress: Callable[[int, int], object] | None = None,
         namespace: str | None = None,
+        stale: bool = False,
     ) -> Impact:
         """Find the steps and transactions that read a version of a key: the reverse of `explain`.
 
@@ -1500,6 +1501,7 @@ class Statehouse:
             after: The `next` of the previous page.
             progress: Called during the scan with the number of commits scanned and the total.
             namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
         Returns:
             One page of readers, oldest first.
@@ -1520,10 +1522,16 @@ class Statehouse:
         """
         _check_positive(version=version, limit=limit)
         names = attribution.Key(self._namespace(namespace), agent_id, key)
-        return self._session.run(attribution.impact, names, version, after, limit, progress)
+        return self._session.run(attribution.impact, names, version, after, limit, progress, stale)
 
     def written_by(
-        self, agent_id: str, key: str, version: int | None = None, *, namespace: str | None = None
+        self,
+        agent_id: str,
+        key: str,
+        version: int | None = None,
+        *,
+        namespace: str | None = None,
+        stale: bool = False,
     ) -> AgentCommit | None:
         """Find the conversation and step that wrote a version of a key, such as a store item.
 
@@ -1532,6 +1540,7 @@ class Statehouse:
             key: The key.
             version: Defaults to the latest.
             namespace: Overrides the client's namespace.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
         Returns:
             The step's commit. If there is no such step or the caller may not read it, the commit
@@ -1543,7 +1552,7 @@ class Statehouse:
         """
         _check_positive(version=version)
         names = attribution.Key(self._namespace(namespace), agent_id, key)
-        return self._session.run(attribution.written_by, names, version)
+        return self._session.run(attribution.written_by, names, version, stale)
 
     def diff(
         self,

@@ -191,3 +191,8 @@ def headline(event: ReplayEvent) -> str:
     verb = "deleted" if first.deleted else "wrote"
     label = str(first.system_change) if first.system_change else f"{verb} {first.key}"
     return f"{label} and {more} more" if more else label
+
+
+def number_in(text: str) -> int | None:
+    """Parse a non-negative integer that fits in 64 bits, or return None."""
+    return int(text) if text.isascii() and text.isdigit() and len(text) < 19 else None

@@ -10,19 +10,22 @@ from statehouse import (
     AgentCommit,
     NotFoundError,
     PermissionDeniedError,
+    PointOutOfRangeError,
     Read,
     ReplayEvent,
     Step,
     TrimmedError,
 )
 from statehouse._layouts import store
+from statehouse._layouts.langgraph import STORE_WRITES
+from statehouse.console import formatting
 from statehouse.console.queries import NamespaceView
 from statehouse.console.transcript import applied_at, last_text
 
 PROMPT_STEPS: Final = 16
 """How far to look back from a write for the user's message that led to it."""
-WRITES_MAX: Final = 100
-"""Maximum number of commits to memory that one page looks up."""
+WRITES_MAX: Final = 8
+"""Maximum number of commits to the store that are looked up for one step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,35 +86,37 @@ async def accesses(view: NamespaceView, agent_id: str, steps: Sequence[Step]) ->
         events = await view.events(agent_id, start_ts=min(by_commit), **options)
     except TrimmedError:
         events = await view.events(agent_id, **options)
-    recorded = {event.commit_ts: event for event in events if event.commit_ts in by_commit}
-    causes = [cause for event in recorded.values() for cause in event.metadata.caused_by]
-    causes = causes[-WRITES_MAX:]
-    written = await asyncio.gather(*(_written(view, cause) for cause in causes))
-    writes = dict(zip(causes, written, strict=True))
-    return [
-        access
-        for commit_ts, step in by_commit.items()
-        if commit_ts in recorded
-        for access in _accesses_of(step, recorded[commit_ts], writes)
-    ]
+    recorded = {event.commit_ts: event for event in events}
+    found = [(step, recorded[at]) for at, step in by_commit.items() if at in recorded]
+    writes = await asyncio.gather(*(_writes(view, event) for _, event in found))
+    used: list[Access] = []
+    for (step, event), written in zip(found, writes, strict=True):
+        used += [Access(step, read, is_write=False) for read in event.reads or () if read.observed]
+        used += [Access(step, target, is_write=True) for target in written]
+    return used
 
 
-def _accesses_of(step: Step, event: ReplayEvent, writes: dict[int, list[Read]]) -> list[Access]:
-    reads = [Access(step, read, False) for read in event.reads or () if read.observed]
-    written = [target for cause in event.metadata.caused_by for target in writes.get(cause, ())]
-    return reads + [Access(step, target, True) for target in written]
-
-
-async def _written(view: NamespaceView, commit_ts: int) -> list[Read]:
-    """Return the store items that a commit wrote."""
-    with suppress(TrimmedError):
-        if event := await view.first(start_ts=commit_ts, end_ts=commit_ts):
-            return [
+async def _writes(view: NamespaceView, step: ReplayEvent) -> list[Read]:
+    """Return the store items that a step wrote, if the store is in the same namespace."""
+    numbers = step.metadata.extra.get(STORE_WRITES, "").split()[-WRITES_MAX:]
+    written: list[Read] = []
+    for commit_ts in filter(None, map(formatting.number_in, numbers)):
+        with suppress(PermissionDeniedError, PointOutOfRangeError, TrimmedError):
+            event = await view.first(start_ts=commit_ts, end_ts=commit_ts)
+            items = [
                 Read(view.namespace, item.agent_id, item.key, item.version, commit_ts)
-                for item in event.operations
+                for item in (event.operations if event else ())
                 if _is_store_item(item.agent_id, item.key)
             ]
-    return []
+            if items and await _is_written_by(view, items[0], step):
+                written += items
+    return written
+
+
+async def _is_written_by(view: NamespaceView, item: Read, step: ReplayEvent) -> bool:
+    """Confirm a write, because commits get other numbers when they move to another cluster."""
+    writer = await view.written_by(item.agent_id, item.key, item.version)
+    return writer is not None and writer.commit_ts == step.commit_ts
 
 
 async def read_memory(view: NamespaceView, target: Read, *, with_origin: bool = True) -> Memory:

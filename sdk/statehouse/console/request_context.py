@@ -95,7 +95,7 @@ class RequestContext:
 
     def number(self, name: str) -> int | None:
         """Return an integer query parameter, or None if it is missing or invalid."""
-        return number_in(self.text(name))
+        return formatting.number_in(self.text(name))
 
     async def view(self) -> NamespaceView:
         """Open the view from which the whole page is read."""
@@ -131,8 +131,3 @@ class RequestContext:
             **variables,
         )
         return HTMLResponse(formatting.visible(html), status, {"Cache-Control": "no-store"})
-
-
-def number_in(text: str) -> int | None:
-    """Parse a non-negative integer that fits in 64 bits, or return None."""
-    return int(text) if text.isascii() and text.isdigit() and len(text) < 19 else None

@@ -22,9 +22,10 @@ from statehouse import (
     values,
 )
 from statehouse.console import formatting
+from statehouse.console.formatting import number_in
 from statehouse.console.forms import metadata, read_form, wait_until_visible
 from statehouse.console.pages import conversation
-from statehouse.console.request_context import RequestContext, number_in
+from statehouse.console.request_context import RequestContext
 from statehouse.managed import check_unmanaged
 
 ERASE_WAIT_S: Final = 3.0

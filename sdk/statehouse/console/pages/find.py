@@ -5,7 +5,8 @@ from contextlib import suppress
 from starlette.responses import RedirectResponse, Response
 
 from statehouse import PermissionDeniedError
-from statehouse.console.request_context import RequestContext, number_in
+from statehouse.console.formatting import number_in
+from statehouse.console.request_context import RequestContext
 
 
 async def show(context: RequestContext) -> Response:

@@ -69,7 +69,7 @@ async def show(context: RequestContext) -> Response:
     rows.sort(key=lambda row: row.ended_at or context.now, reverse=True)
     scope = {name: context.text(name) for name in ("id", "path", "prefix")}
     return context.page(
-        "runs.html", listing=listing, rows=rows, scope=scope, status=status, statuses=STATUSES
+        "runs.html", listing=listing, rows=rows, scope=scope, wanted=status, statuses=STATUSES
     )
 
 

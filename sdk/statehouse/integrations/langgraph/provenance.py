@@ -36,6 +36,12 @@ class CallingStep:
             known = [(agent_id, row) for agent_id, row in rows if row.committed_at is not None]
             inputs.add(task, self.namespace, known)
 
+    def wrote(self, commit_ts: int | None) -> None:
+        """Record the commit of a store write that `link` was called for."""
+        if self.recorder is not None and commit_ts is not None:
+            inputs, task = self.recorder
+            inputs.add_write(task, commit_ts)
+
     def names(self) -> dict[str, str]:
         """Return the `extra` metadata that names the thread and step."""
         metadata = self.config.get("metadata", {})

@@ -167,7 +167,9 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         def begin() -> AsyncTransaction:
             reason = reasons.of_checkpoint(checkpoint, full_metadata)
             run_id = str(full_metadata.get("run_id") or "")
-            return self._begin(client, graph.thread, reason=reason, run_id=run_id)
+            return self._begin(
+                client, graph.thread, reason=reason, run_id=run_id, extra=inputs.extra
+            )
 
         while True:
             # Only a child of the latest checkpoint may skip unchanged channels.
@@ -194,7 +196,8 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         inputs = self.step_inputs.take_for_task(graph, checkpoint_id, task_id)
 
         def begin() -> AsyncTransaction:
-            return self._begin(client, graph.thread, reason=reasons.of_writes(writes, task_path))
+            reason = reasons.of_writes(writes, task_path)
+            return self._begin(client, graph.thread, reason=reason, extra=inputs.extra)
 
         numbered = [
             (WRITES_IDX_MAP.get(channel, idx), channel, value)

@@ -12,13 +12,16 @@ from typing import Final
 
 from statehouse import AsyncTransaction, StateResult
 from statehouse._bridge import Location
-from statehouse._layouts.langgraph import GraphKeys
+from statehouse._layouts.langgraph import STORE_WRITES, GraphKeys
 from statehouse.limits import PROVENANCE_ENTRIES_MAX
 
 SIZE_MAX: Final = 100_000
 """Tasks and reads that are held in all. Only runs that were abandoned leave any behind."""
 
 CHECKPOINTS_MAX: Final = 10_000
+
+WRITES_MAX: Final = 100
+"""The store writes that one commit lists."""
 
 Reads = dict[tuple[str, str, str, int], int]
 """When each version was read, by namespace, agent, key and version."""
@@ -59,6 +62,13 @@ class Inputs:
     reads: Reads = field(default_factory=dict)
     links: list[str] = field(default_factory=list)
     """Key prefixes in the thread."""
+    writes: list[int] = field(default_factory=list)
+    """The commits of the steps' store writes."""
+
+    @property
+    def extra(self) -> dict[str, str]:
+        """The commit's `extra` metadata. Links lead from a write to its step, and this back."""
+        return {STORE_WRITES: " ".join(map(str, self.writes[-WRITES_MAX:]))} if self.writes else {}
 
     def add_to(self, tx: AsyncTransaction, thread: str) -> None:
         """Record them in the transaction."""
@@ -78,6 +88,7 @@ class _Pending:
     graphs: set[str]
     """The graphs, among its own and the enclosing ones, that have not committed it yet."""
     reads: Reads = field(default_factory=dict)
+    writes: list[int] = field(default_factory=list)
     stored_under: str = ""
     """Once a subgraph has committed the reads: the key prefix of that commit."""
 
@@ -115,6 +126,12 @@ class StepInputs:
             self._size += len(reads) - before
             while self._size > SIZE_MAX:
                 self._evict()
+
+    def add_write(self, task: Task, commit_ts: int) -> None:
+        """Note the commit of a store write, for a task that has been added."""
+        with self._lock:
+            if pending := self._threads.get(task.graph.thread, {}).get(task.id):
+                pending.writes = [*pending.writes, commit_ts][-WRITES_MAX:]
 
     def resume(self, thread: str, checkpoint_id: str) -> None:
         """Note that tasks of a checkpoint have already run, perhaps in another process."""
@@ -169,10 +186,11 @@ class StepInputs:
                     continue
                 covered.append(pending.task)
                 inputs.reads |= pending.reads
+                inputs.writes += pending.writes
                 inputs.links += filter(None, [pending.stored_under])
                 self._size -= len(pending.reads)
                 # The enclosing graphs link to this commit.
-                pending.reads, pending.stored_under = {}, prefix
+                pending.reads, pending.writes, pending.stored_under = {}, [], prefix
                 pending.graphs = {ns for ns in pending.graphs if len(ns) < len(graph.ns)}
                 if not pending.graphs:
                     del tasks[pending.task.id]

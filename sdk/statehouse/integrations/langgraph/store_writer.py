@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from langgraph.store.base import PutOp
 
-from statehouse import (
+from statehouse import AsyncTransaction, (
     AsyncStatehouse,
     ConflictError,
     PermissionDeniedError,
@@ -63,12 +63,13 @@ async def write(
             await erase_values(client, agent_id, keys=[key], actor=_ACTOR, reason="store")
     pending = [change for change in last.values() if change.record or (change.old and not erase)]
     for batch in batches(pending, _change_bytes):
-        await transact(
+        tx = await transact(
             client, partial(_apply, batch, step), actor=_ACTOR, reason="store", extra=step.names()
         )
+        step.wrote(tx.commit_ts)
 
 
-async def _apply(changes: list[Change], step: CallingStep, writer: ValueWriter) -> None:
+async def _apply(changes: list[Change], step: CallingStep, writer: ValueWriter) -> AsyncTransaction:
     step.link(writer.tx)
     for op, old, record in changes:
         if old is not None:
@@ -77,6 +78,7 @@ async def _apply(changes: list[Change], step: CallingStep, writer: ValueWriter) 
             writer.tx.delete(*item_address(op.namespace, op.key))
         else:
             put_record(writer, op.namespace, op.key, record, ttl=engine_ttl(op.ttl))
+    return writer.tx
 
 
 async def refresh(client: AsyncStatehouse, items: Iterable[StoredItem]) -> None:
