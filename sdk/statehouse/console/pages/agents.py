@@ -66,8 +66,9 @@ async def _row(view: NamespaceView, context: RequestContext, agent: RecentAgent)
 
 
 async def _conversation(view: NamespaceView, name: str, agent: RecentAgent) -> Conversation | None:
-    """Return the end of the agent's conversation, if its last commit belongs to it."""
-    if any(is_framework_key(name, operation.key) for operation in agent.last.operations):
+    """Return the end of the agent's conversation, unless its last commit wrote other keys."""
+    operations = agent.last.operations
+    if any(item.system_change or is_framework_key(name, item.key) for item in operations):
         with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
             return await view.conversation(name, None, "", PREVIEW_STEPS)
     return None

@@ -38,6 +38,7 @@ _RECORDED_STATUS: Final = {"done": "completed", "failed": "failed", "running": "
 class Row:
     """One run. Its status is "" if only its commits are known."""
 
+    commit_ts: int
     title: str
     address: str
     agents: tuple[str, ...]
@@ -66,7 +67,8 @@ async def show(context: RequestContext) -> Response:
     view, status = await context.view(), context.text("status")
     listing = await (_of_thread if context.text("id") else _of_namespace)(context, view)
     rows = [row for row in listing.rows if row.status == status or not status]
-    rows.sort(key=lambda row: row.ended_at or context.now, reverse=True)
+    rows.sort(key=lambda row: row.commit_ts)
+    rows.reverse()
     scope = {name: context.text(name) for name in ("id", "path", "prefix")}
     return context.page(
         "runs.html", listing=listing, rows=rows, scope=scope, wanted=status, statuses=STATUSES
@@ -122,6 +124,7 @@ def _conversation_row(context: RequestContext, page: Conversation, run: Conversa
     last = next((step for step in reversed(run.steps) if step.status == run.status), run.steps[-1])
     names = ", ".join(dict.fromkeys(step.name for step in run.steps if step.name))
     return Row(
+        commit_ts=max(step.commit_ts for step in run.steps),
         title=last_text(run.steps, "user") or names or run.id,
         address=context.link(
             "agent", id=page.agent_id, path=page.path, at=last.commit_ts, step=last.id
@@ -152,6 +155,7 @@ async def _tagged_row(context: RequestContext, view: NamespaceView, run: RecentR
             for name in ("began_at", "ended_at")
         )
     return Row(
+        commit_ts=run.last.commit_ts,
         title=run.run_id,
         address=context.link("run", run=run.run_id),
         agents=run.agents,

@@ -7,8 +7,9 @@ from typing import Any, Final, NamedTuple
 
 from langgraph.store.base import PutOp
 
-from statehouse import AsyncTransaction, (
+from statehouse import (
     AsyncStatehouse,
+    AsyncTransaction,
     ConflictError,
     PermissionDeniedError,
     TransactionAbortedError,
