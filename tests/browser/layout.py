@@ -30,9 +30,9 @@ CONTRAST = """() => {
 def check_layout(page, paths, directory):
     """Check each named page in a wide and a narrow window, and save screenshots for review."""
     for name, path in paths.items():
+        assert page.goto(path).ok, name
         for width, size in (("wide", DESKTOP), ("narrow", PHONE)):
             page.set_viewport_size(size)
-            assert page.goto(path).ok, name
             page.screenshot(path=directory / f"{name}-{width}.png")
             assert page.evaluate("document.documentElement.scrollWidth") <= size["width"], name
         assert page.evaluate(CONTRAST) == [], name

@@ -64,7 +64,9 @@ def _templates() -> Environment:
         formatting.full_value,
         memory.memory_name,
         timeline.bars_path,
+        transcript.has_content,
         transcript.last_text,
+        transcript.own_interrupts,
         transcript.own_messages,
     ):
         environment.globals[function.__name__] = function

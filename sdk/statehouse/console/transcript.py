@@ -1,17 +1,19 @@
 """Read the page of a conversation around a commit, and select one of its steps."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
-from statehouse import Conversation, Message, NotFoundError, Step
+from statehouse import Conversation, Interrupt, Message, NotFoundError, ResumePoint, Step
 from statehouse.console.queries import NamespaceView
 
 STEPS: Final = 40
 """The size of a page. It does not depend on the length of the conversation."""
 LATER_COMMITS: Final = 24
 """A page continues for this many commits after the selected one."""
+_HOOKS: Final = (".before_agent", ".before_model", ".after_model", ".after_agent")
+"""The suffixes of the nodes that LangChain adds for each middleware."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,11 +37,37 @@ class Transcript:
     selected: Step | None
     later: int | None
     """The first commit after the page, or None if the page is the latest."""
+    hidden: frozenset[str] = frozenset()
+    """The ids of the steps that are not shown."""
 
     @property
     def steps(self) -> list[Step]:
         """All steps, including those of subgraphs, in the order in which they are shown."""
-        return list(flatten(self.conversation.steps))
+        return [step for step in flatten(self.conversation.steps) if step.id not in self.hidden]
+
+    @property
+    def resume(self) -> ResumePoint | None:
+        """Where to fork after the selected step and the hidden ones that follow it."""
+        point = None
+        for step in flatten(self.conversation.steps):
+            if step is self.selected or (point and step.id in self.hidden):
+                point = step.resume
+            elif point:
+                break
+        return point
+
+    def without_idle_hooks(self, used_memory: Container[str]) -> "Transcript":
+        """Hide the middleware hooks that did nothing, and select the step before a hidden one."""
+        hidden: set[str] = set()
+        selected, previous = self.selected, None
+        for step in self.steps:
+            is_idle = not has_content(step) and step.id not in used_memory
+            if previous and is_idle and step.name.endswith(_HOOKS):
+                hidden.add(step.id)
+                selected = previous if step is selected else selected
+            else:
+                previous = step
+        return replace(self, selected=selected, hidden=frozenset(hidden))
 
     def neighbor(self, offset: int) -> Step | None:
         """Return the step at this distance from the selected one, if it is on the page."""
@@ -56,10 +84,26 @@ def flatten(steps: Iterable[Step]) -> Iterator[Step]:
             yield from flatten(subgraph.steps)
 
 
+def has_content(step: Step) -> bool:
+    """Return whether there is more to show of a step than its name."""
+    changes = step.messages or step.removed or step.updates or step.subgraphs
+    return bool(changes) or step.status != "completed"
+
+
+def nested_steps(step: Step) -> list[Step]:
+    """Return the steps of a step's subgraphs, at any depth."""
+    return list(flatten([step]))[1:]
+
+
+def own_interrupts(step: Step) -> list[Interrupt]:
+    """Return the interrupts of a step, except those that it passes on from its subgraphs."""
+    shown = [interrupt for inner in nested_steps(step) for interrupt in inner.interrupts]
+    return [interrupt for interrupt in step.interrupts if interrupt not in shown]
+
+
 def own_messages(step: Step) -> list[Message]:
     """Return the messages of a step, except those that it passes on from its subgraphs."""
-    nested = flatten(inner for subgraph in step.subgraphs for inner in subgraph.steps)
-    shown = {message.id for inner in nested for message in inner.messages if message.id}
+    shown = {message.id for inner in nested_steps(step) for message in inner.messages if message.id}
     return [message for message in step.messages if message.id not in shown]
 
 

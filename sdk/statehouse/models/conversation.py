@@ -166,6 +166,16 @@ class Interrupt(_Part):
     id: str
     value: Any
 
+    @property
+    def tool_calls(self) -> tuple[ToolCall, ...]:
+        """The calls to approve, if it has the form of LangChain's `HumanInTheLoopMiddleware`."""
+        requests = self.value.get("action_requests") if isinstance(self.value, dict) else None
+        return tuple(
+            ToolCall("", request["name"], request.get("args"))
+            for request in (requests if isinstance(requests, list) else ())
+            if isinstance(request, dict) and isinstance(request.get("name"), str)
+        )
+
 
 @dataclass(frozen=True, slots=True)
 class ResumePoint(_Part):

@@ -45,13 +45,15 @@ async def _fork(context: RequestContext, form: Form, options: dict[str, Any]) ->
 async def _branch(context: RequestContext, form: Form, options: dict[str, Any]) -> Outcome:
     """Fork a conversation at the point from which its framework can continue after a step."""
     agent_id, name, view = context.text("id"), form.get("name", ""), await context.view()
-    transcript = await conversation.locate(context, view, await view.list_conversations(agent_id))
-    step = transcript.selected
-    if step is None or step.id != context.text("step") or step.resume is None:
+    transcript, _ = await conversation.locate(
+        context, view, await view.list_conversations(agent_id)
+    )
+    step, point = transcript.selected, transcript.resume
+    if step is None or step.id != context.text("step") or point is None:
         raise NotFoundError("that step cannot be resumed; select it again in the conversation")
     if not name:
         raise InvalidRequestError("the fork needs a name")
-    point, fork_id = step.resume, step.resume.agent_id(name)
+    fork_id = point.agent_id(name)
     fork = await context.console.client.fork(agent_id, fork_id, point.commit_ts, **options)
     return fork.forked_at, context.page(
         "forked.html",

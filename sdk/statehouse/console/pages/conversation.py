@@ -4,20 +4,29 @@ import asyncio
 from contextlib import suppress
 from typing import Any, Final
 
-from statehouse import NotFoundError, ReplayEvent, StateResult, Step, TrimmedError
+from statehouse import NotFoundError, ReplayEvent, StateResult, TrimmedError
 from statehouse._conversations.decoders import is_framework_key
 from statehouse.console.memory import Access, Memory, accesses, read_memory
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
-from statehouse.console.transcript import Position, Transcript, applied_at, read_transcript
+from statehouse.console.transcript import (
+    Position,
+    Transcript,
+    applied_at,
+    flatten,
+    nested_steps,
+    read_transcript,
+)
 
 MEMORIES: Final = 8
 """Maximum number of reads, and of writes, that are shown with their values."""
 OTHER_KEYS: Final = 12
 
 
-async def locate(context: RequestContext, view: NamespaceView, paths: list[str]) -> Transcript:
-    """Read the page and select the step that the URL specifies."""
+async def locate(
+    context: RequestContext, view: NamespaceView, paths: list[str]
+) -> tuple[Transcript, list[Access]]:
+    """Read the page that the URL specifies, and the memory that its steps used."""
     agent_id, at = context.text("id"), view.point(context.number("at"))
     position = Position(
         at=at,
@@ -26,7 +35,9 @@ async def locate(context: RequestContext, view: NamespaceView, paths: list[str])
         before=context.text("before"),
         upto=context.number("upto"),
     )
-    return await read_transcript(view, agent_id, position)
+    transcript = await read_transcript(view, agent_id, position)
+    used = await accesses(view, agent_id, transcript.steps)
+    return transcript.without_idle_hooks({access.step.id for access in used}), used
 
 
 async def _default_path(view: NamespaceView, agent_id: str, at: int, paths: list[str]) -> str:
@@ -44,18 +55,15 @@ async def variables(
 ) -> dict[str, Any]:
     """Return the template variables of the transcript and of its selected step."""
     agent_id, at = context.text("id"), view.point(context.number("at"))
-    transcript, selection = await asyncio.gather(
-        locate(context, view, paths), view.selection(agent_id, at)
+    (transcript, used), selection, keys = await asyncio.gather(
+        locate(context, view, paths), view.selection(agent_id, at), _other_keys(view, agent_id, at)
     )
     step = transcript.selected
-    used, state, keys = await asyncio.gather(
-        accesses(view, agent_id, transcript.steps),
-        _state(view, transcript),
-        _other_keys(view, agent_id, at),
-    )
     reads = _reads_up_to(transcript, used)
     writes = [access for access in used if access.is_write and access.step is step]
-    known, written = await asyncio.gather(_memories(view, reads), _memories(view, writes))
+    known, written, state = await asyncio.gather(
+        _memories(view, reads), _memories(view, writes), _state(view, transcript)
+    )
     by_step: dict[str, list[Access]] = {}
     for access in used:
         by_step.setdefault(access.step.id, []).append(access)
@@ -89,19 +97,15 @@ def _reads_up_to(transcript: Transcript, used: list[Access]) -> list[Access]:
     if transcript.selected is None:
         return []
     latest: dict[tuple[str, str, str, int], Access] = {}
-    order = {step.id: index for index, step in enumerate(transcript.steps)}
+    # A step's subgraphs are listed after it, but they ran before it ended.
+    last = [transcript.selected, *nested_steps(transcript.selected)][-1]
+    order = [step.id for step in flatten(transcript.conversation.steps)]
+    earlier = set(order[: order.index(last.id) + 1])
     for access in reversed(used):
-        read, step, selected = access.target, access.step, transcript.selected
-        # A step's subgraphs are listed after it, but they ran before it ended.
-        is_earlier = order[step.id] <= order[selected.id] or _contains(selected, step)
-        if is_earlier and not access.is_write:
+        read = access.target
+        if access.step.id in earlier and not access.is_write:
             latest.setdefault((read.namespace, read.agent_id, read.key, read.version), access)
     return list(latest.values())
-
-
-def _contains(outer: Step, step: Step) -> bool:
-    nested = (inner for subgraph in outer.subgraphs for inner in subgraph.steps)
-    return any(inner is step or _contains(inner, step) for inner in nested)
 
 
 async def _memories(view: NamespaceView, used: list[Access]) -> list[tuple[Access, Memory]]:
