@@ -298,6 +298,31 @@ def test_a_store_in_another_namespace(app, url):
     assert (writer.namespace, writer.agent_id) == (app.client.namespace, "eve")
 
 
+async def test_an_embedded_directory(tmp_path):
+    directory = tmp_path / "data"
+    async with StatehouseSaver(directory) as saver, StatehouseStore(directory) as store:
+        graph = refund_agent().compile(checkpointer=saver, store=store)
+        await graph.ainvoke({"messages": ["set_limit 1000"]}, thread("eve"))
+        await graph.ainvoke({"messages": ["refund 800"]}, thread("bob"))
+        with Statehouse(directory) as client:
+            (reader,) = client.impact("store/policy", ":limit").readers
+            writer = client.written_by("store/policy", ":limit")
+    assert (writer.agent_id, reader.agent_id) == ("eve", "bob")
+
+
+def test_large_items_and_renewed_ttls(app):
+    app.store.put(POLICY, "a", {"text": "x" * 2_000_000}, ttl=60)
+    graph = app.compile(chain(node=reading("a")))
+    for name in "tu":
+        graph.invoke({"log": []}, thread(name))
+    impact = app.client.impact("store/policy", ":a", 2)
+    assert [(reader.agent_id, reader.read.version) for reader in impact.readers] == [
+        ("t", 2),
+        ("u", 3),
+    ]
+    assert app.client.written_by("store/policy", ":a").commit_ts == impact.commit_ts
+
+
 def test_a_store_in_another_cluster_or_another_saver_only_names_the_step(app):
     with Server() as server, server.client() as other, StatehouseStore(other) as store:
         for saver in (app.saver, InMemorySaver()):

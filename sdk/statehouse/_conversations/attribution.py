@@ -3,7 +3,8 @@
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
-from typing import Final, NamedTuple
+from datetime import datetime
+from typing import Any, Final, NamedTuple, cast
 
 from statehouse_proto.v2 import history_pb2 as wire
 
@@ -12,6 +13,7 @@ from statehouse._conversations.decoders import decode_commits, is_framework_key
 from statehouse._session.session import Session
 from statehouse._wire import decode, requests
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
+from statehouse.models.conversation import DecodedCommit
 from statehouse.models.events import Metadata, ReplayEvent
 from statehouse.models.explanation import ExplainedCommit
 from statehouse.models.history import KeyVersion
@@ -48,7 +50,7 @@ async def impact(
     request = requests.build(wire.ImpactRequest, **key._asdict(), after=after, stale=stale)
     request.version = origin.first
     request.last_version = await _last_refresh(session, key, origin.requested, stale)
-    start, trimmed, end = max(after, origin.commit_ts), False, 0
+    start, trimmed, end = max(after, origin.commit_ts), origin.is_trimmed, 0
     readers: list[AgentCommit] = []
     while True:
         request.limit = 0 if limit is None else limit - len(readers)
@@ -79,6 +81,11 @@ async def written_by(
     origin = await _origin(session, key, version, stale)
     if origin is None:
         return None
+    if origin.is_trimmed:
+        raise TrimmedError(
+            f"retention has removed the write of version {origin.requested} of key {key.key!r}",
+            origin.commit_ts,
+        )
     fields = {**key._asdict(), "version": origin.first, "limit": _EXPLAINED_MAX, "stale": stale}
     explanation = await history.explain(session, requests.build(wire.ExplainRequest, **fields))
     write = explanation.root
@@ -100,6 +107,8 @@ class _Origin(NamedTuple):
     """The version that wrote the value. Those after it, up to `requested`, are refreshes."""
     commit_ts: int
     """That of `first`; 0 if it was trimmed."""
+    is_trimmed: bool
+    """Whether retention removed the write. Then `first` may be its oldest remaining refresh."""
 
 
 def _is_refresh(metadata: Metadata) -> bool:
@@ -116,14 +125,15 @@ async def _origin(session: Session, key: Key, version: int | None, stale: bool) 
     if rows[0].version != requested and not rows[0].trimmed:
         return None
     if rows[0].trimmed:
-        return _Origin(requested, requested, 0)
-    # If the write itself was trimmed, its oldest remaining refresh stands for it.
+        return _Origin(requested, requested, 0, is_trimmed=True)
     first = rows[-2] if rows[-1].trimmed else rows[-1]
-    return _Origin(requested, first.version, first.commit_ts)
+    return _Origin(requested, first.version, first.commit_ts, rows[-1].trimmed)
 
 
 async def _last_refresh(session: Session, key: Key, version: int, stale: bool) -> int:
     rows = await _refreshes(session, key, version, newest_first=False, stale=stale)
+    if rows and rows[0].version != version + 1:
+        return version  # They may renew another value, whose write was trimmed.
     return max([row.version for row in rows if _is_refresh(row.metadata)], default=version)
 
 
@@ -134,7 +144,11 @@ async def _refreshes(
 
     Of a long series of refreshes it keeps only the first and the last.
     """
-    fields = {"after_version": after, "newest_first": newest_first, "preview_bytes": 0}
+    fields: dict[str, Any] = {
+        "after_version": after,
+        "newest_first": newest_first,
+        "preview_bytes": 0,
+    }
     rows: list[KeyVersion] = []
     # Most keys are never refreshed, so read one version before streaming them all.
     for limit in (1, 0):
@@ -178,7 +192,8 @@ def _agent_commit(commit: ReplayEvent | ExplainedCommit, key: Key) -> AgentCommi
     )
     agent = key[:2] if main is None else (main.namespace, main.agent_id)
     keys = tuple(row.key for row in visible if (row.namespace, row.agent_id) == agent and row.key)
-    return AgentCommit(*agent, commit.commit_ts, commit.committed_at, commit.metadata, keys)
+    committed_at = cast("datetime", commit.committed_at)
+    return AgentCommit(*agent, commit.commit_ts, committed_at, commit.metadata, keys)
 
 
 async def _with_steps(
@@ -187,7 +202,7 @@ async def _with_steps(
     by_agent: dict[tuple[str, str], dict[int, Sequence[str]]] = {}
     for commit in commits:
         by_agent.setdefault((commit.namespace, commit.agent_id), {})[commit.commit_ts] = commit.keys
-    decoded = {}
+    decoded: dict[int, DecodedCommit] = {}
     for agent, keys in by_agent.items():
         # The commit is still listed if its steps can no longer be read.
         with suppress(NotFoundError, PermissionDeniedError, TrimmedError):

@@ -1,12 +1,15 @@
 """What a node accepts as provenance, and how far one call scans for readers."""
 
+import time
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from statehouse_server.core import limits
 from statehouse_server.core.feature_levels import PROVENANCE_LEVEL
+from statehouse_server.core.model import Submission
 
-from statehouse import AsyncStatehouse
+from statehouse import AsyncStatehouse, TrimmedError
 from tests.helpers.served_node import CallError, run, serving
 
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
@@ -63,5 +66,34 @@ def test_invalid_provenance_is_rejected(tmp_path, fields, reason):
             with pytest.raises(CallError) as raised:
                 await node.commit(("b", "k", b"1"), **fields)
             assert raised.value.reason.endswith(reason)
+
+    run(scenario)
+
+
+def test_a_refresh_is_not_mistaken_for_a_trimmed_write(tmp_path):
+    clock = SimpleNamespace(now_us=time.time_ns() // 1000)
+    refresh = {"actor": "langgraph", "reason": "read"}
+
+    async def scenario():
+        async with (
+            serving(tmp_path, lambda: clock.now_us) as node,
+            AsyncStatehouse(node.address, namespace="ns") as client,
+        ):
+            await client.set_retention(agents="a", versions=1)
+            for metadata in ({}, {}, refresh):
+                await client.put("a", "k", 1, **metadata)
+                async with client.begin_transaction() as tx:
+                    tx.observe("a", record := await client.get_state("a", "k"))
+                    tx.put(f"reader-{record.version}", "k", 1)
+            clock.now_us += 2 * 3600 * 10**6
+            await client.put("other", "k", 1)
+            for _ in range(3):
+                await node.node.commit(Submission(0, 0, b"", trims=True))
+            for version in (1, 3):
+                impact = await client.impact("a", "k", version)
+                assert [reader.agent_id for reader in impact.readers] == [f"reader-{version}"]
+                assert impact.trimmed
+                with pytest.raises(TrimmedError):
+                    await client.written_by("a", "k", version)
 
     run(scenario)
