@@ -199,3 +199,28 @@ def test_full_and_read_only_disk(tmp_path):
     assert low == "StorageFullError 1"
     assert "its disk is full: 0 MiB are free" in full
     assert "is read-only" in read_only
+
+
+def test_corruption_errors_give_commands_that_work_without_a_cluster(directory, tmp_path):
+    with Statehouse(directory) as client:
+        client.put("agent", "key", 1)
+    ctl = [sys.executable, "-m", "statehouse.cli", "--url", directory]
+    subprocess.run([*ctl, "backup", tmp_path / "FILE"], check=True, timeout=120)
+    for pattern in ("journal/*.log", "state/current.json", "identity.json"):
+        corrupt = shutil.copytree(directory, tmp_path / "DIR")
+        for path in corrupt.glob(pattern):
+            path.write_bytes(b"?" + path.read_bytes()[1:])
+        with pytest.raises(DataDirectoryError) as refused:
+            Statehouse(corrupt).get("agent", "key")
+        message = str(refused.value)
+        assert "member" not in message + (corrupt / "local/node.log").read_text()
+
+        _, *arguments = message.split("`")[1].split()
+        if arguments[0] == "restore":
+            arguments.append("--no-erasures")  # It asks for this, which only the user can know.
+        command = [sys.executable, "-m", "statehouse_server.daemon", *arguments]
+        subprocess.run(command, cwd=tmp_path, check=True, timeout=120)
+        with Statehouse(tmp_path / "NEW") as client:
+            assert client.get("agent", "key") == 1
+        shutil.rmtree(corrupt)
+        shutil.rmtree(tmp_path / "NEW")

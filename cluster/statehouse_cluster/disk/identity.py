@@ -29,7 +29,7 @@ LOCK_FILE: Final = "LOCK"
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _DATA: Final = ("journal", "state")
 LAYOUT: Final = (*_DATA, "incoming", "outgoing")
-_ADVICE: Final = (
+CORRUPT_IDENTITY_ADVICE: Final = (
     "do not repair it: remove this member from the cluster, start it with --join and a new data "
     "directory, and add it again. If it is the only member, restore a backup"
 )
@@ -43,7 +43,7 @@ class IdentityCorruptError(IdentityError):
     """`identity.json` is corrupt, or missing although the directory contains data."""
 
     def __init__(self, path: Path, reason: str) -> None:
-        super().__init__(f"{path}: {reason}; {_ADVICE}")
+        super().__init__(f"{path}: {reason}; {CORRUPT_IDENTITY_ADVICE}")
         self.path = path
 
 

@@ -23,7 +23,7 @@ class JournalCorruptError(Exception):
     def __init__(self, path: Path, offset: int, reason: str) -> None:
         super().__init__(
             f"the journal is corrupt: {path}, byte {offset}: {reason}. Nothing was repaired, "
-            f"because votes and acknowledgements may depend on the lost data. {LOST_JOURNAL_ADVICE}"
+            f"because the lost data may have been acknowledged. {LOST_JOURNAL_ADVICE}"
         )
         self.path = path
         self.offset = offset

@@ -6,9 +6,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
+from statehouse_cluster.disk.identity import CORRUPT_IDENTITY_ADVICE
+from statehouse_cluster.disk.record import LOST_JOURNAL_ADVICE
 from statehouse_proto import local_socket
 
 from statehouse_server import logs
+from statehouse_server.storage.table_rows import REPLACE_MEMBER
 
 _LOG_BYTES_MAX: Final = 1024 * 1024
 _EXIT_FAULT: Final = 70
@@ -48,9 +51,12 @@ class Reporter:
     def fail(self, error: BaseException) -> NoReturn:
         """Exit immediately, so that data that cannot be trusted is never served."""
         try:
+            reason = _describe(error)
             if not isinstance(error, RefusedError):
-                _log.error("Fatal error; the node is stopping", cause=error)
-            self._send(local_socket.FAILED + logs.printable(_describe(error)).encode())
+                # A traceback would repeat the advice that `_describe` has replaced.
+                cause = error if reason == str(error) else None
+                _log.error(f"Fatal error; the node is stopping: {reason}", cause=cause)
+            self._send(local_socket.FAILED + logs.printable(reason).encode())
         finally:
             os._exit(_EXIT_FAULT)
 
@@ -68,6 +74,21 @@ class Reporter:
 
 _WRITE_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS)
 
+_RESTORE: Final = (
+    "keep this directory as it is, and restore a backup into a new one: "
+    "`statehoused restore FILE --data NEW`"
+)
+_RECOVER: Final = (
+    "Copy the rest of the data into a new directory, which may lack the latest commits: "
+    "`statehoused recover --from DIR --without-log --new-cluster --data NEW`"
+)
+_ADVICE_WITHOUT_PEERS: Final = {
+    REPLACE_MEMBER: _RESTORE,
+    CORRUPT_IDENTITY_ADVICE: _RESTORE,
+    LOST_JOURNAL_ADVICE: _RECOVER,
+}
+"""A server's advice on corruption is to replace the member, but here there are no others."""
+
 
 def _describe(error: BaseException) -> str:
     text = str(error) or type(error).__name__
@@ -75,4 +96,6 @@ def _describe(error: BaseException) -> str:
     for reason in map(os.strerror, _WRITE_ERRORS):
         if reason in text:
             return f"cannot write to its disk ({reason}); no data was lost: fix that and try again"
+    for for_cluster, for_directory in _ADVICE_WITHOUT_PEERS.items():
+        text = text.replace(for_cluster, for_directory)
     return text

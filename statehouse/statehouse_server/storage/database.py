@@ -419,7 +419,7 @@ def _has_other_tables(path: Path) -> bool:
 def _failure_advice(error: Exception) -> str:
     if _is_disk_full(error):
         return "Free space on its disk and start it again"
-    return "Start it again if the disk is healthy; otherwise remove this member and add a new one"
+    return f"Start it again if the disk is healthy; otherwise {REPLACE_MEMBER}"
 
 
 def _is_disk_full(error: Exception) -> bool:
