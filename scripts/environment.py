@@ -77,7 +77,12 @@ def main() -> int:
     parser.add_argument("--dev", action="store_true", help="also install the development tools")
     dev = parser.parse_args().dev
     if not (3, 11) <= sys.version_info[:2] <= (3, 14):
-        sys.exit(f"Statehouse requires Python 3.11 to 3.14; {sys.executable} is another version")
+        # `python3` is too old on a new Mac, and too new after the next release of Python.
+        for name in ("python3.14", "python3.13", "python3.12", "python3.11"):
+            # A version manager's shim may be on the PATH without the interpreter.
+            if (python := shutil.which(name)) and subprocess.call([python, "-c", ""]) == 0:
+                os.execv(python, [python, *sys.argv])
+        sys.exit("Statehouse requires Python 3.11 to 3.14, and none of them is on the PATH")
     try:
         install(dev=dev)
     except subprocess.CalledProcessError:

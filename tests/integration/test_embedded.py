@@ -296,6 +296,11 @@ class TestRefusals:
             client.get("agent", "key")
         assert not directory.exists()
 
+    def test_client_without_the_server_can_use_another_python(self, directory, monkeypatch):
+        monkeypatch.setattr("statehouse._extras.find_spec", lambda name: None)
+        with pytest.raises(DataDirectoryError, match=r"pip install \. .* set STATEHOUSE_PYTHON"):
+            Statehouse(directory).get("agent", "key")
+
     def test_frozen_program_needs_an_interpreter(self, directory, monkeypatch):
         monkeypatch.setattr(sys, "frozen", True, raising=False)
         with pytest.raises(DataDirectoryError, match="set STATEHOUSE_PYTHON"):

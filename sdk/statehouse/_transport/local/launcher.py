@@ -27,7 +27,8 @@ def start_node(directory: Path, python: str | None, timeout_s: float) -> None:
         if not python:
             require_server()
     except ImportError as error:
-        raise cannot_open(directory, str(error)) from None
+        reason = f"{error} (needs Python 3.11 to 3.14), or set STATEHOUSE_PYTHON to one with it"
+        raise cannot_open(directory, reason) from None
     command = [python or _interpreter(directory), "-P", "-m", _MODULE, str(directory)]
     command += [_version.__version__, str(timeout_s)]
     output, node_output = socket.socketpair()
