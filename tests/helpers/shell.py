@@ -16,6 +16,11 @@ from tests.helpers.embedded import SharedDirectory
 CTL = [sys.executable, "-m", "statehouse.cli"]
 TIMEOUT_S = 120
 
+_EXEC_WITH_DEFAULT_SIGINT = (
+    "import os, signal, sys; signal.signal(signal.SIGINT, signal.SIG_DFL);"
+    " os.execv(sys.argv[1], sys.argv[1:])"
+)
+
 
 class Shell:
     """`shell("get", "a", "k")` runs `statehousectl get a k` in-process, which is much faster."""
@@ -58,7 +63,7 @@ class Shell:
         """Start the command in a subprocess, which the caller must stop."""
         # A test run in a shell's background ignores SIGINT, and its children would inherit that.
         return subprocess.Popen(
-            ["env", "--default-signal=INT", *CTL, *arguments],
+            [sys.executable, "-Sc", _EXEC_WITH_DEFAULT_SIGINT, *CTL, *arguments],
             env=self.environment,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

@@ -168,6 +168,14 @@ def test_process_that_exits_during_inspection_leaves_no_zombie(tmp_path, monkeyp
     assert not psutil.pid_exists(process.pid)
 
 
+def test_process_is_recognized_after_macos_sets_its_clock(monkeypatch):
+    monkeypatch.setattr(psutil, "LINUX", False)
+    process = Process(os.getpid(), processes._started_ticks(os.getpid()))
+    boot_time = psutil.boot_time()
+    monkeypatch.setattr(psutil, "boot_time", lambda: boot_time + 2)
+    assert process.is_running("")
+
+
 def test_process_that_reuses_the_recorded_pid_is_not_killed(tmp_path):
     cluster = LocalCluster(tmp_path / "c", nodes=1, base_port=21000)
     node = cluster.node(1)

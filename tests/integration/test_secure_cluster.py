@@ -230,12 +230,13 @@ def test_simultaneous_reconnects_cause_no_election(machines, tmp_path):
         admin.put("scout", "calm", 1)
 
 
-def test_plaintext_client_connects_through_the_proxy(machines):
+def test_plaintext_client_connects_through_the_proxy(machines, monkeypatch):
     machines.run(
         "statehousectl proxy --socket v1.sock >/dev/null 2>&1 &\n"
         "echo $! >>pids; until test -S v1.sock; do sleep 0.05; done"
     )
-    with grpc.insecure_channel(f"unix:{machines.directory}/v1.sock") as channel:
+    monkeypatch.chdir(machines.directory)  # On macOS, the absolute path is too long for a socket.
+    with grpc.insecure_channel("unix:v1.sock") as channel:
 
         def call(name, **fields):
             method = methods(V1_SERVICE)[name]

@@ -32,7 +32,7 @@ class Process:
 
     pid: int
     started_ticks: int | None
-    """Start time in hundredths of a second since boot, or None if it exited immediately."""
+    """Start time in hundredths of a second, or None if it exited immediately."""
 
     @classmethod
     def start(cls, command: list[str], log: Path) -> Self:
@@ -82,8 +82,9 @@ def _started_ticks(pid: int) -> int | None:
             and process.num_threads() <= 1
         ):
             return None
-        # Relative to boot, so that it does not change when the system clock is set.
-        return round((process.create_time() - psutil.boot_time()) * 100)
+        # Setting the clock moves the boot time. On Linux it moves the start time too; on macOS not.
+        origin_s = psutil.boot_time() if psutil.LINUX else 0
+        return round((process.create_time() - origin_s) * 100)
     except (psutil.NoSuchProcess, psutil.AccessDenied):  # Another user may have the PID by now.
         return None
 

@@ -18,11 +18,32 @@ LINUX_ONLY = {
     socket: "SO_PEERCRED TCP_CORK TCP_INFO TCP_KEEPIDLE TCP_QUICKACK TCP_USER_TIMEOUT",
 }
 
-socket.TCP_KEEPALIVE = socket.TCP_KEEPIDLE
+TCP_INFO, TCP_USER_TIMEOUT = socket.TCP_INFO, socket.TCP_USER_TIMEOUT
+TCP_RXT_CONNDROPTIME = 0x80
+socket.TCP_KEEPALIVE, socket.TCP_CONNECTION_INFO = socket.TCP_KEEPIDLE, 0x106
 for module, names in LINUX_ONLY.items():
     for name in names.split():
         vars(module).pop(name, None)
 sys.modules.pop("selectors", None)  # It chose epoll when `socket` imported it.
+
+real_getsockopt, real_setsockopt = socket.socket.getsockopt, socket.socket.setsockopt
+
+
+def getsockopt(connection, level, option, *size):
+    if (level, option) != (socket.IPPROTO_TCP, socket.TCP_CONNECTION_INFO):
+        return real_getsockopt(connection, level, option, *size)
+    info = real_getsockopt(connection, level, TCP_INFO, 136)
+    sent, received = info[120:128], info[128:136]
+    return bytes(64) + sent + bytes(16) + received
+
+
+def setsockopt(connection, level, option, *value):
+    if (level, option) == (socket.IPPROTO_TCP, TCP_RXT_CONNDROPTIME):
+        option, value = TCP_USER_TIMEOUT, (value[0] * 1000,)
+    real_setsockopt(connection, level, option, *value)
+
+
+socket.socket.getsockopt, socket.socket.setsockopt = getsockopt, setsockopt
 
 real_fcntl, real_fsync = fcntl.fcntl, os.fsync
 

@@ -16,7 +16,8 @@ def test_uses_the_token_from_the_environment(monkeypatch, tmp_path):
     monkeypatch.setattr("statehouse._transport.proxy.Proxy", Proxy)
     monkeypatch.setenv("STATEHOUSE_TOKEN", "sh_1_secret")
     monkeypatch.setenv("STATEHOUSE_CA", "-----BEGIN CERTIFICATE-----")
-    assert run(["proxy", "--socket", str(tmp_path / "v1.sock")]) == 0
+    monkeypatch.chdir(tmp_path)  # On macOS, the absolute path is too long for a socket.
+    assert run(["proxy", "--socket", "v1.sock"]) == 0
     (config,) = configs
     assert config.credentials.token == "sh_1_secret"
 

@@ -117,6 +117,7 @@ def test_cpu_time_of_a_process_is_read_from_the_kernel():
     assert 0.0 <= cpu_usage.background_cpu <= 1.1
 
 
+@pytest.mark.linux
 def test_missing_process_has_no_cpu_time():
     assert processes.cpu_s([2**22 + 1]) == 0.0
 

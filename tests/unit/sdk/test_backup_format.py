@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import shutil
 import subprocess
 import tarfile
 from dataclasses import replace
@@ -75,7 +76,8 @@ def test_short_writes_are_completed(tmp_path):
 
 def test_tar_and_sha256sum_can_verify_a_backup(tmp_path):
     write(tmp_path / "a")
-    command = "tar xf a && sha256sum --check --strict SHA256SUMS"
+    checker = shutil.which("sha256sum") or "shasum --algorithm 256"  # before macOS 15
+    command = f"tar xf a && {checker} --check --strict SHA256SUMS"
     result = subprocess.run(command, shell=True, cwd=tmp_path, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     assert result.stdout.count("OK") == 3

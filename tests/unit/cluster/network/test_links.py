@@ -404,6 +404,7 @@ def is_closed_after_hello(connection):
             return False
 
 
+@pytest.mark.linux  # macOS takes a backlog of 0 to mean the maximum.
 def test_connect_timeout(peers, sockets):
     peer = peers("a")
     backlogged = socket.socket()
