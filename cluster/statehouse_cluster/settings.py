@@ -2,9 +2,12 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Final, Self
 
 from statehouse_cluster.disk.identity import DataDirectory
 from statehouse_cluster.interfaces import LEVEL_MIN, Certificates
+
+HEARTBEATS_PER_ELECTION_MIN: Final = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,12 +41,28 @@ class Timing:
     learner_silence_s: float = 30.0
     """Adding a node fails after this long without progress."""
 
+    @classmethod
+    def scaled(cls, election_s: float, heartbeat_s: float) -> Self:
+        """Return timeouts in the default proportions to this minimum election timeout."""
+        return cls(
+            heartbeat_s=heartbeat_s,
+            election_min_s=election_s,
+            election_max_s=1.6 * election_s,
+            early_election_max_s=0.3 * election_s,
+            leader_fallback_s=2 * election_s,
+            transfer_s=2 * election_s,
+        )
+
     def __post_init__(self) -> None:
         if not 0 < self.poll_s <= self.heartbeat_s:
             raise ValueError("poll_s must be positive and at most heartbeat_s")
         if not 0 <= self.commit_notice_s <= self.heartbeat_s:
             raise ValueError("commit_notice_s must be between 0 and heartbeat_s")
-        if not 4 * self.heartbeat_s <= self.election_min_s < self.election_max_s:
+        if (
+            not HEARTBEATS_PER_ELECTION_MIN * self.heartbeat_s
+            <= self.election_min_s
+            < self.election_max_s
+        ):
             raise ValueError(
                 "election_min_s must be at least 4 heartbeats and below election_max_s"
             )
@@ -88,6 +107,8 @@ class ClusterSettings:
     """The locked data directory, for identity.json, journal/, incoming/ and outgoing/."""
     peer_listen: str = ""
     """The address on which to listen for peers; empty for a standalone node."""
+    peer_advertise: str = ""
+    """The address at which peers reach this node, if it is not in `peers` or `peer_listen`."""
     client_address: str = ""
     """The address to which peers redirect clients."""
     peers: Mapping[str, str] = field(default_factory=dict)
@@ -102,3 +123,8 @@ class ClusterSettings:
     """Credentials for mutual TLS between nodes; None for plaintext connections."""
     timing: Timing = field(default_factory=Timing)
     bounds: Bounds = field(default_factory=Bounds)
+
+    @property
+    def peer_address(self) -> str:
+        """The address that this node advertises to its peers; empty for a standalone node."""
+        return self.peer_advertise or self.peers.get(self.name, self.peer_listen)

@@ -207,7 +207,7 @@ def build_hello(settings: ClusterSettings, identity: Identity) -> Hello:
         name=identity.name,
         uuid=identity.uuid,
         cluster_id=identity.cluster_id,
-        peer_address=settings.peers.get(settings.name, settings.peer_listen),
+        peer_address=settings.peer_address,
         client_address=settings.client_address,
         boots=identity.boots,
         level=settings.level,
@@ -241,7 +241,7 @@ def _bootstrap_if_new(
                 "to the one it used before"
             )
         return identity
-    peers = dict(settings.peers) or {settings.name: settings.peer_listen}
+    peers = dict(settings.peers) or {settings.name: settings.peer_address}
     try:
         return bootstrap_cluster(
             settings.directory,

@@ -253,7 +253,7 @@ def _sole_member(settings: config.NodeConfig) -> dict[str, Any]:
         )
     return {
         "name": settings.name,
-        "peer_address": settings.peer_address,
+        "peer_address": settings.advertised_peer_address,
         "client_address": client_address,
         "now_us": _now_us,
     }

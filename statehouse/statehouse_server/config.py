@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
+import socket
 import tomllib
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
@@ -17,6 +18,7 @@ from typing import Any
 import click
 from click.types import convert_type
 from statehouse_cluster import addresses
+from statehouse_cluster.settings import HEARTBEATS_PER_ELECTION_MIN
 
 from statehouse_server.logs import FORMATS, LEVELS
 
@@ -53,12 +55,19 @@ def _optional_address(text: str) -> str:
     return str(addresses.parse(text)) if text else ""
 
 
+def _advertised_address(text: str) -> str:
+    address = addresses.parse(text)
+    if address.is_wildcard():
+        raise ValueError(f"{text} is a wildcard address; use one that others can connect to")
+    return str(address)
+
+
 def _peers(text: str) -> dict[str, str]:
     return _peer_table([addresses.split_name(part) for part in text.split(",") if part.strip()])
 
 
 def _peer_table(pairs: Collection[tuple[str, object]]) -> dict[str, str]:
-    peers = {_name(name): str(addresses.parse(str(address).strip())) for name, address in pairs}
+    peers = {_name(name): _advertised_address(str(address).strip()) for name, address in pairs}
     if len(peers) != len(pairs):
         raise ValueError("duplicate node name")
     if len(set(peers.values())) != len(peers):
@@ -73,6 +82,12 @@ def _seconds(text: str) -> float:
             f"must be 0 or between {_SECONDS_MIN:g} and {_SECONDS_MAX:g} seconds, got {text}"
         )
     return seconds
+
+
+def _seconds_between(text: str, low: float, high: float) -> float:
+    if not low <= float(text) <= high:
+        raise ValueError(f"must be between {low:g} and {high:g} seconds, got {text}")
+    return float(text)
 
 
 def _path(text: str) -> Path:
@@ -125,9 +140,10 @@ class NodeConfig:
         "",
         "--advertise",
         "STATEHOUSE_ADVERTISE",
-        _optional_address,
+        lambda text: text and _advertised_address(text),
         "HOST:PORT",
-        "Address to advertise to clients, if it differs from `listen`.",
+        "Address to advertise to clients, if it differs from `listen`. A single node that listens "
+        "on a wildcard address defaults to its host name.",
     )
     peer_listen: str = _setting(
         "",
@@ -135,8 +151,17 @@ class NodeConfig:
         "STATEHOUSE_PEER_LISTEN",
         _optional_address,
         "HOST:PORT",
-        "Address to listen on for peers. Defaults to this node's address in `peers`. A "
-        "single-node cluster that will never grow needs none.",
+        "Address to listen on for peers. Defaults to the advertised peer address. A single-node "
+        "cluster that will never grow needs none.",
+    )
+    peer_advertise: str = _setting(
+        "",
+        "--peer-advertise",
+        "STATEHOUSE_PEER_ADVERTISE",
+        lambda text: text and _advertised_address(text),
+        "HOST:PORT",
+        "Address to advertise to peers. Defaults to this node's address in `peers`, or else to "
+        "`peer_listen`, with the advertised client host in place of a wildcard.",
     )
     peers: Mapping[str, str] = _setting(
         {},
@@ -226,6 +251,23 @@ class NodeConfig:
         "Seconds between comparisons of this node's history hash with the other members'. A node "
         "that has diverged from the quorum stops. 0 disables the check.",
     )
+    election_timeout_s: float = _setting(
+        1.0,
+        "--election-timeout",
+        "STATEHOUSE_ELECTION_TIMEOUT",
+        lambda text: _seconds_between(text, 0.2, 60),
+        "SECONDS",
+        "A follower starts an election after 1 to 1.6 times this long without a leader. Keep it "
+        "well above the slowest fsync and round trip, and equal on all nodes.",
+    )
+    heartbeat_interval_s: float = _setting(
+        0.1,
+        "--heartbeat-interval",
+        "STATEHOUSE_HEARTBEAT_INTERVAL",
+        lambda text: _seconds_between(text, 0.02, 5),
+        "SECONDS",
+        "Seconds between a leader's heartbeats. At most a quarter of `election_timeout_s`.",
+    )
     disk_reserve_mib: int = _setting(
         0,
         "--disk-reserve-mib",
@@ -281,7 +323,21 @@ class NodeConfig:
     @property
     def peer_address(self) -> str:
         """The address this node listens on for peers, or an empty string."""
-        return self.peer_listen or self.peers.get(self.name, "")
+        return self.peer_listen or self.peer_advertise or self.peers.get(self.name, "")
+
+    @property
+    def advertised_peer_address(self) -> str:
+        """The address at which peers reach this node, or an empty string. Never a wildcard."""
+        text = self.peer_advertise or self.peers.get(self.name) or self.peer_listen
+        if not text or not (address := addresses.parse(text)).is_wildcard():
+            return text
+        return str(address._replace(host=self.advertised_client_address().host))
+
+    def advertised_client_address(self, bound_port: int = 0) -> addresses.Address:
+        """The address at which clients reach this node. Never a wildcard."""
+        address = addresses.parse(self.advertise or self.listen, port_zero=True)
+        host = socket.gethostname() if address.is_wildcard() else address.host
+        return addresses.Address(host, address.port or bound_port)
 
 
 @dataclass(frozen=True, slots=True)
@@ -369,12 +425,24 @@ def _validate(effective: Effective) -> None:
             f"join ({sources['join']}) and peers ({sources['peers']}) are mutually exclusive: "
             "a joining node learns its peers from the cluster"
         )
-    if config.join and not config.peer_listen:
+    if config.join and not config.peer_address:
         raise ConfigError("peer_listen (default) is empty; a joining node needs it")
     if config.peers and config.name not in config.peers:
         raise ConfigError(
             f"peers ({sources['peers']}) does not list this node, {config.name} "
             f"({sources['name']}); list every initial member"
+        )
+    listed = config.peers.get(config.name)
+    if listed and config.peer_advertise not in ("", listed):
+        raise ConfigError(
+            f"peer_advertise ({sources['peer_advertise']}) is {config.peer_advertise}, but peers "
+            f"({sources['peers']}) lists this node at {listed}; make them equal, or omit the first"
+        )
+    if config.election_timeout_s < HEARTBEATS_PER_ELECTION_MIN * config.heartbeat_interval_s:
+        raise ConfigError(
+            f"election_timeout_s ({sources['election_timeout_s']}) must be at least "
+            f"{HEARTBEATS_PER_ELECTION_MIN} times heartbeat_interval_s "
+            f"({sources['heartbeat_interval_s']})"
         )
     _check_exposure(effective)
 
@@ -390,7 +458,8 @@ def _check_exposure(effective: Effective) -> None:
     listening = {"listen": config.listen, "peer_listen": config.peer_address}
     for name, address in {**listening, "http_listen": config.http_listen}.items():
         if address and not is_safe and not addresses.is_local(address):
-            source = effective.sources[name if getattr(config, name) else "peers"]
+            fallback = "peer_advertise" if config.peer_advertise else "peers"
+            source = effective.sources[name if getattr(config, name) else fallback]
             raise ConfigError(
                 f"{name} ({source}): {address} is not a loopback address and TLS is not enabled; "
                 "set --certs-dir (see `statehousectl cert`), or use 127.0.0.1"

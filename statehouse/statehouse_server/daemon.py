@@ -35,7 +35,7 @@ from statehouse_cluster.network.certificates import (
     NodeCertificates,
 )
 from statehouse_cluster.recovery import DivergedError
-from statehouse_cluster.settings import ClusterSettings
+from statehouse_cluster.settings import ClusterSettings, Timing
 from statehouse_cluster.startup import StartupError
 from statehouse_proto import local_socket
 
@@ -153,7 +153,7 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
         now_us=clock,
         reserve_bytes=settings.disk_reserve_mib * 1024 * 1024,
     )
-    cluster = _cluster_settings(settings, files, str(bound_address), certificates)
+    cluster = _cluster_settings(settings, files, bound_address, certificates)
     node = Node(
         cluster,
         files.store,
@@ -316,19 +316,21 @@ def _stop_signal(parent: int | None) -> asyncio.Future[str]:
 def _cluster_settings(
     settings: NodeConfig,
     files: NodeFiles,
-    bound_address: str,
+    bound_address: addresses.Address,
     certificates: Certificates | None,
 ) -> ClusterSettings:
     return ClusterSettings(
         name=settings.name,
         directory=files.directory,
         peer_listen=settings.peer_address,
-        client_address=settings.advertise or bound_address,
+        peer_advertise=settings.advertised_peer_address,
+        client_address=str(settings.advertised_client_address(bound_address.port)),
         peers=settings.peers,
         join=settings.join,
         level=FEATURE_LEVEL,
         peer_level_min=PEER_LEVEL_MIN,
         certificates=certificates,
+        timing=Timing.scaled(settings.election_timeout_s, settings.heartbeat_interval_s),
         bounds=bounds(files.reserve_bytes),
     )
 

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import dataclasses
+import socket
 import tomllib
 from pathlib import Path
 
@@ -227,3 +228,37 @@ def test_docs_list_every_setting_with_its_flag_variable_and_default():
 def test_renamed_variable_is_rejected_rather_than_ignored(former, current):
     with pytest.raises(ConfigError, match=f"renamed to STATEHOUSE_{current}"):
         loaded(environment={f"STATEHOUSE_{former}": "value"})
+
+
+@pytest.mark.parametrize(
+    ("flags", "advertised"),
+    [
+        ({"peers": "n1=n1.db:51051,n2=n2.db:51051"}, "n1.db:51051"),
+        ({"peer_advertise": "gateway:7000"}, "gateway:7000"),
+        ({"advertise": "n1.db:50051"}, "n1.db:51051"),
+        ({"listen": "[fd00::1]:50051", "join": True}, "[fd00::1]:51051"),
+        ({"listen": "0.0.0.0:50051"}, f"{socket.gethostname()}:51051"),
+    ],
+)
+def test_wildcard_is_listened_on_but_not_advertised(flags, advertised):
+    settings = loaded({"insecure": True, "peer_listen": "0.0.0.0:51051", **flags})
+    assert settings.peer_address == "0.0.0.0:51051"
+    assert settings.advertised_peer_address == advertised
+    assert not settings.advertised_client_address().is_wildcard()
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ({"advertise": "0.0.0.0:1"}, "wildcard"),
+        ({"peer_advertise": "[::]:1"}, "wildcard"),
+        ({"peers": "n1=0.0.0.0:1"}, "wildcard"),
+        ({"peers": "n1=127.0.0.1:1", "peer_advertise": "127.0.0.1:2"}, "make them equal"),
+        ({"election_timeout_s": "0.3"}, "at least 4 times heartbeat_interval_s"),
+        ({"election_timeout_s": "nan"}, "between"),
+        ({"heartbeat_interval_s": "0"}, "between"),
+    ],
+)
+def test_unusable_addresses_and_timeouts_are_rejected(flags, message):
+    with pytest.raises(ConfigError, match=message):
+        loaded(flags)

@@ -86,11 +86,17 @@ class _Pending:
 
 
 def open_listener(host: str, port: int) -> socket.socket:
-    """Open a non-blocking listening socket; port 0 picks a free port. Raises OSError."""
-    endpoint = lookup(Address(host, port))[0]
+    """Open a non-blocking listening socket; port 0 picks a free port. Raises OSError.
+
+    As in gRPC, either wildcard address accepts both IPv4 and IPv6.
+    """
+    is_dual_stack = Address(host, port).is_wildcard() and socket.has_dualstack_ipv6()
+    endpoint = lookup(Address("::" if is_dual_stack else host, port))[0]
     listener = socket.socket(endpoint.family, socket.SOCK_STREAM)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if is_dual_stack:
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         listener.bind(endpoint.sockaddr)
         listener.listen(_BACKLOG)
         listener.setblocking(False)

@@ -33,6 +33,8 @@ OPTIONS: Final = (
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 1_000),
     ("grpc.max_reconnect_backoff_ms", 1_000),
+    # A restarted container has a new IP address. By default, gRPC looks for it after 30 s.
+    ("grpc.dns_min_time_between_resolutions_ms", 500),
     # Only _session/retry.py knows which calls are safe to retry.
     ("grpc.enable_retries", 0),
     # Two clients of one process share nothing.

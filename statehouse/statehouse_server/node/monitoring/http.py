@@ -11,6 +11,8 @@ from collections.abc import Callable, Collection, Mapping
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
+from statehouse_cluster.network.incoming import open_listener
+
 from statehouse_server.logs import Log
 
 CONNECTIONS_MAX: Final = 32
@@ -66,8 +68,7 @@ class HttpServer:
         """Bind the port (0 picks a free one) and return it. Raises OSError."""
         self._server = await asyncio.start_server(
             self._serve,
-            host,
-            port,
+            sock=open_listener(host, port),
             limit=REQUEST_BYTES_MAX,
             backlog=CONNECTIONS_MAX,
             start_serving=False,
