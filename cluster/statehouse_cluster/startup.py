@@ -33,12 +33,7 @@ from statehouse_cluster.network.tls import Stream
 from statehouse_cluster.raft import version_check
 from statehouse_cluster.raft.configuration import Configuration
 from statehouse_cluster.raft.node import RaftNode
-from statehouse_cluster.recovery import (
-    InstallMarker,
-    bootstrap,
-    configuration_on_disk,
-    reconcile,
-)
+from statehouse_cluster.recovery import InstallMarker, bootstrap, configuration_on_disk, reconcile
 from statehouse_cluster.settings import ClusterSettings
 from statehouse_cluster.snapshots.connections import SnapshotConnections
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
@@ -174,7 +169,7 @@ def open_disk(
     machine: StateMachine,
     files: Files,
     report: Callable[[str], None],
-    open_journal: Callable[..., Journal] = Journal.open,
+    open_journal: Callable[..., Journal] = Journal,
     boot_id: str = "",
 ) -> tuple[Identity, Journal, InstallMarker]:
     """Open the journal and reconcile it with the state machine.

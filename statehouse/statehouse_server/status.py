@@ -1,6 +1,6 @@
 """A node's lifecycle phases and the status it reports."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
@@ -28,42 +28,20 @@ class Phase(Enum):
     """Stopped by a fatal error. Its data can no longer be trusted."""
 
 
-class Event(Enum):
-    """Something that happens to a node and may change its phase."""
-
-    BOOTSTRAP = "forms"
-    JOIN = "joins"
-    PROMOTE = "votes"
-    REMOVED = "removed"
-    STOP = "stop"
-    FAULT = "fault"
-
-
-_NEXT: Mapping[Event, Phase] = {
-    Event.BOOTSTRAP: Phase.FORMING,
-    Event.JOIN: Phase.JOINING,
-    Event.PROMOTE: Phase.SERVING,
-    Event.REMOVED: Phase.REMOVED,
-    Event.STOP: Phase.DRAINING,
-    Event.FAULT: Phase.FAILED,
+_UNREACHABLE: Mapping[Phase, Collection[Phase]] = {
+    Phase.JOINING: {Phase.FORMING},
+    Phase.SERVING: {Phase.FORMING, Phase.JOINING},
+    # The entry that removed this node may be lost in an election: then it serves again.
+    Phase.REMOVED: {Phase.FORMING, Phase.JOINING},
+    Phase.DRAINING: set(Phase) - {Phase.FAILED},
+    Phase.FAILED: set(Phase),
 }
-
-TRANSITIONS: Mapping[Phase, Mapping[Event, Phase]] = {
-    Phase.STARTING: _NEXT,
-    Phase.FORMING: _NEXT,
-    Phase.JOINING: {**_NEXT, Event.BOOTSTRAP: Phase.JOINING},
-    Phase.SERVING: {**_NEXT, Event.BOOTSTRAP: Phase.SERVING, Event.JOIN: Phase.SERVING},
-    # The entry that removed this node may be lost in an election: then it votes again.
-    Phase.REMOVED: {**_NEXT, Event.BOOTSTRAP: Phase.REMOVED, Event.JOIN: Phase.REMOVED},
-    Phase.DRAINING: {**dict.fromkeys(Event, Phase.DRAINING), Event.FAULT: Phase.FAILED},
-    Phase.FAILED: dict.fromkeys(Event, Phase.FAILED),
-}
-"""The next phase for every pair of phase and event."""
+"""The phases that a node cannot enter from each phase."""
 
 
-def next_phase(phase: Phase, event: Event) -> Phase:
-    """The phase after `event` in `phase`."""
-    return TRANSITIONS[phase][event]
+def next_phase(phase: Phase, target: Phase) -> Phase:
+    """Return `target` if a node can enter it from `phase`, otherwise `phase`."""
+    return phase if target in _UNREACHABLE.get(phase, ()) else target
 
 
 def can_serve(phase: Phase, *, leader_known: bool) -> bool:

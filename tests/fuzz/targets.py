@@ -128,7 +128,7 @@ def journal_file(data: bytes) -> None:
     disk = SimulatedFiles()
     directory = Path("/disk/journal")
     disk.make_directory(directory.parent)
-    journal = Journal.open(directory, disk, report=lambda line: None)
+    journal = Journal(directory, disk, report=lambda line: None)
     for index in range(1, 6):
         journal.append(b"\x00payload %d" % index, index, 1)
     journal.flush()
@@ -140,7 +140,7 @@ def journal_file(data: bytes) -> None:
     disk.write(handle, rng.randrange(size), data[: rng.randrange(1, 64)])
     disk.close(handle)
     with contextlib.suppress(JournalCorruptError):
-        Journal.open(directory, disk, report=lambda line: None).close()
+        Journal(directory, disk, report=lambda line: None).close()
 
 
 TARGETS: dict[str, Callable[[bytes], None]] = {

@@ -102,16 +102,10 @@ class SimulatedDisk:
 class CountingJournal(Journal):
     """A journal that reports truncation and compaction to the coverage counters."""
 
-    _cover: Callable[[str], None] = staticmethod(lambda name: None)
-
-    @classmethod
-    def open_counting(
-        cls, world: Environment, directory: Path, files: Any, **options: Any
-    ) -> CountingJournal:
+    def __init__(self, world: Environment, directory: Path, files: Any, **options: Any) -> None:
+        self._cover = world.cover
         sizes = {"segment_bytes": world.options.segment_bytes, "cache_bytes": 100_000}
-        journal = cls.open(directory, files, **sizes, **options)
-        journal._cover = world.cover
-        return journal
+        super().__init__(directory, files, **sizes, **options)
 
     def compact_to(self, index: int) -> None:
         before = self.first_index

@@ -178,7 +178,7 @@ class SimulatedNode:
             self.machine,
             disk.files,
             self.report,
-            partial(CountingJournal.open_counting, world),
+            partial(CountingJournal, world),
             boot_id=f"{world.random.getrandbits(64):016x}",
         )
         world.checker.started(self.disk_id, journal.term, journal.vote)

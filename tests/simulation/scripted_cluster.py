@@ -252,7 +252,7 @@ class RaftCluster(ScriptedCluster):
         self.snapshots[name] = _ScriptedSnapshots(machine)
         is_initial_member = self.member(name) in self.initial_configuration.members
         initial_configuration = self.initial_configuration if is_initial_member else Configuration()
-        journal = Journal.open(
+        journal = Journal(
             Path("/disk/journal"),
             disk,
             segment_bytes=self.segment_bytes,

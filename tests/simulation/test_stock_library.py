@@ -159,7 +159,7 @@ def test_stock_loses_acknowledged_writes_to_a_kill_while_it_compacts(make_cluste
 @pytest.mark.parametrize("operation", range(1, 12))
 def test_ours_survives_a_crash_at_any_step_of_compaction(operation):
     disk = SimulatedFiles()
-    journal = Journal.open(Path("/disk/j"), disk, segment_bytes=60, report=lambda line: None)
+    journal = Journal(Path("/disk/j"), disk, segment_bytes=60, report=lambda line: None)
     for index in range(1, 9):
         journal.append(b"payload", index, 1)
         journal.flush()
@@ -170,7 +170,7 @@ def test_ours_survives_a_crash_at_any_step_of_compaction(operation):
         disk.crash(Random(operation))
     else:
         disk.kill()
-    reopened = Journal.open(Path("/disk/j"), disk, segment_bytes=60, report=lambda line: None)
+    reopened = Journal(Path("/disk/j"), disk, segment_bytes=60, report=lambda line: None)
     assert reopened.first_index <= 6
     assert reopened.last_index == 8
 

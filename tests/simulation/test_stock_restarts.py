@@ -121,7 +121,7 @@ def test_stock_acknowledges_alone_after_its_log_was_lost(make_cluster, tmp_path)
 
 def test_ours_refuses_to_start_without_the_entries_it_applied():
     disk = SimulatedFiles()
-    journal = Journal.open(Path("/disk/journal"), disk, report=lambda line: None)
+    journal = Journal(Path("/disk/journal"), disk, report=lambda line: None)
     with pytest.raises(DivergedError, match="has applied entry 50 of term 3"):
         reconcile(
             journal, Position(50, 3), InstallMarker(Path("/disk"), disk), report=lambda line: None

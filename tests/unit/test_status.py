@@ -1,56 +1,43 @@
 from __future__ import annotations
 
 import pytest
-from statehouse_server.status import TRANSITIONS, Event, Phase, can_serve, has_status, next_phase
-
-PHASE_AFTER = {
-    Event.BOOTSTRAP: Phase.FORMING,
-    Event.JOIN: Phase.JOINING,
-    Event.PROMOTE: Phase.SERVING,
-    Event.REMOVED: Phase.REMOVED,
-}
+from statehouse_server.status import Phase, can_serve, has_status, next_phase
 
 
-def test_every_phase_has_a_transition_for_every_event():
-    assert set(TRANSITIONS) == set(Phase)
-    for phase in Phase:
-        assert set(TRANSITIONS[phase]) == set(Event)
+@pytest.mark.parametrize("target", Phase)
+def test_a_failed_node_stays_failed(target):
+    assert next_phase(Phase.FAILED, target) is Phase.FAILED
 
 
-@pytest.mark.parametrize("event", Event)
-def test_a_failed_node_stays_failed(event):
-    assert next_phase(Phase.FAILED, event) is Phase.FAILED
-
-
-@pytest.mark.parametrize("event", [event for event in Event if event is not Event.FAULT])
-def test_a_draining_node_stays_draining(event):
-    assert next_phase(Phase.DRAINING, event) is Phase.DRAINING
+@pytest.mark.parametrize("target", [target for target in Phase if target is not Phase.FAILED])
+def test_a_draining_node_stays_draining(target):
+    assert next_phase(Phase.DRAINING, target) is Phase.DRAINING
 
 
 @pytest.mark.parametrize("phase", Phase)
 def test_a_fault_fails_a_node_in_any_phase(phase):
-    assert next_phase(phase, Event.FAULT) is Phase.FAILED
+    assert next_phase(phase, Phase.FAILED) is Phase.FAILED
 
 
 @pytest.mark.parametrize("phase", [phase for phase in Phase if phase is not Phase.FAILED])
 def test_a_node_in_any_phase_can_be_stopped(phase):
-    assert next_phase(phase, Event.STOP) is Phase.DRAINING
+    assert next_phase(phase, Phase.DRAINING) is Phase.DRAINING
 
 
-@pytest.mark.parametrize("event", list(PHASE_AFTER))
-def test_starting_node_follows_consensus(event):
-    assert next_phase(Phase.STARTING, event) is PHASE_AFTER[event]
+@pytest.mark.parametrize("target", Phase)
+def test_starting_node_can_enter_any_phase(target):
+    assert next_phase(Phase.STARTING, target) is target
 
 
-@pytest.mark.parametrize("event", [Event.BOOTSTRAP, Event.JOIN])
-def test_a_voter_never_goes_back_to_forming_or_joining(event):
-    assert next_phase(Phase.SERVING, event) is Phase.SERVING
-    assert next_phase(Phase.REMOVED, event) is Phase.REMOVED
+@pytest.mark.parametrize("target", [Phase.FORMING, Phase.JOINING])
+def test_a_voter_never_goes_back_to_forming_or_joining(target):
+    assert next_phase(Phase.SERVING, target) is Phase.SERVING
+    assert next_phase(Phase.REMOVED, target) is Phase.REMOVED
 
 
 def test_removal_lost_in_an_election_is_reverted():
-    assert next_phase(Phase.SERVING, Event.REMOVED) is Phase.REMOVED
-    assert next_phase(Phase.REMOVED, Event.PROMOTE) is Phase.SERVING
+    assert next_phase(Phase.SERVING, Phase.REMOVED) is Phase.REMOVED
+    assert next_phase(Phase.REMOVED, Phase.SERVING) is Phase.SERVING
 
 
 @pytest.mark.parametrize("phase", Phase)

@@ -25,7 +25,7 @@ from typing import Final
 
 from statehouse_cluster.disk.entries import EntryCache, LogEntry, LogView
 from statehouse_cluster.disk.files import Files, RunLong, run_inline
-from statehouse_cluster.disk.loader import BASE_PAYLOAD, LoadedJournal, open_directory
+from statehouse_cluster.disk.loader import BASE_PAYLOAD, open_directory
 from statehouse_cluster.disk.record import PAYLOAD_BYTES_MAX, JournalFailedError
 from statehouse_cluster.disk.segment import Segment
 from statehouse_cluster.disk.vote import TERM_MAX, Vote, store_vote
@@ -46,15 +46,27 @@ class Journal:
         self,
         directory: Path,
         files: Files,
-        loaded: LoadedJournal,
         *,
-        segment_bytes: int,
-        cache_bytes: int,
+        segment_bytes: int = SEGMENT_BYTES,
+        cache_bytes: int = CACHE_BYTES,
+        report: Callable[[str], None],
     ) -> None:
-        """Use `Journal.open` instead."""
+        """Open or create the journal. Its whole content is durable when this returns.
+
+        Args:
+            directory: The journal's directory.
+            files: The file system.
+            segment_bytes: Start a new segment once the current one has reached this size.
+            cache_bytes: Size of the cache of flushed entries.
+            report: Receives a log line for each leftover of a crash that is cleaned up.
+
+        Raises:
+            JournalCorruptError: The journal is corrupt. Nothing was changed.
+            OSError: An I/O operation failed.
+        """
         self._directory = directory
         self._files = files
-        self._generation, self._segments, self._vote = loaded
+        self._generation, self._segments, self._vote = open_directory(directory, files, report)
         self._segment_bytes = segment_bytes
         self._cache = EntryCache(cache_bytes)
         self._pending: list[LogEntry] = []
@@ -69,32 +81,6 @@ class Journal:
         """Runs slow disk I/O."""
         self.flush_count = 0
         """The number of batches written and synced."""
-
-    @classmethod
-    def open(
-        cls,
-        directory: Path,
-        files: Files,
-        *,
-        segment_bytes: int = SEGMENT_BYTES,
-        cache_bytes: int = CACHE_BYTES,
-        report: Callable[[str], None],
-    ) -> Journal:
-        """Open or create the journal. Its whole content is durable when this returns.
-
-        Args:
-            directory: The journal's directory.
-            files: The file system.
-            segment_bytes: Start a new segment once the current one has reached this size.
-            cache_bytes: Size of the cache of flushed entries.
-            report: Receives a log line for each leftover of a crash that is cleaned up.
-
-        Raises:
-            JournalCorruptError: The journal is corrupt. Nothing was changed.
-            OSError: An I/O operation failed.
-        """
-        loaded = open_directory(directory, files, report)
-        return cls(directory, files, loaded, segment_bytes=segment_bytes, cache_bytes=cache_bytes)
 
     @property
     def term(self) -> int:

@@ -10,7 +10,6 @@ exist only in the page cache, and this process's votes and acknowledgements will
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
 
 from statehouse_cluster.disk.entries import LogEntry
 from statehouse_cluster.disk.files import TEMP_SUFFIX, Files
@@ -24,16 +23,10 @@ BASE_PAYLOAD = b"\x01"
 _FIRST_GENERATION = 1
 
 
-class LoadedJournal(NamedTuple):
-    """A loaded journal: one or more segments in log order, the last one open for writing."""
-
-    generation: int
-    segments: list[Segment]
-    vote: Vote
-
-
-def open_directory(directory: Path, files: Files, report: Callable[[str], None]) -> LoadedJournal:
-    """Create or load the journal; see `Journal.open`."""
+def open_directory(
+    directory: Path, files: Files, report: Callable[[str], None]
+) -> tuple[int, list[Segment], Vote]:
+    """Create or load the journal, and return its generation, segments and vote."""
     files.make_directory(directory)
     files.sync_directory(directory.parent)
     files.sync_directory(directory)
@@ -55,7 +48,7 @@ def open_directory(directory: Path, files: Files, report: Callable[[str], None])
         segments[0].create(files, [LogEntry(BASE_PAYLOAD, 0, 0)])
     replaced = [name for name, parsed in on_disk.items() if parsed[0] != generation]
     _remove_leftovers(directory, replaced, files, report)
-    return LoadedJournal(generation, segments, vote)
+    return generation, segments, vote
 
 
 def _initial_vote(directory: Path, names: list[str], files: Files) -> Vote:

@@ -6,11 +6,13 @@ membership before `bootstrap_cluster` returns. One thread makes the decisions an
 send the probes, so nodes that probe each other cannot deadlock.
 """
 
+import math
 import socket
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -28,11 +30,9 @@ from statehouse_cluster.membership.bootstrap_rules import (
 )
 from statehouse_cluster.network.handshake import Hello, HelloReply, accepted, check_hello
 from statehouse_cluster.network.links import PeerLinks
-from statehouse_cluster.network.poller import Poller, Wakeup
-from statehouse_cluster.network.probe import ProbeError, probe
+from statehouse_cluster.network.poller import Poller
 from statehouse_cluster.network.tls import Stream
 
-PROBE_TIMEOUT_S: Final = 1.0
 PROBE_INTERVAL_S: Final = 0.2
 REPORT_INTERVAL_S: Final = 5.0
 ERROR_LINGER_S: Final = 1.0
@@ -153,43 +153,24 @@ class _BootstrapNode:
 
 
 class _Prober:
-    """Probes each listed node repeatedly, with one thread per node."""
+    """Probes each listed node repeatedly, with at most one probe per node in flight."""
 
-    def __init__(
-        self,
-        hello: Hello,
-        listed: Mapping[str, str],
-        wake: Callable[[], None],
-        certificates: Certificates | None,
-    ) -> None:
+    def __init__(self, links: PeerLinks, listed: Mapping[str, str]) -> None:
         self.results: deque[tuple[str, HelloReply | str]] = deque()
         """Pairs of a node's name and its reply or error message."""
-        self._wake = wake
-        self._certificates = certificates
-        self._stopped = threading.Event()
-        for name, address in listed.items():
-            if name != hello.name:
-                to_peer = msgspec.structs.replace(hello, target_name=name)
-                threading.Thread(
-                    target=self._probe_loop,
-                    args=(name, address, to_peer),
-                    name="bootstrap-probe",
-                    daemon=True,
-                ).start()
+        self._links = links
+        self._listed = listed
+        self._due_at = {name: -math.inf for name in listed if name != links.me.name}
 
-    def stop(self) -> None:
-        """Stop probing. A thread that is waiting for a reply exits when its probe times out."""
-        self._stopped.set()
+    def tick(self, now: float) -> None:
+        for name in [name for name, due_at in self._due_at.items() if due_at <= now]:
+            del self._due_at[name]
+            hello = msgspec.structs.replace(self._links.me, target_name=name)
+            self._links.send_probe(self._listed[name], hello, partial(self._on_result, name))
 
-    def _probe_loop(self, name: str, address: str, hello: Hello) -> None:
-        while not self._stopped.is_set():
-            try:
-                reply = probe(address, hello, PROBE_TIMEOUT_S, self._certificates)
-                self.results.append((name, reply))
-            except ProbeError as error:
-                self.results.append((name, str(error)))
-            self._wake()
-            self._stopped.wait(PROBE_INTERVAL_S)
+    def _on_result(self, name: str, result: HelloReply | str) -> None:
+        self.results.append((name, result))
+        self._due_at[name] = time.monotonic() + PROBE_INTERVAL_S
 
 
 def _exchange_probes(
@@ -204,8 +185,7 @@ def _exchange_probes(
     activity = f"bootstrapping a cluster of {', '.join(sorted(node.listed))}"
     poller = Poller()
     links = PeerLinks(node.hello, poller, time.monotonic, Random(), node, report, certificates)
-    wakeup = Wakeup(poller, lambda: None)
-    prober = _Prober(node.hello, node.listed, wakeup.set, certificates)
+    prober = _Prober(links, node.listed)
     deadline = None if timeout_s is None else time.monotonic() + timeout_s
     report_at = time.monotonic() + REPORT_INTERVAL_S
     try:
@@ -217,14 +197,13 @@ def _exchange_probes(
             if now >= report_at:
                 report(f"{activity}: {waiting_for}")
                 report_at = now + REPORT_INTERVAL_S
+            prober.tick(now)
             poller.poll(_POLL_S)
             links.tick()
     except BootstrapError:
         _keep_responding(poller, links, stop)
         raise
     finally:
-        prober.stop()
-        wakeup.close()
         links.close()
         poller.close()
 

@@ -18,7 +18,6 @@ from statehouse_cluster.network.incoming import IncomingCallbacks, IncomingLinks
 from statehouse_cluster.network.outgoing import LinkContext, OutgoingCallbacks, OutgoingLink
 from statehouse_cluster.network.poller import BackgroundJobs, Poller
 from statehouse_cluster.network.probe import BackgroundProber
-from statehouse_cluster.network.resolver import Resolver
 
 REPORTS_MAX: Final = 60
 """Maximum log lines about peers per minute. The rest are only counted, to protect the disk."""
@@ -59,7 +58,7 @@ class PeerLinks:
         self._callbacks = callbacks
         self._ca_removals = 0
         """The value of `Certificates.ca_removals` when incoming connections were last checked."""
-        self._resolver = Resolver(self._jobs)
+
         self._prober = BackgroundProber(self._jobs, certificates)
         self._incoming = IncomingLinks(self._context, callbacks, self._reset_backoff)
         self._outgoing: dict[str, OutgoingLink] = {}
@@ -98,9 +97,7 @@ class PeerLinks:
             if (link.address, link.uuid) == (address, uuid):
                 return
             link.close()
-        self._outgoing[name] = OutgoingLink(
-            name, address, uuid, self._context, self._resolver, self._callbacks
-        )
+        self._outgoing[name] = OutgoingLink(name, address, uuid, self._context, self._callbacks)
 
     def drop(self, name: str) -> None:
         """Close both links with a peer and stop dialing it, without invoking callbacks."""

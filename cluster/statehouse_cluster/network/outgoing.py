@@ -33,7 +33,7 @@ from statehouse_cluster.network.handshake import (
     verify,
 )
 from statehouse_cluster.network.poller import WRITE, BackgroundJobs, Poller
-from statehouse_cluster.network.resolver import Endpoint, Resolver
+from statehouse_cluster.network.resolver import Endpoint, resolve
 from statehouse_cluster.network.tls import Handshake, Tls, TlsError
 from statehouse_cluster.network.wire import WireError, encode
 
@@ -107,7 +107,6 @@ class OutgoingLink:
         address: str,
         uuid: str,
         context: LinkContext,
-        resolver: Resolver,
         callbacks: OutgoingCallbacks,
     ) -> None:
         self.name = name
@@ -115,7 +114,6 @@ class OutgoingLink:
         self.uuid = uuid
         """The peer's expected UUID; empty matches any."""
         self._context = context
-        self._resolver = resolver
         self._callbacks = callbacks
         self._phase = _Phase.WAITING
         self._deadline = context.clock()
@@ -189,7 +187,7 @@ class OutgoingLink:
                 else:
                     self._retry(reason)
 
-        self._resolver.resolve(address, resolved)
+        resolve(self._context.jobs, address, resolved)
 
     def _connect(self, endpoint: Endpoint) -> None:
         dialing = None

@@ -1,6 +1,6 @@
 """Resolves peer addresses.
 
-The system resolver blocks, so `Resolver` calls it on another thread and delivers the result on the
+The system resolver blocks, so `resolve` calls it on another thread and delivers the result on the
 polling thread.
 """
 
@@ -33,23 +33,15 @@ def lookup(address: Address) -> list[Endpoint]:
     return [Endpoint(family, sockaddr) for family, _, _, _, sockaddr in results]
 
 
-class Resolver:
-    """Resolves host names without blocking the polling thread."""
-
-    def __init__(self, jobs: BackgroundJobs) -> None:
-        self._jobs = jobs
-
-    def resolve(self, address: Address, done: Resolved) -> None:
-        """Call `done` from a later poll, or immediately for an IP address."""
-        if address.is_numeric():
-            done(*_resolve(address))
-            return
-        try:
-            self._jobs.run(
-                "peer-resolver", partial(_resolve, address), lambda results: done(*results)
-            )
-        except RuntimeError as error:  # There are too many threads.
-            self._jobs.deliver(partial(done, [], str(error)))
+def resolve(jobs: BackgroundJobs, address: Address, done: Resolved) -> None:
+    """Call `done` from a later poll, or immediately for an IP address."""
+    if address.is_numeric():
+        done(*_resolve(address))
+        return
+    try:
+        jobs.run("peer-resolver", partial(_resolve, address), lambda results: done(*results))
+    except RuntimeError as error:  # There are too many threads.
+        jobs.deliver(partial(done, [], str(error)))
 
 
 def _resolve(address: Address) -> tuple[list[Endpoint], str]:

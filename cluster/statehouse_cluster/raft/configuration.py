@@ -8,6 +8,7 @@ dissertation §4.1).
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import astuple
 from enum import Enum
 
 import msgspec
@@ -25,11 +26,8 @@ class Change(Enum):
     RAISE = "lvl"
 
 
-class _MemberRow(msgspec.Struct, frozen=True, array_like=True):
-    name: str
-    uuid: str
-    peer_address: str
-    client_address: str
+_MemberRow = tuple[str, str, str, str]
+"""The fields of a `Member`, in order."""
 
 
 class _ConfigurationRow(msgspec.Struct, frozen=True, array_like=True):
@@ -90,7 +88,7 @@ def quorum_size(voters: int) -> int:
 
 def encode_configuration(configuration: Configuration) -> bytes:
     """Encode a configuration for storage in the state machine and its snapshots."""
-    rows = tuple(_row(member) for member in configuration.members)
+    rows = tuple(astuple(member) for member in configuration.members)
     row = _ConfigurationRow(rows, configuration.removed, configuration.level)
     return msgspec.msgpack.encode(row)
 
@@ -98,12 +96,12 @@ def encode_configuration(configuration: Configuration) -> bytes:
 def decode_configuration(encoded: bytes) -> Configuration:
     """Decode a stored configuration, or raise msgspec.DecodeError."""
     row = msgspec.msgpack.decode(encoded, type=_ConfigurationRow)
-    return Configuration(tuple(_member(m) for m in row.members), row.removed, row.level)
+    return Configuration(tuple(Member(*fields) for fields in row.members), row.removed, row.level)
 
 
 def encode_change(change: Change, subject: Subject) -> bytes:
     """Encode the payload of a membership entry, without its type byte."""
-    row = subject if isinstance(subject, int) else _row(subject)
+    row = subject if isinstance(subject, int) else astuple(subject)
     return msgspec.msgpack.encode(_ChangeRow(change.value, row))
 
 
@@ -113,7 +111,7 @@ def decode_change(payload: bytes) -> tuple[Change, Subject]:
     change, subject = Change(row.change), row.subject
     if isinstance(subject, int) != (change is Change.RAISE):
         raise ValueError(f"invalid subject for {change}: {subject}")
-    return change, subject if isinstance(subject, int) else _member(subject)
+    return change, subject if isinstance(subject, int) else Member(*subject)
 
 
 def apply_changes(base: Configuration, changes: Iterable[bytes]) -> Configuration:
@@ -157,11 +155,3 @@ def change_error(
             f"reachable and {needed} are needed; restart a node or remove a lost one first"
         )
     return ""
-
-
-def _row(member: Member) -> _MemberRow:
-    return _MemberRow(member.name, member.uuid, member.peer_address, member.client_address)
-
-
-def _member(row: _MemberRow) -> Member:
-    return Member(row.name, row.uuid, row.peer_address, row.client_address)

@@ -53,8 +53,6 @@ class RaftTransport(Transport):  # type: ignore[misc]  # pysyncobj has no types
         on_send_failed: Called from `send` with each message that `links` did not accept.
     """
 
-    ready = True
-
     def __init__(
         self,
         links: Links,
@@ -91,18 +89,6 @@ class RaftTransport(Transport):  # type: ignore[misc]  # pysyncobj has no types
         for name, message in held:
             if message["x_term"] == current_term:
                 self._links.send(name, message)
-
-    # Unused: RaftNode manages the connections itself.
-
-    def addNode(self, node: Node) -> None: ...
-
-    def dropNode(self, node: Node) -> None: ...
-
-    def tryGetReady(self) -> None: ...
-
-    def waitReady(self) -> None: ...
-
-    def destroy(self) -> None: ...
 
     # Connection events, called on the Raft thread.
 

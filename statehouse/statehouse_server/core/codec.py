@@ -1,10 +1,10 @@
 """Encodes rows, log entries and events as canonical bytes, and hashes them."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from hashlib import blake2b, sha256
 from itertools import count
 from struct import Struct as Packed
-from typing import Any, Final
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -170,7 +170,10 @@ _decode_state = msgspec.msgpack.Decoder(State).decode
 _MALFORMED = (msgspec.MsgspecError, UnicodeError, RecursionError, OverflowError, ValueError)
 
 
-def decoded(decode: Any, data: bytes, subject: str) -> Any:
+_T = TypeVar("_T")
+
+
+def decoded(decode: Callable[[bytes], _T], data: bytes, subject: str) -> _T:
     try:
         return decode(data)
     except _MALFORMED as error:
@@ -219,7 +222,7 @@ def decode_group(payload: bytes) -> Group:
             f"log entry of unknown format {header.hex() or 'none'}; this release supports only "
             "02: run the version that wrote it"
         )
-    group: Group = decoded(_decode_group, payload[1:], "group")
+    group = decoded(_decode_group, payload[1:], "group")
     if group.committed_at_us < 0:
         raise CodecError(f"malformed group: committed_at is {group.committed_at_us}")
     if group.level > FEATURE_LEVEL:
@@ -355,8 +358,7 @@ def encode_receipts(receipts: Receipts) -> bytes:
 
 
 def decode_receipts(row: bytes) -> Receipts:
-    receipts: Receipts = decoded(_decode_receipts, row, "receipts row")
-    return receipts
+    return decoded(_decode_receipts, row, "receipts row")
 
 
 _GROUP_AGE = Packed(">QQ")
@@ -375,8 +377,7 @@ def decode_group_age(row: bytes) -> GroupAge:
 
 
 def decode_group_clients(row: bytes) -> GroupClients:
-    clients: GroupClients = decoded(_decode_group_clients, row[_GROUP_AGE.size :], "receipt group")
-    return clients
+    return decoded(_decode_group_clients, row[_GROUP_AGE.size :], "receipt group")
 
 
 def encode_session(session: Session) -> bytes:
@@ -384,8 +385,7 @@ def encode_session(session: Session) -> bytes:
 
 
 def decode_session(row: bytes) -> Session:
-    session: Session = decoded(_decode_session, row, "session row")
-    return session
+    return decoded(_decode_session, row, "session row")
 
 
 def encode_state(state: State) -> bytes:
@@ -393,7 +393,7 @@ def encode_state(state: State) -> bytes:
 
 
 def decode_state(row: bytes) -> State:
-    state: State = decoded(_decode_state, row, "state row")
+    state = decoded(_decode_state, row, "state row")
     if len(state.head.chain_hash) != HASH_BYTES:
         raise CodecError("malformed state row: its chain hash has the wrong length")
     return state

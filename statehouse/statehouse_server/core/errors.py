@@ -6,6 +6,8 @@ rpc/wire/status_codes.py maps each reason to a gRPC code.
 from dataclasses import dataclass
 from enum import IntEnum
 
+from statehouse_server.core import limits
+
 
 class Reason(IntEnum):
     """Why a request failed; the numbers are those of statehouse.v2.Reason on the wire."""
@@ -109,3 +111,9 @@ def invalid_argument(message: str) -> RequestError:
 
 class InvariantViolation(Exception):
     """A broken invariant; the node must stop without serving another request."""
+
+
+def too_large(limit: str, actual: int, message: str) -> RequestError:
+    """The error for exceeding `limit`, which is a name of core/limits.py in lower case."""
+    exceeded = LimitExceeded(limit, getattr(limits, limit.upper()), actual)
+    return RequestError(Reason.TOO_LARGE, message, limit=exceeded)

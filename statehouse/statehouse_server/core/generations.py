@@ -6,6 +6,8 @@ from typing import NamedTuple
 import msgspec
 
 from statehouse_server.core.codec import CodecError, decoded
+from statehouse_server.core.keys import Table, number_of, u64
+from statehouse_server.core.view import StoredRows
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_agent = msgspec.msgpack.Decoder(tuple[int, str | None, int, int, int]).decode
@@ -50,3 +52,9 @@ def decode_agent(row: bytes) -> AgentGeneration:
         return AgentGeneration(first_commit_ts, row[_FORK.size :].decode(), point)
     except UnicodeError as error:
         raise CodecError(f"malformed agent row: {error}") from None
+
+
+def next_removal(rows: StoredRows, agent: bytes, commit_ts: int) -> int:
+    """Returns the first stored removal of an agent after `commit_ts`, or 0."""
+    row = rows.first(Table.GENERATIONS, agent + u64(commit_ts + 1))
+    return number_of(row[0]) if row is not None and row[0].startswith(agent) else 0

@@ -23,7 +23,7 @@ from msgspec import Struct, structs
 from statehouse_server.core import access, limits
 from statehouse_server.core.access import AccessRecord
 from statehouse_server.core.keys import escaped, terminated
-from statehouse_server.core.model import Action, Kind, Operation, Transaction
+from statehouse_server.core.model import Action, EventOperation, Kind, Operation, Transaction
 
 PREFIX: Final = "\x00"
 """The first character of system keys and system agents."""
@@ -229,9 +229,7 @@ def validation_error(transaction: Transaction) -> str | None:
         ):
             continue
         try:
-            system_record = decode_system_record(
-                operation.agent_id, operation.key, operation.kind, operation.value
-            )
+            system_record = record_of(operation)
         except ValueError as error:
             return str(error)
         if (operation.namespace == access.NAMESPACE) != isinstance(system_record, AccessRecord):
@@ -244,6 +242,11 @@ def validation_error(transaction: Transaction) -> str | None:
                 "operations; commit it alone"
             )
     return None
+
+
+def record_of(operation: Operation | EventOperation) -> SystemRecord:
+    """The inverse of `operation_of`. Raises ValueError like `decode_system_record`."""
+    return decode_system_record(operation.agent_id, operation.key, operation.kind, operation.value)
 
 
 def decode_system_record(agent_id: str, key: str, kind: int, value: bytes) -> SystemRecord:

@@ -11,7 +11,7 @@ from functools import lru_cache
 import msgspec
 
 from statehouse_server.core import access, codec, limits, system_records
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError, invalid_argument
+from statehouse_server.core.errors import RequestError, invalid_argument, too_large
 from statehouse_server.core.model import (
     Action,
     Expectation,
@@ -261,9 +261,7 @@ def _check_system_record(operation: Operation, field: str) -> None:
     if operation.action == Action.RENEW:
         return
     try:
-        system_record = system_records.decode_system_record(
-            operation.agent_id, operation.key, operation.kind, operation.value
-        )
+        system_record = system_records.record_of(operation)
     except ValueError as error:
         raise invalid_argument(f"{field}mark: {error}") from None
     if isinstance(system_record, system_records.Rule):
@@ -408,8 +406,8 @@ def _check_number(number: int, minimum: int, field: str) -> None:
 
 def _too_large(subject: str, limit: str, actual: int) -> RequestError:
     maximum: int = getattr(limits, limit.upper())
-    return RequestError(
-        Reason.TOO_LARGE,
+    return too_large(
+        limit,
+        actual,
         f"{subject} is {actual}, above {limit} = {maximum}; make it smaller or split it",
-        limit=LimitExceeded(limit, maximum, actual),
     )

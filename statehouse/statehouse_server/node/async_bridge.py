@@ -8,6 +8,8 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -73,24 +75,15 @@ class Barriers:
             self._request(batch)
 
 
+@dataclass(slots=True, eq=False)
 class CommitTicket:
     """A commit in flight. Serves as the ticket of its proposal."""
 
-    __slots__ = ("callback", "generation", "is_step", "size_bytes", "started_s")
-
-    def __init__(
-        self,
-        callback: CommitCallback,
-        size_bytes: int,
-        started_s: float,
-        generation: _Generation,
-        is_step: bool,
-    ) -> None:
-        self.callback = callback
-        self.size_bytes = size_bytes
-        self.started_s = started_s
-        self.generation = generation
-        self.is_step = is_step
+    callback: CommitCallback
+    size_bytes: int
+    started_s: float
+    generation: _Generation
+    is_step: bool
 
 
 class _Generation:
@@ -275,26 +268,14 @@ async def call_in_thread(call: Callable[[], _T], name: str) -> _T:
 
     Cancelling stops the wait, not the call.
     """
-    loop = asyncio.get_running_loop()
-    future: asyncio.Future[_T] = loop.create_future()
-
-    def complete(result: _T | None, error: Exception | None) -> None:
-        if future.done():
-            return
-        if error is not None:
-            future.set_exception(error)
-        else:
-            future.set_result(result)  # type: ignore[arg-type]  # None only with an error
+    future: Future[_T] = Future()
+    future.set_running_or_notify_cancel()
 
     def run() -> None:
-        result, error = None, None
         try:
-            result = call()
-        except Exception as raised:
-            error = raised
-        # If the loop is closed, nothing is waiting.
-        with contextlib.suppress(RuntimeError):
-            loop.call_soon_threadsafe(complete, result, error)
+            future.set_result(call())
+        except Exception as error:
+            future.set_exception(error)
 
     threading.Thread(target=run, name=name, daemon=True).start()
-    return await future
+    return await asyncio.wrap_future(future)

@@ -13,13 +13,7 @@ from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from typing import Any
 
 from statehouse_cluster.consensus import Consensus
-from statehouse_cluster.interfaces import (
-    AddProgress,
-    MemberStatus,
-    NotLeaderError,
-    Outcome,
-    Status,
-)
+from statehouse_cluster.interfaces import AddProgress, MemberStatus, NotLeaderError, Outcome, Status
 from statehouse_cluster.settings import Bounds, ClusterSettings
 
 from statehouse_server import status as lifecycle
@@ -47,7 +41,7 @@ from statehouse_server.node.monitoring.counters import Counts
 from statehouse_server.node.problems import ProblemLog
 from statehouse_server.node.reclaimer import SpaceReclaimer
 from statehouse_server.node.retention import RetentionWorker
-from statehouse_server.status import CopyPart, Event, NodeStatus, Phase
+from statehouse_server.status import CopyPart, NodeStatus, Phase
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.views import StateView
 
@@ -120,7 +114,7 @@ class Node:
 
     def start(self) -> None:
         """Start the Raft thread; `status` shows the node's progress."""
-        self._enter(Event.JOIN if self._settings.join else Event.BOOTSTRAP)
+        self._enter(Phase.JOINING if self._settings.join else Phase.FORMING)
         self._consensus.start()
         jobs = (
             self._erasure.propose_steps(),
@@ -132,7 +126,7 @@ class Node:
 
     async def drain(self) -> None:
         """Reject new calls, and wait up to 3 s for commits in flight."""
-        self._enter(Event.STOP)
+        self._enter(Phase.DRAINING)
         for task in self._work:
             task.cancel()
         with contextlib.suppress(TimeoutError):
@@ -150,7 +144,7 @@ class Node:
 
     def fail(self, error: BaseException) -> None:
         """Stop this node permanently, because `error` means its data cannot be trusted."""
-        self.phase = lifecycle.next_phase(self.phase, Event.FAULT)
+        self.phase = lifecycle.next_phase(self.phase, Phase.FAILED)
         self._on_fatal(error)
 
     def _on_status(self, status: Status) -> None:
@@ -159,7 +153,7 @@ class Node:
             self._loop.call_soon_threadsafe(self._handle_status, status)
 
     def _handle_status(self, status: Status) -> None:
-        self._enter(translation.event_of(status, joins=self._settings.join))
+        self._enter(translation.phase_of(status, joins=self._settings.join))
         leader = None if status.leader is None else status.leader.name
         if leader != self._logged_leader:
             self._logged_leader = leader
@@ -169,8 +163,8 @@ class Node:
         self._expiry.set_leading(is_leader=self.is_leader())
         self._notifier.notify()
 
-    def _enter(self, event: Event) -> None:
-        before, self.phase = self.phase, lifecycle.next_phase(self.phase, event)
+    def _enter(self, target: Phase) -> None:
+        before, self.phase = self.phase, lifecycle.next_phase(self.phase, target)
         if self.phase is not before:
             _log.info("Phase changed", was=before.value, now=self.phase.value)
             self._expiry.set_leading(is_leader=self.is_leader())

@@ -15,7 +15,7 @@ from statehouse_cluster.interfaces import (
 
 from statehouse_server.core.errors import LeaderHint, Reason, RequestError
 from statehouse_server.core.model import Committed, Rejected
-from statehouse_server.status import Event, NodeStatus, Phase
+from statehouse_server.status import NodeStatus, Phase
 from statehouse_server.storage.state_store import StateStore
 
 _REASONS: Mapping[type[Exception], tuple[Reason, str]] = {
@@ -56,13 +56,13 @@ def failure_of(error: Exception) -> RequestError | None:
     return None
 
 
-def event_of(status: Status, *, joins: bool) -> Event:
-    """Map a status to a lifecycle event. `joins` is true if the node was started with --join."""
+def phase_of(status: Status, *, joins: bool) -> Phase:
+    """Map a status to a lifecycle phase. `joins` is true if the node was started with --join."""
     if status.role is Role.REMOVED:
-        return Event.REMOVED
+        return Phase.REMOVED
     if not status.cluster_id:
-        return Event.JOIN if joins else Event.BOOTSTRAP
-    return Event.JOIN if status.role is Role.JOINER else Event.PROMOTE
+        return Phase.JOINING if joins else Phase.FORMING
+    return Phase.JOINING if status.role is Role.JOINER else Phase.SERVING
 
 
 def hint_of(leader: Member | None, term: int) -> LeaderHint | None:

@@ -310,7 +310,7 @@ def _copy_log(source: Path, directory: Path, applied: Position, without_log: boo
     """Copy and open a member's log. With `without_log`, create an empty one after `applied`."""
     if not without_log:
         shutil.copytree(source / "journal", directory, dirs_exist_ok=True)
-    journal = Journal.open(directory, RealFiles(), report=_ignore)
+    journal = Journal(directory, RealFiles(), report=_ignore)
     if without_log:
         journal.reset(*applied)
     return journal

@@ -58,7 +58,7 @@ def restore(
     def fill(directory: DataDirectory) -> tuple[Head, int]:
         database = _extract(reader, directory.incoming / "backup")
         rules = [] if at is None else rewind(database, at)
-        journal = Journal.open(directory.journal, RealFiles(), report=lambda _line: None)
+        journal = Journal(directory.journal, RealFiles(), report=lambda _line: None)
         store = StateStore(directory.state, now_us=now_us)
         try:
             store.install(database)

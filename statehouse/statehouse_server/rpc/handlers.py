@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from statehouse_proto.services import Method
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
+from statehouse_server.core.errors import Reason, RequestError, too_large
 from statehouse_server.logs import Log
 from statehouse_server.rpc.auth.authentication import AccessController
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
@@ -266,11 +266,11 @@ def _encoded(method: Method, message: Message | bytes) -> bytes:
     """Encode a message, or raise RequestError if it exceeds gRPC's size limit."""
     encoded = message if isinstance(message, bytes) else message.SerializeToString()
     if len(encoded) > limits.MESSAGE_BYTES_MAX:
-        raise RequestError(
-            Reason.TOO_LARGE,
+        raise too_large(
+            "message_bytes_max",
+            len(encoded),
             f"{method.name}: one row of the response takes {len(encoded)} bytes, above "
             f"message_bytes_max = {limits.MESSAGE_BYTES_MAX}; ask for less detail",
-            limit=LimitExceeded("message_bytes_max", limits.MESSAGE_BYTES_MAX, len(encoded)),
         )
     return encoded
 

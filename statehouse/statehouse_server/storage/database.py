@@ -158,15 +158,13 @@ class Database:
 
     def sync(self) -> None:
         """Makes all earlier writes durable."""
-        try:
+        with self._failing_to("sync"):
             # RocksDB's own sync holds the GIL, so do the slow part here first.
             for log in self.path.glob("*.log"):
                 _sync_file(log)
             self._db.flush_wal(sync=True)
             # On macOS, RocksDB's syncs leave its files in the drive's cache. This one flushes it.
             sync_directory(self.path)
-        except Exception as error:
-            raise self._failed("sync", error) from error
 
     def begin_flush(self) -> None:
         """Starts flushing all tables in the background; poll `is_flushing` for completion.
@@ -175,33 +173,25 @@ class Database:
         brings all of them to the same state.
         """
         self.sync()
-        try:
+        with self._failing_to("write"):
             for table in self._tables:
                 table.flush(wait=False)
-        except Exception as error:
-            raise self._failed("write", error) from error
 
     def flush(self) -> None:
         """Like `begin_flush`, but waits; RocksDB then deletes the write-ahead log."""
         self.sync()
-        try:
+        with self._failing_to("write"):
             for table in (self._db, *self._tables):
                 table.flush(wait=True)
-        except Exception as error:
-            raise self._failed("write", error) from error
 
     def is_flushing(self) -> bool:
-        try:
+        with self._failing_to("read"):
             return any(table.property_value(_FLUSHING) != "0" for table in self._tables)
-        except Exception as error:
-            raise self._failed("read", error) from error
 
     def checkpoint(self, directory: Path) -> None:
         """Copies the current state to the new `directory`, mostly by hard links; does not sync."""
-        try:
+        with self._failing_to("copy"):
             Checkpoint(self._db).create_checkpoint(str(directory))
-        except Exception as error:
-            raise self._failed("copy", error) from error
 
     # -- Files; compaction.py uses these
 
@@ -210,10 +200,8 @@ class Database:
         settings = CompactOptions()
         settings.set_exclusive_manual_compaction(True)
         settings.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
-        try:
+        with self._failing_to("compact"):
             self._tables[table].compact_range(first, last, settings)
-        except Exception as error:
-            raise self._failed("compact", error) from error
 
     def background_error_count(self) -> int:
         """How many flushes and compactions have failed since the database was opened."""
@@ -247,10 +235,8 @@ class Database:
     def obsolete_files(self) -> set[Path]:
         """SST files outside the current state: replaced but not deleted yet, or being written."""
         files = set(self.path.glob("*.sst"))
-        try:
+        with self._failing_to("read"):
             return files - {self.path / file["name"].strip("/") for file in self._db.live_files()}
-        except Exception as error:
-            raise self._failed("read", error) from error
 
     def purge_obsolete_files(self) -> None:
         """Deletes the replaced files that no reader uses any more.
@@ -262,11 +248,9 @@ class Database:
             return
         if shutil.disk_usage(self.path).free < _PURGE_BYTES:
             return
-        try:
+        with self._failing_to("write"):
             self._db.delete(b"")
             self._db.flush(wait=True)
-        except Exception as error:
-            raise self._failed("write", error) from error
 
     def _file_sizes(self, pattern: str) -> dict[Path, int]:
         sizes = {}
@@ -276,10 +260,8 @@ class Database:
         return sizes
 
     def _property(self, table: Rdict, name: str) -> str:
-        try:
+        with self._failing_to("read"):
             value = table.property_value(f"rocksdb.{name}")
-        except Exception as error:
-            raise self._failed("read", error) from error
         if value is None:
             raise self._failed("read", LookupError(f"RocksDB has no property {name}"))
         return value
@@ -380,6 +362,14 @@ class Database:
         else:
             rows.seek(key)
         return rows
+
+    @contextlib.contextmanager
+    def _failing_to(self, action: str) -> Iterator[None]:
+        """Reports any error as a store failure. Hot paths use a `try`, which costs nothing."""
+        try:
+            yield
+        except Exception as error:
+            raise self._failed(action, error) from error
 
     def _failed(self, action: str, error: Exception) -> StoreFailedError:
         failure = StoreFailedError(

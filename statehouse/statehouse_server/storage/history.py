@@ -13,7 +13,7 @@ from msgspec import structs
 
 from statehouse_server.core import limits, system_records
 from statehouse_server.core.codec import ERASED, OMITTED, TRIMMED, TRIMMED_VALUE
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
+from statehouse_server.core.errors import RequestError, too_large
 from statehouse_server.core.keys import agent_key, terminated
 from statehouse_server.core.model import (
     Context,
@@ -418,11 +418,11 @@ class History:
 
 def _too_many_fields(key: str, size_bytes: int) -> RequestError:
     maximum = limits.BLAME_BYTES_MAX
-    return RequestError(
-        Reason.TOO_LARGE,
+    return too_large(
+        "blame_bytes_max",
+        size_bytes,
         f"key {key!r} has too many fields for per-field blame (blame_bytes_max = {maximum}); ask "
         "without fields",
-        limit=LimitExceeded("blame_bytes_max", maximum, size_bytes),
     )
 
 

@@ -308,7 +308,7 @@ def test_new_member_forms_a_quorum_with_a_member_that_missed_its_addition(cluste
 def test_follower_behind_compaction_gets_a_snapshot_once_it_has_disk_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(Journal.open.__kwdefaults__, "segment_bytes", 5000)
+    monkeypatch.setitem(Journal.__init__.__kwdefaults__, "segment_bytes", 5000)
     monkeypatch.setattr(transfer, "FAILURE_BACKOFF_S", 1.0)
     cluster = Cluster(tmp_path, 3, journal_bytes_retained_max=20_000)
     cluster.commit("first")

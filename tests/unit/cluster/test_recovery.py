@@ -35,7 +35,7 @@ class Machine:
 
 @pytest.fixture
 def journal(tmp_path: Path) -> Journal:
-    return Journal.open(tmp_path / "journal", RealFiles(), report=print)
+    return Journal(tmp_path / "journal", RealFiles(), report=print)
 
 
 @pytest.fixture

@@ -55,7 +55,7 @@ def make_member(directory, removed="n1"):
         identity, cluster_id="old", bound_members=members, has_journal=True
     )
     files.directory.store(identity)
-    journal = Journal.open(files.directory.journal, RealFiles(), report=print)
+    journal = Journal(files.directory.journal, RealFiles(), report=print)
     recovery.bootstrap(journal, files.store, Configuration(members))
     writer = Writer()
     commits = [files.store.group([writer.submit(write(f"k{number}"))]) for number in range(3)]
@@ -94,7 +94,7 @@ def test_unapplied_entries_are_recovered_and_the_source_is_unchanged(tmp_path):
     assert member == Member("n2", identity.uuid, "p", "c")
     assert (identity.cluster_id, identity.bound_members) == (cluster_id, (member,))
     assert identity.uuid != survivor.identity.uuid
-    journal = Journal.open(files.directory.journal, RealFiles(), report=print)
+    journal = Journal(files.directory.journal, RealFiles(), report=print)
     assert files.store.position() == (journal.first_index, 7) == (journal.last_index, 7)
     journal.close()
     files.close()

@@ -250,6 +250,10 @@ class Commits:
         own = self._latest[key] if key in self._latest else self._stored_latest(key)
         return self._latest_in_generation(agent, key, own) if own is None or self.removals else own
 
+    def holds_value(self, agent: bytes, key: bytes) -> bool:
+        latest = self.latest_of(agent, key)
+        return latest is not None and latest[2] != _TOMBSTONE
+
     def generation_start(self, agent: bytes) -> int:
         """Returns the commit_ts of the agent's last removal; 0 if there is none.
 

@@ -276,9 +276,7 @@ class Engine:
                 or agent_id == system_records.CURSORS
             ):
                 continue
-            system_record = system_records.decode_system_record(
-                agent_id, key, operation.kind, operation.value
-            )
+            system_record = system_records.record_of(operation)
             if isinstance(system_record, AccessRecord):
                 self._commits.access = access_after(system_record, self._commits)
                 continue
@@ -288,7 +286,7 @@ class Engine:
             ):
                 self._pin(agent, key, system_record)
             if isinstance(system_record, system_records.Rule):
-                is_new = not self._holds_value(agent, agent + terminated(key))
+                is_new = not self._commits.holds_value(agent, agent + terminated(key))
                 self._commits.rules += is_new - system_record.deleted
                 self._sweep = structs.replace(self._last_sweep(), through=0, ended_at_us=0)
             elif isinstance(system_record, system_records.Fork):
@@ -316,21 +314,14 @@ class Engine:
         """Removes an agent with all its keys and leases, in constant time."""
         commits = self._commits
         agent = agent_key(operation.namespace, operation.agent_id)
-        self._claims -= self._holds_value(agent, agent + terminated(system_records.LEASE))
+        self._claims -= self._commits.holds_value(agent, agent + terminated(system_records.LEASE))
         commits.end_agent(agent)
-
-    def _holds_value(self, agent: bytes, key: bytes) -> bool:
-        latest = self._commits.latest_of(agent, key)
-        return latest is not None and latest[2] != _TOMBSTONE
 
     # -- Erasures
 
     def _begin_erasure(self, operation: Operation, result: Committed) -> None:
-        agent_id, key = operation.agent_id, operation.key
-        system_record = system_records.decode_system_record(
-            agent_id, key, operation.kind, operation.value
-        )
-        agent = agent_key(operation.namespace, agent_id)
+        system_record = system_records.record_of(operation)
+        agent = agent_key(operation.namespace, operation.agent_id)
         if isinstance(system_record, system_records.Erasure):
             job = new_job(agent, system_record, result.commit_ts, result.committed_at_us)
             self._commits.puts.append(job)
@@ -417,7 +408,7 @@ class Engine:
                 return False
             timers.end_lease(key)
             # The agent may have been removed meanwhile.
-            is_held = self._holds_value(agent, key)
+            is_held = self._commits.holds_value(agent, key)
             self._claims -= is_held and name == system_records.LEASE
             return is_held
         commit_ts = timers.expire(key, expiration.number, time_us)

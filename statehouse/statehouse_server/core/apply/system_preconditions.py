@@ -25,8 +25,8 @@ from statehouse_server.core.system_records import (
     Lease,
     Removal,
     Rule,
-    decode_system_record,
     is_system_record,
+    record_of,
 )
 
 _USERS_LISTED_MAX = 5
@@ -41,7 +41,7 @@ def check_system_records(transaction: Transaction, commits: Commits, pins: Pins)
         if not is_system_record(operation.agent_id, operation.key):
             continue
         name = (operation.namespace, operation.agent_id, operation.key)
-        system_record = decode_system_record(*name[1:], operation.kind, operation.value)
+        system_record = record_of(operation)
         rejected = None
         if isinstance(system_record, Fork):
             rejected = _check_fork(operation, system_record, commits)
@@ -253,8 +253,7 @@ def _check_retained(
 
 def _exists(operation: Operation, commits: Commits) -> bool:
     agent = agent_key(operation.namespace, operation.agent_id)
-    latest = commits.latest_of(agent, agent + terminated(operation.key))
-    return latest is not None and latest[2] != Kind.TOMBSTONE
+    return commits.holds_value(agent, agent + terminated(operation.key))
 
 
 def _no_label(operation: Operation, label: Label) -> Rejected:

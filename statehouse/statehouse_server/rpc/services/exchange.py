@@ -20,7 +20,7 @@ from statehouse_proto.services import STATE_SERVICE, methods
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError, invalid_argument
+from statehouse_server.core.errors import Reason, RequestError, invalid_argument, too_large
 from statehouse_server.core.model import Committed, Submission
 from statehouse_server.rpc.auth.authentication import AccessController
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
@@ -343,11 +343,11 @@ def _calls_of(payload: bytes) -> Sequence[bytes]:
     """Return a request's calls still encoded, because decoding all would use much more memory."""
     calls: Sequence[bytes] = decoded(state_pb2.EncodedExchangeRequest, payload).calls
     if len(calls) > limits.EXCHANGE_CALLS_MAX:
-        raise RequestError(
-            Reason.TOO_LARGE,
+        raise too_large(
+            "exchange_calls_max",
+            len(calls),
             f"{len(calls)} calls in one message; at most "
             f"{limits.EXCHANGE_CALLS_MAX} are allowed: split them",
-            limit=LimitExceeded("exchange_calls_max", limits.EXCHANGE_CALLS_MAX, len(calls)),
         )
     return calls
 

@@ -17,7 +17,7 @@ from statehouse_proto.v2 import history_pb2, state_pb2
 from statehouse_server.core import limits, validation
 from statehouse_server.core.apply.retention.pins import MERGE_PREFIXES
 from statehouse_server.core.apply.retention.trimming import Trimmed
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError, invalid_argument
+from statehouse_server.core.errors import RequestError, invalid_argument, too_large
 from statehouse_server.core.query_results import (
     CursorRow,
     DiffRow,
@@ -376,11 +376,11 @@ def _with_truncated_inputs(row: ExplainedCommit, key: str) -> ExplainedCommit:
 
 def _explained_limit(limit: int) -> int:
     if limit > limits.EXPLAIN_COMMITS_MAX:
-        raise RequestError(
-            Reason.TOO_LARGE,
+        raise too_large(
+            "explain_commits_max",
+            limit,
             f"limit is {limit}, above explain_commits_max = {limits.EXPLAIN_COMMITS_MAX}; ask for "
             "fewer, and continue from one of them",
-            limit=LimitExceeded("explain_commits_max", limits.EXPLAIN_COMMITS_MAX, limit),
         )
     return limit or _EXPLAINED_DEFAULT
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from statehouse_proto.v2 import common_pb2, state_pb2
 
 from statehouse_server.core import limits, validation
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError, invalid_argument
+from statehouse_server.core.errors import invalid_argument, too_large
 from statehouse_server.core.model import Record
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.services import point_resolution
@@ -77,10 +77,10 @@ def check_get_many(request: state_pb2.GetManyRequest) -> None:
     """Reject too many keys, and invalid names."""
     count = len(request.keys)
     if count > limits.GET_MANY_KEYS_MAX:
-        raise RequestError(
-            Reason.TOO_LARGE,
+        raise too_large(
+            "get_many_keys_max",
+            count,
             f"{count} keys in one read; at most {limits.GET_MANY_KEYS_MAX} are allowed: split it",
-            limit=LimitExceeded("get_many_keys_max", limits.GET_MANY_KEYS_MAX, count),
         )
     for key in request.keys:
         validation.check_names(request.namespace, request.agent_id, key)
@@ -148,8 +148,8 @@ class _Ttls:
 def _check_bytes(size_bytes: int) -> None:
     max_bytes = limits.MESSAGE_BYTES_MAX - _MESSAGE_OVERHEAD_BYTES
     if size_bytes > max_bytes:
-        raise RequestError(
-            Reason.TOO_LARGE,
+        raise too_large(
+            "message_bytes_max",
+            size_bytes,
             f"the records exceed {max_bytes} bytes together; read fewer keys at once",
-            limit=LimitExceeded("message_bytes_max", limits.MESSAGE_BYTES_MAX, size_bytes),
         )

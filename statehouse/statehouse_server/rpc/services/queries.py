@@ -8,7 +8,7 @@ from typing import NamedTuple, TypeVar
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits, validation
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
+from statehouse_server.core.errors import too_large
 from statehouse_server.core.model import Record
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure.streaming import limit_rows
@@ -42,10 +42,10 @@ def check(queries: Sequence[state_pb2.Query]) -> None:
     """Reject too many queries, and invalid names."""
     count, maximum = len(queries), limits.GET_MANY_KEYS_MAX
     if count > maximum:
-        raise RequestError(
-            Reason.TOO_LARGE,
+        raise too_large(
+            "get_many_keys_max",
+            count,
             f"{count} queries in one read; at most {maximum} are allowed: split it",
-            limit=LimitExceeded("get_many_keys_max", maximum, count),
         )
     for query in queries:
         if query.WhichOneof("what") == "key":

@@ -206,8 +206,7 @@ class V1Gateway:
                 "exists": record.exists,
             }
 
-        state: dict[str, Any] = await with_retries(read)
-        return state
+        return await with_retries(read)
 
     async def list_keys(
         self, request: v1.ListKeysRequest, caller: Caller = UNRESTRICTED

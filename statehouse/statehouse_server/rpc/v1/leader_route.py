@@ -18,7 +18,7 @@ from statehouse_proto.services import STATE_SERVICE, Method, methods
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
+from statehouse_server.core.errors import Reason, RequestError, too_large
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.requirements import REQUIREMENTS
 from statehouse_server.rpc.backend import Backend
@@ -68,22 +68,19 @@ class LeaderRoute:
     async def commit(
         self, request: state_pb2.CommitRequest, caller: Caller = UNRESTRICTED
     ) -> state_pb2.CommitResponse:
-        unary = self._unary("Commit", partial(self._local.commit, caller=caller), request, caller)
-        response: state_pb2.CommitResponse = await unary
-        return response
+        commit = partial(self._local.commit, caller=caller)
+        return await self._unary("Commit", commit, request, caller)
 
     async def get(
         self, request: state_pb2.GetRequest, caller: Caller = UNRESTRICTED
     ) -> state_pb2.GetResponse:
-        response: state_pb2.GetResponse = await self._unary("Get", self._local.get, request, caller)
-        return response
+        return await self._unary("Get", self._local.get, request, caller)
 
     async def last_commit_ts(self) -> int:
         """The cluster's last commit_ts, or a later one."""
         # Reading no keys is the cheapest linearizable read, and needs no permission.
         request = state_pb2.GetManyRequest(namespace="default", agent_id="default")
-        unary = self._unary("GetMany", self._local.get_many, request, UNRESTRICTED)
-        response: state_pb2.GetManyResponse = await unary
+        response = await self._unary("GetMany", self._local.get_many, request, UNRESTRICTED)
         return response.served_at
 
     async def keys(
@@ -116,8 +113,7 @@ class LeaderRoute:
                     check_size(size_bytes)
             return pages
 
-        pages: list[Any] = await with_retries(collect)
-        return pages
+        return await with_retries(collect)
 
     async def events(
         self,
@@ -166,20 +162,20 @@ class LeaderRoute:
     async def _unary(
         self,
         name: str,
-        local: Callable[[Any], Awaitable[Message]],
+        local: Callable[[Any], Awaitable[Result]],
         request: Message,
         caller: Caller,
-    ) -> Any:
+    ) -> Result:
         method = _METHODS[name]
 
-        async def attempt() -> Message:
+        async def attempt() -> Result:
             if self._backend.is_leader():
                 caller.require(REQUIREMENTS[method.path](request))
                 response = await local(request)
                 caller.recheck()
                 return response
             address, credentials = self._leader_address(), caller.credentials()
-            forwarded: Message = await self._channels.unary(
+            forwarded: Result = await self._channels.unary(
                 address, method, request, timeout_s=_ATTEMPT_S, metadata=credentials
             )
             return forwarded
@@ -219,11 +215,11 @@ class LeaderRoute:
 def check_size(size_bytes: int) -> None:
     """Reject a response that exceeds one message, because v1 has no pagination."""
     if size_bytes > _RESPONSE_BYTES_MAX:
-        raise RequestError(
-            Reason.TOO_LARGE,
+        raise too_large(
+            "message_bytes_max",
+            size_bytes,
             f"the response exceeds {_RESPONSE_BYTES_MAX} bytes, and the v1 protocol has no "
             "pagination; ask for a narrower prefix, or use statehouse.v2",
-            limit=LimitExceeded("message_bytes_max", limits.MESSAGE_BYTES_MAX, size_bytes),
         )
 
 
@@ -260,7 +256,9 @@ class _Retries:
         return failure
 
 
-async def with_retries(attempt: Callable[[], Awaitable[Any]], *, commits: bool = False) -> Any:
+async def with_retries(
+    attempt: Callable[[], Awaitable[Result]], *, commits: bool = False
+) -> Result:
     """Repeat `attempt` until it succeeds or its failure is final."""
     retries = _Retries(commits=commits)
     while True:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
+from statehouse_server.core.errors import Reason, RequestError, too_large
 from statehouse_server.core.model import Operation
 
 
@@ -102,7 +102,7 @@ class Staging:
     def begin(self, timeout_ms: int, now_s: float, connection: str = "") -> str:
         """Start a transaction that expires after `timeout_ms`; returns its id."""
         if timeout_ms > limits.STAGED_TIME_MS_MAX:
-            raise _too_large("staged_time_ms_max", limits.STAGED_TIME_MS_MAX, timeout_ms)
+            raise _too_large("staged_time_ms_max", timeout_ms)
         share = self._shares.get(connection) or _Share()
         if self._is_full(share):
             self.sweep(now_s)
@@ -144,12 +144,10 @@ class Staging:
                 f'Transaction "{txn_id}" is being committed and takes no more operations',
             )
         if len(staged.operations) >= limits.TRANSACTION_OPERATIONS_MAX:
-            maximum = limits.TRANSACTION_OPERATIONS_MAX
-            raise _too_large("transaction_operations_max", maximum, len(staged.operations) + 1)
+            raise _too_large("transaction_operations_max", len(staged.operations) + 1)
         size = _bytes_of(operation)
         if staged.bytes_staged + size > limits.TRANSACTION_BYTES_MAX:
-            maximum = limits.TRANSACTION_BYTES_MAX
-            raise _too_large("transaction_bytes_max", maximum, staged.bytes_staged + size)
+            raise _too_large("transaction_bytes_max", staged.bytes_staged + size)
         if not self._has_capacity(staged.share, size):
             self.sweep(now_s)
         if not self._has_capacity(staged.share, size):
@@ -241,9 +239,6 @@ def _bytes_of(operation: Operation) -> int:
     return names + len(operation.value) + _OPERATION_OVERHEAD_BYTES
 
 
-def _too_large(name: str, maximum: int, actual: int) -> RequestError:
-    return RequestError(
-        Reason.TOO_LARGE,
-        f"{name} is {maximum}, this transaction needs {actual}",
-        limit=LimitExceeded(name, maximum, actual),
-    )
+def _too_large(name: str, actual: int) -> RequestError:
+    maximum = getattr(limits, name.upper())
+    return too_large(name, actual, f"{name} is {maximum}, this transaction needs {actual}")

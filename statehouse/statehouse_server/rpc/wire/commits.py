@@ -7,7 +7,7 @@ from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
 from statehouse_server.core import system_records as core_records
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError, invalid_argument
+from statehouse_server.core.errors import RequestError, invalid_argument, too_large
 from statehouse_server.core.model import (
     Committed,
     Expectation,
@@ -66,11 +66,11 @@ def transaction_from_wire(
 def provenance_from_wire(request: state_pb2.CommitRequest) -> Provenance:
     count, maximum = len(request.observations) + len(request.links), limits.PROVENANCE_ENTRIES_MAX
     if count > maximum:
-        raise RequestError(
-            Reason.TOO_LARGE,
+        raise too_large(
+            "provenance_entries_max",
+            count,
             f"the number of observations and links is {count}, above provenance_entries_max = "
             f"{maximum}; send fewer",
-            limit=LimitExceeded("provenance_entries_max", maximum, count),
         )
     observations = [
         Observation(sent.namespace, sent.agent_id, sent.key, sent.version, sent.read_at)
@@ -92,11 +92,8 @@ def _check_counts(operations: int, preconditions: int, ranges: int) -> None:
 
 def _too_many(parts: str, maximum: int, count: int) -> RequestError:
     limit = f"transaction_{parts}_max"
-    return RequestError(
-        Reason.TOO_LARGE,
-        f"the number of {parts} is {count}, above {limit} = {maximum}; split the transaction",
-        limit=LimitExceeded(limit, maximum, count),
-    )
+    message = f"the number of {parts} is {count}, above {limit} = {maximum}; split the transaction"
+    return too_large(limit, count, message)
 
 
 def _operation(index: int, message: state_pb2.Operation) -> tuple[Operation, bool]:

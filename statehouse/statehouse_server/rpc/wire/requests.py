@@ -11,7 +11,7 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 
 from statehouse_server.core import limits
-from statehouse_server.core.errors import LimitExceeded, Reason, RequestError, invalid_argument
+from statehouse_server.core.errors import RequestError, invalid_argument, too_large
 
 _SMALL_BYTES = 2 * limits.REQUEST_FIELDS_MAX
 """An encoded field takes at least two bytes."""
@@ -79,8 +79,8 @@ def _varint(data: bytes, offset: int) -> tuple[int, int]:
 
 def _too_many() -> RequestError:
     maximum = limits.REQUEST_FIELDS_MAX
-    return RequestError(
-        Reason.TOO_LARGE,
+    return too_large(
+        "request_fields_max",
+        maximum + 1,
         f"the request has more than request_fields_max = {maximum} fields; split it",
-        limit=LimitExceeded("request_fields_max", maximum, maximum + 1),
     )

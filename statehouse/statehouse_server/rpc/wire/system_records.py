@@ -36,7 +36,7 @@ from statehouse_server.core.system_records import (
     SystemRecord,
 )
 
-_FLAT_RECORDS = {
+_FLAT_RECORDS: dict[Any, Any] = {
     Cursor: "cursor",
     Erasure: "erasure",
     Fork: "fork",
@@ -104,22 +104,13 @@ def precondition_from_wire(
 
 
 def _record_from_wire(message: state_pb2.Mark) -> SystemRecord:
-    if message.HasField("label"):
-        return Label(message.label.name, message.label.commit_ts)
-    if message.HasField("fork"):
-        return Fork(message.fork.parent_id, message.fork.commit_ts)
-    if message.HasField("erasure"):
-        if message.erasure.through:
-            raise invalid_argument(
-                "mark.erasure.through is only set in replays; use before instead"
-            )
-        return Erasure(message.erasure.key, message.erasure.prefix, message.erasure.before)
-    if message.HasField("removal"):
-        return Removal()
-    if message.HasField("lease"):
-        return Lease(message.lease.name, message.lease.holder, message.lease.ttl_us)
-    if message.HasField("rule"):
-        return rule_from_wire(message.rule)
+    if message.erasure.through:
+        raise invalid_argument("mark.erasure.through is only set in replays; use before instead")
+    for kind, name in _FLAT_RECORDS.items():
+        if message.HasField(name):
+            sent = getattr(message, name)
+            record: SystemRecord = kind(*[getattr(sent, field) for field in kind.__struct_fields__])
+            return record
     if message.HasField("user"):
         user = message.user
         tokens = [Token(token.token_id, token.digest, token.ends_at_us) for token in user.tokens]
@@ -129,25 +120,20 @@ def _record_from_wire(message: state_pb2.Mark) -> SystemRecord:
         return Revocation(
             revocation.serial, revocation.deleted, revocation.owner, revocation.began_before_s
         )
-    if message.HasField("role"):
-        role = message.role
-        grants = [
-            Grant(tuple(grant.verbs), grant.namespace, grant.agents, grant.exact)
-            for grant in role.grants
-        ]
-        quota = [getattr(role.quota, name) for name in Quota.__struct_encode_fields__]
-        return Role(role.name, tuple(grants), role.deleted, Quota(*quota))
-    cursor = message.cursor
-    return Cursor(cursor.name, cursor.through, cursor.agent_id, cursor.prefix, cursor.deleted)
+    role = message.role
+    grants = [
+        Grant(tuple(grant.verbs), grant.namespace, grant.agents, grant.exact)
+        for grant in role.grants
+    ]
+    quota = [getattr(role.quota, name) for name in Quota.__struct_encode_fields__]
+    return Role(role.name, tuple(grants), role.deleted, Quota(*quota))
 
 
 def fill_event_mark(message: state_pb2.EventOperation, operation: EventOperation) -> None:
     """Fill in the agent and the system record that an operation stored."""
     if operation.namespace == NAMESPACE:
         message.namespace = ""
-    record = system_records.decode_system_record(
-        operation.agent_id, operation.key, operation.kind, operation.value
-    )
+    record = system_records.record_of(operation)
     message.agent_id, _ = names_to_wire(operation.agent_id, operation.key)
     message.mark.CopyFrom(_record_to_wire(record))
 

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from statehouse_server.core import codec
 from statehouse_server.core.apply.retention.watermarks import EVERYTHING, is_trimmed, watermark_of
+from statehouse_server.core.generations import next_removal
 from statehouse_server.core.keys import (
     SUFFIX_BYTES,
     Table,
@@ -13,7 +14,6 @@ from statehouse_server.core.keys import (
     record_key,
 )
 from statehouse_server.core.model import Kind
-from statehouse_server.storage.mvcc.lineage import next_removal
 from statehouse_server.storage.table_rows import Row, Rows
 
 _TOMBSTONE = Kind.TOMBSTONE.value

@@ -13,6 +13,7 @@ from statehouse_server.core import codec
 from statehouse_server.core.apply.retention.watermarks import compacted_range_at, is_compacted_range
 from statehouse_server.core.codec import HASH_BYTES, CodecError, Latest, event_hash
 from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.generations import next_removal
 from statehouse_server.core.keys import (
     SUFFIX_BYTES,
     Table,
@@ -28,7 +29,7 @@ from statehouse_server.core.model import Kind
 from statehouse_server.storage.event_values import key_of_record
 from statehouse_server.storage.events import Events
 from statehouse_server.storage.integrity.verification import Verification
-from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment, next_removal
+from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.table_rows import MissingRowError, Rows, YieldPoint
 
 _TOMBSTONE = Kind.TOMBSTONE.value

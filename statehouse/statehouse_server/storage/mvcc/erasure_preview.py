@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from statehouse_server.core import codec, generations, system_records
 from statehouse_server.core.apply.retention.pins import MERGED, merged_agent
 from statehouse_server.core.erasures import NO_MASK, Mask
-from statehouse_server.core.generations import AgentGeneration
+from statehouse_server.core.generations import AgentGeneration, next_removal
 from statehouse_server.core.keys import (
     SUFFIX_BYTES,
     Table,
@@ -29,7 +29,7 @@ from statehouse_server.core.keys import (
 )
 from statehouse_server.core.model import Kind
 from statehouse_server.core.query_results import ErasureRow
-from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment, next_removal
+from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.table_rows import Rows, YieldPoint
 
 RELATED_MAX: Final = 10_000

@@ -2,6 +2,7 @@
 
 from statehouse_server.core import codec, system_records
 from statehouse_server.core.erasures import StoredErasure, done_key, erasures_of
+from statehouse_server.core.generations import next_removal
 from statehouse_server.core.keys import (
     SUFFIX_BYTES,
     Table,
@@ -11,7 +12,6 @@ from statehouse_server.core.keys import (
     record_key,
     terminated,
 )
-from statehouse_server.storage.mvcc.lineage import next_removal
 from statehouse_server.storage.table_rows import MissingRowError, Rows
 
 _ERASURE = terminated(system_records.ERASED)

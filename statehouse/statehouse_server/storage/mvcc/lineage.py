@@ -35,14 +35,6 @@ class LineageSegment(NamedTuple):
     """The versions hidden by erasures in nearer segments."""
 
 
-def next_removal(rows: Rows, agent: bytes, commit_ts: int) -> int:
-    """Returns the first removal of an agent after `commit_ts`, or 0."""
-    removal_row = rows.first(Table.GENERATIONS, agent + u64(commit_ts + 1))
-    return (
-        number_of(removal_row[0]) if removal_row is not None and removal_row[0][:-8] == agent else 0
-    )
-
-
 def followed(segments: list[LineageSegment], first: int) -> list[LineageSegment]:
     """Returns the segments for a watcher that has seen all events before `first`.
 

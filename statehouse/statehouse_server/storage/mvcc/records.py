@@ -17,6 +17,7 @@ from statehouse_server.core import codec
 from statehouse_server.core.apply.retention import watermarks
 from statehouse_server.core.codec import TRIMMED, Latest
 from statehouse_server.core.errors import RequestError
+from statehouse_server.core.generations import next_removal
 from statehouse_server.core.keys import (
     Table,
     agent_key,
@@ -27,7 +28,7 @@ from statehouse_server.core.keys import (
     terminated,
 )
 from statehouse_server.core.model import Kind, Record
-from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment, next_removal
+from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
 from statehouse_server.storage.mvcc.tombstone_ranges import TombstoneRangeCache
 from statehouse_server.storage.mvcc.tombstone_skip import TombstoneSkipper

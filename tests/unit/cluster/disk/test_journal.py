@@ -28,7 +28,7 @@ class JournalDirectory:
         self.opened: list[Journal] = []
 
     def open(self, segment_bytes: int = 400, cache_bytes: int = 2000) -> Journal:
-        journal = Journal.open(
+        journal = Journal(
             self.directory,
             self.files,
             segment_bytes=segment_bytes,

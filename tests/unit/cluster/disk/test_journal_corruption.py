@@ -44,7 +44,7 @@ class Disk:
         self.written = self.files.content(self.last)
 
     def open(self) -> Journal:
-        return Journal.open(
+        return Journal(
             DIRECTORY,
             self.files,
             segment_bytes=self.segment_bytes,

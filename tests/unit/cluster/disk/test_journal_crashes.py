@@ -99,7 +99,7 @@ class Oracle:
 
 
 def open_journal(files: SimulatedFiles) -> Journal:
-    return Journal.open(DIRECTORY, files, segment_bytes=1500, report=lambda line: None)
+    return Journal(DIRECTORY, files, segment_bytes=1500, report=lambda line: None)
 
 
 def script(files: SimulatedFiles, oracle: Oracle) -> None:

@@ -31,7 +31,7 @@ class JournalAndList(RuleBasedStateMachine):
         self.open()
 
     def open(self) -> None:
-        self.journal = Journal.open(
+        self.journal = Journal(
             Path("/disk/journal"), self.files, **self.options, report=lambda line: None
         )
 

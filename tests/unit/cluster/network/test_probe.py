@@ -9,7 +9,7 @@ from statehouse_cluster.addresses import parse
 from statehouse_cluster.network.handshake import encode_hello, encode_reply
 from statehouse_cluster.network.poller import BackgroundJobs, Poller
 from statehouse_cluster.network.probe import BackgroundProber, ProbeError, open_stream, probe
-from statehouse_cluster.network.resolver import Resolver
+from statehouse_cluster.network.resolver import resolve
 from statehouse_cluster.network.wire import frame
 
 from tests.helpers.peers import Peer
@@ -144,7 +144,7 @@ def test_thread_exhaustion_is_reported_through_callback(non_member, monkeypatch)
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", start)
         BackgroundProber(jobs, None).submit("host:1", non_member, errors.append)
-        Resolver(jobs).resolve(parse("host:1"), lambda endpoints, error: errors.append(error))
+        resolve(jobs, parse("host:1"), lambda endpoints, error: errors.append(error))
     assert errors == []
     poller.poll(0)
     assert errors == ["can't start new thread"] * 2

@@ -12,7 +12,7 @@ from tests.simulation.files import SimulatedFiles
 
 @pytest.fixture
 def journal():
-    return Journal.open(
+    return Journal(
         Path("/disk/journal"), SimulatedFiles(), segment_bytes=100, report=lambda line: None
     )
 
@@ -120,11 +120,11 @@ def test_commit_index_comes_from_the_node_and_is_not_stored(log, committed):
 
 def test_term_and_vote_are_durable_when_set(tmp_path):
     files = RealFiles()
-    journal = Journal.open(tmp_path / "journal", files, report=lambda line: None)
+    journal = Journal(tmp_path / "journal", files, report=lambda line: None)
     log = RaftLog(journal, lambda: 0)
     assert (log.getCurrentTerm(), log.getVotedForNodeId()) == (0, None)
     log.setCurrentTerm(7, "n2")
-    other = Journal.open(tmp_path / "journal", files, report=lambda line: None)
+    other = Journal(tmp_path / "journal", files, report=lambda line: None)
     reopened = RaftLog(other, lambda: 0)
     assert (reopened.getCurrentTerm(), reopened.getVotedForNodeId()) == (7, "n2")
     journal.close()

@@ -10,25 +10,15 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 from statehouse_cluster.raft import version_check
 
-RAFT_SOURCES = sorted(
-    set(Path(version_check.__file__).parent.glob("*.py")) - {Path(version_check.__file__)}
-)
-
 
 def test_the_installed_library_is_the_audited_one():
     version_check.check()
 
 
-def test_every_private_name_in_use_is_checked():
-    used = {
-        name for path in RAFT_SOURCES for name in re.findall(r"_SyncObj__\w+", path.read_text())
-    }
-    listed = {
-        name
-        for name in version_check.METHODS | version_check.FIELDS
-        if name.startswith("_SyncObj__")
-    }
-    assert used == listed
+def test_every_private_name_in_use_exists_in_the_library():
+    sources = "".join(path.read_text() for path in Path(version_check.__file__).parent.glob("*.py"))
+    used = {"_checkCommandsToApply", "_onTick", "_poller", *re.findall(r"_SyncObj__\w+", sources)}
+    assert used <= {*dir(SyncObj), *SyncObj.__init__.__code__.co_names}
 
 
 def test_another_version_is_rejected(monkeypatch):
@@ -45,18 +35,6 @@ def test_changed_file_is_rejected(monkeypatch):
     with pytest.raises(
         version_check.LibraryVersionError, match=r"node\.py differs from the audited file"
     ):
-        version_check.check()
-
-
-def test_missing_method_is_rejected(monkeypatch):
-    monkeypatch.delattr(SyncObj, "_SyncObj__sendNextNodeIdx")
-    with pytest.raises(version_check.LibraryVersionError, match="has no _SyncObj__sendNextNodeIdx"):
-        version_check.check()
-
-
-def test_missing_field_is_rejected(monkeypatch):
-    monkeypatch.setattr(version_check, "FIELDS", version_check.FIELDS | {"_SyncObj__noSuchField"})
-    with pytest.raises(version_check.LibraryVersionError, match="has no _SyncObj__noSuchField"):
         version_check.check()
 
 

@@ -18,6 +18,7 @@ from statehouse_server.core.feature_levels import (
     REMOVED_FORK_LEVEL,
     RETAINED_MERGE_LEVEL,
 )
+from statehouse_server.core.generations import next_removal
 from statehouse_server.core.keys import (
     Table,
     agent_key,
@@ -31,7 +32,7 @@ from statehouse_server.core.keys import (
     u64,
 )
 from statehouse_server.core.model import Kind, Transaction
-from statehouse_server.core.system_records import FORK, LABEL, Fork, Label, decode_system_record
+from statehouse_server.core.system_records import FORK, LABEL, Fork, Label, record_of
 from statehouse_server.core.view import Delete, Put, StoredRows
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
@@ -82,9 +83,7 @@ def merged_agents(transaction: Transaction, commits: Commits) -> Iterator[tuple[
     for operation in transaction.operations:
         if not operation.key.startswith(LABEL):
             continue
-        label = decode_system_record(
-            operation.agent_id, operation.key, operation.kind, operation.value
-        )
+        label = record_of(operation)
         if isinstance(label, Label) and label.commit_ts:
             merged = merged_agent(label.name)
             if merged is not None:
@@ -204,10 +203,10 @@ class Pins:
 
     def _removed_at_us(self, agent: bytes, commit_ts: int) -> int | None:
         """Returns the time of the agent's first stored removal after a commit, or None."""
-        removal = self._rows.first(Table.GENERATIONS, agent + u64(commit_ts + 1))
-        if removal is None or not removal[0].startswith(agent):
+        removed_at = next_removal(self._rows, agent, commit_ts)
+        if not removed_at:
             return None
-        return decode_event(self._commits.event_row(number_of(removal[0]))).committed_at_us
+        return decode_event(self._commits.event_row(removed_at)).committed_at_us
 
     def _is_inherited(
         self, agent: bytes, label: bytes, commit_ts: int, since_us: int | None

@@ -7,15 +7,14 @@ from statehouse_server.core import codec, feature_levels, limits, system_records
 from statehouse_server.core.apply.commits import Commits
 from statehouse_server.core.apply.retention import watermarks
 from statehouse_server.core.apply.retention.pins import Pins, is_merge_label
+from statehouse_server.core.generations import next_removal
 from statehouse_server.core.keys import (
     Table,
     agent_key,
     decode_record_suffix,
     last_name,
-    number_of,
     record_key,
     terminated,
-    u64,
 )
 from statehouse_server.core.model import EventOperationRow, Kind
 from statehouse_server.core.system_records import Rule
@@ -123,10 +122,10 @@ class RetentionPolicy:
         """Returns the removal that ended the generation that a commit belongs to."""
         if not self._commits.removals:
             return None
-        removal = self._rows.first(Table.GENERATIONS, agent + u64(commit_ts + 1))
-        if removal is None or not removal[0].startswith(agent):
+        removed_at = next_removal(self._rows, agent, commit_ts)
+        if not removed_at:
             return None
-        event = codec.decode_event(self._commits.event_row(number_of(removal[0])))
+        event = codec.decode_event(self._commits.event_row(removed_at))
         return Replacement(event.commit_ts, event.committed_at_us, b"")
 
     def _rule(self, row: EventOperationRow) -> Rule | None:

@@ -150,15 +150,10 @@ class Sweep(Struct, frozen=True, array_like=True, gc=False):
     """Rows deleted or shortened by all sweeps so far."""
 
 
-_encode_sweep = msgpack.Encoder().encode
+encode_sweep = msgpack.Encoder().encode
 _decode_sweep = msgpack.Decoder(Sweep).decode
-
-
-def encode_sweep(sweep: Sweep) -> bytes:
-    return _encode_sweep(sweep)
 
 
 def sweep_of(rows: StoredRows) -> Sweep:
     row = rows.get(Table.TRIMMED, SWEEP)
-    sweep: Sweep = Sweep() if row is None else decoded(_decode_sweep, row, "sweep row")
-    return sweep
+    return Sweep() if row is None else decoded(_decode_sweep, row, "sweep row")
