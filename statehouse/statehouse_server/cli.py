@@ -25,7 +25,7 @@ from statehouse_server import config, process
 from statehouse_server.core.codec import Head
 from statehouse_server.logs import Log
 from statehouse_server.recovery import force_new_cluster
-from statehouse_server.recovery.repeat_erasures import read_list
+from statehouse_server.recovery.restore import read_list
 from statehouse_server.recovery.restore import restore as restore_backup
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
 

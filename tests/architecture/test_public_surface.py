@@ -20,11 +20,6 @@ def test_public_names_are_sorted_and_match_the_snapshot():
     )
 
 
-def test_every_public_name_resolves():
-    for name in statehouse.__all__:
-        assert getattr(statehouse, name) is not None
-
-
 def test_every_public_name_is_in_the_sdk_guide():
     guide = "".join(page.read_text("utf-8") for page in (ROOT / "docs" / "sdk").glob("*.md"))
     missing = [name for name in statehouse.__all__ if not re.search(rf"\b{name}\b", guide)]

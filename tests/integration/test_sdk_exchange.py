@@ -9,6 +9,7 @@ from statehouse.testing import LocalCluster
 
 from statehouse import ConflictError, Statehouse, TooLargeError, TransactionError
 from tests.conftest import StartCluster
+from tests.helpers.agents import put
 from tests.helpers.waiting import eventually
 from tests.helpers.workload import Writers, check_history
 
@@ -34,13 +35,6 @@ def run_concurrently(work: Callable[[int], object]) -> list[object]:
         thread.join(60)
         assert not thread.is_alive()
     return outcomes
-
-
-def put(client: Statehouse, agent_id: str, key: str, value: object) -> int:
-    with client.begin_transaction() as tx:
-        tx.write(agent_id, key, value)
-    assert tx.commit_ts is not None
-    return tx.commit_ts
 
 
 def test_each_thread_gets_its_own_responses(cluster: LocalCluster, agent_id: str) -> None:

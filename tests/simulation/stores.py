@@ -20,11 +20,11 @@ from statehouse_server.core import codec, feature_levels
 from statehouse_server.core.apply.engine import Engine, batches
 from statehouse_server.core.apply.retention.watermarks import TRIM
 from statehouse_server.core.codec import Head
-from statehouse_server.core.keys import Table
 from statehouse_server.core.model import CommitResult
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.views import StateView
 
+from tests.oracle.memory_store import EngineView
 from tests.simulation.files import SimulatedFiles
 from tests.simulation.rows import MemoryRows
 
@@ -99,7 +99,7 @@ class MemoryStore:
         position: Position,
         configuration: bytes | None,
     ) -> list[Sequence[CommitResult]]:
-        engine = Engine(_EngineView(self.rows, self.head))
+        engine = Engine(EngineView(self.rows, self.head))
         results = [engine.apply(group, entry.index) for entry, group in batch]
         puts, deletes, head, *_ = engine.effects()
         self.rows.write(puts, deletes)
@@ -158,20 +158,6 @@ def _pack(files: SimulatedFiles, directory: Path, content: bytes) -> None:
 
 def _unpack(files: SimulatedFiles, directory: Path) -> bytes:
     return read_file(files, directory / "state")
-
-
-class _EngineView:
-    def __init__(self, rows: MemoryRows, head: Head) -> None:
-        self.get: Callable[[Table, bytes], bytes | None] = rows.get
-        self.first, self.last = rows.first, rows.last
-        self._head = head
-
-    def head(self) -> Head:
-        return self._head
-
-    def latest(self, key: bytes) -> codec.Latest | None:
-        row = self.get(Table.LATEST, key)
-        return None if row is None else codec.decode_latest(row)
 
 
 class RocksStore(StateStore):

@@ -22,7 +22,8 @@ from uuid import UUID
 import pysyncobj.syncobj as library
 from statehouse_cluster.disk import identity, segment
 from statehouse_cluster.interfaces import Member
-from statehouse_cluster.snapshots import checkpoint, transfer
+from statehouse_cluster.snapshots import transfer
+from statehouse_cluster.snapshots import transfer as checkpoint
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.model import Rejected, Submission
 

@@ -6,7 +6,7 @@ term and vote, truncation and reset are durable when the call returns. Payloads 
 The log is a sequence of segment files (segment.py) of one generation. Its first entry, the base,
 always exists. A reset starts a new generation, so it takes effect with a single rename. The
 directory is synced between steps whose order matters, so a crash never leaves a gap in the log.
-record.py distinguishes a torn tail from corruption, and loader.py handles both at the next start.
+record.py distinguishes a torn tail from corruption; `_open_directory` handles both at startup.
 
 After an I/O error the journal is unusable and the process must exit: it is unknown what was
 written, and a second fsync could succeed although the kernel has dropped the dirty pages.
@@ -24,14 +24,22 @@ from pathlib import Path
 from typing import Final
 
 from statehouse_cluster.disk.entries import EntryCache, LogEntry, LogView
-from statehouse_cluster.disk.files import Files, RunLong, run_inline
-from statehouse_cluster.disk.loader import BASE_PAYLOAD, open_directory
-from statehouse_cluster.disk.record import PAYLOAD_BYTES_MAX, JournalFailedError
-from statehouse_cluster.disk.segment import Segment
-from statehouse_cluster.disk.vote import TERM_MAX, Vote, store_vote
+from statehouse_cluster.disk.files import TEMP_SUFFIX, Files, RunLong, run_inline
+from statehouse_cluster.disk.record import (
+    PAYLOAD_BYTES_MAX,
+    JournalCorruptError,
+    JournalFailedError,
+)
+from statehouse_cluster.disk.segment import Segment, parse_segment_name
+from statehouse_cluster.disk.vote import TERM_MAX, VOTE_NAME, Vote, load_vote, store_vote
 
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
 CACHE_BYTES: Final = 20 * 1024 * 1024
+
+BASE_PAYLOAD = b"\x01"
+"""Payload of the base entry of a new or reset log: a no-op."""
+
+_FIRST_GENERATION = 1
 
 
 class Journal:
@@ -66,7 +74,7 @@ class Journal:
         """
         self._directory = directory
         self._files = files
-        self._generation, self._segments, self._vote = open_directory(directory, files, report)
+        self._generation, self._segments, self._vote = _open_directory(directory, files, report)
         self._segment_bytes = segment_bytes
         self._cache = EntryCache(cache_bytes)
         self._pending: list[LogEntry] = []
@@ -340,3 +348,95 @@ class Journal:
 
 def _base_index(segment: Segment) -> int:
     return segment.base_index
+
+
+def _open_directory(
+    directory: Path, files: Files, report: Callable[[str], None]
+) -> tuple[int, list[Segment], Vote]:
+    """Create or load the journal, and return its generation, segments and vote.
+
+    Leftovers of a crash are removed and logged: temporary files, a torn tail, and segments of a
+    replaced generation. If there are two generations the newer one wins, because its first
+    segment is renamed into place only once it is durable. Corruption raises an error and nothing
+    is changed.
+
+    The directory is synced before its entries are trusted. If the previous process was killed,
+    they may exist only in the page cache, and this process's votes and acknowledgements will
+    depend on them.
+    """
+    files.make_directory(directory)
+    files.sync_directory(directory.parent)
+    files.sync_directory(directory)
+    names = files.list_directory(directory)
+    on_disk = {name: parsed for name in names if (parsed := parse_segment_name(name)) is not None}
+    if on_disk:
+        if VOTE_NAME not in names:
+            raise JournalCorruptError(directory / VOTE_NAME, 0, "the file is missing")
+        vote = load_vote(files, directory)
+        generation = max(parsed[0] for parsed in on_disk.values())
+        bases = sorted(
+            base for file_generation, base in on_disk.values() if file_generation == generation
+        )
+        segments = _load(directory, generation, bases, files, report)
+    else:
+        vote = _initial_vote(directory, names, files)
+        generation = _FIRST_GENERATION
+        segments = [Segment(directory, generation, 0)]
+        segments[0].create(files, [LogEntry(BASE_PAYLOAD, 0, 0)])
+    replaced = [name for name, parsed in on_disk.items() if parsed[0] != generation]
+    _remove_leftovers(directory, replaced, files, report)
+    return generation, segments, vote
+
+
+def _initial_vote(directory: Path, names: list[str], files: Files) -> Vote:
+    """The vote file is written before the first segment, so a log without one is always corrupt."""
+    vote = Vote(0, None)
+    if VOTE_NAME not in names:
+        store_vote(files, directory, vote)
+    elif load_vote(files, directory) != vote:
+        raise JournalCorruptError(directory, 0, "a vote is recorded, but there is no log segment")
+    return vote
+
+
+def _load(
+    directory: Path, generation: int, bases: list[int], files: Files, report: Callable[[str], None]
+) -> list[Segment]:
+    segments: list[Segment] = []
+    term, content = 0, b""
+    for base_index in bases:
+        segment = Segment(directory, generation, base_index)
+        if segments and segments[-1].last_index + 1 != base_index:
+            reason = (
+                f"the segment starts at entry {base_index}, but the previous one ends at "
+                f"{segments[-1].last_index}"
+            )
+            raise JournalCorruptError(segment.path, 0, reason)
+        last = base_index == bases[-1]
+        content, torn = segment.load(files, last=last)
+        if len(segment) == 0 and not (last and segments):
+            raise JournalCorruptError(
+                segment.path, segment.size_bytes, "the segment has no entries"
+            )
+        if len(segment) and segment.term_at(base_index) < term:
+            reason = f"entry {base_index} has a lower term than the previous entry's term {term}"
+            raise JournalCorruptError(segment.path, segment.size_bytes, reason)
+        if len(segment):
+            term = segment.term_at(segment.last_index)
+        if torn:
+            report(f"truncated a torn write left by a crash: {torn}")
+        segments.append(segment)
+    segments[-1].rewrite(files, content)
+    return segments
+
+
+def _remove_leftovers(
+    directory: Path, replaced: list[str], files: Files, report: Callable[[str], None]
+) -> None:
+    """Remove leftover files. No sync is needed: if they reappear, the next start removes them."""
+    temporary = [name for name in files.list_directory(directory) if name.endswith(TEMP_SUFFIX)]
+    for name in temporary:
+        report(f"removed {directory / name}: temporary file left by a crash")
+        files.unlink(directory / name)
+    for name in replaced:
+        report(f"removed {directory / name}: its log was replaced by a snapshot")
+        files.unlink(directory / name)

@@ -2,7 +2,7 @@
 
 The file name contains the generation and the index of the first entry, and the checksummed header
 repeats both. A new segment is written to a temporary file and renamed once it is durable, so a
-crash never leaves a segment with an invalid header. Checks across segments are in loader.py.
+crash never leaves a segment with an invalid header. Checks across segments are in journal.py.
 """
 
 import re

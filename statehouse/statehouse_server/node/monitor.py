@@ -9,10 +9,14 @@ from statehouse_server import status
 from statehouse_server.logs import Log
 from statehouse_server.node.async_bridge import call_in_thread
 from statehouse_server.node.disk import NodeFiles
-from statehouse_server.node.monitoring import usage
 from statehouse_server.node.monitoring.http import HttpServer, Page
-from statehouse_server.node.monitoring.metrics import ScrapeData, exposition
-from statehouse_server.node.monitoring.usage import DiskUsage
+from statehouse_server.node.monitoring.metrics import (
+    DiskUsage,
+    ScrapeData,
+    disk_usage,
+    exposition,
+    process_usage,
+)
 from statehouse_server.node.node import Node
 from statehouse_server.supervisor import supervise
 
@@ -66,7 +70,7 @@ class Monitor:
         while True:
             try:
                 self._disk = await call_in_thread(
-                    lambda: usage.disk_usage(self._files.directory), "disk-usage"
+                    lambda: disk_usage(self._files.directory), "disk-usage"
                 )
             except OSError as error:
                 self._disk = None
@@ -90,7 +94,7 @@ class Monitor:
             disk_reserve_bytes=self._disk_reserve_bytes,
             version=version,
             git_sha=git_sha,
-            process=usage.process_usage(self._start_time_s),
+            process=process_usage(self._start_time_s),
             disk=self._disk,
         )
         return Page(HTTPStatus.OK, exposition(data))

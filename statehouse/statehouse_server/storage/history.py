@@ -35,7 +35,7 @@ from statehouse_server.core.query_results import (
     VersionRow,
 )
 from statehouse_server.storage.events import Events
-from statehouse_server.storage.mvcc.erased_events import masked_event
+from statehouse_server.storage.mvcc.erasures import masked_event
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.mvcc.prefix_scan import PrefixScan, join_by_key
 from statehouse_server.storage.mvcc.records import Records, VersionRef, masked

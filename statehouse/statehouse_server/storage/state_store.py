@@ -33,7 +33,7 @@ from statehouse_server.storage.files.directory import StoreDirectory, sync_tree
 from statehouse_server.storage.files.loader import make_database, open_database, read_state
 from statehouse_server.storage.integrity.verified_reads import VerifiedScope
 from statehouse_server.storage.mvcc.erasures import erased_prefixes
-from statehouse_server.storage.mvcc.tombstone_ranges import TombstoneRangeCache
+from statehouse_server.storage.mvcc.tombstones import TombstoneRangeCache
 from statehouse_server.storage.table_rows import EngineView, StoreFailedError, StoreOpenError
 from statehouse_server.storage.views import StateView
 

@@ -62,14 +62,14 @@ from statehouse_server.storage.integrity.verified_reads import (
     ReadVerifier,
     VerifiedScope,
 )
-from statehouse_server.storage.mvcc.erased_events import later_erasures, with_erasures
 from statehouse_server.storage.mvcc.erasure_preview import ErasurePreview
+from statehouse_server.storage.mvcc.erasures import later_erasures, with_erasures
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment, followed
 from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
 from statehouse_server.storage.mvcc.records import Records
 from statehouse_server.storage.mvcc.retention import Retention
 from statehouse_server.storage.mvcc.timers import StoredTimers
-from statehouse_server.storage.mvcc.tombstone_ranges import TombstoneRangeCache
+from statehouse_server.storage.mvcc.tombstones import TombstoneRangeCache
 from statehouse_server.storage.mvcc.trims import compacted_event, last_by
 from statehouse_server.storage.table_rows import Rows, YieldPoint
 

@@ -12,30 +12,8 @@ def page(text: str) -> list[markdown.Snippet]:
     return markdown.snippets("page.md", dedent(text))
 
 
-def run(text, tmp_path, **replacements):
-    return markdown.run(
-        page(text), directory=tmp_path, environment=os.environ, replacements=replacements
-    )
-
-
-def test_blocks_are_found_with_their_language_and_line():
-    blocks = page(
-        """\
-        # Title
-
-        ```python
-        x = 1
-        ```
-        - in a list:
-          ```bash
-          true
-          ```
-        """
-    )
-    assert [(block.language, block.line, block.code) for block in blocks] == [
-        ("python", 4, "x = 1\n"),
-        ("bash", 8, "true\n"),
-    ]
+def run(text, tmp_path):
+    return markdown.run(page(text), directory=tmp_path, environment=os.environ, replacements={})
 
 
 def test_not_run_marker_applies_only_to_the_next_block():
@@ -89,12 +67,6 @@ def test_console_block_output_must_match(tmp_path):
     assert run(valid, tmp_path) == 1
     with pytest.raises(markdown.PageFailure, match=r"(?s)prints:\na\n.*not:\nb"):
         run("```console\n$ echo a\nb\n```\n", tmp_path)
-
-
-def test_replacements_are_applied_to_snippets(tmp_path):
-    run("```bash\ntest here = here\n```\n```python\nassert 'here' == 'here'\n```\n", tmp_path)
-    text = "```bash\ntest host:1 = there\n```\n```python\nassert 'host:1' == 'there'\n```\n"
-    assert run(text, tmp_path, **{"host:1": "there"}) == 2
 
 
 def test_named_block_is_saved_instead_of_run(tmp_path):

@@ -7,9 +7,8 @@ import re
 import pytest
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.node.monitor import Monitor
-from statehouse_server.node.monitoring import usage
 from statehouse_server.node.monitoring.http import HttpServer
-from statehouse_server.node.monitoring.metrics import METRICS
+from statehouse_server.node.monitoring.metrics import METRICS, disk_usage
 from statehouse_server.status import Phase
 
 from tests.helpers.served_node import run, serving
@@ -27,7 +26,7 @@ def monitor_of(served, build=("1.2.3", "abc")):
         build=build,
         now_us=lambda: 5_000_000,
     )
-    monitor._disk = usage.disk_usage(served.files.directory)
+    monitor._disk = disk_usage(served.files.directory)
     return monitor
 
 

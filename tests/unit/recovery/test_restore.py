@@ -18,8 +18,7 @@ from statehouse_server.core.keys import Table, latest_key, record_key
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.recovery import restore as restoring
 from statehouse_server.recovery.force_new_cluster import RecoveryError, make_cluster
-from statehouse_server.recovery.repeat_erasures import PastErasure, read_list
-from statehouse_server.recovery.restore import restore
+from statehouse_server.recovery.restore import PastErasure, read_list, restore
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreOpenError
 

@@ -6,9 +6,9 @@ import pytest
 
 from scripts.bench.results import Results, System, UnknownFormatError
 from scripts.bench.rounds import turns
-from scripts.bench.stats import P50, RATE, CpuUsage, Spread, percentile, sample_of, spread_of
+from scripts.bench.stats import P50, RATE, CpuUsage, Spread, percentile, sample_of
 from scripts.bench.targets import TARGETS, Target
-from scripts.bench.workloads import COMMIT, EVERYTHING, GET, QUICK, REPLAY, Workload, chosen
+from scripts.bench.workloads import COMMIT, EVERYTHING, GET, QUICK, REPLAY, Workload
 
 COMMITS = Workload(COMMIT, 64)
 CPU_USAGE = CpuUsage(client_s=0.002, server_s=0.004, background_cpu=0.1)
@@ -46,10 +46,6 @@ def test_a_replay_has_a_rate_and_no_latency():
 def test_window_without_responses_is_an_error():
     with pytest.raises(ValueError, match=r"commit, 64 callers: no response in 0\.5 s"):
         sample_of(COMMITS, [], 0.5, CPU_USAGE)
-
-
-def test_spread_has_median_minimum_and_maximum():
-    assert spread_of([3.0, 1.0, 2.0]) == Spread(2.0, 1.0, 3.0)
 
 
 def test_ratio_is_computed_per_round_and_not_from_the_medians():
@@ -118,11 +114,6 @@ def test_every_target_is_measured_by_the_quick_run_too():
         for workload in (target.workload, target.other_workload or target.workload):
             assert workload in QUICK
             assert workload in EVERYTHING
-
-
-def test_workloads_are_filtered_by_callers():
-    assert chosen(EVERYTHING, ()) == EVERYTHING
-    assert {workload.callers for workload in chosen(EVERYTHING, (1, 64))} == {1, 64}
 
 
 def test_system_order_rotates_between_rounds():

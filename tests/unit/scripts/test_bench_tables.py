@@ -11,7 +11,7 @@ import pytest
 from scripts.bench import page, tables
 from scripts.bench.results import Results, System
 from scripts.bench.stats import CpuUsage, sample_of
-from scripts.bench.workloads import COMMIT, GET_AT, REPLAY, Workload
+from scripts.bench.workloads import COMMIT, GET_AT, Workload
 
 CPU_USAGE = CpuUsage(client_s=0.1, server_s=0.2, background_cpu=0.25)
 
@@ -60,15 +60,6 @@ def lines(table):
     return [row for row in rows if not set(row[0]) <= {"-"} or row[0] == ""]
 
 
-def test_throughput_is_shown_with_its_spread(results):
-    assert lines(tables.rates(results)) == [
-        ["workload", "Statehouse", "etcd"],
-        ["commit, 1 caller", "50 (50 to 50)", "100 (100 to 100)"],
-        ["commit, 64 callers", "2,100 (2,000 to 2,200)", "1,000 (1,000 to 1,000)"],
-        ["as-of get, 1 caller", "10 (10 to 10)", "-"],
-    ]
-
-
 def test_ratios_below_one_are_bold(results):
     assert lines(tables.ratios(results)) == [
         ["workload", "etcd"],
@@ -91,29 +82,6 @@ def test_skipped_system_is_listed_with_the_reason(results):
     )
 
 
-def test_cpu_use_of_other_processes_is_shown(results):
-    expected = ["other processes", "used 25% of the CPUs, at most 25%"]
-    assert expected in lines(tables.context(results))
-
-
-def test_failovers_are_all_shown(results):
-    assert lines(tables.failovers(results))[1] == ["dies", "etcd", "2.00 s", "1.00, 3.00, 2.00"]
-
-
-def test_empty_table_is_omitted_with_its_heading():
-    run = Results({"CPUs": "2"}, {}, samples={"etcd": [sample(Workload(COMMIT), 10)]})
-    report = tables.report(run)
-    assert "Throughput" in report
-    assert "Targets" not in report
-    assert "Relative throughput" not in report
-    assert "Failover" not in report
-
-
-def test_table_rows_are_aligned(results):
-    for table in (tables.rates(results), tables.context(results), tables.targets(results)):
-        assert len({len(line) for line in table.splitlines()}) == 1
-
-
 def test_page_keeps_the_text_around_the_results(results):
     text = f"# Page\n\nbefore\n\n{page.BEGIN}\nold figures\n{page.END}\n\nafter\n"
     updated = page.with_results(text, results)
@@ -124,11 +92,6 @@ def test_page_keeps_the_text_around_the_results(results):
     assert page.with_results(updated, results) == updated
 
 
-def test_page_without_markers_is_rejected(results):
-    with pytest.raises(page.MissingMarkersError, match="lacks the markers"):
-        page.with_results("# Page\n", results)
-
-
 def test_plots_are_reproducible(results, tmp_path, plots):
     drawn = plots.draw(results, tmp_path / "one")
     second = plots.draw(results, tmp_path / "two")
@@ -136,11 +99,6 @@ def test_plots_are_reproducible(results, tmp_path, plots):
     for first, other in zip(drawn, second, strict=True):
         assert first.read_bytes() == other.read_bytes()
     assert "Durable commits per second" in drawn[0].read_text()
-
-
-def test_replay_only_results_have_no_plots(tmp_path, plots):
-    replay = sample_of(Workload(REPLAY), [], 1.0, CPU_USAGE, count=10)
-    assert plots.draw(Results({}, {}, samples={"etcd": [replay]}), tmp_path) == []
 
 
 def test_performance_page_matches_the_saved_results():

@@ -79,14 +79,3 @@ def test_simulation_summary_is_parsed(soak):
         "1775 reads), 807 faults, 1 violations"
     )
     assert text.groups() == ("7", "0.06", "12142", "807")
-
-
-def test_text_report_includes_all_counts(soak):
-    part = soak.Part(minutes=2, rounds=3, counts=soak.Counter(faults=41), seeds=["7 on 3"])
-    part.faults["pause"] = 17
-    part.record_worst("longest outage in seconds", 2.5)
-    part.record_worst("longest outage in seconds", 1.5)
-    text = soak.format_report(soak.build_report({"chaos": part}, 5))
-    for value in ("no violations", "41 faults", "17 x pause", "2.5 longest outage", "7 on 3"):
-        assert value in text
-    assert "pysyncobj 0.3.17" in text

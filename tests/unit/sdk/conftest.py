@@ -5,13 +5,16 @@ from __future__ import annotations
 import subprocess
 import sys
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 from statehouse._session.retry import RetryState
 from statehouse._sync.client import Statehouse
 
+from statehouse import AsyncStatehouse
 from tests.fakes.fake_cluster import FakeCluster
 from tests.helpers.blocking_adapter import BlockingAdapter
+from tests.helpers.served_node import run, serving
 
 
 @pytest.fixture
@@ -67,3 +70,14 @@ def external_url():
     )
     yield process.stdout.readline().strip()
     process.communicate(timeout=60)
+
+
+@pytest.fixture
+def run_with_client(tmp_path):
+    """Run an async scenario with a client of a new node."""
+
+    async def main(scenario):
+        async with serving(tmp_path) as node, AsyncStatehouse(node.address) as client:
+            await scenario(client)
+
+    return partial(run, main)

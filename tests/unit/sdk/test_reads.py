@@ -16,21 +16,7 @@ from statehouse import AsyncStatehouse, Get, Head, Preview, Scan
 from tests.helpers.served_node import run, serving
 
 
-@pytest.fixture
-def with_node(tmp_path):
-    """Run a scenario with a client of a new node."""
-
-    def go(scenario):
-        async def served():
-            async with serving(tmp_path) as node, AsyncStatehouse(node.address) as client:
-                await scenario(client)
-
-        run(served)
-
-    return go
-
-
-def test_batch_read_across_agents_uses_one_commit(with_node):
+def test_batch_read_across_agents_uses_one_commit(run_with_client):
     async def scenario(client):
         await client.put("a", "goal", "water")
         for number in range(4):
@@ -69,7 +55,7 @@ def test_batch_read_across_agents_uses_one_commit(with_node):
         with pytest.raises(InvalidRequestError, match="does not start with the prefix"):
             await client.read(Scan("b", "episode/", after="x"))
 
-    with_node(scenario)
+    run_with_client(scenario)
 
 
 def test_older_release_supports_batch_reads_but_not_per_query_points():
@@ -91,7 +77,7 @@ def test_older_release_supports_batch_reads_but_not_per_query_points():
         read(Get("a", "goal", at=1))
 
 
-def test_long_values_are_truncated_and_report_their_size(with_node):
+def test_long_values_are_truncated_and_report_their_size(run_with_client):
     async def scenario(client):
         text = "\u00e9" * 1000
         await client.put("a", "raw", b"x" * 1000)
@@ -127,10 +113,10 @@ def test_long_values_are_truncated_and_report_their_size(with_node):
         with pytest.raises(InvalidRequestError):
             await client.get_state("a", "raw", preview_bytes=-1)
 
-    with_node(scenario)
+    run_with_client(scenario)
 
 
-def test_replay_reports_reads_and_previous_values(with_node):
+def test_replay_reports_reads_and_previous_values(run_with_client):
     async def scenario(client):
         await client.put("a", "k", 1)
         async with client.begin_transaction() as tx:
@@ -162,10 +148,10 @@ def test_replay_reports_reads_and_previous_values(with_node):
         assert (plain[1].reads, plain[1].operations[0].before) == (None, None)
         assert "reads" not in plain[1].to_dict()
 
-    with_node(scenario)
+    run_with_client(scenario)
 
 
-def test_recent_activity_is_paginated_and_grouped(with_node):
+def test_recent_activity_is_paginated_and_grouped(run_with_client):
     async def scenario(client):
         for name in ("chat/1", "a", "chat/2", "b"):
             await client.put(name, "k", name, run_id=f"run of {name}", actor="me")
@@ -192,10 +178,10 @@ def test_recent_activity_is_paginated_and_grouped(with_node):
         assert await client.list_agents(live=True) == ["b", "chat/1", "chat/2"]
         assert (await client.recent_agents(limit=0)).agents == ()
 
-    with_node(scenario)
+    run_with_client(scenario)
 
 
-def test_activity_counts_the_events_of_an_agent_over_time(with_node):
+def test_activity_counts_the_events_of_an_agent_over_time(run_with_client):
     async def scenario(client):
         for _ in range(30):
             await client.put("a", "k", 1)
@@ -212,7 +198,7 @@ def test_activity_counts_the_events_of_an_agent_over_time(with_node):
             with pytest.raises(InvalidRequestError, match="between 1 and 1000"):
                 await client.activity("a", columns=columns)
 
-    with_node(scenario)
+    run_with_client(scenario)
 
 
 def test_verified_reads_reject_data_modified_on_disk(tmp_path):

@@ -10,21 +10,6 @@ from statehouse.errors import InvalidRequestError, NotAnIntegerError, NotFoundEr
 from statehouse_server.node.node import Node
 
 from statehouse import AsyncStatehouse, check_events
-from tests.helpers.served_node import run, serving
-
-
-@pytest.fixture
-def run_with_client(tmp_path):
-    """Run an async scenario with a client of a new node."""
-
-    def run_scenario(scenario):
-        async def main():
-            async with serving(tmp_path) as node, AsyncStatehouse(node.address) as client:
-                await scenario(client)
-
-        run(main)
-
-    return run_scenario
 
 
 def test_results_are_in_operation_order(run_with_client):

@@ -9,22 +9,7 @@ import pytest
 from statehouse.errors import ConflictError, InvalidRequestError, TooLargeError
 from statehouse.limits import TRANSACTION_RANGES_MAX
 
-from statehouse import AsyncStatehouse, Get, Scan
-from tests.helpers.served_node import run, serving
-
-
-@pytest.fixture
-def run_with_client(tmp_path):
-    """Run an async scenario with a client of a new node."""
-
-    def run_scenario(scenario):
-        async def main():
-            async with serving(tmp_path) as node, AsyncStatehouse(node.address) as client:
-                await scenario(client)
-
-        run(main)
-
-    return run_scenario
+from statehouse import Get, Scan
 
 
 async def put(client, **values):

@@ -8,7 +8,7 @@ import pytest
 from statehouse_server.core.model import Metadata
 from statehouse_server.core.query_results import NextPage
 from statehouse_server.core.system_records import Fork, Removal
-from statehouse_server.storage.mvcc import recent_activity
+from statehouse_server.storage import activity
 
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import Writer, delete, group, system_operation, write
@@ -44,7 +44,7 @@ def pages(read, limit):
 def test_agents_and_groups_appear_once_ordered_by_last_commit(
     store, writer, monkeypatch, events_max
 ):
-    monkeypatch.setattr(recent_activity, "EVENTS_MAX", events_max)
+    monkeypatch.setattr(activity, "EVENTS_MAX", events_max)
     random = Random(7)
     last = {}
     for commit_ts in range(1, 61):

@@ -17,14 +17,13 @@ from statehouse_server.core.access import AccessRecord
 from statehouse_server.core.apply import erasure, preconditions
 from statehouse_server.core.apply.actions import Writes
 from statehouse_server.core.apply.commits import Commits
+from statehouse_server.core.apply.preconditions import access_after, check_system_records
 from statehouse_server.core.apply.ranges import Ranges
 from statehouse_server.core.apply.retention import watermarks
 from statehouse_server.core.apply.retention.pins import Pins, merged_agents, points_of, rows_of
 from statehouse_server.core.apply.retention.trimming import Trimming
 from statehouse_server.core.apply.retention.watermarks import Sweep
-from statehouse_server.core.apply.retries import original_result
-from statehouse_server.core.apply.sessions import Sessions
-from statehouse_server.core.apply.system_preconditions import access_after, check_system_records
+from statehouse_server.core.apply.sessions import Sessions, original_result
 from statehouse_server.core.apply.timers import Timers
 from statehouse_server.core.codec import CodecError, Group, Head, Receipt, fingerprint
 from statehouse_server.core.erasures import new_job

@@ -1,12 +1,20 @@
-"""Checks a transaction's preconditions, ownership and causes, and builds the rejections."""
+"""Checks a transaction's preconditions, ownership, causes and system records against the state."""
 
 from collections.abc import Sequence
 
-from statehouse_server.core import system_records
+from statehouse_server.core import access, limits, system_records
+from statehouse_server.core.access import AccessRecord, Role, User
+from statehouse_server.core.apply.agents import Agents
 from statehouse_server.core.apply.commits import Commits
+from statehouse_server.core.apply.retention.pins import Pins, merged_agent, points_of
 from statehouse_server.core.codec import Latest, record_value
 from statehouse_server.core.errors import Reason
-from statehouse_server.core.keys import agent_key, terminated
+from statehouse_server.core.feature_levels import (
+    ASSIGNED_ROLE_LEVEL,
+    GENERATION_LEVEL,
+    OWN_COMMIT_LEVEL,
+)
+from statehouse_server.core.keys import agent_key, escaped, last_name, terminated
 from statehouse_server.core.model import (
     Conflict,
     Expectation,
@@ -16,6 +24,19 @@ from statehouse_server.core.model import (
     Rejected,
     Transaction,
 )
+from statehouse_server.core.system_records import (
+    OWN_COMMIT,
+    PREFIX,
+    Cursor,
+    Erasure,
+    Fork,
+    Label,
+    Lease,
+    Removal,
+    Rule,
+    is_system_record,
+    record_of,
+)
 
 INBOX = "inbox/"
 _UNOWNED_PREFIXES = (INBOX, system_records.LEASE, system_records.ERASED)
@@ -24,6 +45,9 @@ _UNOWNED_PREFIXES = (INBOX, system_records.LEASE, system_records.ERASED)
 _VERSION, _ABSENT = Expectation.VERSION.value, Expectation.ABSENT.value
 _HELD = Expectation.HELD.value
 _TOMBSTONE = Kind.TOMBSTONE.value
+
+_USERS_LISTED_MAX = 5
+"""Maximum number of users named in an error message."""
 
 
 def invalid(message: str) -> Rejected:
@@ -179,3 +203,258 @@ def holder_of(namespace: str, agent_id: str, key: str, commits: Commits) -> str:
     lease = system_records.decode_system_record(agent_id, key, latest[2], value)
     holder = lease.holder if isinstance(lease, system_records.Lease) else ""
     return f"{holder!r} (since commit_ts {latest[1]})"
+
+
+def check_system_records(transaction: Transaction, commits: Commits, pins: Pins) -> Rejected | None:
+    """Returns the rejection of the first system record that is not allowed, or None."""
+    last, agents = commits.commit_ts, commits.agents
+    exists: dict[tuple[str, str, str], bool] = {}
+    for operation in transaction.operations:
+        if not is_system_record(operation.agent_id, operation.key):
+            continue
+        name = (operation.namespace, operation.agent_id, operation.key)
+        system_record = record_of(operation)
+        rejected = None
+        if isinstance(system_record, Fork):
+            rejected = _check_fork(operation, system_record, commits)
+        elif isinstance(system_record, Cursor):
+            if system_record.through > last:
+                rejected = future(
+                    f"cursor {system_record.name!r} is set to commit_ts {system_record.through}",
+                    last,
+                )
+        elif isinstance(system_record, Removal):
+            if agents.current(agent_key(operation.namespace, operation.agent_id)) is None:
+                rejected = _agent_not_found(operation, "remove")
+        elif isinstance(system_record, Erasure):
+            if agents.last_generation(agent_key(operation.namespace, operation.agent_id)) is None:
+                rejected = _agent_not_found(operation, "erase")
+            elif system_record.before > last:
+                rejected = future(f"the erasure ends before commit_ts {system_record.before}", last)
+        elif isinstance(system_record, Rule):
+            rejected = _check_rule(system_record, commits)
+        elif isinstance(system_record, AccessRecord):
+            rejected = _check_access(system_record, commits)
+        elif isinstance(system_record, Lease):
+            rejected = _check_lease(operation, system_record, exists.get(name), commits)
+        elif system_record.commit_ts > last and not (
+            system_record.commit_ts == OWN_COMMIT and commits.level >= OWN_COMMIT_LEVEL
+        ):
+            description = (
+                f"label {system_record.name!r} of agent {operation.agent_id!r} points to commit_ts"
+            )
+            rejected = future(f"{description} {system_record.commit_ts}", last)
+        elif system_record.commit_ts and not _agent_exists(operation, transaction, agents):
+            rejected = _unknown_agent(operation, system_record)
+        elif system_record.commit_ts == 0 and not exists.get(name, _exists(operation, commits)):
+            rejected = _no_label(operation, system_record)
+        if rejected is None and isinstance(system_record, Fork | Label):
+            rejected = _check_retained(operation, system_record, commits, pins)
+        if rejected is not None:
+            return rejected
+        exists[name] = operation.kind != Kind.TOMBSTONE
+    return None
+
+
+def _check_fork(operation: Operation, fork: Fork, commits: Commits) -> Rejected | None:
+    last, agents = commits.commit_ts, commits.agents
+    namespace, agent_id = operation.namespace, operation.agent_id
+    if agents.current(agent_key(namespace, agent_id)) is not None:
+        return Rejected(
+            Reason.AGENT_EXISTS.value,
+            f"agent {agent_id!r} of namespace {namespace!r} already exists, so it cannot be "
+            f"created as a fork of {fork.parent_id!r}; give the fork another name, or remove that "
+            "agent",
+        )
+    if fork.commit_ts > last:
+        description = f"the fork {agent_id!r} of agent {fork.parent_id!r} begins at commit_ts"
+        return future(f"{description} {fork.commit_ts}", last)
+    parent = agent_key(namespace, fork.parent_id)
+    generation = agents.generation_at(parent, fork.commit_ts)
+    if generation is None:
+        return _invalid_fork_point(
+            namespace, fork, "did not exist then; check its name and namespace"
+        )
+    ancestry = agents.ancestors(parent, generation)
+    if ancestry:
+        # A fork point always follows the root ancestor's first write, so check against that.
+        first, point, _ = ancestry[-1]
+        generation = agents.generation_at(first, point) or generation
+    if generation.first_commit_ts > fork.commit_ts:
+        return _invalid_fork_point(
+            namespace,
+            fork,
+            f"was created at commit_ts {generation.first_commit_ts}; fork it there or later",
+        )
+    reused_at = max([ancestor.since for ancestor in ancestry], default=0)
+    if reused_at > fork.commit_ts and commits.level >= GENERATION_LEVEL:
+        # At that point the ancestor's name belonged to another agent, which the fork must not see.
+        return _invalid_fork_point(
+            namespace,
+            fork,
+            f"descends from a name that was reused after commit_ts {reused_at}; fork it there or "
+            "later",
+        )
+    if len(ancestry) >= limits.FORK_DEPTH_MAX:
+        return Rejected(
+            Reason.TOO_LARGE.value,
+            f"agent {fork.parent_id!r} is already {len(ancestry)} forks deep, and fork_depth_max "
+            f"= {limits.FORK_DEPTH_MAX}; fork one of its ancestors, or copy it",
+        )
+    return None
+
+
+def _agent_exists(label: Operation, transaction: Transaction, agents: Agents) -> bool:
+    """Whether the label's agent exists or is created by this transaction."""
+    names = label.namespace, label.agent_id
+    return agents.current(agent_key(*names)) is not None or any(
+        (operation.namespace, operation.agent_id) == names and operation.key[:1] != PREFIX
+        for operation in transaction.operations
+    )
+
+
+def _check_lease(
+    operation: Operation, lease: Lease, exists: bool | None, commits: Commits
+) -> Rejected | None:
+    """`exists` is the lease's state after earlier operations of the transaction, or None."""
+    holder = holder_of(operation.namespace, operation.agent_id, operation.key, commits)
+    if exists is None:
+        exists = bool(holder)
+    if not lease.ttl_us:
+        return None if exists else lease_lost(operation, commits)
+    if not exists:
+        return None
+    description = f"the {system_records.display_name(operation.agent_id, operation.key)}"
+    return Rejected(
+        Reason.LEASE_HELD.value,
+        f"{description} of agent {operation.agent_id!r} is held by "
+        f"{holder or 'this transaction'}; wait until it is released or expires",
+    )
+
+
+def _check_rule(rule: Rule, commits: Commits) -> Rejected | None:
+    if rule.deleted or commits.rules < limits.RETENTION_RULES_MAX:
+        return None
+    return Rejected(
+        Reason.TOO_LARGE.value,
+        f"there are {commits.rules} retention rules, and retention_rules_max = "
+        f"{limits.RETENTION_RULES_MAX}; delete or combine some",
+    )
+
+
+def access_after(system_record: AccessRecord, commits: Commits) -> tuple[int, int, int]:
+    """Returns `Head.access` as it will be once this record is committed."""
+    _, admins, permanent = commits.access
+    if isinstance(system_record, User):
+        before = _stored_user(system_record.name, commits)
+        admins += system_record.is_admin - before.is_admin
+        permanent += system_record.is_permanent_admin - before.is_permanent_admin
+    return commits.commit_ts + 1, admins, permanent
+
+
+def _check_access(system_record: AccessRecord, commits: Commits) -> Rejected | None:
+    """Rejects unknown roles, and changes that would leave the cluster without an admin."""
+    _, admins, permanent = access_after(system_record, commits)
+    if not admins and not commits.access[1]:
+        return invalid(f"there is no admin yet; first give a user the role {access.ADMIN!r}")
+    if not admins:
+        return invalid("the last admin cannot be removed; first make another user an admin")
+    if commits.access[2] and not permanent:
+        return invalid(
+            "no admin would be left with a non-expiring token; first create one for this or "
+            "another admin"
+        )
+    for role in system_record.roles if isinstance(system_record, User) else ():
+        if role not in access.BUILT_IN and not _exists(access.operation_of(Role(role)), commits):
+            return invalid(f"there is no role {role!r}; create it first")
+    if (
+        isinstance(system_record, Role)
+        and system_record.deleted
+        and commits.level >= ASSIGNED_ROLE_LEVEL
+    ):
+        users = _users_with(system_record.name, commits)
+        if users:
+            assignees = ", ".join(users[:_USERS_LISTED_MAX]) + (
+                " and others" if users[_USERS_LISTED_MAX:] else ""
+            )
+            return invalid(
+                f"role {system_record.name!r} is assigned to {assignees}; unassign it first"
+            )
+    return None
+
+
+def _users_with(role: str, commits: Commits) -> list[str]:
+    agent = agent_key(access.NAMESPACE, access.AGENT)
+    users = agent + escaped(access.USERS)
+    names = sorted(last_name(key, len(users)) for key in commits.live(users))
+    return [name for name in names if role in _stored_user(name, commits).roles]
+
+
+def _stored_user(name: str, commits: Commits) -> User:
+    """Returns the stored user, or a user without roles if there is none."""
+    agent = agent_key(access.NAMESPACE, access.AGENT)
+    key = agent + terminated(access.USERS + name)
+    latest = commits.latest_of(agent, key)
+    if latest is None or latest[2] == Kind.TOMBSTONE:
+        return User(name)
+    value = record_value(commits.records.row(key, latest[1], latest[0]))
+    system_record = access.decode_system_record(access.USERS + name, latest[2], value)
+    return system_record if isinstance(system_record, User) else User(name)
+
+
+def _check_retained(
+    operation: Operation, system_record: Fork | Label, commits: Commits, pins: Pins
+) -> Rejected | None:
+    """Rejects a label or fork at a point whose state was trimmed."""
+    if not system_record.commit_ts or (
+        isinstance(system_record, Label) and merged_agent(system_record.name) is not None
+    ):
+        return None
+    agent = agent_key(operation.namespace, operation.agent_id)
+    earliest = pins.first_complete(points_of(commits.agents, agent, system_record, commits.level))
+    if not earliest:
+        return None
+    agent_id = system_record.parent_id if isinstance(system_record, Fork) else operation.agent_id
+    return Rejected(
+        Reason.TRIMMED.value,
+        f"the state of agent {agent_id!r} at commit_ts {system_record.commit_ts} is no longer "
+        f"kept; use commit_ts {earliest} or later",
+        earliest=earliest,
+    )
+
+
+def _exists(operation: Operation, commits: Commits) -> bool:
+    agent = agent_key(operation.namespace, operation.agent_id)
+    return commits.holds_value(agent, agent + terminated(operation.key))
+
+
+def _no_label(operation: Operation, label: Label) -> Rejected:
+    return Rejected(
+        Reason.LABEL_NOT_FOUND.value,
+        f"agent {operation.agent_id!r} of namespace {operation.namespace!r} has no label "
+        f"{label.name!r} to delete; list its labels",
+    )
+
+
+def _agent_not_found(operation: Operation, purpose: str) -> Rejected:
+    return Rejected(
+        Reason.AGENT_NOT_FOUND.value,
+        f"namespace {operation.namespace!r} has no agent {operation.agent_id!r} to {purpose}; "
+        "list its agents",
+    )
+
+
+def _unknown_agent(operation: Operation, label: Label) -> Rejected:
+    return Rejected(
+        Reason.AGENT_NOT_FOUND.value,
+        f"agent {operation.agent_id!r} of namespace {operation.namespace!r} was never written to, "
+        f"so it cannot have the label {label.name!r}; check its name and namespace",
+    )
+
+
+def _invalid_fork_point(namespace: str, fork: Fork, description: str) -> Rejected:
+    return Rejected(
+        Reason.AGENT_NOT_FOUND.value,
+        f"agent {fork.parent_id!r} of namespace {namespace!r} cannot be forked at commit_ts "
+        f"{fork.commit_ts}: it {description}",
+    )

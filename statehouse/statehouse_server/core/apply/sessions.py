@@ -28,11 +28,37 @@ than RECEIPT_WINDOW_US in commit time. Every log entry deletes a few expired gro
 """
 
 from statehouse_server.core import codec, limits
-from statehouse_server.core.codec import Receipt, Receipts, Session
+from statehouse_server.core.apply.records import Records
+from statehouse_server.core.codec import (
+    Receipt,
+    Receipts,
+    Session,
+    is_erased,
+    record_salt,
+    record_value,
+    value_digest,
+)
 from statehouse_server.core.errors import InvariantViolation, Reason
-from statehouse_server.core.keys import Table, number_of, receipts_key, u64
-from statehouse_server.core.model import CommitResult, Committed, Rejected, Submission, Transaction
+from statehouse_server.core.keys import Table, agent_key, number_of, receipts_key, terminated, u64
+from statehouse_server.core.model import (
+    Action,
+    ActionRow,
+    CommitResult,
+    Committed,
+    EventBody,
+    EventOperationRow,
+    Kind,
+    Operation,
+    OperationResult,
+    Rejected,
+    Submission,
+    Transaction,
+)
+from statehouse_server.core.system_records import with_own_commit
 from statehouse_server.core.view import Delete, Put, View
+
+_APPEND_SUFFIX_LENGTH = len("0000000000000000-0000")
+_NO_ACTION = ActionRow(0, Action.WRITE.value)
 
 
 class Sessions:
@@ -231,3 +257,66 @@ def _too_old(sequence: int) -> Rejected:
         f"the receipt of sequence {sequence} is no longer kept, so it is unknown whether it was "
         "committed; read the state, and use a new client id if it was not",
     )
+
+
+def original_result(
+    event: EventBody, transaction: Transaction, user: str, records: Records
+) -> Committed | None:
+    """Returns the original result, or None if `transaction` differs from the event's.
+
+    Values are compared by digest, which needs the salt in the record. If the record was erased,
+    the rest of the request is compared without it.
+    """
+    if (
+        event.txn_id != transaction.txn_id
+        or event.user != user
+        or event.metadata != transaction.metadata
+        or event.preconditions != transaction.preconditions
+        or event.ranges != transaction.ranges
+    ):
+        return None
+    actions = {action.index: action for action in event.actions}
+    skipped = sum(action.skipped is not None for action in event.actions)
+    if len(event.operations) + skipped != len(transaction.operations):
+        return None
+    transaction = with_own_commit(transaction, event.commit_ts)
+    rows = iter(event.operations)
+    versions, results = [], []
+    for index, operation in enumerate(transaction.operations):
+        action = actions.get(index, _NO_ACTION)
+        row = action.skipped or next(rows)
+        if (operation.action, operation.ttl_us) != (action.action, action.ttl_us):
+            return None
+        record = b"" if action.skipped else _record(row, event.commit_ts, records)
+        if not _matches(row, operation, action, record):
+            return None
+        versions.append(row.version)
+        if action.skipped:
+            results.append(OperationResult(index, skipped=True))
+        elif action.action == Action.APPEND:
+            results.append(OperationResult(index, key=row.key))
+        elif action.action == Action.ADD:
+            number = None if is_erased(record) else int(record_value(record))
+            results.append(OperationResult(index, number=number))
+    return Committed(event.commit_ts, event.committed_at_us, tuple(versions), tuple(results))
+
+
+def _record(row: EventOperationRow, commit_ts: int, records: Records) -> bytes:
+    key = agent_key(row.namespace, row.agent_id) + terminated(row.key)
+    return records.row(key, commit_ts, row.version)
+
+
+def _matches(
+    row: EventOperationRow, operation: Operation, action: ActionRow, record: bytes
+) -> bool:
+    """Whether `row` is the result of this operation."""
+    key = row.key[:-_APPEND_SUFFIX_LENGTH] if action.action == Action.APPEND else row.key
+    names = row.namespace, row.agent_id, key
+    if names != (operation.namespace, operation.agent_id, operation.key):
+        return False
+    if action.skipped:
+        return True
+    digest = action.digest if action.action == Action.ADD else row.digest
+    if row.kind != operation.kind or row.kind == Kind.TOMBSTONE or is_erased(record):
+        return row.kind == operation.kind
+    return digest == value_digest(record_salt(record) + operation.value)

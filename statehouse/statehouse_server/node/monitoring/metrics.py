@@ -4,25 +4,74 @@ docs/metrics.md is generated from `METRICS`. No metric is labelled by namespace,
 their cardinality is unbounded, and their names may be confidential.
 """
 
+import contextlib
+import os
+import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
+import psutil
 from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric as MetricFamily
 from prometheus_client.registry import Collector
+from statehouse_cluster.disk.identity import DataDirectory
 from statehouse_cluster.interfaces import MemberStatus, Role
 
+from statehouse_server import process
 from statehouse_server.node.monitoring.counters import Counts, Histogram
-from statehouse_server.node.monitoring.usage import DiskUsage, ProcessUsage
 from statehouse_server.status import NodeStatus, Phase
 
 Value = float | Histogram | Mapping[tuple[str, ...], float | Histogram] | None
 """A number or a histogram, or one per set of label values. None if currently unknown."""
+
+
+class ProcessUsage(NamedTuple):
+    """Measurements that are cheap to take."""
+
+    cpu_s: float
+    memory_bytes: int
+    start_time_s: float
+    """Unix time."""
+
+
+class DiskUsage(NamedTuple):
+    """Measurements that may be slow: a disk can hang, and directories can be large."""
+
+    free_bytes: int
+    state_bytes: int
+    journal_bytes: int
+    open_files: int
+
+
+def process_usage(start_time_s: float) -> ProcessUsage:
+    """Measure this process."""
+    return ProcessUsage(time.process_time(), process.memory_bytes(), start_time_s)
+
+
+def disk_usage(directory: DataDirectory) -> DiskUsage:
+    """Measure the data directory. Blocks for as long as the disk does."""
+    return DiskUsage(
+        free_bytes=shutil.disk_usage(directory.path).free,
+        state_bytes=_size_bytes(directory.state),
+        journal_bytes=_size_bytes(directory.journal),
+        open_files=psutil.Process().num_fds(),
+    )
+
+
+def _size_bytes(directory: Path) -> int:
+    total = 0
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            # SST files and journal segments may be deleted concurrently.
+            with contextlib.suppress(FileNotFoundError):
+                total += os.lstat(os.path.join(parent, name)).st_size
+    return total
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from functools import cached_property
 from itertools import chain, islice
 
-from statehouse_server.core import codec
+from statehouse_server.core import codec, system_records
 from statehouse_server.core.apply.retention.watermarks import (
     EVERYTHING,
     compacted_range_at,
@@ -24,13 +26,24 @@ from statehouse_server.core.apply.retention.watermarks import (
     watermark_of,
 )
 from statehouse_server.core.codec import GENESIS, HASH_BYTES, CodecError, event_hash
-from statehouse_server.core.keys import SUFFIX_BYTES, Table, decode_record_suffix, record_key, u64
-from statehouse_server.core.model import EventBody, EventOperationRow
+from statehouse_server.core.generations import next_removal
+from statehouse_server.core.keys import (
+    SUFFIX_BYTES,
+    Table,
+    agent_of,
+    decode_record_suffix,
+    last_name,
+    names,
+    namespace_of,
+    record_key,
+    terminated,
+    u64,
+)
+from statehouse_server.core.model import EventBody, EventOperationRow, Kind
 from statehouse_server.core.query_results import VerifyRow
+from statehouse_server.core.system_records import Rule
 from statehouse_server.storage.event_values import Match, key_of_record
 from statehouse_server.storage.events import Events
-from statehouse_server.storage.integrity.key_index import KeyIndexCheck
-from statehouse_server.storage.integrity.rules import Rules
 from statehouse_server.storage.mvcc.erasures import Erasures
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.table_rows import MissingRowError, Row, Rows, YieldPoint
@@ -39,6 +52,11 @@ _PROGRESS_YIELDS = 16
 """Progress is reported once per this many yields."""
 
 _HEADER = codec.RECORD_HEADER_BYTES
+
+_TOMBSTONE = Kind.TOMBSTONE.value
+_END = b"\xff"
+
+_RULES = terminated(system_records.RULES)
 
 
 class _MismatchError(Exception):
@@ -378,3 +396,144 @@ def _body(row: bytes, commit_ts: int, previous: bytes) -> EventBody:
             f"the event of commit_ts {commit_ts} contains commit_ts {body.commit_ts}"
         )
     return body
+
+
+class KeyIndexCheck:
+    """Checks the indexes under one prefix, scanned in step with the records.
+
+    A key that is missing from `LATEST` or `LIVE` would read as never written.
+    """
+
+    def __init__(self, rows: Rows, prefix: bytes, last: int, *, is_dense: bool) -> None:
+        """Commits after `last` are ignored. With `is_dense`, versions must be consecutive."""
+        self._rows = rows
+        self._last = last
+        self._is_dense = is_dense
+        self._latest = rows.forward(Table.LATEST, prefix, prefix)
+        self._live = rows.forward(Table.LIVE, prefix, prefix)
+        self._next_latest = self._next_live = (b"", b"")
+        self._key = b""
+        self._version = self._commit_ts = 0
+
+    def fault(self, record: bytes, row: bytes) -> str:
+        """Checks the next record; returns an error message, or "" if it is consistent."""
+        key = record[:-SUFFIX_BYTES]
+        if key == self._key and not self._is_dense:
+            return ""
+        commit_ts, version = decode_record_suffix(record)
+        before, self._version = self._version, version
+        later_ts, self._commit_ts = self._commit_ts, commit_ts
+        if key == self._key:
+            # Versions skip numbers at a removal, and an erasure may follow that.
+            if version == before - 1 or (
+                0 < next_removal(self._rows, agent_of(key), commit_ts) < later_ts
+            ):
+                return ""
+            return f"version {before - 1} of key {names(key)[-1]!r} is missing"
+        self._key = key
+        self._next_latest = _skip(self._latest, self._next_latest, key)
+        self._next_live = _skip(self._live, self._next_live, key)
+        kind, time_us = codec.decode_record_header(row)
+        if (
+            self._next_latest == (key, codec.encode_latest(version, commit_ts, kind, time_us))
+            and (self._next_live[0] == key) == (kind != _TOMBSTONE)
+        ) or self._is_listed(key):
+            return ""
+        return f"version {version} of key {names(key)[-1]!r} is not indexed as its latest"
+
+    def _is_listed(self, key: bytes) -> bool:
+        """Checks again with fresh reads, because commits continue during the scan."""
+        is_live = self._rows.get(Table.LIVE, key) is not None
+        row = self._rows.get(Table.LATEST, key)
+        if row is None:
+            return False
+        version, commit_ts, kind, _ = codec.decode_latest(row)
+        if commit_ts > self._last:
+            return True
+        if is_live != (kind != _TOMBSTONE):
+            return False
+        entry = self._rows.first(Table.RECORDS, record_key(key, self._last))
+        expected_key = record_key(key, commit_ts, version)
+        if entry is not None and entry[0] == expected_key and not is_trimmed(entry[1]):
+            # A removed agent's last value may be erased without changing its index rows.
+            return codec.decode_record_header(codec.record_summary(entry[1]))[0] == kind
+        # A latest record is only trimmed if its key was deleted or its agent removed.
+        return watermark_of(self._rows, EVERYTHING).events > 0 and (
+            kind == _TOMBSTONE or next_removal(self._rows, agent_of(key), commit_ts) > 0
+        )
+
+
+def _skip(walk: Iterator[Row], row: Row, key: bytes) -> Row:
+    """Advances to the first row at or after `key`."""
+    while row[0] < key:
+        row = next(walk, (_END, b""))
+    return row
+
+
+class Rules:
+    """All rules that were ever set, by scope.
+
+    Rule changes are events in the hash chain, and the last one for each scope is never trimmed,
+    even for a deleted rule. So a rule cannot be forged without the permission to set it. After a
+    restore to a point before a rule that trimmed the remaining history, that rule is recorded
+    again as deleted.
+    """
+
+    def __init__(self, rows: Rows) -> None:
+        self._rows = rows
+        self._cache: dict[bytes, list[Rule]] = {}
+
+    @cached_property
+    def is_any(self) -> bool:
+        """Whether any rule was ever set."""
+        namespaces = self._rows.forward(Table.NAMESPACES, b"", b"")
+        return any(self._of(namespace) for namespace, _ in namespaces)
+
+    def may_trim(self, record: bytes) -> bool:
+        """Whether any rule ever covered the key of a record."""
+        key = record[:-SUFFIX_BYTES]
+        if self._has_rule(key):
+            return True
+        # A rule may have been set, and have trimmed, since the rules were cached.
+        self._cache.pop(namespace_of(key), None)
+        return self._has_rule(key)
+
+    def _has_rule(self, key: bytes) -> bool:
+        _, agent_id, name = names(key)
+        return any(rule.applies_to(agent_id, name) for rule in self._of(namespace_of(key)))
+
+    def _of(self, namespace: bytes) -> list[Rule]:
+        if namespace not in self._cache:
+            self._cache[namespace] = list(self._read(namespace + _RULES))
+        return self._cache[namespace]
+
+    def _read(self, prefix: bytes) -> Iterator[Rule]:
+        for key, _ in self._rows.forward(Table.RECORDS, prefix, prefix):
+            name = last_name(key[:-SUFFIX_BYTES], len(prefix))
+            if self._has_event(name, decode_record_suffix(key)[0]):
+                yield system_records.rule_of(name, _TOMBSTONE, b"")
+
+    def _has_event(self, name: str, commit_ts: int) -> bool:
+        row = self._rows.get(Table.EVENTS, u64(commit_ts))
+        if row is None or is_compacted_range(row) or not self._fits(row, commit_ts):
+            return False
+        with suppress(CodecError):
+            operations = codec.decode_event(row).operations
+            return (system_records.RULES, name) in [
+                (row_operation.agent_id, row_operation.key) for row_operation in operations
+            ]
+        return False
+
+    def _fits(self, row: bytes, commit_ts: int) -> bool:
+        """Whether an event links to both its neighbors in the hash chain."""
+        row_hash, before = row[:HASH_BYTES], GENESIS
+        if commit_ts > 1:
+            before = (self._rows.get(Table.EVENTS, u64(commit_ts - 1)) or b"")[:HASH_BYTES]
+        if event_hash(before, row[HASH_BYTES:]) != row_hash:
+            return False
+        after = self._rows.first(Table.EVENTS, u64(commit_ts + 1))
+        if after is None:
+            return True
+        if is_compacted_range(after[1]):
+            return decode_compacted_range(*after).previous_hash == row_hash
+        return event_hash(row_hash, after[1][HASH_BYTES:]) == after[1][:HASH_BYTES]

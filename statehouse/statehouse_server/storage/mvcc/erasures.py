@@ -1,4 +1,15 @@
-"""Identifies the records that erasures produced: erased values, and their tombstones."""
+"""Identifies the records that erasures produced, and applies erasures to the events of a replay.
+
+A fork's events include its ancestors', so they need the fork's masks (core/erasures.py). A reader
+that received a value must also receive its erasure, even if an ancestor committed that after the
+fork point. Erasures that cannot affect the reader are omitted: they would disclose the names of
+keys that it may not read.
+"""
+
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from typing import Final
+
+from msgspec import structs
 
 from statehouse_server.core import codec, system_records
 from statehouse_server.core.erasures import StoredErasure, done_key, erasures_of
@@ -12,9 +23,13 @@ from statehouse_server.core.keys import (
     record_key,
     terminated,
 )
-from statehouse_server.storage.table_rows import MissingRowError, Rows
+from statehouse_server.core.model import Event, EventOperationRow, Kind, Record
+from statehouse_server.storage.mvcc.lineage import LineageSegment
+from statehouse_server.storage.table_rows import MissingRowError, Rows, YieldPoint
 
 _ERASURE = terminated(system_records.ERASED)
+
+_TOMBSTONE: Final = Kind.TOMBSTONE.value
 
 
 class Erasures:
@@ -64,3 +79,129 @@ def erased_prefixes(rows: Rows, after: int) -> set[bytes]:
             raise MissingRowError(f"the erasure of commit_ts {number_of(key)} has no record")
         prefixes.add(agent + system_records.erasure_of(codec.record_value(entry[1])).stored_prefix)
     return prefixes
+
+
+def later_erasures(
+    rows: Rows, segments: Sequence[LineageSegment], first: int, last: int
+) -> dict[int, int]:
+    """Finds the erasures from first to last that ancestors committed after the fork point.
+
+    Returns the index of the ancestor's segment by the erasure's commit_ts.
+    """
+    indexes: dict[int, int] = {}
+    # A reused name can have two segments; the nearer one covers everything after its start.
+    ends = {segment.agent: segment.since for segment in segments[:1]}
+    for index, segment in enumerate(segments[1:], 1):
+        # A fork point can precede the parent's generation, and so can the erasures after it.
+        after = max(first - 1, segment.through, segment.since)
+        end = min(last, ends.get(segment.agent, last))
+        ends[segment.agent] = segment.since
+        for erasure in erasures_of(rows, segment.agent, after, end):
+            indexes[erasure.commit_ts] = index
+    return indexes
+
+
+def with_erasures(
+    rows: Rows,
+    events: Iterable[Event | None],
+    segments: Sequence[LineageSegment],
+    later: dict[int, int],
+    prefix: str,
+) -> Iterator[Event | None]:
+    """Masks inherited values, and omits the erasures that do not affect the reader.
+
+    `later` is the result of `later_erasures`; `prefix` is the reader's key prefix.
+    """
+    has_masks = any(segment.mask for segment in segments)
+    yield_point = YieldPoint()
+    for event in events:
+        if event is None or not event.rows or event.rows[0].key != system_records.ERASED:
+            yield masked_event(event, segments) if event is not None and has_masks else event
+            continue
+        erasure = _within(system_records.erasure_of(event.values[0]), prefix)
+        index = later.get(event.commit_ts)
+        ancestors = () if index is None else segments[index:]
+        if erasure is not None and not ancestors:
+            yield event
+        elif erasure is not None and (
+            yield from _covers_any(rows, erasure, ancestors, yield_point)
+        ):
+            yield structs.replace(event, erases_through=ancestors[0].through)
+        elif yield_point.due():
+            yield None
+
+
+def masked_event(event: Event, segments: Sequence[LineageSegment]) -> Event:
+    """Returns an event without the values that these segments mask."""
+    hidden = [_is_masked_write(row, event.commit_ts, segments) for row in event.rows]
+    if any(hidden):
+        values = zip(hidden, event.values, strict=True)
+        salts = zip(hidden, event.salts, strict=False)
+        event = structs.replace(
+            event,
+            values=[codec.ERASED if is_hidden else value for is_hidden, value in values],
+            salts=[b"" if is_hidden else salt for is_hidden, salt in salts],
+        )
+    if event.context is None or not event.context.before:
+        return event
+    before = [record and _masked_record(record, segments) for record in event.context.before]
+    return structs.replace(event, context=structs.replace(event.context, before=before))
+
+
+def _segment_at(segments: Sequence[LineageSegment], commit_ts: int) -> LineageSegment:
+    """Returns the segment that a commit belongs to, if it belongs to any."""
+    return next(
+        (segment for segment in reversed(segments) if commit_ts <= segment.through), segments[0]
+    )
+
+
+def _is_masked_write(
+    row: EventOperationRow, commit_ts: int, segments: Sequence[LineageSegment]
+) -> bool:
+    segment = _segment_at(segments, commit_ts)
+    return (
+        row.kind != _TOMBSTONE
+        and segment.agent == terminated(row.namespace) + terminated(row.agent_id)
+        and segment.mask.covers(terminated(row.key), commit_ts)
+    )
+
+
+def _masked_record(record: Record, segments: Sequence[LineageSegment]) -> Record:
+    mask = _segment_at(segments, record.commit_ts).mask
+    if record.kind == _TOMBSTONE or not mask.covers(terminated(record.key), record.commit_ts):
+        return record
+    position = record.version, record.commit_ts, record.committed_at_us
+    return Record(record.key, _TOMBSTONE, b"", *position, erased=True)
+
+
+def _within(erasure: system_records.Erasure, prefix: str) -> system_records.Erasure | None:
+    """Narrows an erasure to the keys with a prefix; None if it covers none of them."""
+    if (erasure.key or erasure.prefix).startswith(prefix):
+        return erasure
+    if not erasure.key and prefix.startswith(erasure.prefix):
+        return structs.replace(erasure, prefix=prefix)
+    return None
+
+
+def _covers_any(
+    rows: Rows,
+    erasure: system_records.Erasure,
+    segments: Sequence[LineageSegment],
+    yield_point: YieldPoint,
+) -> Generator[None, None, bool]:
+    """Returns whether an erasure covers a version in these segments; yields while scanning."""
+    for segment in segments:
+        last = min(segment.through, erasure.before - 1) if erasure.before else segment.through
+        key_prefix = segment.agent + erasure.stored_prefix
+        start = key_prefix if erasure.stored_prefix else key_prefix + b"\x01"
+        for key, _ in rows.forward(Table.LATEST, start, key_prefix):
+            entry = rows.first(Table.RECORDS, record_key(key, last))
+            if (
+                entry
+                and entry[0].startswith(key)
+                and decode_record_suffix(entry[0])[0] > segment.since
+            ):
+                return True
+            if yield_point.due():
+                yield None
+    return False

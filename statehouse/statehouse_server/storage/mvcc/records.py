@@ -30,8 +30,7 @@ from statehouse_server.core.keys import (
 from statehouse_server.core.model import Kind, Record
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
-from statehouse_server.storage.mvcc.tombstone_ranges import TombstoneRangeCache
-from statehouse_server.storage.mvcc.tombstone_skip import TombstoneSkipper
+from statehouse_server.storage.mvcc.tombstones import TombstoneRangeCache, TombstoneSkipper
 from statehouse_server.storage.mvcc.trims import trimmed_state
 from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, MissingRowError, Row, Rows
 
