@@ -34,7 +34,8 @@ from statehouse_cluster.membership import learner
 from statehouse_cluster.raft.configuration import Change
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.settings import ClusterSettings
-from statehouse_cluster.startup import Parts, StartupStoppedError, start_parts
+from statehouse_cluster.startup import Parts,  start_parts
+from statehouse_cluster.membership.bootstrap import BootstrapStoppedError
 
 _CALL_TIMEOUT_S = 10.0
 _CONNECT_WAIT_S = 1.0
@@ -232,7 +233,7 @@ class Consensus:
                     self._tick(self._parts)
             finally:
                 self._shut_down(self._parts)
-        except StartupStoppedError:
+        except BootstrapStoppedError:
             return
         except BaseException as error:
             self._on_fatal(error)

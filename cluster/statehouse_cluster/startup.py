@@ -41,8 +41,6 @@ from statehouse_cluster.snapshots.transfer import SnapshotTransfer
 _CONNECT_TIMEOUT_S = 2.0
 
 
-class StartupStoppedError(Exception):
-    """The node was stopped during startup."""
 
 
 class StartupError(Exception):
@@ -130,7 +128,7 @@ def start_parts(
     """Start all components, blocking until the Raft loop can run.
 
     Raises:
-        StartupStoppedError: `stop` was set.
+        BootstrapStoppedError: `stop` was set.
         StartupError: The settings do not fit the data, or the peer address is unavailable.
         BootstrapError: The initial members cannot form a cluster.
         IdentityError: The data directory cannot be used by this node.
@@ -237,19 +235,16 @@ def _bootstrap_if_new(
             )
         return identity
     peers = dict(settings.peers) or {settings.name: settings.peer_address}
-    try:
-        return bootstrap_cluster(
-            settings.directory,
-            identity,
-            peers,
-            listener,
-            client_address=settings.client_address,
-            stop=stop,
-            report=report,
-            certificates=settings.certificates,
-        )
-    except BootstrapStoppedError as error:
-        raise StartupStoppedError from error
+    return bootstrap_cluster(
+        settings.directory,
+        identity,
+        peers,
+        listener,
+        client_address=settings.client_address,
+        stop=stop,
+        report=report,
+        certificates=settings.certificates,
+    )
 
 
 def _assemble(

@@ -8,47 +8,34 @@ from operator import sub
 from pathlib import Path
 
 from scripts.bench.stats import CpuUsage
+from contextlib import suppress
+import psutil
 
-TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 def cpu_s(pids: list[int]) -> float:
     """Return the CPU seconds used so far by these processes and their descendants."""
-    parents, used_ticks = _all_processes()
-    roots = set(pids)
-    total = 0
-    for pid, ticks in used_ticks.items():
-        ancestor: int | None = pid
-        while ancestor and ancestor not in roots:
-            ancestor = parents.get(ancestor)
-        if ancestor:
-            total += ticks
-    return total / TICKS_PER_SECOND
+    processes: set[psutil.Process] = set()
+    for pid in pids:
+        with suppress(psutil.NoSuchProcess):
+            root = psutil.Process(pid)
+            processes |= {root, *root.children(recursive=True)}
+    total_s = 0.0
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            times = process.cpu_times()
+            total_s += times.user + times.system
+    return total_s
 
 
-def _all_processes() -> tuple[dict[int, int], dict[int, int]]:
-    parents, used_ticks = {}, {}
-    for directory in Path("/proc").glob("[0-9]*"):
-        try:
-            # The command name may contain any character, so parse after its closing parenthesis.
-            fields = (directory / "stat").read_text().rpartition(")")[2].split()
-        except (FileNotFoundError, ProcessLookupError):
-            continue
-        pid = int(directory.name)
-        parents[pid] = int(fields[1])
-        used_ticks[pid] = int(fields[11]) + int(fields[12])
-    return parents, used_ticks
 
 
 def _busy_s() -> float:
     """Return the machine's non-idle CPU seconds since boot, including steal time."""
-    user, nice, system, _idle, _waiting, *interrupts = _first_line_of_stat()
-    return (user + nice + system + sum(interrupts[:3])) / TICKS_PER_SECOND
+    times = psutil.cpu_times()
+    return times.user + times.nice + times.system + times.irq + times.softirq + times.steal
 
 
-def _first_line_of_stat() -> list[int]:
-    with Path("/proc/stat").open() as lines:
-        return [int(field) for field in lines.readline().split()[1:]]
 
 
 class Usage:

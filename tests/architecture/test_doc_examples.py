@@ -32,10 +32,10 @@ def snippets(page: str) -> list[markdown.Snippet]:
     return markdown.snippets(page, (ROOT / page).read_text("utf-8"))
 
 
-EXISTING_PAGES = [page for page in PAGES if (ROOT / page).exists()]
+
 NOT_RUN = [
     snippet
-    for page in EXISTING_PAGES
+    for page in PAGES
     for snippet in snippets(page)
     if snippet.runs and snippet.not_run
 ]
@@ -47,7 +47,7 @@ NOT_RUN = [
     "page",
     [
         pytest.param(page, marks=pytest.mark.slow) if page in SLOW_PAGES else page
-        for page in EXISTING_PAGES
+        for page in PAGES
     ],
 )
 def test_examples_run(page, cluster, tmp_path, monkeypatch):

@@ -22,6 +22,7 @@ from statehouse_cluster.interfaces import (
 from statehouse_cluster.settings import Bounds, ClusterSettings, Timing
 
 from tests.helpers.waiting import eventually
+from queue import SimpleQueue
 
 QUICK = Timing(heartbeat_s=0.05, election_min_s=0.8, election_max_s=1.2, leader_fallback_s=1.4)
 SLOW_TIMING = Timing(heartbeat_s=0.05, election_min_s=4, election_max_s=5, leader_fallback_s=5)
@@ -136,14 +137,14 @@ class Node:
         self.consensus.start()
 
     def commit(self, word: str) -> int:
-        ticket = _Ticket()
+        ticket: SimpleQueue[Outcome] = SimpleQueue()
         self.consensus.propose_all([(word.encode(), ticket)])
-        return ticket.result()
+        return _result(ticket)
 
     def barrier(self) -> int:
-        ticket = _Ticket()
+        ticket: SimpleQueue[Outcome] = SimpleQueue()
         self.consensus.barrier(ticket)
-        return ticket.result()
+        return _result(ticket)
 
     @property
     def leads(self) -> bool:
@@ -154,30 +155,19 @@ class Node:
         self.directory.close()
 
 
-class _Ticket:
-    """A pending request whose outcome the test thread waits for."""
-
-    def __init__(self) -> None:
-        self._done = threading.Event()
-        self.outcome: Outcome | None = None
-
-    def end(self, outcome: Outcome) -> None:
-        self.outcome = outcome
-        self._done.set()
-
-    def result(self) -> int:
-        assert self._done.wait(60), "timed out waiting for the outcome"
-        assert self.outcome is not None
-        if self.outcome.error is not None:
-            raise self.outcome.error
-        assert isinstance(self.outcome.result, int)
-        return self.outcome.result
 
 
 def _deliver(outcomes: list[Outcome]) -> None:
     for outcome in outcomes:
-        assert isinstance(outcome.ticket, _Ticket)
-        outcome.ticket.end(outcome)
+        outcome.ticket.put(outcome)
+
+
+def _result(ticket: SimpleQueue[Outcome]) -> int:
+    outcome = ticket.get(timeout=60)
+    if outcome.error is not None:
+        raise outcome.error
+    assert isinstance(outcome.result, int)
+    return outcome.result
 
 
 def free_addresses(count: int) -> list[str]:

@@ -51,12 +51,6 @@ class FakeConsensus:
         self._status = Status(
             name=settings.name,
             uuid="uuid-1",
-            cluster_id="",
-            role=Role.JOINER,
-            term=0,
-            leader=None,
-            ready=False,
-            members=(),
             log_first_index=1,
             log_last_index=self.index,
             commit_index=self.index,

@@ -221,9 +221,6 @@ _ALL = (
         "self._ack_override = position.index + 1",
         "self._ack_override = self.log.last_index + 1",
     ),
-)
-
-_ALL += (
     _mutant(
         "an early echo of any term",
         RaftNode,
@@ -238,9 +235,6 @@ _ALL += (
         "self._links.hold(self._peek)",
         "pass",
     ),
-)
-
-_ALL += (
     _mutant(
         "receipts not checked",
         Sessions,
@@ -248,9 +242,6 @@ _ALL += (
         "if sequence > session.highest:",
         "if True:",
     ),
-)
-
-_ALL += (
     Mutant(
         "removed node evicts its peers",
         (
@@ -291,9 +282,6 @@ _ALL += (
         "return node.id in self._guests",
         "return False",
     ),
-)
-
-_ALL += (
     _mutant(
         "lease holder not checked",
         preconditions,

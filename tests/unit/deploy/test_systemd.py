@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.platforms import IS_LINUX
+from tests.helpers.prerequisites import skip_if
 
 UNITS = Path(__file__).parents[3] / "deploy" / "systemd"
 EXPOSURE_MAX = 30
@@ -24,8 +25,7 @@ def analyze():
     if not IS_LINUX:
         pytest.skip("needs Linux")
     if shutil.which("systemd-analyze") is None:
-        reason = "systemd-analyze was not found: install systemd"
-        (pytest.fail if os.environ.get("CI") else pytest.skip)(reason)
+        skip_if("systemd-analyze was not found: install systemd")
 
     def analyze(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
