@@ -11,8 +11,6 @@ picks free ports. The data directory records the nodes and ports, so later comma
 `start` and `status` exit with status 0 only if all members are serving and writes are accepted.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -11,8 +11,6 @@ its seeds begin at the one known to catch it. Exits with status 1 on a violation
 command that reproduces it, or if the run had too little coverage to be meaningful.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import multiprocessing

@@ -31,11 +31,11 @@ from statehouse_cluster.interfaces import (
     is_standalone,
 )
 from statehouse_cluster.membership import learner
+from statehouse_cluster.membership.bootstrap import BootstrapStoppedError
 from statehouse_cluster.raft.configuration import Change
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.settings import ClusterSettings
-from statehouse_cluster.startup import Parts,  start_parts
-from statehouse_cluster.membership.bootstrap import BootstrapStoppedError
+from statehouse_cluster.startup import Parts, start_parts
 
 _CALL_TIMEOUT_S = 10.0
 _CONNECT_WAIT_S = 1.0

@@ -23,7 +23,7 @@ from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.disk.record import LOST_JOURNAL_ADVICE
 from statehouse_cluster.interfaces import Certificates, StateMachine
 from statehouse_cluster.membership.admission import Admission
-from statehouse_cluster.membership.bootstrap import BootstrapStoppedError, bootstrap_cluster
+from statehouse_cluster.membership.bootstrap import bootstrap_cluster
 from statehouse_cluster.network.handshake import Hello, Purpose, outdated
 from statehouse_cluster.network.incoming import open_listener
 from statehouse_cluster.network.links import PeerLinks
@@ -39,8 +39,6 @@ from statehouse_cluster.snapshots.connections import SnapshotConnections
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
 
 _CONNECT_TIMEOUT_S = 2.0
-
-
 
 
 class StartupError(Exception):

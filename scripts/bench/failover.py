@@ -5,8 +5,6 @@ either dies (SIGKILL: its connections close) or hangs (SIGSTOP: they stay open, 
 lost). Both processes use the same monotonic clock.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

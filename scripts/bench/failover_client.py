@@ -6,8 +6,6 @@ Prints a line after the first acknowledged commit, and on exit the monotonic tim
 acknowledgement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json

@@ -5,8 +5,6 @@ its next request when it has the previous response, so a slow system gets less l
 growing queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Describes the benchmark machine, including its fsync latency."""
 
-from __future__ import annotations
-
 import os
 import platform
 import time

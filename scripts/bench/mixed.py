@@ -1,7 +1,5 @@
 """Measures how much loads of different kinds slow each other down."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -6,8 +6,6 @@ It prints a line once connected and then reads its start time, so that several c
 together. Any failed call ends the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

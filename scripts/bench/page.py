@@ -1,7 +1,5 @@
 """Updates the generated results section of the performance page."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from scripts.bench import tables

@@ -1,7 +1,5 @@
 """Draws reproducible SVG plots of the results. Only this module needs matplotlib."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

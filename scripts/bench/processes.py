@@ -1,16 +1,13 @@
 """CPU time of the servers, the client and everything else, which shows a noisy machine."""
 
-from __future__ import annotations
-
 import os
 import time
-from operator import sub
-from pathlib import Path
-
-from scripts.bench.stats import CpuUsage
 from contextlib import suppress
+from operator import sub
+
 import psutil
 
+from scripts.bench.stats import CpuUsage
 
 
 def cpu_s(pids: list[int]) -> float:
@@ -28,14 +25,10 @@ def cpu_s(pids: list[int]) -> float:
     return total_s
 
 
-
-
 def _busy_s() -> float:
     """Return the machine's non-idle CPU seconds since boot, including steal time."""
     times = psutil.cpu_times()
     return times.user + times.nice + times.system + times.irq + times.softirq + times.steal
-
-
 
 
 class Usage:

@@ -3,8 +3,6 @@
 The order rotates between rounds, so that no system always goes first.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

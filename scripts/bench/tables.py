@@ -1,7 +1,5 @@
 """Formats results as Markdown tables. Every value is the median over the rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from statistics import median
 

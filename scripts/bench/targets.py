@@ -1,7 +1,5 @@
 """Performance targets, most of them relative to another system in the same run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from scripts.bench.results import Results

@@ -1,7 +1,5 @@
 """The workloads: kind of operation, number of callers and value size."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 COMMIT = "commit"

@@ -8,8 +8,6 @@ namespaces. The last line is a summary. Exit status: 0 if there was no violation
 and the printed directory has the history, logs and data; 2 if a prerequisite is missing.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

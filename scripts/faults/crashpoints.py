@@ -8,8 +8,6 @@ last line is a summary. Exit status: 0 if there was no violation; 1 if there was
 directory has the data and logs; 2 if a prerequisite is missing.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -7,8 +7,6 @@ The cgroup freezer pauses and resumes all of the command's processes together, w
 running. A test that fails under it depends on timing. Exits with the command's status.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -1,7 +1,5 @@
 """The bounds that scripts/growth.py checks. Each function yields its violations as text."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from scripts.growth.clusters import Join

@@ -1,7 +1,5 @@
 """Median end-to-end latencies of a single SDK client, by store size."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

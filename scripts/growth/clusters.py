@@ -1,7 +1,5 @@
 """Clusters whose first node has a large store, which other nodes join by snapshot."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

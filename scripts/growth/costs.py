@@ -4,8 +4,6 @@ The store is called directly, without gRPC, because only the store's cost can de
 the history. Each value is the minimum over several rounds, since noise only adds time.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Each client is a separate process. Rounds alternate between running with and without the replay.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

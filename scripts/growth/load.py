@@ -6,8 +6,6 @@ Prints one JSON object with the commit count, duration, median latency and longe
 messages so that the SDK's overhead is not measured.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

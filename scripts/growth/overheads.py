@@ -1,7 +1,5 @@
 """Measures fixed costs that do not depend on the store: a CLI command and a metrics scrape."""
 
-from __future__ import annotations
-
 import re
 import resource
 import subprocess

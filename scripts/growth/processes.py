@@ -1,7 +1,5 @@
 """CPU, memory and disk usage of a node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import psutil

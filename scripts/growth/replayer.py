@@ -5,8 +5,6 @@
 Prints a line when the first events arrive, and the events per second on exit.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -1,7 +1,5 @@
 """Measures a node's startup time and idle memory."""
 
-from __future__ import annotations
-
 import time
 from typing import NamedTuple
 

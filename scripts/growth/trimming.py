@@ -1,7 +1,5 @@
 """Measures how trimming affects commit throughput and how much disk space it reclaims."""
 
-from __future__ import annotations
-
 import time
 from statistics import median
 from typing import NamedTuple

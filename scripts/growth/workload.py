@@ -4,8 +4,6 @@ A few thousand agents with Zipf-distributed activity write 200-byte values throu
 which acknowledge their responses.
 """
 
-from __future__ import annotations
-
 import random
 from itertools import accumulate
 

@@ -4,8 +4,6 @@ Precedence: flag, environment variable, TOML file, default. An empty variable is
 A test keeps the table in docs/configuration.md equal to `NodeConfig`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import socket

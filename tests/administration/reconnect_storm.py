@@ -7,8 +7,6 @@ connection to the new leader, reads a value and stays connected. All must be ser
 without another election. On failure, exits with 1 and keeps the directory.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

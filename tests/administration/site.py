@@ -4,8 +4,6 @@ Each can be reused, so that tests can wipe or roll back a disk, run a node twice
 node running.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

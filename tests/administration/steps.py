@@ -3,8 +3,6 @@
 Every step preserves quorum. Steps choose their targets with `rng`, so a seed reproduces a run.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 from random import Random

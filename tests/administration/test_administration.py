@@ -1,7 +1,5 @@
 """A cluster survives membership changes in any order, and operator mistakes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

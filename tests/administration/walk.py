@@ -7,8 +7,6 @@ acknowledged write may be lost. The seed determines the sequence. On failure, ex
 the directory.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -1,7 +1,5 @@
 """The code examples in README.md and the guides run against a real three-node cluster."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path
@@ -32,12 +30,8 @@ def snippets(page: str) -> list[markdown.Snippet]:
     return markdown.snippets(page, (ROOT / page).read_text("utf-8"))
 
 
-
 NOT_RUN = [
-    snippet
-    for page in PAGES
-    for snippet in snippets(page)
-    if snippet.runs and snippet.not_run
+    snippet for page in PAGES for snippet in snippets(page) if snippet.runs and snippet.not_run
 ]
 
 
@@ -45,10 +39,7 @@ NOT_RUN = [
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "page",
-    [
-        pytest.param(page, marks=pytest.mark.slow) if page in SLOW_PAGES else page
-        for page in PAGES
-    ],
+    [pytest.param(page, marks=pytest.mark.slow) if page in SLOW_PAGES else page for page in PAGES],
 )
 def test_examples_run(page, cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)

@@ -3,8 +3,6 @@
 Code blocks are executed by test_doc_examples.py, but inline code is not.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

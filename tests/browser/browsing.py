@@ -1,7 +1,5 @@
 """Browser fixtures. A test fails if a page logs an error or makes a cross-origin request."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """The console in a real browser. Run with scripts/tools/check_console."""
 
-from __future__ import annotations
-
 import re
 import time
 from html import unescape

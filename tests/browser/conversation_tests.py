@@ -1,7 +1,5 @@
 """Conversations in a real browser, on what examples/langgraph_refunds wrote."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Administrative operations under load: restarts, leadership transfers, membership changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from statehouse import Statehouse, StatehouseError

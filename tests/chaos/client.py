@@ -5,8 +5,6 @@ history grows too long for the linearizability search. Errors that faults can ca
 outcomes; all others are raised.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

@@ -4,8 +4,6 @@ Starts, kills and pauses nodes, and tracks which should be running. An unexpecte
 as a violation. The nemesis decides what happens when.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

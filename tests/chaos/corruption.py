@@ -1,7 +1,5 @@
 """Data corruption: a bit flip in a file of a stopped node."""
 
-from __future__ import annotations
-
 import random
 import time
 from pathlib import Path

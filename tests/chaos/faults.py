@@ -5,8 +5,6 @@ only the leader's identity is looked up at injection. After `heal`, the nemesis 
 cluster to recover. See also system_faults.py, corruption.py and admin_operations.py.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The schedule is a series of seeded shuffles of all fault kinds, so every kind oc
 repeats. After each fault, a write must succeed and every node must serve again.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import time

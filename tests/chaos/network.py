@@ -4,8 +4,6 @@ Node K has the address 10.77.0.K; clients and the harness use 10.77.0.254 on the
 and packet loss are nftables rules at the receiver, so each direction can fail independently.
 """
 
-from __future__ import annotations
-
 from tests.chaos.sandbox import command
 
 CLIENTS = 254

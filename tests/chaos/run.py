@@ -3,8 +3,6 @@
 Started by scripts/faults/chaos.py.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

@@ -3,8 +3,6 @@
 The kernel removes all interfaces, mounts and processes of a run when it ends, even after a crash.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

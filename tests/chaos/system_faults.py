@@ -1,7 +1,5 @@
 """Disk and clock faults: full, failing and slow disks, and clock skew."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

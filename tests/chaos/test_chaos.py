@@ -1,7 +1,5 @@
 """G1-G8: a real cluster keeps its guarantees under faults, according to both checkers."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

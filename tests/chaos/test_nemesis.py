@@ -1,7 +1,5 @@
 """The fault schedule and the evaluation of a run."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from tests.chaos import verdict

@@ -1,7 +1,5 @@
 """Network faults really take effect; otherwise every chaos run would pass trivially."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

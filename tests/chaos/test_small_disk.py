@@ -1,7 +1,5 @@
 """Erasure, retention and backup on a real file system with less free space than data."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ Runs both consistency checkers on the history, compares the nodes' logs, and che
 enough work to be meaningful.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

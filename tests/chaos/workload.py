@@ -6,8 +6,6 @@ Runs until standard input closes. The history is written to DIR/history-NAME.jso
 no fault should cause to DIR/errors-NAME.txt.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import threading

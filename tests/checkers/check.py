@@ -4,8 +4,6 @@
 commit_ts 1, read after all nodes have converged. `check_replicas` compares the nodes' logs.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

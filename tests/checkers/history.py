@@ -6,8 +6,6 @@ Values are text, so JSON values are recorded in serialized form to keep 1, 1.0 a
 value of None means deleted or never written.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterable, Sequence

@@ -9,8 +9,6 @@ Keys are checked independently, because linearizability is local; transaction at
 by order.py. Stale reads, historical reads and replays are ignored.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from bisect import bisect_left

@@ -3,8 +3,6 @@
 It trusts the versions in the log; order.py checks separately that they have no gaps.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from itertools import islice

@@ -7,8 +7,6 @@ establish strict serializability. test_order.py shows that each rule catches som
 does.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property

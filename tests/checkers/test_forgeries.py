@@ -1,7 +1,5 @@
 """Both checkers accept valid histories and reject every kind of forged one."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A violation reported by a checker."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """The engine's part of tests/data/level-5: what commit 868b382c wrote, and the queries on it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import tarfile

@@ -5,8 +5,6 @@ against a node of that commit, taking a backup, and killing the node so that a l
 The generator, tests/compat/make_level_5_data.py, is in the git history.
 """
 
-from __future__ import annotations
-
 import pytest
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
 

@@ -4,8 +4,6 @@ The client has the same import name as ours, so it is installed from the package
 environment and driven by v1_client_driver.py.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -4,8 +4,6 @@ tests/data/level-5/converted.tar.xz is a data directory that 0.1.0 wrote and com
 started on once. Its events still have feature level 1, and its values have no salts.
 """
 
-from __future__ import annotations
-
 import json
 import tarfile
 import zlib

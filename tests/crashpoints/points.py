@@ -4,8 +4,6 @@ strace kills the process on entry to the call, so the call is not executed. Call
 in an uninterrupted run. --seccomp-bpf would be faster, but with it strace 6.1 injects nothing.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import shutil

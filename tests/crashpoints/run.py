@@ -1,7 +1,5 @@
 """Selects crash points for each scenario, runs them and combines the results."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@
 directory, so each crash also interrupts the recovery from the previous one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """G1, G4, G6, G9: a node killed at any system call recovers all acknowledged writes."""
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """Crash points of a leader or follower in a three-node cluster, which must stay available."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The workload that runs while a node is crashed: recorded commits of varied sizes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A test scripts the next calls of a method on a node, as in `node.script("Commit"
 later calls behave normally. The test chooses the leader. There is no consensus and no disk.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 import weakref

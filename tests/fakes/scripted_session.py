@@ -5,8 +5,6 @@ stream, or a failure. A failure at the end of a list breaks the stream there. Re
 and sleeps take no time.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from contextlib import suppress
 

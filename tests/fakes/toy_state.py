@@ -3,8 +3,6 @@
 It counts how often each transaction was executed, for tests of exactly-once semantics.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 

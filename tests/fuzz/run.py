@@ -4,8 +4,6 @@ Prints libFuzzer's output and exits with 0 if nothing was found. To reproduce a 
 path of the saved input instead of SECONDS.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

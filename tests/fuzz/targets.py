@@ -4,8 +4,6 @@ Any exception that escapes a target is a finding. Where an encoder exists, decod
 round-trip.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """G10: untrusted input raises only typed errors, in bounded memory and time."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

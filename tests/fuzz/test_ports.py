@@ -1,7 +1,5 @@
 """G10: input on a node's ports is never executed, and the node keeps serving."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import random

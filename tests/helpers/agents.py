@@ -1,7 +1,5 @@
 """Shortcuts for writing, deleting and reading an agent's keys in tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Creates a backup of an in-process store, in the format of `statehousectl backup`."""
 
-from __future__ import annotations
-
 import asyncio
 
 from statehouse._backup_format import Manifest, Writer

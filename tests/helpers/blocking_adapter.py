@@ -4,8 +4,6 @@
 behavior of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

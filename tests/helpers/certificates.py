@@ -1,7 +1,5 @@
 """Creates certificate directories for tests, including invalid ones."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta

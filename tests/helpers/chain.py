@@ -1,7 +1,5 @@
 """Verifies the hash chain of a stopped node: every event and every value."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from statehouse_server.core.errors import Reason, RequestError

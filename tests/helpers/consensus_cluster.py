@@ -1,12 +1,10 @@
 """An in-process Raft cluster with real sockets, real journals and a toy state machine."""
 
-from __future__ import annotations
-
 import json
-import threading
 import time
 from collections.abc import Sequence
 from pathlib import Path
+from queue import SimpleQueue
 
 from statehouse.testing.processes import free_base_port
 from statehouse_cluster.consensus import Consensus
@@ -22,7 +20,6 @@ from statehouse_cluster.interfaces import (
 from statehouse_cluster.settings import Bounds, ClusterSettings, Timing
 
 from tests.helpers.waiting import eventually
-from queue import SimpleQueue
 
 QUICK = Timing(heartbeat_s=0.05, election_min_s=0.8, election_max_s=1.2, leader_fallback_s=1.4)
 SLOW_TIMING = Timing(heartbeat_s=0.05, election_min_s=4, election_max_s=5, leader_fallback_s=5)
@@ -153,8 +150,6 @@ class Node:
     def stop(self, *, transfer_leadership: bool = False) -> None:
         self.consensus.stop(transfer_leadership=transfer_leadership, timeout_s=60)
         self.directory.close()
-
-
 
 
 def _deliver(outcomes: list[Outcome]) -> None:

@@ -1,7 +1,5 @@
 """Runs `statehousectl console` in a subprocess."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import urllib.error

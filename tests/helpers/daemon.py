@@ -1,7 +1,5 @@
 """Starts a single `statehoused` process from a command line."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Adds the current seed or case to an exception raised inside a loop."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

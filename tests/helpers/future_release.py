@@ -3,8 +3,6 @@
 At that level, timestamps are whole milliseconds and a new action writes its value twice.
 """
 
-from __future__ import annotations
-
 import msgspec
 from statehouse_server.core import feature_levels
 

@@ -1,7 +1,5 @@
 """Measures this process's heap, including allocations made outside Python."""
 
-from __future__ import annotations
-
 import ctypes
 
 _FIELDS = "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost"

@@ -1,7 +1,5 @@
 """A malicious member: it has a real node's identity and sends arbitrary messages."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from pathlib import Path

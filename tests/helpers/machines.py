@@ -1,7 +1,5 @@
 """Simulates an operator's hosts on this machine, to run the procedures in the operations guide."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

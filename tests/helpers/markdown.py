@@ -6,8 +6,6 @@ anything. `<!-- not run: reason -->` above a block skips it, and `<!-- file: NAM
 under that name instead.
 """
 
-from __future__ import annotations
-
 import doctest
 import re
 import subprocess

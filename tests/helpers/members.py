@@ -3,8 +3,6 @@
 An election or a slow disk can interrupt a change. The operations guide says to retry it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from statehouse import Statehouse, StatehouseError

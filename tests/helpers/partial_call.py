@@ -1,7 +1,5 @@
 """A raw HTTP/2 client that sends the start of a gRPC message and never finishes it."""
 
-from __future__ import annotations
-
 import socket
 import struct
 

@@ -1,7 +1,5 @@
 """Skips tests whose prerequisites are missing, except in CI, where they fail."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """A cluster with TLS and client authentication."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import tomllib

@@ -3,8 +3,6 @@
 `TEST_SEED=N` replaces the fixed seeds of every randomized test, those of Hypothesis included.
 """
 
-from __future__ import annotations
-
 import os
 import tomllib
 from pathlib import Path

@@ -4,8 +4,6 @@
 and its consensus. Everything runs on one event loop, which `run` starts with a timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Runs `statehousectl` against a cluster, in-process or in a subprocess."""
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

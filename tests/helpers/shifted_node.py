@@ -1,7 +1,5 @@
 """A durable single-node cluster whose wall clock a test can shift between starts."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs a node on a small private file system."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from pathlib import Path

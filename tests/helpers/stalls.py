@@ -1,7 +1,5 @@
 """Detects stalls of the machine or a node, which alone can cost a leader its leadership."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 import threading

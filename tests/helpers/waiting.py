@@ -1,7 +1,5 @@
 """Polls a condition with a deadline. Tests use this instead of sleeping."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """Background writers that record their outcomes, and a check of the history against them."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterable

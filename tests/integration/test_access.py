@@ -1,7 +1,5 @@
 """Role-based access control is enforced on every node, and changes take effect as documented."""
 
-from __future__ import annotations
-
 import json
 import signal
 import threading

@@ -1,7 +1,5 @@
 """The example agent survives crashes: it records every step once and reaches its answer."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Hundreds of tasks share one asyncio client; no call is lost, duplicated or misrouted."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine

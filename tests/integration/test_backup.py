@@ -1,18 +1,11 @@
 """The procedures for scaling out, node replacement, backup and recovery work as documented."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest
 from statehouse._session import session
 
-from statehouse import (
-    HistoryReplacedError,
-    MixedClustersError,
-    Statehouse,
-    TransactionAbortedError,
-)
+from statehouse import HistoryReplacedError, MixedClustersError, Statehouse, TransactionAbortedError
 from tests.helpers.machines import Machines
 from tests.helpers.waiting import eventually
 

@@ -3,8 +3,6 @@
 Corruption detection itself is covered by the unit tests of the journal and the database.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil
@@ -12,12 +10,7 @@ import sys
 import time
 from pathlib import Path
 
-from statehouse import (
-    OutcomeUnknownError,
-    Statehouse,
-    StorageFullError,
-    TransactionAbortedError,
-)
+from statehouse import OutcomeUnknownError, Statehouse, StorageFullError, TransactionAbortedError
 from tests.helpers import markdown, members
 from tests.helpers.machines import section
 from tests.helpers.small_disk import fill, small_disk_node

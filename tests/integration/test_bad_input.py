@@ -4,8 +4,6 @@ Every rejection is a typed error with a message, writes nothing, and leaves the 
 leader and the term unchanged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -19,11 +17,7 @@ import grpc
 import pytest
 from statehouse_cluster.network.handshake import Hello, decode_reply, encode_hello
 from statehouse_cluster.network.wire import FRAME_BYTES_MAX, FrameReader, frame
-from statehouse_proto.services import (
-    STATE_SERVICE,
-    V1_SERVICE,
-    methods,
-)
+from statehouse_proto.services import STATE_SERVICE, V1_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
 from statehouse_server.rpc.server import SERVICES
 

@@ -1,7 +1,5 @@
 """Smoke test of scripts/bench.py on a real cluster."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

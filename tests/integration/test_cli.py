@@ -1,7 +1,5 @@
 """End-to-end tests of statehousectl on a real cluster."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

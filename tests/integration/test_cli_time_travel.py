@@ -1,7 +1,5 @@
 """statehousectl's history commands: history, blame, diff, fork, merge, watch and verify."""
 
-from __future__ import annotations
-
 import io
 import json
 import threading

@@ -1,7 +1,5 @@
 """End-to-end tests of the console process over HTTP, on a real cluster."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import quote, urlencode
 

@@ -1,7 +1,5 @@
 """The console's conversation pages, on what the real frameworks recorded."""
 
-from __future__ import annotations
-
 import html
 import re
 from urllib.parse import quote, urlencode

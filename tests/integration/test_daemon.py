@@ -1,7 +1,5 @@
 """The `statehoused` process: startup, startup errors, signals and exit codes."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A node whose history was tampered with detects the divergence from its peers and stops."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

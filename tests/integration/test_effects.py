@@ -1,7 +1,5 @@
 """An effect with a known outcome is never repeated, no matter when its process is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

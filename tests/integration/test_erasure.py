@@ -1,7 +1,5 @@
 """An erased value remains in no file of any node, including nodes that were offline."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Erasure covers inherited values and earlier generations, and reports remaining copies."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

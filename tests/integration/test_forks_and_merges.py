@@ -1,7 +1,5 @@
 """Forks and merges on a real cluster, with both the blocking and the asyncio client."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

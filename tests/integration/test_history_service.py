@@ -1,7 +1,5 @@
 """The history RPCs on a real cluster: all nodes agree, and slow readers do not block commits."""
 
-from __future__ import annotations
-
 import os
 import threading
 

@@ -1,7 +1,5 @@
 """Leases, claims and expiring values, tested with both clients against one node."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -1,7 +1,5 @@
 """LocalCluster and scripts/local_cluster.py, which must never touch unrelated processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

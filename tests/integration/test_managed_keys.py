@@ -1,7 +1,5 @@
 """Generic operations reject keys that an integration manages, before they write anything."""
 
-from __future__ import annotations
-
 import pytest
 
 from statehouse import ManagedKeyError, Statehouse

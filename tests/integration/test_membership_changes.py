@@ -1,7 +1,5 @@
 """Membership changes under write load; a removed node stops serving and reports why."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse.testing import LocalCluster
 

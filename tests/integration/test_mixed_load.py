@@ -1,7 +1,5 @@
 """Mixed loads run without errors or starvation. `scripts/bench.py --mixed` measures their speed."""
 
-from __future__ import annotations
-
 import pytest
 
 from scripts.bench.errors import BenchmarkError

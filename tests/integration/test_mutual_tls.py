@@ -1,7 +1,5 @@
 """Mutual TLS: users are identified by their certificates, which can be revoked."""
 
-from __future__ import annotations
-
 import shutil
 from datetime import UTC, datetime, timedelta
 

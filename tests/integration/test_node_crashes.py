@@ -1,7 +1,5 @@
 """G1, G6: acknowledged writes survive kill -9 of any node exactly once, and replicas agree."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

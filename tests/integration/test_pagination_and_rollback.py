@@ -1,7 +1,5 @@
 """Pagination, the put and get shortcuts, revert and rollback."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

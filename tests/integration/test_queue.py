@@ -1,7 +1,5 @@
 """The task queue completes each task exactly once, even if workers die."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """scripts/quickstart works with nothing but Python and a fresh checkout."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Recovery from permanent quorum loss using one node's data directory, which is not modified."""
 
-from __future__ import annotations
-
 import hashlib
 import subprocess
 from functools import partial

@@ -1,7 +1,5 @@
 """G4: versions and commit_ts continue across restarts of one, two and all nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from statehouse import Statehouse

@@ -1,7 +1,5 @@
 """The retention procedure in the operations guide works as written."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

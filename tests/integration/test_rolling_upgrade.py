@@ -1,7 +1,5 @@
 """A rolling upgrade under load to a release that supports one more feature level."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The SDK against real nodes, complementing the unit tests that use fake nodes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """64 threads share one client's stream; no call is lost, duplicated or misrouted."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The SDK preserves the names, parameters, results and errors of the published v1 SDK."""
 
-from __future__ import annotations
-
 import inspect
 import time
 

@@ -1,7 +1,5 @@
 """The TLS guide works as documented, and unauthenticated connections are rejected."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

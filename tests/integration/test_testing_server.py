@@ -1,7 +1,5 @@
 """The test utilities for users: `statehouse.testing.Server` and the `statehouse` fixture."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Historical reads, provenance, diffs and verification on real nodes, with both clients."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Watches and subscriptions deliver every commit once, on both clients and across failovers."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ restored backup. It starts with its clock 25 hours later, so that values expire 
 At the end its files are searched for erased values. A seed always gives the same steps.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import io

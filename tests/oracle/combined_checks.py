@@ -1,7 +1,5 @@
 """Compares what a client reads with the oracle. Nothing here writes."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ composes of several reads and commits (merge, restore, revert, erase, effect) is
 outcome: the oracle predicts what it must write, then adopts its commits from the log.
 """
 
-from __future__ import annotations
-
 import json
 import string
 from collections import Counter

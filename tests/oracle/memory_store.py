@@ -1,7 +1,5 @@
 """An in-memory store: the real engine and views on dictionaries instead of RocksDB."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from itertools import islice, takewhile
 

@@ -4,8 +4,6 @@ It has no merge bases, labels or diffs. Of two values, the one whose agent has s
 If neither has, there is a conflict, and its resolution is a change too.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 DELETED = None

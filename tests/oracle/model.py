@@ -4,20 +4,13 @@ It shares only the types of core.model and the keys of system records with the e
 indexed or encoded; every read scans the whole history. A fork is a copy.
 """
 
-from __future__ import annotations
-
 import json
 from copy import copy
 from itertools import chain
 
 from statehouse_server.core import limits, system_records
 from statehouse_server.core.errors import Reason
-from statehouse_server.core.model import (
-    Committed,
-    Kind,
-    Operation,
-    Record,
-)
+from statehouse_server.core.model import Committed, Kind, Operation, Record
 from statehouse_server.core.query_results import AgentRow, CursorRow, ForkRow, LabelRow
 
 from tests.oracle.model_actions import outcomes, same_request

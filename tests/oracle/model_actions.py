@@ -1,7 +1,5 @@
 """The reference model's appends, increments and creates."""
 
-from __future__ import annotations
-
 import json
 
 from msgspec import structs

@@ -1,7 +1,5 @@
 """The reference model's history queries."""
 
-from __future__ import annotations
-
 import json
 
 from statehouse_server.core import system_records

@@ -1,7 +1,5 @@
 """The reference model's rejections."""
 
-from __future__ import annotations
-
 import json
 
 from statehouse_server.core import limits, system_records

@@ -1,7 +1,5 @@
 """Reads a list page by page, like a client that keeps only the last key it saw."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 

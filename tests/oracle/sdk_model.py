@@ -1,7 +1,5 @@
 """Extends the oracle with what a client sees beyond the engine: ttls, leases, retention, merges."""
 
-from __future__ import annotations
-
 import json
 from itertools import chain
 

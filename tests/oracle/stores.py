@@ -1,7 +1,5 @@
 """Two test stores with the same interface: one in memory, one on RocksDB."""
 
-from __future__ import annotations
-
 from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core import codec
 from statehouse_server.core.keys import Table

@@ -4,8 +4,6 @@ Hypothesis drives all three with the same groups: commits, conflicts, retries wi
 different content, acknowledgements, clock jumps in both directions, restarts and snapshot installs.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

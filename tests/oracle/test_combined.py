@@ -1,7 +1,5 @@
 """All features together on a real node, against the oracle; see combined.py."""
 
-from __future__ import annotations
-
 import pytest
 
 from statehouse import Statehouse

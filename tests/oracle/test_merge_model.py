@@ -1,7 +1,5 @@
 """Random forks and merges, also through third agents, against a model without bases or labels."""
 
-from __future__ import annotations
-
 import time
 from random import Random
 

@@ -4,8 +4,6 @@ Every read returns the correct result or reports that it was trimmed, and it is 
 a rule, a label or a fork needs it.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -4,8 +4,6 @@ Each history mixes writes with a TTL, forks, leases that are acquired, renewed, 
 released, and expirations that are due, early, duplicated or from an earlier leader.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from hypothesis import example, given, settings

@@ -5,8 +5,6 @@ which must produce the same rows. Then two views are queried at every commit_ts 
 Seeds are reproducible.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import tempfile

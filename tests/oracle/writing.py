@@ -1,7 +1,5 @@
 """Builders for operations, transactions and groups."""
 
-from __future__ import annotations
-
 from statehouse_server.core import codec, system_records
 from statehouse_server.core.codec import Group
 from statehouse_server.core.feature_levels import FEATURE_LEVEL

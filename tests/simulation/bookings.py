@@ -4,8 +4,6 @@ They read from any node, so what they see may be stale. Only the range precondit
 prevents a double booking.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from statehouse_cluster.interfaces import Outcome

@@ -5,8 +5,6 @@ that clients get. It raises Violation at the first contradiction. The data that 
 checked at the end of a run, by tests/checkers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from statehouse_cluster.interfaces import Entry, Position

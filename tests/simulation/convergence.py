@@ -4,8 +4,6 @@ It must elect a leader in time, converge, respond to every request, and serve al
 the whole history is checked against the log with tests/checkers.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 

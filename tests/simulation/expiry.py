@@ -1,14 +1,10 @@
 """Expires leases and values on a simulated leader."""
 
-from __future__ import annotations
-
 from statehouse_cluster.interfaces import Outcome
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_server.core import codec
 from statehouse_server.core.apply.timers import LeaseRow
-from statehouse_server.core.model import (
-    Submission,
-)
+from statehouse_server.core.model import Submission
 from statehouse_server.node.expiry import LeaseClock, clock_problem, expired
 
 from tests.simulation.interfaces import Node

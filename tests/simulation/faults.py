@@ -4,8 +4,6 @@ Each kind of fault occurs at the rate that the seed's options give it, until the
 Network faults are in network_faults.py and membership changes in member_faults.py.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 

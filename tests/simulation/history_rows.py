@@ -1,7 +1,5 @@
 """Converts the simulated cluster's records and events to the types of tests/checkers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from statehouse_server.core import model

@@ -6,8 +6,6 @@ in production. At the end the log is replayed entry by entry, and every write an
 checked against the log and the simulation's true time.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from statehouse_cluster.interfaces import Outcome

@@ -3,8 +3,6 @@
 A member is `Any` if its class is itself built on these protocols.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """Loads tests/data/seeds.toml: the regression seeds, each of which once found a bug or mutant."""
 
-from __future__ import annotations
-
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path

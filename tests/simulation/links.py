@@ -4,8 +4,6 @@ The production admission and handshake code decides who may connect. As in produ
 connection replaces its previous one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

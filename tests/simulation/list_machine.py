@@ -1,7 +1,5 @@
 """A minimal state machine for scripted scenarios: the list of applied commands."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The state machine of one simulated node: a store whose every step is checked."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import Random

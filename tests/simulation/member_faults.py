@@ -1,7 +1,5 @@
 """Membership changes, leadership transfers and disk mix-ups, injected at random times."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from statehouse_cluster.interfaces import (

@@ -1,7 +1,5 @@
 """Reports one simulated node's messages, and its state after each tick, to the checker."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -12,8 +12,6 @@ the first mode, but Raft must be safe in both.
 Every message is encoded with wire.py. All randomness comes from one generator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial

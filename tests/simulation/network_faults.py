@@ -1,7 +1,5 @@
 """Network faults, with one method for each kind."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.simulation.network import Pair

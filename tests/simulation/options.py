@@ -5,8 +5,6 @@ Most runs are short and intense. Some are long, like real operation: they have h
 compactions, and client sessions that expire because a clock jumped by hours.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 

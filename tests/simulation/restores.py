@@ -1,7 +1,5 @@
 """Checks point-in-time recovery: restores the leader's state to an earlier commit and compares."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 from random import Random

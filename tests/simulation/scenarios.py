@@ -5,8 +5,6 @@ scenario does only what Raft's fault model allows. It returns the violations tha
 with the unmodified code, and a lost write, stale read or second leader with its mutant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from statehouse_cluster.interfaces import Member

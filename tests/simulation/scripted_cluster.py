@@ -5,8 +5,6 @@ The same script can run against unmodified pysyncobj (stock_cluster.py) and agai
 asks for one, which Raft allows at any time.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from pathlib import Path

@@ -4,8 +4,6 @@ Messages are converted by the production code. This module reproduces only the o
 `Node`: check the request, submit it to consensus, and respond.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,8 +5,6 @@ must recover (convergence.py). A failed check, an exception in a node, or a clus
 converge is a Violation.
 """
 
-from __future__ import annotations
-
 from tests.simulation.bookings import Bookings
 from tests.simulation.checker import Violation
 from tests.simulation.clients import Clients

@@ -1,7 +1,5 @@
 """A scripted cluster of unmodified pysyncobj nodes."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 from typing import Any

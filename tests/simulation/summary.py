@@ -1,7 +1,5 @@
 """Totals over many seeds, and a check that they exercised enough to be meaningful."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field

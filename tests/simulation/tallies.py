@@ -4,8 +4,6 @@ At the end of a run, the log is replayed into a dictionary. The result must matc
 state and the responses that users received.
 """
 
-from __future__ import annotations
-
 import json
 from random import Random
 

@@ -1,7 +1,5 @@
 """Chooses the node that a fault affects, favoring the leader."""
 
-from __future__ import annotations
-
 from tests.simulation.node import SimulatedNode
 from tests.simulation.world import World
 

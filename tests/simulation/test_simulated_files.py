@@ -1,7 +1,5 @@
 """The simulated disk loses only unsynced data, and fails on demand."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """The in-memory and RocksDB stores behave identically, and lose only unsynced writes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -5,8 +5,6 @@ at its address, or fails as it would with gRPC. Each user makes one call at a ti
 tests/checkers requires, and records it and its outcome.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial

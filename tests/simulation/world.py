@@ -3,8 +3,6 @@
 Virtual time jumps from one event to the next. See simulation.py for the run itself.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import shutil

@@ -6,8 +6,6 @@ response count too, because there the outcome is unknown. Stops at the first run
 before being killed, and prints the number of kills.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import signal

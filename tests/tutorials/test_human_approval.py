@@ -1,7 +1,5 @@
 """Second tutorial: each refund is paid once although workers race and one of them dies."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

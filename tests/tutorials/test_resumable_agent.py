@@ -1,7 +1,5 @@
 """First tutorial: the research agent resumes correctly after a kill at any line."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Output of the recovery commands, and self-generated certificates."""
 
-from __future__ import annotations
-
 from statehouse_cluster.network.certificates import handshake_in_memory
 from statehouse_server import cli, config
 from statehouse_server.core.codec import Head

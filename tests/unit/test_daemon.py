@@ -1,7 +1,5 @@
 """Startup failures, exit codes and the connection limit."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Process-wide setup and the clock."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import subprocess

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 from statehouse_server.status import Phase, can_serve, has_status, next_phase
 

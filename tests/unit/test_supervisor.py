@@ -1,7 +1,5 @@
 """A background job that fails is logged and restarted."""
 
-from __future__ import annotations
-
 import asyncio
 
 from statehouse_server.supervisor import supervise

@@ -14,8 +14,6 @@ written, and a second fsync could succeed although the kernel has dropped the di
 Not thread-safe. While `run_long` is in progress, the owning thread may read but must not write.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ can be distinguished from garbage. Later releases may append fields. `check_hell
 reply, and `verify` checks it.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import Annotated, Final, Literal, TypeVar

@@ -4,8 +4,6 @@ Talking to the leader is etcd's best case. A commit is one put, a point is a rev
 is a watch of the agent's key prefix from revision 1. Nothing is compacted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import cycle
 from typing import Any, ClassVar, Self

@@ -4,8 +4,6 @@ Calling the gRPC API directly avoids charging etcd for the overhead of a third-p
 Field numbers come from etcd's `rpc.proto` and `kv.proto`; protobuf skips the omitted fields.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory

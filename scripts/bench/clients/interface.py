@@ -4,8 +4,6 @@ Values are raw bytes, so that value encoding is not measured. A system runs only
 listed in its `kinds`.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, Protocol, Self
 
 AGENT = "bench"

@@ -1,7 +1,5 @@
 """The Statehouse client. A commit is a transaction with one write; reads are linearizable."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Self
 
 from scripts.bench.clients.interface import AGENT, HISTORY_AGENT, history_key

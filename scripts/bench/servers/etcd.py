@@ -1,7 +1,5 @@
 """A three-node etcd cluster with default settings."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 from pathlib import Path

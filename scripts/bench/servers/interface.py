@@ -4,8 +4,6 @@ A server runs only during its turn in a round, so that it does not disturb the o
 directory is kept for the next round.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """A single PostgreSQL server with default settings."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

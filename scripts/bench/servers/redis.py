@@ -1,7 +1,5 @@
 """A single Redis server that fsyncs its append-only file before responding."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A three-node Statehouse cluster with default settings."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -4,8 +4,6 @@ A keyed transaction also writes a record of its key, on the condition that there
 machine therefore admits one commit per key, and the record and the writes are never separated.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Sequence
 from contextlib import aclosing

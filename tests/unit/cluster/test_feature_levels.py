@@ -1,7 +1,5 @@
 """The cluster's feature level rises once all members support a higher one, and never decreases."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

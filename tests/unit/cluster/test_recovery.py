@@ -1,7 +1,5 @@
 """Tests of reconciling the journal with the state machine at startup."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The console refuses to start with an unusable or unsafe address."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse.console.server import Settings, run
 

@@ -1,19 +1,9 @@
 """Users and roles: their encoding, and the checks that prevent an admin lockout."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 from statehouse_server.core import access, system_records
-from statehouse_server.core.access import (
-    NAMESPACE,
-    Grant,
-    Quota,
-    Revocation,
-    Role,
-    Token,
-    User,
-)
+from statehouse_server.core.access import NAMESPACE, Grant, Quota, Revocation, Role, Token, User
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.model import Committed, Kind, Operation
 

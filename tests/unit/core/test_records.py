@@ -1,7 +1,5 @@
 """System records: their encoding, and when each kind may be committed."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 from statehouse_server.core import limits, system_records

@@ -1,7 +1,5 @@
 """Nodes accept the settings in the Compose and Kubernetes files, and get valid certificates."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from dataclasses import fields, replace

@@ -1,7 +1,5 @@
 """The systemd units are valid and hardened, and old backups are deleted only after a good one."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Puts the example's directory on the import path, as running it does."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The example agent's planners decide from the recorded steps alone."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

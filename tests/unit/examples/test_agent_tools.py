@@ -1,7 +1,5 @@
 """The example agent's tools: bounded, confined to one directory, and idempotent."""
 
-from __future__ import annotations
-
 import pytest
 from tools import Toolbox, ToolError, evaluate
 

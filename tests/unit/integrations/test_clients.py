@@ -1,7 +1,5 @@
 """Integrations accept a client or a URL, verify every read, and close only their own clients."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

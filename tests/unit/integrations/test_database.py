@@ -1,7 +1,5 @@
 """An import reads everything that a SQLite file has committed, and changes nothing."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

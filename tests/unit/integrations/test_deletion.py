@@ -1,7 +1,5 @@
 """An erasing delete leaves nothing behind after a crash, and does not affect later writes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

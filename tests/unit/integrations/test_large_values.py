@@ -1,7 +1,5 @@
 """A value in parts behaves as one value, and leaves no parts behind."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

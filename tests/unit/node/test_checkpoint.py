@@ -1,7 +1,5 @@
 """Checkpoints of a running node are complete, and are cleaned up afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Disk pressure: when writes are rejected, and which member can take over."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse_cluster.interfaces import Member, MemberStatus, Role, Status
 from statehouse_server.core import limits

@@ -1,7 +1,5 @@
 """Erased values are removed from every file of a node, despite concurrent activity."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Problems that need an operator are logged, with rate limiting."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Trimmed history is compacted once it is large enough, or at once under disk pressure."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The leader trims history that no rule keeps, and the space is reclaimed."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import nullcontext

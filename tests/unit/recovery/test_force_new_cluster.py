@@ -1,7 +1,5 @@
 """Recovery from one member's disk applies its whole log, and never modifies that disk."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from hashlib import sha256

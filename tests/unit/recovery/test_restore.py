@@ -1,7 +1,5 @@
 """A restore creates a new cluster with the same history and no leases."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Calls between nodes survive certificate rotation."""
 
-from __future__ import annotations
-
 import grpc
 from statehouse_proto.services import CLUSTER_SERVICE, methods
 from statehouse_proto.v2 import cluster_pb2

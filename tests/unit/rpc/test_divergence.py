@@ -1,7 +1,5 @@
 """The periodic consistency check between members."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import product
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Quota delays and request size handling in the gRPC handlers."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """The gRPC server under overload."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import sys

@@ -1,7 +1,5 @@
 """The benchmark's load generator, failover measurement and CPU accounting."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

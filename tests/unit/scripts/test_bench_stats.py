@@ -1,7 +1,5 @@
 """Benchmark statistics, on values that can be checked by hand."""
 
-from __future__ import annotations
-
 import pytest
 
 from scripts.bench.results import Results, System, UnknownFormatError

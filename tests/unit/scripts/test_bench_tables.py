@@ -1,7 +1,5 @@
 """The benchmark's tables, generated page and plots."""
 
-from __future__ import annotations
-
 import importlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The quickstart's checks detect a history that differs from the acknowledged commits."""
 
-from __future__ import annotations
-
 import json
 from importlib.machinery import SourceFileLoader
 from importlib.util import module_from_spec, spec_from_loader

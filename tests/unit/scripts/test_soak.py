@@ -1,7 +1,5 @@
 """The bookkeeping of scripts/soak: time budgets, reports and minimum coverage."""
 
-from __future__ import annotations
-
 import json
 import random
 import sys

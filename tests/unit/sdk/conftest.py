@@ -1,7 +1,5 @@
 """SDK fixtures: a fake cluster with fault injection, and clients for it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The asyncio exchange batches concurrent calls and routes each reply to its caller."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent import futures

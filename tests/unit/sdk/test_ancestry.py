@@ -1,7 +1,5 @@
 """Finding the states that two agents share, per key range, from lineages and labels."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

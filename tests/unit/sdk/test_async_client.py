@@ -1,7 +1,5 @@
 """Behavior that is specific to the asyncio client: concurrency, cancellation and event loops."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

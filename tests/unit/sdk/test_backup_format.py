@@ -1,7 +1,5 @@
 """The backup file format: round trips, resuming, and detection of truncation and corruption."""
 
-from __future__ import annotations
-
 import io
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The blocking exchange batches concurrent calls and routes each reply to its caller."""
 
-from __future__ import annotations
-
 import threading
 import time
 from queue import SimpleQueue

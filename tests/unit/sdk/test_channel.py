@@ -1,7 +1,5 @@
 """Channels detect unresponsive nodes, and reload credentials without failing calls."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

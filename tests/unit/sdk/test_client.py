@@ -1,7 +1,5 @@
 """Both clients against healthy fake nodes: reads, `transact`, administration and closing."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

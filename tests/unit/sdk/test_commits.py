@@ -1,7 +1,5 @@
 """The hand-written commit encoder produces the same messages as protobuf."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

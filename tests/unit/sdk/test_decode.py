@@ -1,7 +1,5 @@
 """Decoding responses into models."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from statehouse._wire import decode

@@ -1,7 +1,5 @@
 """Diffs are exact, addressed by path, and sufficient to rebuild the new value."""
 
-from __future__ import annotations
-
 import copy
 import json
 

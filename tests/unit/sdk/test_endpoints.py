@@ -1,7 +1,5 @@
 """Node selection: the presumed leader, then round robin, with failed nodes last."""
 
-from __future__ import annotations
-
 from statehouse._session.endpoints import (
     AVOID_AFTER_TIMEOUT_S,
     AVOID_FIRST_S,

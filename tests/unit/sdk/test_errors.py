@@ -1,7 +1,5 @@
 """The exception hierarchy matches its documentation, and errors can be pickled."""
 
-from __future__ import annotations
-
 import inspect
 import pickle
 import re

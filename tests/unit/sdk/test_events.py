@@ -1,7 +1,5 @@
 """Formatting events as text and JSON, and rebuilding state from them."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Formatting explanations as trees, and system records as lines."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from statehouse.models.events import (

@@ -1,7 +1,5 @@
 """Under node failures, a commit runs exactly once or its outcome is reported as unknown."""
 
-from __future__ import annotations
-
 import gc
 import pickle
 import threading

@@ -1,7 +1,5 @@
 """A forked child raises a clear error where gRPC would crash or hang."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Single-line formatting of values, keys and times."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, timezone
 
 import pytest

@@ -1,7 +1,5 @@
 """History reads resume at a pinned point after failures, and the client verifies proofs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from hashlib import sha256
 from types import SimpleNamespace

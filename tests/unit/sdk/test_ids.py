@@ -1,7 +1,5 @@
 """Op ids are unique and consecutive, and acknowledged only when no retry is possible."""
 
-from __future__ import annotations
-
 import random
 import threading
 

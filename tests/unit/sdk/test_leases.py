@@ -1,7 +1,5 @@
 """Acquiring leases from slow or failed nodes: a client that is granted a lease holds it."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Planning a merge's commits, each of which records its progress."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse._merge import steps as merge_steps
 from statehouse._merge.ancestry import ALL_KEYS, KeyRange

@@ -1,7 +1,5 @@
 """Merges against a real node: what is committed, rejected and retried."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """A client stays bound to one cluster when nodes of several clusters respond."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse._session import session
 from statehouse._transport import channel

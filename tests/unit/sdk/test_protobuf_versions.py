@@ -3,8 +3,6 @@
 Each is installed in its own directory, which comes first on the import path.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

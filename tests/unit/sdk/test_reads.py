@@ -1,7 +1,5 @@
 """Batch reads, previews and event context, against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

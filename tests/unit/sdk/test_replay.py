@@ -1,7 +1,5 @@
 """Replays are complete, ordered and bounded, without gaps or duplicates across failures."""
 
-from __future__ import annotations
-
 import threading
 import time
 from datetime import UTC, datetime

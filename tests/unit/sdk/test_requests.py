@@ -1,7 +1,5 @@
 """Requests are validated before they are sent, with errors that say what is allowed."""
 
-from __future__ import annotations
-
 import inspect
 from datetime import datetime
 

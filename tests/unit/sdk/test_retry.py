@@ -1,7 +1,5 @@
 """The retry policy: what is retried, when, for how long, and the final error."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse._session.retry import (
     ATTEMPT_TIMEOUT_MAX_S,

@@ -1,17 +1,12 @@
 """Result types: stable field order, exact timestamps and JSON-compatible dicts."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from statehouse.errors import InvalidRequestError
-from statehouse.models.events import (
-    Operation,
-    ReplayEvent,
-)
+from statehouse.models.events import Operation, ReplayEvent
 from statehouse.models.state import StateResult, datetime_of_us, us_of_datetime
 
 

@@ -1,7 +1,5 @@
 """Every reason and gRPC code maps to one error class, and no gRPC exception escapes."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 from statehouse._sync.client import Statehouse

@@ -1,7 +1,5 @@
 """A subscription's cursor is durable, and only one subscriber can move it."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse._calls.subscription import SubscriptionReader
 from statehouse._calls.transaction import BaseTransaction

@@ -1,7 +1,5 @@
 """Calls that commit a system record: labels, forks, cursors and access control."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 import pytest

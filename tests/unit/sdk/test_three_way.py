@@ -1,7 +1,5 @@
 """The three-way merge loses no change, and leaves conflicts to the user."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """With tracing=True, each call is a span, and events link back to their spans."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Transactions against fake nodes: buffering, reads, preconditions and the life cycle."""
 
-from __future__ import annotations
-
 import pickle
 import time
 import warnings

@@ -1,7 +1,5 @@
 """`append`, `increment` and `create` on a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 

@@ -1,7 +1,5 @@
 """Range reads and multi-key reads in a transaction, on a real node."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """Values round-trip exactly, or are rejected with the path of the invalid part."""
 
-from __future__ import annotations
-
 import collections
 import datetime
 import enum

@@ -1,7 +1,5 @@
 """The client decodes the server's proofs exactly, and detects every modification."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import repeat

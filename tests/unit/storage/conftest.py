@@ -1,7 +1,5 @@
 """Fixtures: a store on RocksDB or in memory, and a writer."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """Recent activity, its pagination and event counts, compared with brute-force results."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Compaction removes old values from the files in bounded steps, or reports that it did not."""
 
-from __future__ import annotations
-
 import os
 import threading
 from random import Random

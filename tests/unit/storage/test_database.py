@@ -1,7 +1,5 @@
 """The RocksDB wrapper: batches, scans, reference counting and error reporting."""
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import closing

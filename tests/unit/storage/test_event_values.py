@@ -1,7 +1,5 @@
 """Reading values ahead returns the same values with bounded memory."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Event scans return each event once and detect missing ones."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

@@ -1,7 +1,5 @@
 """History queries: versions, blame, explanations and diffs."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse_server.core.errors import RequestError
 from statehouse_server.core.model import Expectation, Kind, Metadata, ReadRow

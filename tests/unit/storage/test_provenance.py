@@ -1,7 +1,5 @@
 """Provenance: which version set each field of a value, and which commits caused a commit."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The replicated state survives restarts, checkpoints and snapshot installs."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -4,8 +4,6 @@ Harmless means that every row reads as written or, for the write-ahead log, that
 earlier consistent state, which the Raft journal brings up to date.
 """
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from random import Random

@@ -1,7 +1,5 @@
 """The engine's caches avoid reads and use bounded memory."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

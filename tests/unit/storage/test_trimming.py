@@ -1,7 +1,5 @@
 """Retention rules trim what is no longer needed, and nothing else."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

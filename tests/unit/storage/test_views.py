@@ -1,7 +1,5 @@
 """A view is unaffected by later commits, on RocksDB and in memory."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from functools import partial
 

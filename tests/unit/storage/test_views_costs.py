@@ -1,7 +1,5 @@
 """The number of rows that a query reads does not grow with the length of the history."""
 
-from __future__ import annotations
-
 import json
 import tracemalloc
 from itertools import islice

@@ -1,7 +1,5 @@
 """Scans of events and keys: filters, proofs, and yielding to other calls."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 import pytest

@@ -1,7 +1,5 @@
 """Reads the checkpoints, channel values and task results of one graph in a thread."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

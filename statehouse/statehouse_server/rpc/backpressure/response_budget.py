@@ -1,7 +1,5 @@
 """Bounds the memory used by responses that clients have not read yet."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

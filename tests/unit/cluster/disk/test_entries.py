@@ -1,7 +1,5 @@
 """Tests of the bounded LRU entry cache."""
 
-from __future__ import annotations
-
 from statehouse_cluster.disk.entries import EntryCache, LogEntry
 
 

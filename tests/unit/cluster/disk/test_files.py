@@ -1,7 +1,5 @@
 """Contract tests of `Files`, run against both the real and the simulated file system."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

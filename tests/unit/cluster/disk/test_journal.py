@@ -1,7 +1,5 @@
 """Tests of the journal's API, on the real and the simulated file system."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from pathlib import Path

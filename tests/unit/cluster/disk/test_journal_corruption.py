@@ -1,7 +1,5 @@
 """The journal truncates a torn tail and rejects every other kind of invalid content."""
 
-from __future__ import annotations
-
 import struct
 from itertools import product
 from pathlib import Path

@@ -5,8 +5,6 @@ permitted outcomes. After any crash, flushed entries must exist, entries that we
 must not, and the term and vote must be either the last stored ones or those being written.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Model-based test: under any sequence of operations, the journal behaves like a list."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests of record encoding, and of how invalid records are classified."""
 
-from __future__ import annotations
-
 from hypothesis import example, given
 from hypothesis import strategies as st
 from statehouse_cluster.disk.record import (

@@ -1,7 +1,5 @@
 """Tests of admitting peers that this node's log does not contain, or that are too old."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import msgspec

@@ -1,7 +1,5 @@
 """A real cluster detects a restored old data directory, and a second process using a copy."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of adding a member: validation, the catch-up timeout, and cleanup after failures."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A new boot ID is accepted only after the process at the member's address confirms it."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from statehouse_cluster.disk.incarnation import BootHistory

@@ -1,7 +1,5 @@
 """Tests of mapping certificate names to nodes and users, with default and custom patterns."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse_cluster.network.cert_identity import IdentityPatterns, names_in
 

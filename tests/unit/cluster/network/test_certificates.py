@@ -1,7 +1,5 @@
 """Tests of loading, validating and reloading a node's certificate files."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

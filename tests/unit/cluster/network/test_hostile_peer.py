@@ -4,8 +4,6 @@ Non-members can only probe. A malicious member sends every message type with ext
 field. The messages are generated from the schemas, so new message types are covered automatically.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Iterator, Mapping

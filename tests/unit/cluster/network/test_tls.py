@@ -1,7 +1,5 @@
 """Tests of mutual TLS between nodes, including the log message for each kind of rejection."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

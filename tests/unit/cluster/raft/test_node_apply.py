@@ -1,7 +1,5 @@
 """Appends and apply batches are limited in bytes, and a batch ends at a membership change."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

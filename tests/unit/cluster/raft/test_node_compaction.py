@@ -1,7 +1,5 @@
 """A leader keeps the log entries that its followers need, up to a limit."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """How quickly a new leader is elected, and that slow disks do not cause elections."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from types import SimpleNamespace

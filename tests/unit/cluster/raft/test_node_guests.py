@@ -1,7 +1,5 @@
 """Messages from a removed member whose name was reused have no effect on any quorum."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse_cluster.interfaces import Member
 

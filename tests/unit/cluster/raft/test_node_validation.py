@@ -1,7 +1,5 @@
 """An invalid message raises WireError, which closes the connection but does not stop the node."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse_cluster.network.wire import WireError
 from statehouse_cluster.raft.rules import TERM_JUMP_MAX

@@ -1,7 +1,5 @@
 """Tests of snapshot transfer over real sockets and threads."""
 
-from __future__ import annotations
-
 import random
 import socket
 import time

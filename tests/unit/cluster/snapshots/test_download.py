@@ -1,7 +1,5 @@
 """Fuzz test: a download is safe against arbitrary input from the leader."""
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

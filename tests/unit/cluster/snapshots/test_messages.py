@@ -1,7 +1,5 @@
 """Tests of the validation of snapshot manifests and requests."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from statehouse_cluster.network.wire import FrameReader, WireError

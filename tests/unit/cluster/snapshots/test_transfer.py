@@ -1,7 +1,5 @@
 """Under any failure, a snapshot arrives complete or not at all, and pins the log only as needed."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Validation of the write form."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

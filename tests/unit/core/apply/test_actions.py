@@ -1,7 +1,5 @@
 """Appends, increments and creates, including within one transaction and on forks."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse_server.core import codec
 from statehouse_server.core.errors import Reason

@@ -1,7 +1,5 @@
 """Agents during a batch: what forks inherit does not depend on how the log is batched."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

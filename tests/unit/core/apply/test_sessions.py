@@ -1,7 +1,5 @@
 """Exactly-once commits, even if attempts are lost, duplicated, delayed or reordered."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

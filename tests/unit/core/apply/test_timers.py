@@ -1,7 +1,5 @@
 """TTLs and leases, case by case; tests/oracle/test_time_model.py combines them randomly."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 from statehouse_server.core import codec, system_records

@@ -1,7 +1,5 @@
 """The alerts and dashboard in deploy/monitoring use only metrics that a node exports."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Callers are authenticated against the current rules. A lagging node catches up first."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """A token hash in a node's certificate directory creates an admin, once per hash."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Responses and errors reveal nothing about agents that the caller may not read."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import aclosing, asynccontextmanager

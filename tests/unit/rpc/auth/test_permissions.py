@@ -1,16 +1,7 @@
 """Incrementally updated rules equal rules that are built from scratch."""
 
-from __future__ import annotations
-
 from statehouse_server.core import access
-from statehouse_server.core.access import (
-    Access,
-    Grant,
-    Revocation,
-    Role,
-    Token,
-    User,
-)
+from statehouse_server.core.access import Access, Grant, Revocation, Role, Token, User
 from statehouse_server.rpc.auth.permissions import NODE, AccessRules, Requirement, digest_of
 
 

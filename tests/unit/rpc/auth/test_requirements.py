@@ -1,7 +1,5 @@
 """The permissions that each method and each operation requires."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse_proto.services import methods
 from statehouse_proto.v2 import state_pb2

@@ -1,7 +1,5 @@
 """Requests that are still arriving take a bounded amount of memory."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Responses that clients do not read take a bounded amount of memory."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Long reads take turns, and are throttled after a while if commits are in flight."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Finding client connections among the file descriptors."""
 
-from __future__ import annotations
-
 import os
 import resource
 import select

@@ -1,7 +1,5 @@
 """Rows are streamed in bounded messages, with keepalives during long reads."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc

@@ -1,7 +1,5 @@
 """Exchange streams: calls fail independently, are batched, and use bounded memory."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from contextlib import asynccontextmanager

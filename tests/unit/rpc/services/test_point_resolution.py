@@ -1,7 +1,5 @@
 """Resolving points in history, and the errors for invalid ones."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse_proto.v2 import common_pb2
 from statehouse_server.core.errors import Reason, RequestError

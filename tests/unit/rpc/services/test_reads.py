@@ -1,7 +1,5 @@
 """Reads of many keys yield to the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 
 from statehouse_proto.v2 import state_pb2

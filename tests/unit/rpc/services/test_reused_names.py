@@ -1,7 +1,5 @@
 """What a client read from a removed agent does not hold for a fork that reuses its name."""
 
-from __future__ import annotations
-
 import pytest
 
 from statehouse import AsyncStatehouse, ConflictError

@@ -1,7 +1,5 @@
 """Many watchers cost little more than one, and a slow watcher loses no events."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

@@ -3,8 +3,6 @@
 Anything in the second node's store must have been forwarded by the first.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace

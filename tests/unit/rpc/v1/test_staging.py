@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 from statehouse_server.core import limits
 from statehouse_server.core.errors import Reason, RequestError

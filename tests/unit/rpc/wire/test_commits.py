@@ -1,7 +1,5 @@
 """Invalid commit requests are rejected before they enter the log, naming the bad field."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits, validation

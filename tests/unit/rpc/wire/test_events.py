@@ -1,7 +1,5 @@
 """Directly encoded events equal those encoded through message objects."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs

@@ -1,7 +1,5 @@
 """An erased or trimmed value is never mistaken for a short one."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core.codec import ERASED, TRIMMED_VALUE

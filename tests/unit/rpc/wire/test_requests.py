@@ -1,7 +1,5 @@
 """Requests that would expand a hundredfold when decoded are rejected."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse_proto.services import HISTORY_SERVICE, STATE_SERVICE, methods
 from statehouse_proto.v2 import state_pb2

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import grpc
 import pytest
 from statehouse_proto.v2 import common_pb2

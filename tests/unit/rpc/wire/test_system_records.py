@@ -1,20 +1,9 @@
 """Clients see labels, forks and cursors as system records, never by their internal keys."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 
-from tests.helpers.served_node import (
-    CallError,
-    cursor,
-    fork,
-    label,
-    lease,
-    operation,
-    run,
-    serving,
-)
+from tests.helpers.served_node import CallError, cursor, fork, label, lease, operation, run, serving
 
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
 Code = grpc.StatusCode

@@ -1,7 +1,5 @@
 """current.json names the database in use; corruption of it is rejected with a clear error."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

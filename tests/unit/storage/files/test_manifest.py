@@ -1,7 +1,5 @@
 """The MANIFEST is checked before RocksDB reads it: complete, torn at its end, or corrupt."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from random import Random

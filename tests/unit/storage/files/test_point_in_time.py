@@ -1,7 +1,5 @@
 """Point-in-time recovery reproduces the earlier state row by row."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from contextlib import contextmanager

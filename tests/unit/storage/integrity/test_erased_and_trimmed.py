@@ -1,7 +1,5 @@
 """History verifies after erasure, trimming and removal, and tampering is still detected."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from itertools import permutations
 

@@ -1,7 +1,5 @@
 """Verification of a node's history reports progress and the first error."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """Verified reads reject history that was altered or removed."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

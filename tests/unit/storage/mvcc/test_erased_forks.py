@@ -1,7 +1,5 @@
 """Erasing a fork hides what it inherited from every read through it, and leaves the ancestor."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 from statehouse_server.core.codec import ERASED

@@ -1,7 +1,5 @@
 """An erased value is gone at every point in history, and the history still verifies."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse_server.core import codec, limits
 from statehouse_server.core.codec import ERASED

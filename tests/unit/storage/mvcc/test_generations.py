@@ -1,7 +1,5 @@
 """Removing an agent keeps its history readable, and reusing its name starts a new generation."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import dataclass
 from itertools import product

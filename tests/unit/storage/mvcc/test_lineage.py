@@ -1,7 +1,5 @@
 """Reading forks, labels and cursors, on RocksDB and in memory."""
 
-from __future__ import annotations
-
 import pytest
 from statehouse_server.core.keys import Table, agent_key, u64
 from statehouse_server.core.query_results import AgentRow, CursorRow, ForkRow, LabelRow

@@ -1,7 +1,5 @@
 """Scans skip deleted keys but never live ones, also in forks and after removals."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from contextlib import closing
