@@ -89,6 +89,7 @@ nav:
       - integrations.md
       - recorder.md
       - console.md
+      - other-languages.md
   - Concepts:
       - guarantees.md
       - architecture.md

@@ -354,6 +354,7 @@ def _status(parts: Parts) -> Status:
                 has_disk_space=raft.has_disk_space(member.name),
                 problem=parts.snapshots.problem(member.name),
                 level=raft.level_of(member),
+                client_listen=raft.client_listen_of(member.name),
             )
             for member, voter in known
         ),

@@ -170,6 +170,8 @@ class MemberStatus:
     """Why it cannot store the snapshot that it needs. Known only to the leader."""
     level: int = 0
     """The highest feature level that its release supports; 0 while it is disconnected."""
+    client_listen: str = ""
+    """Where it listens for clients, if it has reported that. The host may be a wildcard."""
 
     @property
     def name(self) -> str:

@@ -111,6 +111,8 @@ class ClusterSettings:
     """The address at which peers reach this node, if it is not in `peers` or `peer_listen`."""
     client_address: str = ""
     """The address to which peers redirect clients."""
+    client_listen: str = ""
+    """The address on which this node listens for clients, to which peers may forward calls."""
     peers: Mapping[str, str] = field(default_factory=dict)
     """Peer addresses of the initial members by name, including this one; empty for one node."""
     join: bool = False

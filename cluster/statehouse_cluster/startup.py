@@ -202,6 +202,7 @@ def build_hello(settings: ClusterSettings, identity: Identity) -> Hello:
         client_address=settings.client_address,
         boots=identity.boots,
         level=settings.level,
+        client_listen=settings.client_listen,
     )
 
 

@@ -2,6 +2,7 @@
 """Inject faults into a real cluster under load, and check every response that it gave.
 
     scripts/faults/chaos.py --minutes 2 [--seed S] [--nodes 3] [--rate 400] [--only KIND ...]
+                            [--balancer]
 
 The seed determines the fault schedule. Needs root, because the nodes run in temporary network
 namespaces. The last line is a summary. Exit status: 0 if there was no violation; 1 if there was,
@@ -26,6 +27,7 @@ from scripts.environment import use_project_environment  # noqa: E402
 use_project_environment()
 
 from tests.chaos import sandbox  # noqa: E402
+from tests.helpers import haproxy  # noqa: E402
 from tests.simulation.mutants import MUTANTS  # noqa: E402
 
 EXIT_CANNOT_RUN = 2
@@ -54,6 +56,9 @@ def _parser() -> argparse.ArgumentParser:
         metavar="NAME",
         help="disable a safety check in the nodes; see scripts/simulate.py --list-mutants",
     )
+    parser.add_argument(
+        "--balancer", action="store_true", help="let the clients reach only HAProxy, not the nodes"
+    )
     parser.add_argument("--directory", type=Path, help="keep all artifacts here, even on success")
     return parser
 
@@ -80,7 +85,7 @@ def _violations(report: dict[str, Any], arguments: argparse.Namespace) -> list[s
 
 def main() -> int:
     arguments = _parser().parse_args()
-    if reason := sandbox.missing():
+    if reason := sandbox.missing() or (arguments.balancer and haproxy.missing()):
         print(f"chaos: cannot run here: {reason}", file=sys.stderr)
         return EXIT_CANNOT_RUN
     seed = random.randrange(1 << 32) if arguments.seed is None else arguments.seed
@@ -92,6 +97,7 @@ def main() -> int:
     options += ["--faults-min", str(arguments.faults_min)]
     options += ["--operations-min", str(arguments.operations_min)]
     options += ["--mutant", arguments.mutant]
+    options += ["--balancer"] if arguments.balancer else []
     options += [word for kind in arguments.only for word in ("--only", kind)]
     sandbox.run_inside("tests.chaos.run", ["--directory", str(directory), *options])
     report = _report(directory)

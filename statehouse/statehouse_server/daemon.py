@@ -325,6 +325,7 @@ def _cluster_settings(
         peer_listen=settings.peer_address,
         peer_advertise=settings.advertised_peer_address,
         client_address=str(settings.advertised_client_address(bound_address.port)),
+        client_listen=str(bound_address),
         peers=settings.peers,
         join=settings.join,
         level=FEATURE_LEVEL,

@@ -21,6 +21,7 @@ from statehouse.testing.processes import is_listening
 from statehouse import Statehouse, StatehouseError
 from tests.chaos.network import CLIENT_PORT, PEER_PORT, Network, address, namespace_command
 from tests.chaos.sandbox import command
+from tests.helpers.haproxy import HAProxy
 
 STATUS_TIMEOUT_S = 2.0
 SMALL_DISK = "400m"
@@ -96,6 +97,8 @@ class Cluster:
         self._initial_members = range(1, initial_members + 1)
         self.endpoints_file = directory / "endpoints"
         """The file from which new clients read the node addresses."""
+        self.balancer: HAProxy | None = None
+        """If set, new nodes are added to it. Removed nodes stay in it."""
         self.nodes: dict[int, Node] = {}
         self.removed: list[Node] = []
         """Removed members that were left running, as by a careless operator."""
@@ -125,6 +128,8 @@ class Cluster:
         node.clock.write_bytes(bytes(8))
         self.network.add(number)
         self.nodes[number] = node
+        if self.balancer is not None:
+            self.balancer.add(node.name, node.client_address)
         self._publish_endpoints()
         return node
 

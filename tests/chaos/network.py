@@ -4,6 +4,8 @@ Node K has the address 10.77.0.K; clients and the harness use 10.77.0.254 on the
 and packet loss are nftables rules at the receiver, so each direction can fail independently.
 """
 
+from pathlib import Path
+
 from tests.chaos.sandbox import command
 
 CLIENTS = 254
@@ -12,6 +14,10 @@ CLIENTS = 254
 CLIENT_PORT = 50051
 PEER_PORT = 51051
 PREFIX = "10.77.0"
+
+OUTSIDE = "outside"
+"""The namespace of clients that can reach only the balancer."""
+BALANCER_HOST = "10.78.0.1"
 
 _BRIDGE = "br0"
 _ALL_PACKETS = 100
@@ -42,6 +48,17 @@ class Network:
         for device in ("lo", "eth0"):
             command("ip", "-n", name, "link", "set", device, "up")
         self._nodes.add(number)
+
+    def add_outside(self) -> None:
+        """Create the namespace OUTSIDE. Its packets to the nodes are dropped without a reply."""
+        command("ip", "netns", "add", OUTSIDE)
+        command("ip", "link", "add", "front", "type", "veth", "peer", "eth0", "netns", OUTSIDE)
+        command("ip", "address", "add", f"{BALANCER_HOST}/24", "dev", "front")
+        command("ip", "link", "set", "front", "up")
+        command("ip", "-n", OUTSIDE, "address", "add", "10.78.0.2/24", "dev", "eth0")
+        command("ip", "-n", OUTSIDE, "link", "set", "eth0", "up")
+        command("ip", "-n", OUTSIDE, "route", "add", "default", "via", BALANCER_HOST)
+        Path("/proc/sys/net/ipv4/conf/front/forwarding").write_text("0")
 
     def cut(self, source: int, target: int, *, bidirectional: bool = True) -> None:
         """Drop all packets from source to target, optionally both ways; sockets stay open."""

@@ -9,12 +9,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 from tests.chaos import sandbox, verdict
 from tests.chaos.cluster import Cluster, StateNotReachedError
 from tests.chaos.nemesis import BY_KIND, Nemesis
-from tests.chaos.network import Network
+from tests.chaos.network import BALANCER_HOST, CLIENT_PORT, OUTSIDE, Network
+from tests.helpers.haproxy import HAProxy
 
 CLIENT_PROCESSES = 2
 CLIENTS_EACH = 4
@@ -26,16 +28,15 @@ class Clients:
     """The client processes."""
 
     def __init__(self, cluster: Cluster, directory: Path, seed: int, rate: float) -> None:
+        prefix, endpoints_file = [], cluster.endpoints_file
+        if cluster.balancer is not None:
+            prefix, endpoints_file = ["nsenter", f"--net=/run/netns/{OUTSIDE}"], directory / "front"
+            endpoints_file.write_text(cluster.balancer.address)
         self._running = [
             subprocess.Popen(
                 [
-                    *(
-                        sys.executable,
-                        "-m",
-                        "tests.chaos.workload",
-                        cluster.endpoints_file,
-                        directory,
-                    ),
+                    *prefix,
+                    *(sys.executable, "-m", "tests.chaos.workload", endpoints_file, directory),
                     *(f"p{number}", str(CLIENTS_EACH), str(seed), str(rate / CLIENT_PROCESSES)),
                 ],
                 stdin=subprocess.PIPE,
@@ -68,10 +69,16 @@ def run(arguments: argparse.Namespace) -> verdict.Verdict:
     problems: list[str] = []
     logs: verdict.Logs = {}
     started_s = time.monotonic()
+    cleanup = ExitStack()
     try:
         for node in cluster.members:
             cluster.start(node)
         nemesis.wait_recovered()
+        if arguments.balancer:
+            cluster.network.add_outside()
+            servers = {node.name: node.client_address for node in cluster.members}
+            balancer = HAProxy(directory, f"{BALANCER_HOST}:{CLIENT_PORT}", servers)
+            cluster.balancer = cleanup.enter_context(balancer)
         clients = Clients(cluster, directory, arguments.seed, arguments.rate)
         try:
             nemesis.wait_busy()
@@ -84,6 +91,7 @@ def run(arguments: argparse.Namespace) -> verdict.Verdict:
     except StateNotReachedError as error:
         problems.append(str(error))
     finally:
+        cleanup.close()
         cluster.end()
         nemesis.close()
     lasted_s = time.monotonic() - started_s
@@ -116,6 +124,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--rate", type=float, required=True)
     parser.add_argument("--faults-min", type=int, required=True)
     parser.add_argument("--operations-min", type=int, required=True)
+    parser.add_argument("--balancer", action="store_true")
     parser.add_argument("--mutant", required=True)
     parser.add_argument("--only", action="append", default=[], choices=sorted(BY_KIND))
     return parser

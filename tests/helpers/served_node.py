@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 
 import grpc
 from statehouse_cluster.settings import ClusterSettings
+from statehouse_proto import routing
 from statehouse_proto.services import (
     ACCESS_SERVICE,
     CLUSTER_SERVICE,
@@ -71,6 +72,8 @@ class ServedNode:
         self.consensus = consensus
         self.address = f"127.0.0.1:{port}"
         self.channel = grpc.aio.insecure_channel(self.address)
+        self.metadata = ((routing.HEADER, routing.LOCAL),)
+        """The headers of each call. By default, the node does not forward it."""
         self._sequence = 0
 
     async def call(self, service, name, /, timeout=20, **fields):
@@ -81,12 +84,13 @@ class ServedNode:
     async def send(self, service, name, payload, timeout=20):
         """Like `call`, but with a serialized request."""
         method = methods(SERVICES[service])[name]
+        options = {"timeout": timeout, "metadata": self.metadata}
         try:
             if method.server_streaming:
                 stream = self.channel.unary_stream(method.path)
-                replies = [reply async for reply in stream(payload, timeout=timeout)]
+                replies = [reply async for reply in stream(payload, **options)]
                 return [method.response.FromString(reply) for reply in replies]
-            reply = await self.channel.unary_unary(method.path)(payload, timeout=timeout)
+            reply = await self.channel.unary_unary(method.path)(payload, **options)
             return method.response.FromString(reply)
         except grpc.aio.AioRpcError as error:
             raise CallError(error) from None
@@ -99,7 +103,7 @@ class ServedNode:
             request_serializer=method.request.SerializeToString,
             response_deserializer=method.response.FromString,
         )
-        return start(method.request(**fields))
+        return start(method.request(**fields), metadata=self.metadata)
 
     async def expect_error(self, service, name, /, **fields):
         """Return the error of a call that must fail."""

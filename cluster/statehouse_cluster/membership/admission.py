@@ -140,6 +140,7 @@ class Admission:
         if hello.purpose == "raft":
             raft.accept_peer(member)
             raft.set_peer_level(hello.name, hello.level)
+            raft.set_client_listen(hello.name, hello.client_listen)
             self._unverified.discard(hello.name)
         return reply
 

@@ -73,6 +73,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The highest feature level that the dialer's release supports; 0 if it reported none."""
     seen: LastSeen | None = None
     """In a probe: what the dialer last saw of the target's data directory."""
+    client_listen: Address = ""
+    """Where the dialer listens for clients. The host may be a wildcard."""
 
 
 class HelloReply(msgspec.Struct, frozen=True, array_like=True, gc=False):

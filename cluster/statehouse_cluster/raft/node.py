@@ -465,6 +465,10 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             return 0
         return self._progress.peek(member.name).feature_level
 
+    def client_listen_of(self, name: str) -> str:
+        """Return where a peer listens for clients, or "" if it has not reported that."""
+        return self._progress.peek(name).client_listen
+
     def has_disk_space(self, name: str) -> bool:
         """Whether a member's free disk space is at least the reserve, as far as this node knows."""
         if name != self.name:
@@ -1379,6 +1383,10 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def set_peer_level(self, name: str, level: int) -> None:
         """Record the highest feature level that a peer supports, until it disconnects."""
         self._progress[name].feature_level = level
+
+    def set_client_listen(self, name: str, address: str) -> None:
+        """Record where a peer listens for clients."""
+        self._progress[name].client_listen = address
 
     def peer_closed(self, name: str) -> None:
         """Handle a connection closed by the peer. If it was the leader, start an election soon."""

@@ -50,6 +50,9 @@ class Progress:
     feature_level: int = 0
     """The highest feature level that the peer supports, from its handshake; 0 if unknown."""
 
+    client_listen: str = ""
+    """Where the peer listens for clients, from its handshake; empty if unknown."""
+
     committed_as_leader: tuple[int, int] = (0, 0)
     """The highest (term, commit index) that the peer has sent while it was the leader.
 

@@ -132,7 +132,8 @@ async def copy_state(
     """Yield the manifest of a node's checkpoint, then the contents of its files in order."""
     request = cluster.CopyStateRequest(known=known)
     try:
-        async with aclosing(session.stream("CopyState", address, request)) as messages:
+        route = await session.route_to(address)
+        async with aclosing(session.stream("CopyState", route, request)) as messages:
             async for message in messages:
                 if message.HasField("copy"):
                     yield (decode.as_read(message.copy),)

@@ -67,11 +67,7 @@ async def _poll(session: Session, commit_ts: int, members: Sequence[Member]) -> 
 
 
 async def _is_clear(session: Session, member: Member, commit_ts: int) -> bool:
-    # After a restart on another port, or behind a port mapping, the member's advertised address may
-    # be unreachable or lead to another node. The client's own endpoint may still reach it.
-    for address in (member.client_address, None):
-        with suppress(StatehouseError):
-            status = await cluster.status(session, address)
-            if status.node_uuid == member.node_uuid:
-                return status.erased_through >= commit_ts
+    with suppress(StatehouseError):
+        status = await cluster.status(session, member.client_address)
+        return status.node_uuid == member.node_uuid and status.erased_through >= commit_ts
     return False

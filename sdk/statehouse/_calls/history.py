@@ -161,11 +161,12 @@ async def verify(
         node = address or (await session.choose_node(retry, leader=False))
         last: Verification | None = None
         try:
+            route = await session.route_to(address) if address else node
             if not address:
                 # Verification has no deadline, so skip an unresponsive node first.
                 timeout_s = retry.timeout_s(time.monotonic())
                 await session.call("Status", cluster_pb2.StatusRequest(), node, timeout_s)
-            async with aclosing(session.stream("Verify", node, request)) as responses:
+            async with aclosing(session.stream("Verify", route, request)) as responses:
                 async for response in responses:
                     bad_commit_ts = response.bad_commit_ts or None
                     last = decode.to_model(

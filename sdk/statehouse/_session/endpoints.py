@@ -1,8 +1,14 @@
-"""Chooses the next node to call. Performs no I/O."""
+"""Chooses the next node to call. Performs no I/O.
+
+A client calls the leader directly if it can. If the addresses that the cluster advertises are
+unreachable, as behind a load balancer, it asks a reachable node to forward its calls.
+"""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
+
+from statehouse._transport import routes
 
 AVOID_FIRST_S: Final = 0.1
 """How long a node is avoided after its first failure. Doubles with each further failure."""
@@ -10,6 +16,10 @@ AVOID_MAX_S: Final = 2.0
 AVOID_AFTER_TIMEOUT_S: Final = 1.0
 """The minimum after a timeout. Followers detect a dead leader later than clients do, and keep
 redirecting to it until then.
+"""
+FAILURES_BEFORE_DETOUR: Final = 5
+"""After this many failures in a row, a client tries the other way to the leader: forwarding if it
+was calling directly, and untried members if it was relying on forwarding.
 """
 
 
@@ -19,6 +29,7 @@ class _Node:
     failures: int = 0
     avoid_until_s: float = 0.0
     """The node is avoided until this time."""
+    has_responded: bool = False
 
 
 class Endpoints:
@@ -38,6 +49,10 @@ class Endpoints:
         self._turn = 0
         self.contacted = False
         """Whether any node was ever reached."""
+        self.is_forwarding = False
+        """Whether calls for the leader go through another node."""
+        self.members: frozenset[str] = frozenset()
+        """The advertised addresses of the cluster's members."""
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -49,11 +64,35 @@ class Endpoints:
         """The address of the presumed leader, or empty if it is unknown."""
         return self._leader
 
+    def is_proven(self, address: str) -> bool:
+        """Return whether the address is configured, or has responded to this client."""
+        node = self._nodes.get(address)
+        return address in self.configured or (node is not None and node.has_responded)
+
+    def gateway(self) -> str:
+        """Return the node that is most likely to be reachable, to forward a call to a member."""
+        return min(
+            filter(self.is_proven, self._nodes),
+            key=lambda at: (self._nodes[at].failures, not self._nodes[at].has_responded),
+        )
+
     def choose(self, now_s: float, *, leader: bool = True) -> tuple[str, float]:
-        """Return the next node to call and the seconds to wait first.
+        """Return the route of the next call and the seconds to wait first.
 
         If `leader` is false, any node is acceptable, and the previous one is preferred.
         """
+        address, wait_s = self._choose_node(now_s, leader=leader)
+        return routes.to_leader(address) if leader and self.is_forwarding else address, wait_s
+
+    def _candidates(self) -> dict[str, _Node]:
+        """Skip the addresses that are probably unreachable: each attempt may take a second."""
+        if not self.is_forwarding:
+            return self._nodes
+        proven = {at: node for at, node in self._nodes.items() if self.is_proven(at)}
+        has_hope = any(node.failures < FAILURES_BEFORE_DETOUR for node in proven.values())
+        return proven if has_hope else self._nodes
+
+    def _choose_node(self, now_s: float, *, leader: bool) -> tuple[str, float]:
         self._turn += 1
         address = self._leader if leader else self._reader
         preferred = self._nodes.get(address)
@@ -61,7 +100,7 @@ class Endpoints:
             preferred.last_turn = self._turn
             return address, 0.0
         address, node = min(
-            self._nodes.items(),
+            self._candidates().items(),
             key=lambda item: (max(item[1].avoid_until_s - now_s, 0.0), item[1].last_turn),
         )
         node.last_turn = self._turn
@@ -69,26 +108,43 @@ class Endpoints:
             self._reader = address
         return address, max(node.avoid_until_s - now_s, 0.0)
 
-    def succeeded(self, address: str, *, as_leader: bool) -> None:
+    def succeeded(self, route: str, *, as_leader: bool) -> None:
         """Record a response. `as_leader` means that only a leader could have sent it."""
         self.contacted = True
+        address = routes.address_of(route)
         node = self._nodes.get(address)
         if node is not None:
             node.failures = 0
             node.avoid_until_s = 0.0
-        if as_leader:
+            node.has_responded = True
+        # A late response must not bring back a detour that has ended.
+        if as_leader and (route == address or self.is_forwarding):
             if address != self._leader:
                 # Its term is unknown, so any hint may replace it.
                 self._leader, self._leader_term = address, 0
-            self.proven_leader = address if node is not None else ""
+            self.proven_leader = route if node is not None else ""
 
-    def failed(self, address: str, now_s: float, *, timed_out: bool = False) -> None:
+    def reached_leader(self, address: str) -> None:
+        """Stop forwarding, because the leader has responded at its own address."""
+        self.is_forwarding = False
+        self._nodes.setdefault(address, _Node())
+        self.succeeded(address, as_leader=True)
+
+    def unreachable(self, address: str) -> None:
+        """Start forwarding if this is an advertised address, and none of those ever responded."""
+        learned = self._nodes.keys() - self.configured
+        if address in learned and not any(map(self.is_proven, learned)):
+            self.is_forwarding = True
+
+    def failed(self, route: str, now_s: float, *, timed_out: bool = False) -> None:
         """Record a broken connection or a timeout, and avoid the node for a while."""
+        address = routes.address_of(route)
         self._invalidate(address)
         node = self._nodes.get(address)
+        self.unreachable(address)
         # When a connection breaks, all its calls fail at once: that counts as one failure.
         if node is not None and node.avoid_until_s <= now_s:
-            has_alternatives = len(self._nodes) > 1
+            has_alternatives = len(self._candidates()) > 1
             minimum_s = AVOID_AFTER_TIMEOUT_S if timed_out and has_alternatives else AVOID_FIRST_S
             avoid_s = max(minimum_s, AVOID_FIRST_S * 2 ** min(node.failures, 10))
             node.failures += 1
@@ -100,32 +156,47 @@ class Endpoints:
         if address == self._reader:
             self._reader = ""
 
-    def redirected(self, address: str, leader_address: str, leader_term: int) -> None:
+    def redirected(self, route: str, leader_address: str, leader_term: int) -> None:
         """Record a follower's redirect. `leader_address` is empty if it knows no leader."""
+        address = routes.address_of(route)
         self.succeeded(address, as_leader=False)
         self._invalidate(address)
-        if not leader_address or leader_address == address or leader_term < self._leader_term:
+        if not leader_address or leader_term < self._leader_term:
+            return
+        if route != address:
+            # The node was asked to forward the call, so it runs a release that cannot.
+            self.is_forwarding = False
+        elif leader_address == address or self._has_given_up_on(leader_address):
+            self.is_forwarding = True
+        if self.is_forwarding or leader_address == address:
             return
         if leader_address != self._leader:
             self.proven_leader = ""
         self._leader, self._leader_term = leader_address, leader_term
         self._nodes.setdefault(leader_address, _Node())
 
+    def _has_given_up_on(self, address: str) -> bool:
+        node = self._nodes.get(address)
+        limit = FAILURES_BEFORE_DETOUR if self.is_proven(address) else 1
+        return node is not None and node.failures >= limit
+
     def expect_leader(self, address: str) -> None:
         """Presume that this node is the leader, unless one is already known."""
-        if address and not self._leader:
+        if address and not (self._leader or self.is_forwarding):
             self._leader = address
             self._nodes.setdefault(address, _Node())
 
     def set_members(self, addresses: Iterable[str]) -> None:
         """Replace the discovered nodes with the cluster's current members."""
-        all_addresses = [address for address in (*self.configured, *addresses) if address]
+        advertised = [address for address in addresses if address]
+        self.members = frozenset(advertised)
+        all_addresses = (*self.configured, *advertised)
         self._nodes = {address: self._nodes.get(address) or _Node() for address in all_addresses}
-        if self.proven_leader not in self._nodes:
+        if routes.address_of(self.proven_leader) not in self._nodes:
             self.proven_leader = ""
 
     def _invalidate(self, address: str) -> None:
-        if address == self.proven_leader:
+        if address == routes.address_of(self.proven_leader):
             self.proven_leader = ""
             if (node := self._nodes.get(address)) is not None:
                 # The node was called without `choose`, so move it to the end of the rotation.

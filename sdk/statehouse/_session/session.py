@@ -7,7 +7,7 @@ import random
 import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any, Final, Protocol
 
 from statehouse_proto.services import (
@@ -24,14 +24,24 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse._session.endpoints import Endpoints
 from statehouse._session.ids import OpIds
 from statehouse._session.retry import RULES, RetryState, Rule
-from statehouse._transport import after_fork, status_codes
-from statehouse._transport.channel import CallSpec, ChannelPool
+from statehouse._transport import after_fork, routes, status_codes
+from statehouse._transport.channel import (
+    CONNECT_TIMEOUT_S,
+    CallSpec,
+    ChannelPool,
+    advertised_address,
+)
 from statehouse._transport.failure import FailedAttempt
 from statehouse._transport.framing import FIELDS
 from statehouse._transport.local.transport import LocalTransport
 from statehouse._transport.shared_loop import SharedTransport
 from statehouse.config import ClientConfig
-from statehouse.errors import MixedClustersError, OverloadedError, StatehouseError
+from statehouse.errors import (
+    HistoryReplacedError,
+    MixedClustersError,
+    OverloadedError,
+    StatehouseError,
+)
 
 Attempt = Callable[[str, CallSpec, Any, float], Awaitable[Any]]
 
@@ -52,6 +62,11 @@ MEMBERS_AGE_AFTER_FAILURE_S_MAX: Final = 1.0
 """The refresh interval after a node failure or a leader change."""
 
 MEMBERS_TIMEOUT_S: Final = 0.5
+
+PROBE_SLACK_S: Final = 0.02
+"""A client that relies on forwarding waits two round trips and this long for the leader's own
+address to respond. gRPC keeps connecting in the background, so a later probe finds it connected.
+"""
 
 
 STREAM_S_MAX: Final = 20.0
@@ -180,7 +195,7 @@ class Session:
     async def call_node(self, name: str, address: str, request: Any, timeout_s: float) -> Any:
         """Make one attempt at the given node, and raise its public error on failure."""
         try:
-            return await self.call(name, request, address, timeout_s)
+            return await self.call(name, request, await self.route_to(address), timeout_s)
         except FailedAttempt as failure:
             raise failure.error from None
 
@@ -300,13 +315,21 @@ class Session:
 
     def note_failure(self, address: str, failure: FailedAttempt) -> None:
         """Record a broken connection, a timeout, or a rejection that may name the leader."""
+        is_overloaded = isinstance(failure.error, OverloadedError)
+        is_redirect = failure.leader_address and address == routes.address_of(address)
+        if failure.retry and not (is_overloaded or is_redirect):
+            self._transport.redial(address)
         with self._lock:
+            # An advertised address such as localhost:50051 may mean something else to this client.
+            is_foreign = isinstance(failure.error, HistoryReplacedError) and not (
+                self._endpoints.is_proven(routes.address_of(address))
+            )
             if failure.broken or failure.retry:
                 self._members_expire_s = self._members_learned_s + MEMBERS_AGE_AFTER_FAILURE_S_MAX
-            if failure.broken or failure.timed_out:
+            if failure.broken or failure.timed_out or is_foreign:
                 self._endpoints.contacted |= failure.reached
                 self._endpoints.failed(address, time.monotonic(), timed_out=failure.timed_out)
-            elif isinstance(failure.error, OverloadedError):
+            elif is_overloaded:
                 self._endpoints.overloaded(address)
             elif failure.retry:
                 self._endpoints.redirected(address, failure.leader_address, failure.leader_term)
@@ -364,9 +387,53 @@ class Session:
     async def status_of(self, address: str, timeout_s: float) -> cluster.StatusResponse:
         """Fetch the given node's status, even if it belongs to another cluster."""
         try:
-            return await self._transport.status(address, timeout_s)
+            return (await self._locate(address, timeout_s))[1]
         except FailedAttempt as failure:
             raise failure.error from None
+
+    async def route_to(self, address: str) -> str:
+        """Return the route for calls that this node must serve. Raises FailedAttempt."""
+        if address not in self._endpoints.members:
+            return address
+        return (await self._locate(address, 2 * CONNECT_TIMEOUT_S))[0]
+
+    async def _locate(self, address: str, timeout_s: float) -> tuple[str, cluster.StatusResponse]:
+        """Return a route to the node and its status. Another node may forward to a member."""
+        endpoints = self._endpoints
+        if address not in endpoints.members:
+            return address, await self._transport.status(address, timeout_s)
+        is_proven = endpoints.is_proven(address)
+        if not (is_proven or endpoints.is_forwarding):
+            with suppress(FailedAttempt):
+                status = await self._transport.status(address, min(timeout_s, MEMBERS_TIMEOUT_S))
+                if self._is_member_at(address, status):
+                    self.note_success(address, as_leader=False)
+                    return address, status
+        if not is_proven and (found := await self._locate_via_gateway(address, timeout_s)):
+            return found
+        status = await self._transport.status(address, timeout_s)
+        if is_proven and not self._is_member_at(address, status):
+            # A balancer or a tunnel may have the address that a member advertises.
+            return await self._locate_via_gateway(address, timeout_s) or (address, status)
+        return address, status
+
+    async def _locate_via_gateway(
+        self, address: str, timeout_s: float
+    ) -> tuple[str, cluster.StatusResponse] | None:
+        with self._lock:
+            route = routes.to_member(address, self._endpoints.gateway())
+        with suppress(FailedAttempt):
+            status = await self._transport.status(route, timeout_s)
+            # An older release ignores the route, and responds with its own status.
+            if self._is_member_at(address, status):
+                with self._lock:
+                    self._endpoints.unreachable(address)
+                return route, status
+        self._transport.redial(route)
+        return None
+
+    def _is_member_at(self, address: str, status: cluster.StatusResponse) -> bool:
+        return status.cluster_id == self.cluster_id and advertised_address(status) == address
 
     async def reject_mixed_clusters(self, status: cluster.StatusResponse) -> None:
         """Raise MixedClustersError if a configured address belongs to another writable cluster.
@@ -414,6 +481,17 @@ class Session:
         # A node without a leader may have been removed, or be out of date.
         if status.leader_name:
             self.learn_members([member.client_address for member in status.members])
+            if self._endpoints.is_forwarding:
+                round_trip_s = time.monotonic() - now_s
+                await self._probe_leader(status.leader_address, 2 * round_trip_s + PROBE_SLACK_S)
+
+    async def _probe_leader(self, address: str, timeout_s: float) -> None:
+        """Stop relying on forwarding if the leader responds at its own address."""
+        with suppress(FailedAttempt):
+            status = await self.call("Status", cluster.StatusRequest(), address, timeout_s)
+            if status.role == cluster.ROLE_LEADER:
+                with self._lock:
+                    self._endpoints.reached_leader(address)
 
 
 def is_stale(request: Any) -> bool:

@@ -106,4 +106,4 @@ class AsyncTransport(ChannelPool[AsyncNodeChannel]):
             return asyncio.CancelledError()
         if self._closed:
             return self.client_closed(Certainty.NONE)
-        return status_codes.credentials_changed()
+        return status_codes.connection_replaced()

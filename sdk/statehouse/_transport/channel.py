@@ -10,7 +10,7 @@ import grpc
 from statehouse_proto.services import CLUSTER_SERVICE, Method, methods
 from statehouse_proto.v2 import cluster_pb2 as cluster
 
-from statehouse._transport import forked_process, grpc_setup, status_codes
+from statehouse._transport import forked_process, grpc_setup, routes, status_codes
 from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse._transport.framing import ExchangeClosed, ReplyLost, TooLargeForExchange
 from statehouse.config import Credentials
@@ -51,6 +51,12 @@ silently, and `statehoused recover` may have replaced the cluster in the meantim
 exchange need no check.
 """
 
+REDIAL_S: Final = 0.5
+"""The minimum age of a connection that is replaced in order to reach another node."""
+
+ABANDONED_MAX: Final = 3
+"""How many replaced connections stay open, so that their calls in flight can complete."""
+
 _STATUS: Final = methods(CLUSTER_SERVICE)["Status"]
 
 
@@ -62,10 +68,11 @@ def channel_credentials(credentials: Credentials | None) -> grpc.ChannelCredenti
     return grpc.ssl_channel_credentials(*[text.encode() or None for text in pems])
 
 
-def open_channel(kind: Any, address: str, credentials: grpc.ChannelCredentials | None) -> Any:
+def open_channel(kind: Any, route: str, credentials: grpc.ChannelCredentials | None) -> Any:
     """Open a channel. `kind` is the module `grpc` or `grpc.aio`."""
     if kind is grpc.aio and grpc_setup.has_gevent():
         raise StatehouseError("gRPC cannot use asyncio under gevent; use Statehouse() instead")
+    address = routes.address_of(route)
     with grpc_setup.opening_channel():
         if credentials is None:
             return kind.insecure_channel(address, options=OPTIONS)
@@ -92,12 +99,17 @@ class CallSpec(NamedTuple):
 
 
 class NodeChannel:
-    """The gRPC channel to one node."""
+    """The gRPC channel to one node. `address` may be any route: see routes.py."""
 
     def __init__(self, address: str, grpc_channel: Any) -> None:
         self.address = address
         self.grpc_channel = grpc_channel
+        self.authorization: Metadata = None
         self.metadata: Metadata = None
+        """The headers of each call: `authorization` and the route."""
+        self.opened_s = time.monotonic()
+        self.may_be_balanced = True
+        """Whether a new connection to the same address might lead to another node."""
         self.used_s = -math.inf
         """When a call last completed or timed out. Minus infinity after the connection broke."""
         self.has_exchange = True
@@ -152,6 +164,8 @@ class ChannelPool(Generic[C]):
         self._channels: dict[str, C] = {}
         self._retired: list[C] = []
         """Channels that take no new calls, but may still have calls in flight."""
+        self._abandoned: list[C] = []
+        """The same for channels that `redial` has replaced."""
         self._closed = False
         self.cluster_id = ""
         """The id of this client's cluster, or empty until a node has responded."""
@@ -250,6 +264,7 @@ class ChannelPool(Generic[C]):
         thread raises if the channel is closed concurrently.
         """
         await self._reload_credentials()
+        await self._close_abandoned()
         channel = self.channel(address)
         self._check_cluster(channel, await self._status(channel, timeout_s))
         channel.used_s = time.monotonic()
@@ -271,6 +286,7 @@ class ChannelPool(Generic[C]):
     async def status(self, address: str, timeout_s: float) -> cluster.StatusResponse:
         """Fetch a node's status without checking its cluster id. Raises FailedAttempt."""
         await self._reload_credentials()
+        await self._close_abandoned()
         try:
             return await self._status(self.channel(address), timeout_s)
         except (ValueError, grpc.aio.UsageError) as error:
@@ -292,7 +308,27 @@ class ChannelPool(Generic[C]):
             channel.used_s = -math.inf
             failure.certainty = Certainty.ATTEMPT
             raise failure from None
+        is_alone = len(status.members) == 1 and status.role == cluster.ROLE_LEADER
+        channel.may_be_balanced = not is_alone and advertised_address(status) != channel.address
         return status
+
+    def redial(self, address: str) -> None:
+        """Use a new connection from now on if a load balancer might assign it to another node."""
+        with self._lock:
+            channel = self._channels.get(address)
+            if (
+                channel
+                and channel.may_be_balanced
+                and time.monotonic() - channel.opened_s > REDIAL_S
+            ):
+                self._abandoned.append(self._channels.pop(address))
+
+    async def _close_abandoned(self) -> None:
+        with self._lock:
+            surplus = self._abandoned[:-ABANDONED_MAX]
+            del self._abandoned[:-ABANDONED_MAX]
+        for channel in surplus:
+            await self.end(channel)
 
     def _check_cluster(self, channel: C, status: cluster.StatusResponse) -> None:
         """Raise FailedAttempt if the node does not belong to this client's cluster."""
@@ -344,7 +380,7 @@ class ChannelPool(Generic[C]):
             if self._credentials is not None and isinstance(failure.error, NotAuthenticatedError):
                 # The credentials file may contain a new token by now.
                 channel.used_s = -math.inf
-                failure.retry = metadata_of(self._credentials.renewed()) != channel.metadata
+                failure.retry = metadata_of(self._credentials.renewed()) != channel.authorization
             return failure
         channel.used_s = -math.inf
         # The node may restart with another release.
@@ -361,7 +397,9 @@ class ChannelPool(Generic[C]):
 
     def closed_during_call(self, error: Exception) -> Exception:
         """Translate the non-RpcError exceptions that gRPC raises on a closed channel."""
-        return self.client_closed(Certainty.NONE) if self._closed else error
+        if self._closed:
+            return self.client_closed(Certainty.NONE)
+        return status_codes.connection_replaced() if "closed" in str(error).lower() else error
 
     def channel(self, address: str) -> C:
         """Return the channel to the node, opening it on first use."""
@@ -377,7 +415,8 @@ class ChannelPool(Generic[C]):
             channel = self._channels.get(address)
             if channel is None:
                 channel = self.open(address, self._grpc_credentials)
-                channel.metadata = metadata_of(self._credentials)
+                channel.authorization = metadata_of(self._credentials)
+                channel.metadata = (routes.header_of(address), *(channel.authorization or ()))
                 self._channels[address] = channel
             return channel
 
@@ -391,15 +430,22 @@ class ChannelPool(Generic[C]):
         """Remove and return all channels for closing. Later calls are rejected."""
         with self._lock:
             self._closed = True
-            channels = [*self._channels.values(), *self._retired]
+            channels = [*self._channels.values(), *self._retired, *self._abandoned]
             self._channels.clear()
             self._retired.clear()
+            self._abandoned.clear()
         return channels
 
     def client_closed(self, certainty: Certainty) -> FailedAttempt:
         """Return the failure for a call on a closed client, which may or may not have been sent."""
         error = StatehouseError(f"this client is closed; create a new {self.client}()")
         return FailedAttempt(error, False, certainty)
+
+
+def advertised_address(status: cluster.StatusResponse) -> str:
+    """Return the client address of the node that sent this status. Empty if it is no member."""
+    own = (member for member in status.members if member.node_uuid == status.node_uuid)
+    return next((member.client_address for member in own), "")
 
 
 def _serialized(request: Any) -> bytes:

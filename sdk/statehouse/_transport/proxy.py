@@ -69,7 +69,7 @@ class Proxy(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stubs
         start = channel.grpc_channel.stream_stream(method)
         timeout_s = context.time_remaining()
         try:
-            async for message in start(requests, timeout=timeout_s, metadata=channel.metadata):
+            async for message in start(requests, timeout=timeout_s, metadata=channel.authorization):
                 channel.used_s = time.monotonic()
                 yield message
         except grpc.aio.AioRpcError as error:

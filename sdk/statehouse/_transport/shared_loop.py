@@ -26,6 +26,7 @@ class SharedTransport:
         self._transport = transport
         self.sleep = transport.sleep
         self.require_recheck = transport.require_recheck
+        self.redial = transport.redial
         weakref.finalize(self, _close_soon, transport).atexit = False
 
     @property

@@ -176,9 +176,9 @@ def not_leader(address: str, status: StatusResponse) -> FailedAttempt:
     )
 
 
-def credentials_changed() -> FailedAttempt:
-    """The client closed the connection because its credentials changed twice during the call."""
-    error = errors.UnavailableError("the connection was replaced to use new credentials")
+def connection_replaced() -> FailedAttempt:
+    """The client closed the connection during the call, after replacing it."""
+    error = errors.UnavailableError("the connection was replaced during the call")
     return FailedAttempt(error, True, Certainty.NONE)
 
 

@@ -151,13 +151,13 @@ class DivergenceCheck:
             return None
         try:
             status: cluster_pb2.StatusResponse = await self._channels.unary(
-                address, _STATUS, cluster_pb2.StatusRequest(), timeout_s=_TIMEOUT_S
+                member, _STATUS, cluster_pb2.StatusRequest(), timeout_s=_TIMEOUT_S
             )
             if (status.name, status.cluster_id) != (member.name, cluster_id):
                 return None
             commit_ts, chain_hash = status.commit_ts, status.chain_head
             if commit_ts > view.commit_ts:
-                resolved = await self._resolve(address, view.commit_ts)
+                resolved = await self._resolve(member, view.commit_ts)
                 commit_ts = resolved.hash_of or resolved.commit_ts
                 chain_hash = resolved.chain_hash
                 if commit_ts > view.commit_ts:
@@ -168,12 +168,12 @@ class DivergenceCheck:
             return None  # Trimmed on this node.
         return PeerChain(member.name, address, commit_ts, chain_hash, view.chain_hash_at(commit_ts))
 
-    async def _resolve(self, address: str, commit_ts: int) -> history_pb2.ResolveResponse:
+    async def _resolve(self, member: MemberStatus, commit_ts: int) -> history_pb2.ResolveResponse:
         request = history_pb2.ResolveRequest(
             at=common_pb2.Point(commit_ts=commit_ts), consistency=common_pb2.CONSISTENCY_STALE
         )
         response: history_pb2.ResolveResponse = await self._channels.unary(
-            address, _RESOLVE, request, timeout_s=_TIMEOUT_S
+            member, _RESOLVE, request, timeout_s=_TIMEOUT_S
         )
         return response
 

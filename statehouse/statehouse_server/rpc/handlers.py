@@ -26,6 +26,7 @@ from statehouse_server.rpc.backend import Counts, MethodCounts
 from statehouse_server.rpc.backpressure.calls import only_request
 from statehouse_server.rpc.backpressure.request_budget import RequestBudget
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
+from statehouse_server.rpc.forwarding import Forwarder, RelayedError
 from statehouse_server.rpc.wire import status_codes
 from statehouse_server.rpc.wire.requests import decoded
 
@@ -54,17 +55,20 @@ class Handlers:
         response_budget: ResponseBudget,
         counts: Counts,
         controller: AccessController | None = None,
+        forwarder: Forwarder | None = None,
     ) -> None:
         """Create the factory.
 
         Args:
             request_budget: None if a call starts only once its whole request has arrived.
             controller: Authorizes all calls. None disables access control.
+            forwarder: Relays the calls that another node must serve. None serves all here.
         """
         self._request_budget = request_budget
         self._response_budget = response_budget
         self._counts = counts
         self._controller = controller
+        self._forwarder = forwarder
         self._delayed = 0
         self._expanding = asyncio.Lock()
 
@@ -90,11 +94,14 @@ class Handlers:
             is_large: Requests may be megabytes, so read only a few at a time.
             expands: Decoding may take ten times their size, so process one at a time.
         """
+        forwarder = self._forwarder
 
         async def handle(payload: bytes, context: Context, caller: Caller) -> bytes:
             client = context.peer()
             self._record_delivery(client, payload)
             try:
+                if forwarder and (member := forwarder.target(method, payload, context)):
+                    return await forwarder.unary(member, method, payload, context, caller)
                 request, payload = decoded(method.request, payload), b""
                 self._authorize(caller, method, request)
                 async with asyncio.timeout(_time_left_s(context)):
@@ -160,6 +167,7 @@ class Handlers:
         pass_caller: bool = False,
     ) -> grpc.RpcMethodHandler[Any, Any]:
         """A handler for one request and a stream of responses; parameters as for `unary`."""
+        forwarder = self._forwarder
 
         async def handle(_requests: AsyncIterable[bytes], context: Context) -> None:
             caller = await self._caller(context, method, prefix)
@@ -167,6 +175,9 @@ class Handlers:
             self._record_delivery(context.peer(), payload)
             deadline = asyncio.timeout(context.time_remaining())
             try:
+                if forwarder and (member := forwarder.target(method, payload, context)):
+                    await forwarder.stream(member, method, payload, context, caller)
+                    return
                 request, payload = decoded(method.request, payload), b""
                 self._authorize(caller, method, request)
                 extra_args = (caller,) if pass_caller else ()
@@ -282,6 +293,8 @@ def _time_left_s(context: Context) -> float:
 
 async def abort_call(context: Context, failure: RequestError, prefix: str = "") -> NoReturn:
     """End the call with the failure's code and details."""
+    if isinstance(failure, RelayedError):
+        await context.abort(failure.code, failure.message, failure.trailers)
     await context.abort(
         status_codes.CODES[failure.reason],
         prefix + status_codes.text_of(failure),

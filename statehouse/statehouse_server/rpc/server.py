@@ -23,6 +23,7 @@ from statehouse_proto.services import (
 from statehouse_server import process
 from statehouse_server.core import limits
 from statehouse_server.logs import Log
+from statehouse_server.rpc import forwarding
 from statehouse_server.rpc.api import Api, every
 from statehouse_server.rpc.auth.authentication import CERTIFICATES, TOKENS, AccessController
 from statehouse_server.rpc.auth.bootstrap_admin import FILE, BootstrapAdmin
@@ -190,9 +191,9 @@ class RpcServer:
             self._start_job(
                 "revocations", partial(_enforce_revocations, controller, set_revocations)
             )
-        self._exchange = Exchange(
-            api.reads, self._request_budget, self._response_budget, controller
-        )
+        budgets = self._request_budget, self._response_budget
+        forwarder = forwarding.Forwarder(backend, self._channels, *budgets)
+        self._exchange = Exchange(api.reads, *budgets, forwarder, controller)
         gateway = V1Gateway(
             backend,
             route,
@@ -202,7 +203,7 @@ class RpcServer:
         )
         self._health = Health(backend)
         await self._health.refresh()
-        factory = Handlers(self._request_budget, self._response_budget, backend.counts, controller)
+        factory = Handlers(*budgets, backend.counts, controller, forwarder)
         services = {**api.handlers(factory), V1_SERVICE: v1_handlers(factory, gateway)}
         services[STATE_SERVICE]["Exchange"] = self._exchange.handler()
         self._server.add_generic_rpc_handlers([service_of(*item) for item in services.items()])
@@ -217,6 +218,7 @@ class RpcServer:
         for name, job in api.jobs().items():
             self._start_job(name, job)
         self._start_job("file descriptors", partial(_guard_file_descriptors, self._port))
+        self._start_job("forwarding", partial(every, forwarding.SWEEP_INTERVAL_S, forwarder.sweep))
         self._start_job("sweep", partial(every, SWEEP_INTERVAL_S, gateway.sweep))
         self._start_job(
             "inbox", partial(every, request_budget.SWEEP_INTERVAL_S, self._request_budget.sweep)

@@ -1,6 +1,7 @@
 """Calls between nodes survive certificate rotation."""
 
 import grpc
+from statehouse_cluster.interfaces import Member, MemberStatus
 from statehouse_proto.services import CLUSTER_SERVICE, methods
 from statehouse_proto.v2 import cluster_pb2
 from statehouse_server.rpc.backpressure import sockets
@@ -20,7 +21,7 @@ def test_new_ca_is_trusted_without_a_restart(tmp_path):
 
     async def status(_, context):
         clients.append(context.peer())
-        return cluster_pb2.StatusResponse(name="n1").SerializeToString()
+        return cluster_pb2.StatusResponse(name="n1", node_uuid="u1").SerializeToString()
 
     async def scenario():
         nonlocal used
@@ -30,11 +31,12 @@ def test_new_ca_is_trusted_without_a_restart(tmp_path):
         server.add_generic_rpc_handlers((service,))
         port = server.add_secure_port("127.0.0.1:0", server_credentials(lambda: used))
         await server.start()
+        member = MemberStatus(Member("n1", "u1", "", f"127.0.0.1:{port}"), True, True, 0)
         try:
             for pem in pems:
                 used = pem
                 request = cluster_pb2.StatusRequest()
-                response = await channels.unary(f"127.0.0.1:{port}", STATUS, request, timeout_s=20)
+                response = await channels.unary(member, STATUS, request, timeout_s=20)
                 assert response.name == "n1"
                 sockets.disconnect(port, clients[-1])
         finally:

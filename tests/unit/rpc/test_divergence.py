@@ -79,8 +79,8 @@ class FakeChannels:
         self.nodes = nodes
         self.requests = []
 
-    async def unary(self, address, method, request, *, timeout_s):
-        name = address.partition(":")[0]
+    async def unary(self, member, method, request, *, timeout_s):
+        name = member.member.client_address.partition(":")[0]
         self.requests.append((name, method.name))
         if name not in self.nodes:
             raise RequestError(Reason.OUTCOME_UNKNOWN, "no answer")

@@ -164,6 +164,9 @@ class LocalTransport:
     def require_recheck(self, address: str) -> None:
         """Do nothing: every new connection is checked, and none reconnects by itself."""
 
+    def redial(self, address: str) -> None:
+        """Do nothing: the socket always leads to the same node."""
+
     def _encode(self, address: str, method: Method, request: Any) -> bytes:
         body: bytes = request if isinstance(request, bytes) else request.SerializeToString()
         if self._closed:

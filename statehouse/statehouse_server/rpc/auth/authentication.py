@@ -39,7 +39,7 @@ _COMMITS: Final = {
     for service, name in ((STATE_SERVICE, "Commit"), (STATE_SERVICE, "Exchange"))
 }
 """These do not count as reads. The calls inside an exchange are counted individually."""
-_LEADER_ONLY: Final = _COMMITS | {
+LEADER_ONLY: Final = _COMMITS | {
     methods(service)[name].path
     for service, name in (
         (STATE_SERVICE, "WaitForLease"),
@@ -112,7 +112,7 @@ class AccessController:
             if path not in _COMMITS:
                 caller.charge_read()
         except RequestError:
-            if not is_stale and (hasattr(request, "consistency") or path in _LEADER_ONLY):
+            if not is_stale and (hasattr(request, "consistency") or path in LEADER_ONLY):
                 # Redirect to the leader, which may have a newer rule that allows the call.
                 self.backend.require_leading()
             raise
@@ -164,6 +164,8 @@ class AccessController:
                     "statehouse://user/NAME, or a name that matches `cert_name_patterns`",
                 )
             caller = KnownCaller(self, context, user_of(owner, header_of(context, FOR_USER)))
+            if caller.user != owner:
+                self._require_member(owner)
             if not self._is_authenticated(caller.user):
                 await self._catch_up()
             return caller
@@ -178,6 +180,15 @@ class AccessController:
             )
         caller.permissions()
         return caller
+
+    def _require_member(self, owner: str) -> None:
+        """A removed node still has a valid certificate, but may not act on behalf of users."""
+        if not any(f"{NODE}/{member.name}" == owner for member in self.backend.status().members):
+            raise RequestError(
+                Reason.NOT_READY,
+                f"{owner} forwarded this call, but is not a member as far as the serving node "
+                "knows; nothing was done: use another node",
+            )
 
     def _is_authenticated(self, user: str) -> bool:
         rules = self.rules()

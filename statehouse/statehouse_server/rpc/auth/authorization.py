@@ -22,7 +22,15 @@ from statehouse_server.core.errors import (
 from statehouse_server.core.model import Operation, Transaction
 from statehouse_server.core.query_results import CursorRow
 from statehouse_server.logs import Log
-from statehouse_server.rpc.auth.identity import FOR_USER, HEADER, SCHEME, Context, Owners
+from statehouse_server.rpc.auth.identity import (
+    FOR_CERTIFICATE,
+    FOR_USER,
+    HEADER,
+    SCHEME,
+    Context,
+    Owners,
+    forwarded_certificate,
+)
 from statehouse_server.rpc.auth.permissions import (
     NODE,
     AccessRules,
@@ -195,8 +203,8 @@ class KnownCaller(Caller):
             return permissions
         if not rules.exist:
             return None
-        if any(rules.revoked) and rules.is_revoked(
-            *self._controller.owners.certificate(self._context)
+        if any(rules.revoked) and any(
+            rules.is_revoked(*certificate) for certificate in self._certificates()
         ):
             raise RequestError(
                 Reason.NOT_AUTHENTICATED, "this certificate is revoked; ask an admin for a new one"
@@ -212,6 +220,12 @@ class KnownCaller(Caller):
                 denied=Denied(self.user, "", "*"),
             )
         return known
+
+    def _certificates(self) -> list[tuple[str, str, int]]:
+        """The connection's certificate, followed by the user's if a node forwarded the call."""
+        own = self._controller.owners.certificate(self._context)
+        forwarded = forwarded_certificate(self._context)
+        return [own] if forwarded is None else [own, forwarded]
 
     def require(self, requirements: Iterable[Requirement]) -> None:
         self._requirements, permissions = requirements, self.permissions()
@@ -253,9 +267,11 @@ class KnownCaller(Caller):
         )
 
     def credentials(self) -> Headers:
-        if self._header:
+        # Never None, which would make the call with this node's own permissions.
+        if self._header is not None:
             return ((HEADER, self._header),)
-        return ((FOR_USER, self.user),) if self.user else None
+        _, serial, not_before_s = self._certificates()[-1]
+        return (FOR_USER, self.user), (FOR_CERTIFICATE, f"{serial} {not_before_s}")
 
     def _denied(self, requirement: Requirement) -> RequestError:
         self._controller.denials.record(

@@ -16,6 +16,8 @@ HEADER: Final = "authorization"
 SCHEME: Final = "Bearer "
 FOR_USER: Final = "statehouse-user"
 """The header in which a node names the user that it forwards a call for."""
+FOR_CERTIFICATE: Final = "statehouse-user-certificate"
+"""The serial number and notBefore time of that user's certificate, to check for revocation."""
 _OWNER: Final = b"statehouse://"
 
 
@@ -67,6 +69,15 @@ def user_of(owner: str, on_behalf_of: str) -> str:
             f"{owner or 'this client'} is not a node, and cannot act on behalf of a user",
         )
     return on_behalf_of or owner
+
+
+def forwarded_certificate(context: Context) -> tuple[str, str, int] | None:
+    """Like `Owners.certificate`, for the user that a node forwards a call for, if there is one."""
+    user = header_of(context, FOR_USER)
+    serial, _, not_before_s = header_of(context, FOR_CERTIFICATE).partition(" ")
+    if not (user and not_before_s.isdecimal() and len(not_before_s) < 20):
+        return None
+    return user if user.startswith(f"{NODE}/") else f"user/{user}", serial, int(not_before_s)
 
 
 def header_of(context: Context, header_name: str) -> str:

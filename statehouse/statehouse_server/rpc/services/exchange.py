@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import grpc
+from statehouse_proto import routing
 from statehouse_proto.services import STATE_SERVICE, methods
 from statehouse_proto.v2 import state_pb2
 
@@ -24,12 +25,14 @@ from statehouse_server.core.errors import Reason, RequestError, invalid_argument
 from statehouse_server.core.model import Committed, Submission
 from statehouse_server.rpc.auth.authentication import AccessController
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
+from statehouse_server.rpc.auth.identity import header_of
 from statehouse_server.rpc.auth.requirements import reveals_agent
 from statehouse_server.rpc.backend import CommitCallback, StateView
 from statehouse_server.rpc.backpressure.replies import Replies
 from statehouse_server.rpc.backpressure.request_budget import RequestBudget
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import TURN_S
+from statehouse_server.rpc.forwarding import Forwarder, no_longer_leader
 from statehouse_server.rpc.handlers import Context, abort_call, failure_of, with_metrics
 from statehouse_server.rpc.services import point_reads
 from statehouse_server.rpc.services.point_reads import is_stale
@@ -78,8 +81,10 @@ class Exchange:
         reads: Reads,
         request_budget: RequestBudget,
         response_budget: ResponseBudget,
+        forwarder: Forwarder,
         controller: AccessController | None = None,
     ) -> None:
+        self._forwarder = forwarder
         self._reads = reads
         self._request_budget = request_budget
         self._response_budget = response_budget
@@ -94,6 +99,7 @@ class Exchange:
     def end(self) -> None:
         """Accept no further calls; each stream ends after its last reply."""
         self._is_ending = True
+        self._forwarder.end()
         for stream in self._streams:
             stream.end()
 
@@ -102,6 +108,10 @@ class Exchange:
             caller = UNRESTRICTED
             if self._controller is not None:
                 caller = await self._controller.caller(context)
+            if member := self._forwarder.target(_EXCHANGE, b"", context):
+                await self._forwarder.exchange(member, context, caller)
+                return
+            if self._controller is not None:
                 self._controller.authorize(caller, _EXCHANGE.path, None)
         except RequestError as failure:
             await abort_call(context, failure)
@@ -131,6 +141,8 @@ class _Stream:
         self._response_budget = response_budget
         self._context = context
         self._caller = caller
+        self._is_routed = header_of(context, routing.HEADER) not in ("", routing.LOCAL)
+        """Whether the client relies on forwarding to reach the leader."""
         count = reads.backend.counts.of_method
         self._counts = {kind: count(method.path) for kind, method in _METHOD_OF.items()}
         self._replies = Replies(response_budget, self._counts["commit"].end_all)
@@ -312,6 +324,10 @@ class _Stream:
 
     def _fail(self, call_id: int, kind: str | None, started_s: float, error: Exception) -> None:
         failure = failure_of(_METHOD_OF[kind], error)
+        if self._is_routed and failure.reason in (Reason.NOT_LEADER, Reason.NO_LEADER):
+            # The client's next stream is routed to the next leader.
+            failure = no_longer_leader()
+            self.end()
         self._over_quota += failure.retry_after_ms > 0
         code = status_codes.CODES[failure.reason]
         self._counts[kind].end(code.name, started_s)

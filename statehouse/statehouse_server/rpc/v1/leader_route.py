@@ -1,4 +1,4 @@
-"""Routes v2 calls to the leader: this node or another one.
+"""Makes the gateway's v2 calls on the leader, and retries them, because v1 clients do not.
 
 Only idempotent calls are routed: reads, and commits with an op id (an idempotency key). A commit
 without a response is retried under the same op id. If no attempt gets a response in time, the
@@ -22,7 +22,7 @@ from statehouse_server.core.errors import Reason, RequestError, too_large
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.requirements import REQUIREMENTS
 from statehouse_server.rpc.backend import Backend
-from statehouse_server.rpc.channels import Channels
+from statehouse_server.rpc.channels import Channels, leader_of
 from statehouse_server.rpc.services.state import StateService
 
 Result = TypeVar("Result")
@@ -174,9 +174,9 @@ class LeaderRoute:
                 response = await local(request)
                 caller.recheck()
                 return response
-            address, credentials = self._leader_address(), caller.credentials()
+            leader, credentials = leader_of(self._backend), caller.credentials()
             forwarded: Result = await self._channels.unary(
-                address, method, request, timeout_s=_ATTEMPT_S, metadata=credentials
+                leader, method, request, timeout_s=_ATTEMPT_S, credentials=credentials
             )
             return forwarded
 
@@ -197,19 +197,13 @@ class LeaderRoute:
                     caller.recheck()
                     yield method.response.FromString(message)
             return
-        address = self._leader_address()
+        leader = leader_of(self._backend)
         remote = self._channels.stream(
-            address, method, request, silence_s=_ATTEMPT_S, metadata=caller.credentials()
+            leader, method, request, silence_s=_ATTEMPT_S, credentials=caller.credentials()
         )
         async with aclosing(remote) as responses:
             async for response in responses:
                 yield response
-
-    def _leader_address(self) -> str:
-        leader = self._backend.leader()
-        if leader is None:
-            raise RequestError(Reason.NO_LEADER, "this node knows no leader; try again")
-        return leader.address
 
 
 def check_size(size_bytes: int) -> None:
@@ -249,7 +243,7 @@ class _Retries:
                 "no response came; it may or may not be committed: commit it again to learn "
                 f"which ({failure.message})",
             )
-        if failure.reason in (Reason.OUTCOME_UNKNOWN, Reason.NOT_LEADER):
+        if failure.reason in (Reason.OUTCOME_UNKNOWN, Reason.NOT_LEADER, Reason.NOT_READY):
             return RequestError(
                 Reason.NO_LEADER, f"no leader responded; try again ({failure.message})"
             )

@@ -12,6 +12,8 @@ from statehouse_server.core import limits
 from statehouse_server.rpc.backpressure.request_budget import RequestBudget
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import Pacer
+from statehouse_server.rpc.channels import Channels
+from statehouse_server.rpc.forwarding import Forwarder
 from statehouse_server.rpc.services import exchange as exchange_module
 from statehouse_server.rpc.services.exchange import Exchange
 from statehouse_server.rpc.services.reads import Reads
@@ -549,6 +551,9 @@ def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
         def peer(self):
             return "deaf"
 
+        def invocation_metadata(self):
+            return ()
+
         async def read(self):
             return await anext(self.requests)
 
@@ -566,9 +571,9 @@ def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
         async with serving(tmp_path) as node:
             context, response_budget = Deaf(), ResponseBudget(print)
             reads = Reads(node.node, Pacer(lambda: False, response_budget), lambda: 0)
-            serve = asyncio.create_task(
-                Exchange(reads, RequestBudget(dict, print), response_budget)._serve(None, context)
-            )
+            budgets = RequestBudget(dict, print), response_budget
+            exchange = Exchange(reads, *budgets, Forwarder(node.node, Channels(), *budgets))
+            serve = asyncio.create_task(exchange._serve(None, context))
             while not serve.done():
                 response_budget.sweep()
                 await asyncio.sleep(0)

@@ -15,7 +15,7 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.v1 import leader_route
 from statehouse_server.rpc.v1.leader_route import LeaderRoute
 
-from tests.helpers.served_node import CallError, run, serving
+from tests.helpers.served_node import run, serving
 
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
 AGENT = {"namespace": "ns", "agent_id": "a"}
@@ -106,23 +106,15 @@ def test_dead_leader_is_an_unknown_outcome_after_the_retry_timeout(tmp_path, mon
             await follower.call("v1", "Commit", txn_id=first)
             txn_id = await staged(follower, {"n": 1})
             monkeypatch.setattr(leader_route, "_GIVE_UP_S", 0.3)
+            leader.consensus.hold = True
+            commit = asyncio.create_task(follower.expect_error("v1", "Commit", txn_id=txn_id))
+            while not leader.consensus.held:
+                await asyncio.sleep(0.01)
             await leader.server.stop(0)
-            error = await follower.expect_error("v1", "Commit", txn_id=txn_id)
+            error = await commit
             assert (error.code, error.reason) == (Code.UNAVAILABLE, "REASON_OUTCOME_UNKNOWN")
             error = await follower.expect_error("v1", "GetState", **KEY)
             assert (error.code, error.reason) == (Code.UNAVAILABLE, "REASON_NO_LEADER")
-
-    run(scenario)
-
-
-def test_v2_call_is_never_forwarded(tmp_path):
-    async def scenario():
-        async with pair(tmp_path) as (leader, follower):
-            with pytest.raises(CallError) as error:
-                await follower.commit(("a", "k", "1"))
-            assert error.value.reason == "REASON_NOT_LEADER"
-            assert error.value.details.leader.address == leader.address
-            assert leader.consensus.proposed == 0
 
     run(scenario)
 

@@ -1,0 +1,299 @@
+"""Forwards v2 calls to the leader or to another member, so that one reachable node is enough.
+
+Messages are relayed as bytes, one at a time, so HTTP/2 flow control reaches from the client to the
+serving node. That node authorizes the call and charges the caller's quotas. A call is forwarded at
+most once and never retried here. An error that means "nothing was done" is reported only if the
+serving node sent it, or before anything was sent. See docs/decisions/0046-forwarding.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+import grpc
+from statehouse_cluster.interfaces import MemberStatus
+from statehouse_proto import routing
+from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, V1_SERVICE, Method, methods
+from statehouse_proto.v2 import common_pb2
+
+from statehouse_server.core import limits
+from statehouse_server.core.errors import Reason, RequestError, invalid_argument
+from statehouse_server.rpc.auth.authentication import LEADER_ONLY
+from statehouse_server.rpc.auth.authorization import Caller
+from statehouse_server.rpc.auth.identity import Context, header_of
+from statehouse_server.rpc.backend import Backend
+from statehouse_server.rpc.backpressure.request_budget import RequestBudget
+from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
+from statehouse_server.rpc.channels import Channels, details_in, leader_of
+from statehouse_server.rpc.wire import status_codes
+from statehouse_server.rpc.wire.requests import decoded
+from statehouse_server.status import Phase
+
+SWEEP_INTERVAL_S: Final = 0.1
+"""How often to call `sweep`."""
+
+_DEPOSED_GRACE_S: Final = 0.3
+"""How long a former leader has to respond. If it is running, its own response is more precise."""
+_SMALL_BYTES: Final = 16 * 1024
+"""Smaller requests are not limited here, so that large ones cannot crowd them out."""
+_EOF: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # stubs lack it
+
+_EXCHANGE: Final = methods(STATE_SERVICE)["Exchange"]
+_FORWARDED_BY_DEFAULT: Final = LEADER_ONLY - {_EXCHANGE.path}
+_CHANGES_MEMBERS: Final = LEADER_ONLY & {
+    method.path for method in methods(CLUSTER_SERVICE).values()
+}
+_V1: Final = frozenset(method.path for method in methods(V1_SERVICE).values())
+
+
+class RelayedError(RequestError):
+    """The gRPC status of a forwarded call, to be sent to the client unchanged.
+
+    Without `details`, the hop failed: to the client that is the same as a broken connection.
+    """
+
+    def __init__(self, code: grpc.StatusCode, message: str, details: bytes | None = None) -> None:
+        super().__init__(Reason.OUTCOME_UNKNOWN, message)
+        self.code = code
+        self.trailers = () if details is None else ((status_codes.DETAILS_KEY, details),)
+
+
+@dataclass(slots=True, eq=False)
+class _Hop:
+    """A forwarded call in progress."""
+
+    method: Method
+    member: MemberStatus
+    follows_leader: bool
+    """Whether the call ends when `member` is no longer the leader."""
+    deadline: asyncio.Timeout
+    """Expiring it ends the call."""
+    call: Any = None
+
+    def end_within(self, delay_s: float) -> None:
+        if self.deadline.when() is None:
+            self.deadline.reschedule(asyncio.get_running_loop().time() + delay_s)
+
+
+class Forwarder:
+    """Decides where each call is served, and relays those that are served elsewhere."""
+
+    def __init__(
+        self,
+        backend: Backend,
+        channels: Channels,
+        request_budget: RequestBudget,
+        response_budget: ResponseBudget,
+    ) -> None:
+        self._backend = backend
+        self._channels = channels
+        self._request_budget = request_budget
+        self._response_budget = response_budget
+        self._hops: set[_Hop] = set()
+        self._held_bytes = 0
+        self._uuid = ""
+
+    def target(self, method: Method, payload: bytes, context: Context) -> MemberStatus | None:
+        """Return the member to forward the call to, or None to serve it here.
+
+        Raises RequestError if no node can be chosen. Nothing has been done then.
+        """
+        route = header_of(context, routing.HEADER)
+        if route == routing.LOCAL or method.path in _V1:
+            return None
+        if route.startswith(routing.FORWARDED):
+            self._require_uuid(route.removeprefix(routing.FORWARDED))
+            return None
+        if route.startswith(routing.MEMBER):
+            return self._member_at(route.removeprefix(routing.MEMBER))
+        if route not in ("", routing.LEADER):
+            raise invalid_argument(
+                f"{routing.HEADER}: expected {routing.LOCAL}, {routing.LEADER} or "
+                f"{routing.MEMBER}HOST:PORT"
+            )
+        if self._backend.is_leader():
+            return None
+        if not (route or method.path in _FORWARDED_BY_DEFAULT or _is_linearizable(method, payload)):
+            return None
+        if self._backend.phase is not Phase.SERVING or self._backend.leader() is None:
+            # This raises the reason, unless this node has just become the leader.
+            self._backend.require_leading()
+            return None
+        return leader_of(self._backend)
+
+    def _require_uuid(self, uuid: str) -> None:
+        self._uuid = self._uuid or self._backend.status().uuid
+        if uuid != self._uuid:
+            raise RequestError(
+                Reason.NOT_READY, "the call was forwarded to the wrong node; nothing was done"
+            )
+
+    def _member_at(self, address: str) -> MemberStatus | None:
+        """Only members qualify, so a client cannot make this node connect to other hosts."""
+        status = self._backend.status()
+        members = [member for member in status.members if member.member.client_address == address]
+        if len(members) != 1:
+            raise RequestError(
+                Reason.NOT_READY,
+                f"{status.name} knows {len(members)} members at {address[:300]}; each member needs "
+                "its own advertised address",
+            )
+        return None if members[0].name == status.name else members[0]
+
+    async def unary(
+        self, member: MemberStatus, method: Method, payload: bytes, context: Context, caller: Caller
+    ) -> bytes:
+        """Forward a call and return its response. Raises RequestError."""
+        with self._holding(payload):
+            async with self._hop(member, method, context, caller, payload) as hop:
+                response: bytes = await hop.call.read()
+                await hop.call.read()  # The end of the stream, or its error.
+                return response
+
+    async def stream(
+        self, member: MemberStatus, method: Method, payload: bytes, context: Context, caller: Caller
+    ) -> None:
+        """Forward a call and send its responses to the client. Raises RequestError."""
+        with self._holding(payload):
+            async with self._hop(member, method, context, caller, payload) as hop:
+                while (message := await self._read(hop)) is not _EOF:
+                    # The serving node checks this too, but older releases miss certificates.
+                    caller.recheck()
+                    await self._response_budget.write(context, message, hop.deadline)
+
+    async def exchange(self, member: MemberStatus, context: Context, caller: Caller) -> None:
+        """Relay an Exchange stream in both directions. Raises RequestError."""
+        async with self._hop(member, _EXCHANGE, context, caller) as hop:
+            failures: list[RequestError] = []
+            sender = asyncio.create_task(self._send_calls(hop, context, caller, failures))
+            try:
+                while (message := await self._read(hop)) is not _EOF:
+                    await self._response_budget.write(context, message, hop.deadline)
+            finally:
+                sender.cancel()
+        # Only now, because the client applies the error to every call that has no reply.
+        if failures:
+            raise failures[0]
+
+    async def _send_calls(
+        self, hop: _Hop, context: Context, caller: Caller, failures: list[RequestError]
+    ) -> None:
+        client = context.peer()
+        self._request_budget.record_delivery(client, b"")
+        # If either stream has ended, `exchange` detects that as well.
+        with suppress(grpc.aio.BaseError, grpc.RpcError, asyncio.InvalidStateError):
+            try:
+                while (payload := await context.read()) is not _EOF:
+                    self._request_budget.record_delivery(client, payload, is_call=False)
+                    caller.recheck()
+                    with self._holding(payload):
+                        await hop.call.write(payload)
+                    del payload  # The next message may never come.
+            except RequestError as failure:
+                failures.append(failure.with_traceback(None))
+            await hop.call.done_writing()
+
+    async def _read(self, hop: _Hop) -> Any:
+        await self._response_budget.wait_for_capacity()
+        return await hop.call.read()
+
+    @contextmanager
+    def _holding(self, payload: bytes) -> Iterator[None]:
+        """Bound the memory of requests that wait for the serving node."""
+        size_bytes = len(payload) if len(payload) > _SMALL_BYTES else 0
+        if size_bytes and self._held_bytes + size_bytes > limits.QUEUE_BYTES_MAX:
+            raise RequestError(
+                Reason.OVERLOADED,
+                "this node is forwarding too many large requests; nothing was written: try again",
+            )
+        self._held_bytes += size_bytes
+        try:
+            yield
+        finally:
+            self._held_bytes -= size_bytes
+
+    @asynccontextmanager
+    async def _hop(
+        self,
+        member: MemberStatus,
+        method: Method,
+        context: Context,
+        caller: Caller,
+        payload: bytes | None = None,
+    ) -> AsyncIterator[_Hop]:
+        """Start the call with the client's identity and deadline, and cancel it on exit."""
+        caller.recheck()
+        is_addressed = header_of(context, routing.HEADER).startswith(routing.MEMBER)
+        # A membership change may replace the leader, which then still sends the response.
+        follows_leader = not is_addressed and method.path not in _CHANGES_MEMBERS
+        hop = _Hop(method, member, follows_leader, asyncio.timeout(None))
+        async with self._channels.connect(member, context.peer()) as channel:
+            metadata = self._channels.metadata(member, caller.credentials())
+            options: Any = {"timeout": context.time_remaining(), "metadata": metadata}
+            # On the wire, a single response is the same as a stream of one.
+            hop.call = (
+                channel.stream_stream(method.path)(**options)
+                if payload is None
+                else channel.unary_stream(method.path)(payload, **options)
+            )
+            try:
+                async with hop.deadline:
+                    self._hops.add(hop)
+                    yield hop
+            except TimeoutError:
+                raise _interrupted(member, "leader change, shutdown or stalled client") from None
+            except grpc.aio.AioRpcError as error:
+                raise _relayed(member, error) from None
+            finally:
+                self._hops.discard(hop)
+                hop.call.cancel()
+
+    def sweep(self) -> None:
+        """End the calls to a former leader. A suspended process keeps its connections open."""
+        leader = self._backend.leader()
+        for hop in self._hops:
+            if hop.follows_leader and (leader is None or leader.name != hop.member.name):
+                hop.end_within(_DEPOSED_GRACE_S)
+
+    def end(self) -> None:
+        """End the forwarded exchanges, which would otherwise delay a shutdown."""
+        for hop in self._hops:
+            if hop.method is _EXCHANGE:
+                hop.end_within(0)
+
+
+def _is_linearizable(method: Method, payload: bytes) -> bool:
+    if "consistency" not in method.request.DESCRIPTOR.fields_by_name:
+        return False
+    return bool(decoded(method.request, payload).consistency != common_pb2.CONSISTENCY_STALE)
+
+
+def _relayed(member: MemberStatus, error: grpc.aio.AioRpcError) -> RequestError:
+    """The error to send to the client for an error of the forwarded call."""
+    code, text, details = error.code(), error.details() or "", details_in(error)
+    failure = status_codes.failure_from_wire(code, text, details)
+    if failure is not None and failure.reason in (Reason.NOT_LEADER, Reason.REMOVED):
+        return no_longer_leader()
+    if details is None and code not in (
+        grpc.StatusCode.DEADLINE_EXCEEDED,
+        grpc.StatusCode.UNIMPLEMENTED,
+    ):
+        return _interrupted(member, code.name)
+    return RelayedError(code, text, details)
+
+
+def no_longer_leader() -> RequestError:
+    """Replaces NOT_LEADER for a client that relies on forwarding, and cannot follow a redirect."""
+    return RequestError(Reason.NO_LEADER, "the leader has changed; nothing was done: try again")
+
+
+def _interrupted(member: MemberStatus, cause: str) -> RelayedError:
+    return RelayedError(
+        grpc.StatusCode.UNAVAILABLE,
+        f"the call was forwarded to {member.name} and interrupted ({cause}); it may or may not "
+        "have taken effect",
+    )
