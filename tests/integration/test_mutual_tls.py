@@ -12,6 +12,7 @@ from statehouse import (
     InvalidRequestError,
     NotAuthenticatedError,
     PermissionDeniedError,
+    Quota,
     TransactionError,
     _x509,
 )
@@ -140,3 +141,60 @@ def test_certificates_issued_before_a_replacement_can_be_revoked(secure):
         assert str(revocation).startswith("certificates of user/carl issued before 20")
         admin.auth.unrevoke_certificates_before("user/carl")
         assert "user/carl" not in [entry.owner for entry in admin.auth.describe().revoked_owners]
+
+
+def follower_of(secure, admin):
+    leader = eventually(lambda: admin.cluster.status().leader_name)
+    return next(node for node in secure.nodes if node.name != leader)
+
+
+def node_credentials(secure, name):
+    """Write a credentials file with a node's certificate, and return its name."""
+    directory = secure.directory / "certs" / name
+    pems = {
+        "ca": secure.credentials()["ca"],
+        "certificate": (directory / "node.crt").read_text(),
+        "key": (directory / "node.key").read_text(),
+    }
+    text = "".join(f'{field} = """{pem}"""\n' for field, pem in pems.items())
+    (secure.directory / f"certs/as-{name}.toml").write_text(text)
+    return f"as-{name}"
+
+
+def test_forwarded_calls_have_the_identity_permissions_and_quota_of_their_user(secure):
+    secure.ca.issue_user("fay")
+    commit = {
+        "op_id": {"client_id": b"f" * 16, "sequence": 1},
+        "operations": [{**KEY, "agent_id": "fay", "value": {"json": b"1"}}],
+    }
+    with secure.client() as admin:
+        admin.auth.set_user("admin", ["admin"])
+        admin.auth.set_user("fay", ["reader"])
+        follower = follower_of(secure, admin)
+        error = secure.call(follower, STATE_SERVICE, "Commit", user="fay", **commit)
+        assert error.code() is grpc.StatusCode.PERMISSION_DENIED
+        admin.auth.set_role("slow", [], quota=Quota(bytes_per_s=1))
+        admin.auth.set_user("fay", ["writer", "slow"])
+        assert secure.call(follower, STATE_SERVICE, "Commit", user="fay", **commit).commit_ts
+        assert [event.user for event in admin.replay("fay")] == ["fay"]
+        # The quota is the leader's, so no other node offers a second one.
+        for node in secure.nodes:
+            error = secure.call(node, STATE_SERVICE, "Commit", user="fay", **commit)
+            assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+def test_only_members_may_forward_and_the_serving_node_checks_the_users_certificate(secure):
+    secure.ca.issue_node("outsider", ["127.0.0.1"])
+    with secure.client() as admin:
+        admin.auth.set_user("admin", ["admin"])
+        admin.auth.revoke_certificate("abc123")
+        secure.wait_for(admin, admin.head().commit_ts)
+
+    def get(name, serial):
+        headers = ("statehouse-user", "admin"), ("statehouse-user-certificate", f"{serial} 1")
+        user = node_credentials(secure, name)
+        return secure.call(secure.nodes[0], STATE_SERVICE, "Get", *headers, user=user, **KEY)
+
+    assert get("n2", "def456").served_at
+    assert "is not a member" in get("outsider", "def456").details()
+    assert "certificate is revoked" in get("n2", "abc123").details()

@@ -4,6 +4,7 @@ from statehouse._session.endpoints import (
     AVOID_AFTER_TIMEOUT_S,
     AVOID_FIRST_S,
     AVOID_MAX_S,
+    FAILURES_BEFORE_DETOUR,
     Endpoints,
 )
 
@@ -163,3 +164,55 @@ def test_report_about_a_removed_node_is_harmless():
     endpoints.failed("gone", 0.0)
     endpoints.succeeded("gone", as_leader=False)
     assert endpoints.addresses == ("a",)
+
+
+def behind_a_balancer():
+    endpoints = Endpoints(["lb"])
+    endpoints.set_members(["n1", "n2", "n3"])
+    endpoints.redirected("lb", "n1", 1)
+    assert choose(endpoints) == "n1"
+    endpoints.failed("n1", 0.0)
+    return endpoints
+
+
+def test_one_unreachable_advertised_address_switches_to_forwarding():
+    endpoints = behind_a_balancer()
+    assert choose(endpoints) == "leader via lb"
+    assert choose(endpoints, leader=False) == "lb"
+    endpoints.failed("leader via lb", 0.0, timed_out=True)
+    assert endpoints.choose(0.0) == ("leader via lb", AVOID_FIRST_S)
+
+
+def test_members_are_tried_again_if_the_balancer_keeps_failing():
+    endpoints = behind_a_balancer()
+    for attempt in range(FAILURES_BEFORE_DETOUR):
+        endpoints.failed("lb", 10.0 * attempt)
+    assert choose(endpoints, 10.0 * attempt, leader=False) in endpoints.members
+
+
+def test_forwarding_ends_when_the_leader_is_reached_even_if_a_forwarded_response_follows():
+    endpoints = behind_a_balancer()
+    endpoints.reached_leader("n2")
+    endpoints.succeeded("leader via lb", as_leader=True)
+    assert endpoints.proven_leader == choose(endpoints) == "n2"
+
+
+def test_redirect_from_a_release_that_cannot_forward_is_followed():
+    endpoints = behind_a_balancer()
+    endpoints.redirected("leader via lb", "n2", 2)
+    assert choose(endpoints) == "n2"
+
+
+def test_redirect_to_the_same_address_switches_to_forwarding():
+    endpoints = Endpoints(["localhost:50051"])
+    endpoints.redirected("localhost:50051", "localhost:50051", 1)
+    assert choose(endpoints) == "leader via localhost:50051"
+
+
+def test_leader_that_only_followers_reach_is_called_through_them():
+    endpoints = Endpoints(["a", "b"])
+    for attempt in range(FAILURES_BEFORE_DETOUR):
+        assert not endpoints.is_forwarding
+        endpoints.failed("a", 10.0 * attempt)
+        endpoints.redirected("b", "a", 1)
+    assert choose(endpoints, 10.0 * attempt) == "leader via b"

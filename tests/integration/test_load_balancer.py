@@ -1,0 +1,134 @@
+"""Clients reach a TLS cluster only through HAProxy: the advertised addresses lead nowhere."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import signal
+import threading
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+from statehouse.console.nodes import Nodes
+from statehouse.testing import LocalCluster
+
+from statehouse import AsyncStatehouse, NotAuthenticatedError, Statehouse, StatehouseError
+from tests.chaos import verdict, workload
+from tests.chaos.client import Client
+from tests.checkers import check, history
+from tests.helpers import haproxy
+from tests.helpers.prerequisites import skip_if
+from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.shell import Shell
+from tests.helpers.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
+
+
+class HiddenCluster(SecureCluster):
+    """Its nodes advertise closed ports, as containers advertise names of their own network."""
+
+    def start(self, node, *flags):
+        peers = ",".join(f"{peer.name}={peer.peer_address}" for peer in self.nodes)
+        super().start(node, "--peers", peers, "--advertise", f"127.0.0.1:{node.name[1:]}")
+
+
+@pytest.fixture
+def balanced(tmp_path, monkeypatch):
+    skip_if(haproxy.missing())
+    address = LocalCluster(tmp_path / "front", nodes=1).node(1).client_address
+    with HiddenCluster(tmp_path) as cluster:
+        servers = {node.name: node.client_address for node in cluster.nodes}
+        with haproxy.HAProxy(tmp_path, address, servers):
+            monkeypatch.setenv("STATEHOUSE_URL", address)
+            monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(tmp_path / "certs/admin.toml"))
+            yield SimpleNamespace(cluster=cluster, endpoints=address)
+
+
+def test_history_is_linearizable_while_leaders_are_killed_and_suspended(balanced, tmp_path):
+    (tmp_path / "endpoints").write_text(balanced.endpoints)
+    recorder, stopped = history.Recorder(tmp_path / "history.jsonl"), threading.Event()
+    errors = []
+
+    def work(number):
+        rng = random.Random(number)
+        client = Client(f"c{number}", tmp_path / "endpoints", 8.0, rng, recorder)
+        try:
+            workload.run_client(client, workload.WRITER, rng, 20, stopped)
+        except Exception as error:
+            errors.append(error)
+        finally:
+            client.close()
+
+    def wait_for_commits():
+        before = admin.head().commit_ts
+        eventually(lambda: admin.head().commit_ts >= before + 30)
+
+    threads = [threading.Thread(target=work, args=(number,)) for number in range(3)]
+    nodes = {node.name: node for node in balanced.cluster.nodes}
+    with Statehouse() as admin, closing(admin.watch("watched", after=0)) as watch:
+        for thread in threads:
+            thread.start()
+        try:
+            for fault in signal.SIGKILL, signal.SIGSTOP, signal.SIGKILL:
+                wait_for_commits()
+                leader = nodes[eventually(lambda: admin.cluster.status().leader_name)]
+                leader.signal(fault)
+                written = admin.put("watched", "fault", int(fault))
+                assert next(watch).commit_ts == written
+                wait_for_commits()
+                if fault is signal.SIGSTOP:
+                    leader.signal(signal.SIGCONT)
+                else:
+                    assert leader.wait_for_exit(20)
+                    balanced.cluster.start(leader)
+                eventually(lambda: Shell(balanced)("cluster", "status").returncode == 0)
+        finally:
+            stopped.set()
+            for thread in threads:
+                thread.join()
+            recorder.close()
+    assert not errors
+    operations = history.read_history([tmp_path / "history.jsonl"])
+    report = check.check_all(operations, verdict.read_log(balanced.endpoints))
+    assert report.ok, str(report)
+
+
+def test_commands_console_and_users_work_through_the_balancer(balanced, tmp_path):
+    shell = Shell(balanced)
+    shell.output("put", "scout", "secret", '"water"')
+    eventually(lambda: shell("cluster", "status").returncode == 0)
+    status = json.loads(shell.output("cluster", "status", "--json"))
+    assert len({node["node_uuid"] for node in status["nodes"]}) == 3
+    shell.output("cluster", "transfer-leader")
+    assert "all 3 nodes hold the same history" in shell.output("verify")
+    for name in "n1", "n3":
+        assert name in shell("backup", str(tmp_path / name), "--node", name).stderr
+        shell.output("backup", "verify", str(tmp_path / name))
+
+    async def poll():
+        async with AsyncStatehouse() as client:
+            nodes = Nodes(client)
+            async with asyncio.timeout(60):
+                while not (nodes.is_healthy and len(nodes.up) == 3):
+                    await nodes.poll()
+            return sorted(status.name for status in nodes.up)
+
+    assert asyncio.run(poll()) == ["n1", "n2", "n3"]
+    with Statehouse() as admin:
+        assert not admin.erase("scout", key="secret").waiting
+        admin.auth.set_user("ada", ["writer"])
+        credentials = tmp_path / "ada.toml"
+        credentials.write_text(admin.auth.export_credentials(admin.auth.create_token("ada")))
+        # Round robin gives each node one of these clients.
+        clients = [Statehouse(credentials=credentials) for _ in range(3)]
+        for client in clients:
+            client.put("ada", "k", 1)
+        assert {event.user for event in admin.replay("ada")} == {"ada"}
+        admin.auth.remove_user("ada")
+        for client in clients:
+            with client, pytest.raises(StatehouseError) as error:
+                client.get("ada", "k")
+            assert error.type is NotAuthenticatedError
