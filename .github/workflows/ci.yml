@@ -63,5 +63,6 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2
       # Ubuntu's chromium package is a snap, so use the browser that the runner already has.
       - run: sudo env "PATH=$PATH" "CHROMIUM=$(command -v google-chrome)" .ci/run

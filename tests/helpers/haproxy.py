@@ -1,12 +1,11 @@
 """A real HAProxy that balances TCP connections over nodes."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Self
 
 from statehouse.testing.processes import is_listening
 
@@ -47,7 +46,7 @@ class HAProxy:
         self._servers = servers
         self._socket = f"statehouse-haproxy-{address}".replace(":", "-")
 
-    def __enter__(self) -> HAProxy:
+    def __enter__(self) -> Self:
         config = self._directory / "haproxy.cfg"
         config.write_text(
             _CONFIG.format(socket=f"abns@{self._socket}", address=self.address)

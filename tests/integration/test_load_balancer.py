@@ -1,7 +1,5 @@
 """Clients reach a TLS cluster only through HAProxy: the advertised addresses lead nowhere."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

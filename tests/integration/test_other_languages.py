@@ -1,7 +1,5 @@
 """The grpcurl examples run against a follower."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

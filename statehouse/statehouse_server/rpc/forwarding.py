@@ -6,8 +6,6 @@ most once and never retried here. An error that means "nothing was done" is repo
 serving node sent it, or before anything was sent. See docs/decisions/0046-forwarding.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress

@@ -1,7 +1,5 @@
 """A follower relays v2 calls to the leader, once, and never overstates what it knows."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace
