@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from statehouse._sync.transaction import Transaction
     from statehouse._verify import check_events
     from statehouse.converter import convert, register_type
+    from statehouse.embedder import Embedder
+    from statehouse.embedding import Embedded, Embedding
     from statehouse.errors import (
         AgentExistsError,
         AgentNotFoundError,
@@ -41,6 +43,7 @@ if TYPE_CHECKING:
         EffectFailedError,
         EffectResultError,
         EffectUnknownError,
+        EmbeddingError,
         ForkedProcessError,
         HistoryReplacedError,
         HistoryRewrittenError,
@@ -137,6 +140,7 @@ if TYPE_CHECKING:
         RetentionPreview,
         RetentionRule,
     )
+    from statehouse.models.search import Backfill, SearchHit
     from statehouse.models.state import Get, Scan, Snapshot, StateResult, state_hash
     from statehouse.values import Preview
 
@@ -163,6 +167,7 @@ __all__ = [
     "AsyncTask",
     "AsyncTransaction",
     "Auth",
+    "Backfill",
     "Claim",
     "Cluster",
     "Conflict",
@@ -184,6 +189,10 @@ __all__ = [
     "EffectFailedError",
     "EffectResultError",
     "EffectUnknownError",
+    "Embedded",
+    "Embedder",
+    "Embedding",
+    "EmbeddingError",
     "ErasureStatus",
     "ExplainedCommit",
     "Explanation",
@@ -254,6 +263,7 @@ __all__ = [
     "RetentionRule",
     "Role",
     "Scan",
+    "SearchHit",
     "ServerError",
     "Snapshot",
     "StaleOwnerError",
@@ -293,6 +303,7 @@ if not TYPE_CHECKING:
     _MODULES = (
         "errors",
         "converter",
+        "embedding",
         "values",
         "models.state",
         "models.leases",
@@ -309,6 +320,8 @@ if not TYPE_CHECKING:
         "models.queue",
         "models.retention",
         "models.events",
+        "models.search",
+        "embedder",
         "_verify",
         "_sync.auth",
         "_sync.client",

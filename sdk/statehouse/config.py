@@ -23,6 +23,7 @@ from statehouse.errors import InvalidRequestError
 DEFAULT_URL: Final = "localhost:50051"
 DEFAULT_PORT: Final = 50051
 DEFAULT_NAMESPACE: Final = "default"
+DEFAULT_SEARCH_CACHE_BYTES = 256 * 1024 * 1024
 DEFAULT_TIMEOUT_S: Final = 30.0
 WAIT_S_MAX: Final = 1e9
 """About 30 years. gRPC treats much longer timeouts as already expired or as infinite."""
@@ -73,6 +74,7 @@ class ClientConfig:
         tracing: Whether calls are recorded as OpenTelemetry spans.
         directory: The absolute path of the data directory in embedded mode, otherwise None.
         node_python: The interpreter that runs an embedded node. None for this program's.
+        search_cache_bytes: The memory that search indexes may keep between calls.
     """
 
     endpoints: tuple[str, ...]
@@ -82,6 +84,7 @@ class ClientConfig:
     tracing: bool = False
     directory: Path | None = None
     node_python: str | None = None
+    search_cache_bytes: int = DEFAULT_SEARCH_CACHE_BYTES
 
 
 def resolve(
@@ -91,6 +94,7 @@ def resolve(
     environment: Mapping[str, str],
     credentials: str | PathLike[str] | None = None,
     tracing: bool | None = None,
+    search_cache_bytes: int = DEFAULT_SEARCH_CACHE_BYTES,
 ) -> ClientConfig:
     """Combine the arguments of `Statehouse` with the environment and the defaults.
 
@@ -113,6 +117,10 @@ def resolve(
     if namespace is not None and not (namespace and isinstance(namespace, str)):
         # Catches the port in Statehouse("localhost", 50051).
         raise InvalidRequestError(f"namespace is {namespace!r}; pass a name, or omit it")
+    if type(search_cache_bytes) is not int or search_cache_bytes < 0:
+        raise InvalidRequestError(
+            f"search_cache_bytes is {search_cache_bytes!r}; pass a size, or 0 for no cache"
+        )
     return ClientConfig(
         endpoints=endpoints,
         namespace=namespace or environment.get("STATEHOUSE_NAMESPACE") or DEFAULT_NAMESPACE,
@@ -121,6 +129,7 @@ def resolve(
         tracing=_is_on(environment.get("STATEHOUSE_TRACING")) if tracing is None else tracing,
         directory=directory,
         node_python=environment.get("STATEHOUSE_PYTHON") or None,
+        search_cache_bytes=search_cache_bytes,
     )
 
 

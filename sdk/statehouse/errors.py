@@ -455,3 +455,7 @@ class ServerError(StatehouseError):
 
 class LostValueError(StatehouseError):
     """A checkpoint or message exists, but part of it was erased or trimmed by retention."""
+
+
+class EmbeddingError(StatehouseError):
+    """An embedding function failed, or returned invalid vectors. Its exception is the cause."""

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from statehouse import converter
+from statehouse import converter, embedding
 from statehouse.errors import InvalidValueError, ProtocolError, TooLargeError
 from statehouse.limits import INTEGER_DIGITS_MAX, JSON_DEPTH_MAX, VALUE_BYTES_MAX
 
@@ -103,6 +103,8 @@ def encode(value: Any) -> Encoded:
     if isinstance(value, _RAW):
         return _bounded(Encoded(bytes(value), False))
     is_plain = _is_plain(value, _PLAIN_LEVELS)
+    if not is_plain and isinstance(value, embedding.Embedded):
+        return _encode_embedded(value)
     encoder = _ENCODER
     if not is_plain and (converted := _check(_Node(value))):
         encoder = _new_encoder(default=lambda part: converted[id(part)])
@@ -123,6 +125,13 @@ def encode(value: Any) -> Encoded:
         # The interpreter's limit on integer digits is below INTEGER_DIGITS_MAX.
         raise InvalidValueError(f"$: cannot be encoded as JSON: {error}") from None
     return _bounded(Encoded(data, True))
+
+
+def _encode_embedded(embedded: embedding.Embedded) -> Encoded:
+    encoded = encode(embedded.value)
+    if embedded.embedding is None or not encoded.is_json:
+        return encoded
+    return _bounded(Encoded(embedding.attach(encoded.data, embedded.embedding), True))
 
 
 def decode(data: bytes, is_json: bool) -> StateValue:

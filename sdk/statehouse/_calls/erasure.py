@@ -88,6 +88,9 @@ async def erase(
             names = ", ".join(repr(fork.agent) for fork in forks[:5])
             error.args = (f"{error}; {len(forks)} of its forks were erased before that: {names}",)
         raise
+    finally:
+        # Any index may be that of a fork, and might not be searched again.
+        session.search_cache.clear()
     result = replace(_result(request, preview.own, commit_ts), forks=tuple(forks))
     try:
         # Copies may have been made since the first preview.

@@ -27,6 +27,7 @@ from statehouse._merge.three_way import Choices, KeyValues, Outcome, merge
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._session.session import Session
 from statehouse._wire import requests
+from statehouse.embedding import Embedded, Embedding
 from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.managed import check_no_references, check_unmanaged
 from statehouse.models.diff import ABSENT, Diff, value_or_absent
@@ -88,6 +89,7 @@ class _MergeState:
         self._label_versions: dict[str, int] = {}
         """The versions of the target's labels, including deleted ones, which are not listed."""
         self._ancestries: dict[State, Ancestry] = {}
+        self._source_embeddings: dict[str, Embedding] = {}
 
     def learn_versions(self, error: errors.ConflictError) -> None:
         """Record the versions of the labels that caused a conflict."""
@@ -105,6 +107,7 @@ class _MergeState:
         groups = await self._ranges_by_bases(source, target)
         base = max((bases[0] for bases in groups), key=lambda state: state.commit_ts)
         keys: list[KeyValues] = []
+        self._source_embeddings = {}
         for bases, ranges in groups.items():
             keys += await self._changes(bases, ranges, source, target)
         keys.sort(key=lambda change: change.key)
@@ -116,6 +119,7 @@ class _MergeState:
         if outcome.conflicts:
             raise self._conflict_error(outcome)
         if keys or await self._has_new_commits(source, target):
+            embeddings = self._embeddings(outcome.written)
             steps = merge_steps(
                 outcome.written,
                 self._ancestries[source],
@@ -123,9 +127,10 @@ class _MergeState:
                 self._keys,
                 namespace=request.namespace,
                 atomic=request.atomic,
+                embeddings=embeddings,
             )
             for step in steps:
-                await self._commit(step, base, source, now)
+                await self._commit(step, embeddings, base, source, now)
         return self._result(base, source, now, outcome)
 
     def _result(self, base: State, source: State, now: int, outcome: Outcome) -> Merge:
@@ -290,6 +295,10 @@ class _MergeState:
     ) -> list[KeyValues]:
         """Return the values of each key in the ranges that the source changed."""
         diffs = [(await self._diff(base, source), await self._diff(base, target)) for base in bases]
+        afters = (change.after for theirs, _ in diffs for change in theirs.keys)
+        self._source_embeddings |= {
+            after.key: after.embedding for after in afters if after and after.embedding
+        }
         changed = changed_keys(diffs)
         changes = [change for change in changed if any(keys.covers(change.key) for keys in ranges)]
         # These keys are either new, or missing in a base and the target because they were erased.
@@ -337,7 +346,22 @@ class _MergeState:
 
     # -- Commits
 
-    async def _commit(self, step: MergeStep, base: State, source: State, now: int) -> None:
+    def _embeddings(self, written: Sequence[MergedKey]) -> dict[str, Embedding]:
+        """Return the source's vectors for each value that is merged unchanged."""
+        return {
+            merged.key: self._source_embeddings[merged.key]
+            for merged in written
+            if merged.key in self._source_embeddings and merged.resolution.endswith("source")
+        }
+
+    async def _commit(
+        self,
+        step: MergeStep,
+        embeddings: dict[str, Embedding],
+        base: State,
+        source: State,
+        now: int,
+    ) -> None:
         request, versions = self._request, self._label_versions
         metadata = _metadata(request.metadata, base, source)
         tx = BaseTransaction(request.namespace, None, metadata)
@@ -347,7 +371,8 @@ class _MergeState:
                 tx.delete(request.target, merged.key, if_unchanged_since=now)
             else:
                 ttl = ttls.get(merged.key)
-                tx.write(request.target, merged.key, merged.value, ttl=ttl, if_unchanged_since=now)
+                value = Embedded(merged.value, embeddings.get(merged.key))
+                tx.write(request.target, merged.key, value, ttl=ttl, if_unchanged_since=now)
         for label in step.labels:
             tx._buffer_system_change(request.target, label, if_version=versions.get(label.name, 0))
         advice = "merge again to resume"

@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors, limits, values
-from statehouse._calls import reads
+from statehouse._calls import reads, search
 from statehouse._calls.commit import PendingCommit
 from statehouse._calls.idempotency import IdempotencyKey
 from statehouse._calls.provenance import Provenance
@@ -30,6 +30,7 @@ from statehouse.models.events import (
     SystemChange,
 )
 from statehouse.models.leases import HeldLease
+from statehouse.models.search import SearchHit
 from statehouse.models.state import Get, Scan, StateResult
 from statehouse.values import Encoded
 
@@ -825,6 +826,20 @@ class BaseTransaction:
         return self._merge_page(
             request, limit, own, await self._read_at_snapshot(session, read, request)
         )
+
+    async def _search(self, session: Session, query: search.Search) -> list[SearchHit]:
+        self._check_usable()
+        if self._idempotency_key is not None and self._read_at is None:
+            await self._choose_snapshot(session, self._idempotency_key)
+        hits, served_at = await search.search(session, query, self._read_at)
+        if self._read_at is None:
+            self._read_at = served_at
+        elif served_at != self._read_at:
+            # A concurrent first read chose the snapshot while this one was in flight.
+            hits, _ = await search.search(session, query, self._read_at)
+        for hit in hits:
+            self.observe(query.agent_id, hit.record, namespace=query.namespace)
+        return hits
 
     async def _read_all(self, session: Session, queries: tuple[Get | Scan, ...]) -> list[Any]:
         self._check_usable()

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from statehouse import values
 from statehouse._merge.ancestry import Ancestry, KeyRange, Part, label_name
+from statehouse.embedding import Embedded, Embedding
 from statehouse.errors import TooLargeError
 from statehouse.limits import TRANSACTION_BYTES_MAX, TRANSACTION_OPERATIONS_MAX
 from statehouse.models.diff import ABSENT
@@ -34,6 +35,7 @@ def merge_steps(
     *,
     namespace: str,
     atomic: bool,
+    embeddings: Mapping[str, Embedding] | None = None,
 ) -> list[MergeStep]:
     """Plan the commits that write these keys in order, and so merge the whole range.
 
@@ -50,7 +52,8 @@ def merge_steps(
         _check_capacity(1, capacity - len(parts))
         # An operation and its precondition each name the namespace, the agent and the key.
         names_bytes = 2 * len((namespace + target.parts[0].state.agent_id).encode())
-        chunks = _chunks(written, capacity - len(parts), names_bytes + _KEY_OVERHEAD_BYTES)
+        overhead_bytes = names_bytes + _KEY_OVERHEAD_BYTES
+        chunks = _chunks(written, capacity - len(parts), overhead_bytes, embeddings or {})
     steps = []
     before: dict[str, Part] = {}
     for chunk, next_key in zip_longest(chunks, chunks[1:]):
@@ -98,7 +101,10 @@ def _is_replaced(name: str, old: Part, parts: Mapping[str, Part]) -> bool:
 
 
 def _chunks(
-    written: tuple[MergedKey, ...], capacity: int, overhead_bytes: int
+    written: tuple[MergedKey, ...],
+    capacity: int,
+    overhead_bytes: int,
+    embeddings: Mapping[str, Embedding],
 ) -> list[tuple[MergedKey, ...]]:
     chunks: list[tuple[MergedKey, ...]] = []
     start = size_bytes = 0
@@ -108,7 +114,8 @@ def _chunks(
             start, size_bytes = index, 0
         size_bytes += overhead_bytes + 2 * len(merged.key.encode())
         if merged.value is not ABSENT:
-            size_bytes += len(values.encode(merged.value).data)
+            value = Embedded(merged.value, embeddings.get(merged.key))
+            size_bytes += len(values.encode(value).data)
     return [*chunks, written[start:]]
 
 

@@ -41,6 +41,8 @@ def open_session(session_type: type[SessionType], config: ClientConfig) -> Sessi
 class BlockingSession(Session):
     """The session of the synchronous client."""
 
+    is_blocking = True
+
     def __init__(self, config: ClientConfig) -> None:
         self._channels: Transport | BlockingLocalTransport
         if config.directory is None:
@@ -122,6 +124,7 @@ class BlockingSession(Session):
         """Close the channels. Calls in flight fail."""
         for stopped in self._stops.copy():
             stopped.set()
+        self.search_cache.clear()
         self._channels.close()
 
 
@@ -226,6 +229,7 @@ class AsyncSession(Session):
 
     async def close(self) -> None:
         """Close the channels. Calls in flight fail."""
+        self.search_cache.clear()
         for task in list(self._repeating):
             if task.get_loop() is asyncio.get_running_loop():
                 task.cancel()

@@ -21,6 +21,7 @@ from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 
+from statehouse._session.cache import Cache
 from statehouse._session.endpoints import Endpoints
 from statehouse._session.ids import OpIds
 from statehouse._session.retry import RULES, RetryState, Rule
@@ -91,11 +92,14 @@ class Session:
 
     repeat: Callable[..., object]
     """Schedules a periodic background call. Subclasses use a thread or an asyncio task."""
+    is_blocking = False
+    """Whether its calls run without an event loop, and so must never suspend."""
 
     def __init__(self, config: ClientConfig, transport: ChannelPool[Any] | LocalTransport) -> None:
         self._transport: ChannelPool[Any] | LocalTransport | SharedTransport = transport
         self.op_ids = OpIds()
         self.timeout_s = config.timeout_s
+        self.search_cache = Cache(config.search_cache_bytes)
         self._endpoints = Endpoints(config.endpoints)
         self._lock = threading.Lock()
         self._epoch: int | None = None
@@ -111,6 +115,8 @@ class Session:
         """Use new op ids in a forked child, or its commits would be taken for the parent's."""
         self.op_ids = OpIds()
         self._lock = threading.Lock()
+        # Another thread may have been updating an index.
+        self.search_cache = Cache(self.search_cache.capacity_bytes)
 
     @property
     def cluster_id(self) -> str:

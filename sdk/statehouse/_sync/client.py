@@ -8,6 +8,7 @@ import os
 import time
 from collections.abc import (
     Callable,
+    Hashable,
     Iterable,
     Iterator,
     Mapping,
@@ -15,7 +16,8 @@ from collections.abc import (
 )
 from contextlib import suppress
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from os import PathLike
 from typing import Any, Final, Literal, Self, TypeVar, Unpack, overload
 
@@ -34,8 +36,10 @@ from statehouse._calls import (
     reads,
     replay,
     retention,
+    search,
     subscription,
 )
+from statehouse._calls.backfill import BackfillJob
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._conversations import attribution, decoders
 from statehouse._merge.three_way import Choices
@@ -56,6 +60,8 @@ from statehouse._wire.requests import (
     checked_wait_s,
 )
 from statehouse.converter import Default, Value, from_json
+from statehouse.embedder import Embedder
+from statehouse.embedding import Embedded
 from statehouse.errors import (
     ConflictError,
     CursorMovedError,
@@ -102,6 +108,7 @@ from statehouse.models.impact import AgentCommit, Impact
 from statehouse.models.leases import HeldLease, LeaseHolder
 from statehouse.models.merge import Merge, Resolver, Strategy
 from statehouse.models.retention import ErasureStatus, RetentionPreview, RetentionRule
+from statehouse.models.search import Backfill, SearchHit, SearchMode
 from statehouse.models.state import At, Get, Scan, Snapshot, StateResult
 
 Result = TypeVar("Result")
@@ -150,6 +157,7 @@ class Statehouse:
         *,
         credentials: str | PathLike[str] | None = None,
         tracing: bool | None = None,
+        search_cache_bytes: int = config.DEFAULT_SEARCH_CACHE_BYTES,
     ) -> None:
         """Configure the client, without connecting.
 
@@ -165,11 +173,15 @@ class Statehouse:
             credentials: The path of a credentials file from `statehousectl`, which enables TLS.
                 Defaults to STATEHOUSE_CREDENTIALS; "" means none.
             tracing: Emit OpenTelemetry spans. Defaults to STATEHOUSE_TRACING, then to False.
+            search_cache_bytes: The memory that the indexes of `search` may keep between calls.
+                Defaults to 256 MiB; 0 keeps none.
 
         Raises:
             InvalidRequestError: A setting is invalid.
         """
-        self._config = config.resolve(url, namespace, timeout, os.environ, credentials, tracing)
+        self._config = config.resolve(
+            url, namespace, timeout, os.environ, credentials, tracing, search_cache_bytes
+        )
         self._session = open_session(BlockingSession, self._config)
         self.auth = Auth(self._session, self._config)
         """Users, roles, tokens and certificate revocation."""
@@ -705,6 +717,96 @@ class Statehouse:
         head = self._session.run(history.resolve, request)
         return AsOf(self, head, namespace, stale=stale)
 
+    # -- Search -----------------------------------------------------------------------------------
+
+    def search(
+        self,
+        agent_id: str,
+        query: str,
+        *,
+        prefix: str = "",
+        at: At | None = None,
+        limit: int = 10,
+        embedder: Embedder | None = None,
+        mode: SearchMode | None = None,
+        where: Callable[[StateResult], object] | None = None,
+        text: Callable[[StateResult], str | None] | None = None,
+        distinct: Callable[[StateResult], Hashable] | None = None,
+        namespace: str | None = None,
+        verified: bool | Head = False,
+    ) -> list[SearchHit]:
+        """Find the records of an agent that best match a query, now or at any point in history.
+
+        The same state gives the same hits and scores. The first search of a prefix scans it into an
+        index in this process, and later ones read only what has changed.
+
+        Args:
+            agent_id: The agent.
+            query: Any text. It has no operators, and a blank one matches nothing.
+            prefix: Search only the keys with this prefix.
+            at: A commit_ts, timezone-aware datetime or label. Defaults to now.
+            limit: The maximum number of hits.
+            embedder: The model whose vectors to compare with the query's.
+            mode: "words", "semantic" or "hybrid". Defaults to "hybrid" with an embedder, and to
+                "words" without one. Only "semantic" omits the records without a vector.
+            where: A filter on the matching records, applied before `limit`. It must not search.
+            text: Maps a record to its searchable text, or to None to leave it out. Defaults to the
+                key and the value's field names, strings and numbers. The index is cached per
+                function, so pass the same pure function each time.
+            distinct: Maps a record to what it describes, like `text`. Of the records with the same
+                result, only the last written can be a hit.
+            namespace: Overrides the client's namespace.
+            verified: Have the node verify the hits, as in `get_state`.
+
+        Returns:
+            The hits, best first, and those with equal scores in key order.
+
+        Raises:
+            EmbeddingError: The embedder failed on the query.
+            TrimmedError: Retention has removed the state at that point.
+        """
+        scope = self._namespace(namespace), agent_id
+        request = search.Search(
+            *scope, query, prefix, limit, embedder, mode, text, where, distinct, verified
+        )
+        return (self._session.run(search.search, request, at))[0]
+
+    def backfill_embeddings(
+        self,
+        agent_id: str,
+        embedder: Embedder,
+        *,
+        prefix: str = "",
+        on_progress: Callable[[Backfill], object] | None = None,
+        namespace: str | None = None,
+        **metadata: Unpack[MetadataFields],
+    ) -> Backfill:
+        """Give vectors to the records that have none of this model, replacing those of others.
+
+        Each such record gets a new version with the same value and expiry time. Concurrent writes
+        are never overwritten. If the backfill is interrupted, call it again to resume.
+
+        Args:
+            agent_id: The agent.
+            embedder: The model.
+            prefix: Only keys with this prefix.
+            on_progress: Called after each batch of records.
+            namespace: Overrides the client's namespace.
+            **metadata: The metadata of its commits, as in `begin_transaction`.
+
+        Returns:
+            The final counts.
+
+        Raises:
+            EmbeddingError: The embedder failed. Earlier batches stay committed.
+            ManagedKeyError: The keys belong to an integration. Nothing was written.
+        """
+        search.check_embedder(embedder)
+        encoded = requests.metadata(**{"reason": "embedding backfill", **metadata})
+        scope = self._namespace(namespace), agent_id, prefix
+        job = BackfillJob(*scope, embedder, encoded, partial(datetime.now, UTC))
+        return self._session.run(job.run, on_progress)
+
     # -- Writes and transactions ------------------------------------------------------------------
 
     def put(
@@ -1206,7 +1308,7 @@ class Statehouse:
             ttls = self._session.run(reads.get_ttls, request)
         for key, record in before.items():
             if record.exists:
-                tx.put(agent_id, key, record.value, ttl=ttls.get(key))
+                tx.put(agent_id, key, Embedded(record.value, record.embedding), ttl=ttls.get(key))
             else:
                 tx.delete(agent_id, key)
 

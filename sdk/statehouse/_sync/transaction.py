@@ -3,13 +3,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Self, overload
 
 from statehouse._calls.idempotency import IdempotencyKey
+from statehouse._calls.search import Search
 from statehouse._calls.transaction import BaseTransaction
 from statehouse._session.drivers import BlockingSession
 from statehouse.converter import Default, Value, from_json
+from statehouse.embedder import Embedder
+from statehouse.models.search import SearchHit, SearchMode
 from statehouse.models.state import Get, Scan, StateResult
 
 
@@ -220,6 +223,46 @@ class Transaction(BaseTransaction):
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
         return self._session.run(self._scan, agent_id, prefix, namespace, limit, reverse, after)
+
+    def search(
+        self,
+        agent_id: str,
+        query: str,
+        *,
+        prefix: str = "",
+        limit: int = 10,
+        embedder: Embedder | None = None,
+        mode: SearchMode | None = None,
+        where: Callable[[StateResult], object] | None = None,
+        text: Callable[[StateResult], str | None] | None = None,
+        namespace: str | None = None,
+    ) -> list[SearchHit]:
+        """Search the transaction's snapshot, without its own writes, as the client's `search` does.
+
+        The hits appear in `explain`. They are not preconditions: `get` a hit to make it one.
+
+        Args:
+            agent_id: The agent.
+            query: Any text.
+            prefix: Search only the keys with this prefix.
+            limit: The maximum number of hits.
+            embedder: The model whose vectors to compare with the query's.
+            mode: "words", "semantic" or "hybrid".
+            where: A filter on the matching records.
+            text: Maps a record to its searchable text.
+            namespace: Overrides the transaction's namespace.
+
+        Returns:
+            The hits, best first.
+
+        Raises:
+            EmbeddingError: The embedder failed on the query. The transaction stays usable.
+        """
+        scope = self.namespace if namespace is None else namespace, agent_id
+        request = Search(
+            *scope, query, prefix, limit, embedder, mode, text, where, verified=self._verified
+        )
+        return self._session.run(self._search, request)
 
     def commit(self) -> int:
         """Commit the transaction, and wait until it is durable on a quorum.

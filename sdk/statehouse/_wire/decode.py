@@ -1,13 +1,15 @@
 """Converts protobuf responses to the public models."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 from statehouse_proto.v2 import cluster_pb2, common_pb2, history_pb2, state_pb2
 
-from statehouse import values
+from statehouse import embedding, values
+from statehouse.errors import ProtocolError
 from statehouse.models import (
     activity,
     auth,
@@ -62,6 +64,11 @@ def _uncommon_value_of(message: common_pb2.Value) -> values.StateValue:
     if kind != "preview":
         return b"" if kind == "raw" else None
     preview = message.preview
+    text, marker, _ = preview.start.partition(embedding.MARKER)
+    if preview.json and marker:
+        # Only the vectors were cut off.
+        with suppress(ProtocolError):
+            return values.decode(text, True)
     return values.Preview(
         preview.start.decode() if preview.json else preview.start, preview.size_bytes
     )
@@ -69,8 +76,12 @@ def _uncommon_value_of(message: common_pb2.Value) -> values.StateValue:
 
 def result_of(record: state_pb2.Record, served_at: int, key: str = "") -> StateResult:
     """Decode a record. `key` is used if the record does not include its key."""
+    value = vectors = None
+    if record.exists:
+        text, vectors = embedding.detach(record.value.json)
+        value = values.decode(text, True) if text else value_of(record.value)
     return StateResult(
-        value=value_of(record.value) if record.exists else None,
+        value=value,
         version=record.version,
         commit_ts=record.commit_ts,
         exists=record.exists,
@@ -79,6 +90,7 @@ def result_of(record: state_pb2.Record, served_at: int, key: str = "") -> StateR
         served_at=served_at,
         erased=record.erased,
         trimmed=record.trimmed,
+        embedding=vectors,
     )
 
 

@@ -3,11 +3,12 @@
 import base64
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from typing import Any
 
+from statehouse.embedding import Embedding
 from statehouse.errors import InvalidRequestError
 from statehouse.values import Preview as Preview
 from statehouse.values import StateValue
@@ -102,6 +103,7 @@ class StateResult:
         served_at: The commit_ts of the state that was read.
         erased: Whether the value was erased. The agent's events show when and by whom.
         trimmed: Whether retention removed this version.
+        embedding: The vectors that were written with the value, for semantic search.
     """
 
     value: Any
@@ -113,6 +115,7 @@ class StateResult:
     served_at: int = 0
     erased: bool = False
     trimmed: bool = False
+    embedding: Embedding | None = field(default=None, repr=False, compare=False)
 
     def __bool__(self) -> bool:
         """Return whether the key has a value, even 0, "" or None."""

@@ -1,0 +1,277 @@
+"""Searches an agent at one commit, with an index that the session caches.
+
+A cached index is used only if the cluster has just confirmed that it equals a new one: the history
+that it was built from is still there, and the events since contain nothing but writes that it can
+apply. After anything else, such as an erasure or trimming, it is dropped and built again. The hits
+are then read from the cluster, which checks the caller's permission.
+"""
+
+import threading
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import islice
+from typing import Any, Final, get_args
+
+from statehouse_proto.v2 import history_pb2
+from statehouse_proto.v2 import state_pb2 as state
+
+from statehouse import embedding, values
+from statehouse._calls import history, reads
+from statehouse._search.index import Index, Schema
+from statehouse._search.text import key_and_value
+from statehouse._session.session import Session
+from statehouse._wire import decode, requests
+from statehouse.embedder import Embedder
+from statehouse.errors import InvalidRequestError, StatehouseError, TrimmedError
+from statehouse.limits import GET_MANY_KEYS_MAX
+from statehouse.models.history import Head
+from statehouse.models.search import SearchHit, SearchMode
+from statehouse.models.state import At, StateResult
+
+_PAGE_RECORDS: Final = 2000
+_EVENTS_MAX: Final = 2000
+"""An index that lags by this many events is rebuilt."""
+_IMPLICIT_CHANGES: Final = frozenset(("erasure", "removal", "fork"))
+"""The system records that change keys without listing them."""
+_ATTEMPTS: Final = 5
+
+
+@dataclass(frozen=True)
+class Search:
+    """The arguments of a search. See `AsyncStatehouse.search`."""
+
+    namespace: str
+    agent_id: str
+    query: str
+    prefix: str
+    limit: int
+    embedder: Embedder | None
+    mode: SearchMode | None
+    text: Callable[[StateResult], str | None] | None
+    where: Callable[[StateResult], object] | None
+    distinct: Callable[[StateResult], Hashable] | None = None
+    verified: bool | Head = False
+
+    def __post_init__(self) -> None:
+        requests.checked_name(self.agent_id, "agent_id")
+        requests.checked_name(self.prefix, "prefix", empty=True)
+        requests.checked_number(self.limit, "limit")
+        if not isinstance(self.query, str):
+            raise InvalidRequestError(f"query must be a string, got {self.query!r:.60}")
+        if self.mode not in (None, *get_args(SearchMode)):
+            raise InvalidRequestError(
+                f"mode must be 'words', 'semantic' or 'hybrid', got {self.mode!r:.60}"
+            )
+        if self.embedder is not None or self.mode not in (None, "words"):
+            check_embedder(self.embedder)
+
+    @cached_property
+    def cache_key(self) -> Hashable:
+        return self.namespace, self.agent_id, self.prefix, self.schema
+
+    @cached_property
+    def schema(self) -> Schema:
+        schema = Schema(self.text or key_and_value, self.distinct)
+        if self.embedder is None:
+            return schema
+        return schema._replace(model=self.embedder.model, dims=self.embedder.dims)
+
+    def request(self, kind: Callable[..., Any], **fields: Any) -> Any:
+        return requests.build(kind, namespace=self.namespace, agent_id=self.agent_id, **fields)
+
+
+@dataclass
+class _CachedIndex:
+    """An index that holds the state of every commit from `since` to `through`."""
+
+    index: Index
+    since: int
+    through: int
+    head: Head
+    """Identifies the history that it was built from. A restore replaces that history."""
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    """Guards the other fields. Never held across an `await`."""
+
+
+def check_embedder(embedder: object) -> None:
+    """Reject anything but an `Embedder`, such as a bare function."""
+    if not isinstance(embedder, Embedder):
+        raise InvalidRequestError(
+            f"pass embedder=Embedder(function, model=..., dims=...), got {embedder!r:.60}"
+        )
+
+
+async def search(session: Session, query: Search, at: At | None) -> tuple[list[SearchHit], int]:
+    """Return the hits, and the commit_ts that was searched."""
+    vector = await _query_vector(session, query)
+    try:
+        for _ in range(_ATTEMPTS):
+            pinned = None if at is None else (await _resolve(session, query, at)).commit_ts
+            head = await _resolve(session, query, None)
+            ranked, commit_ts = await _rank(session, query, vector, head, pinned)
+            hits = await _read_hits(session, query, ranked, commit_ts)
+            if hits is not None:
+                return hits, commit_ts
+            session.search_cache.discard(query.cache_key)  # A hit was erased just now.
+    except Exception:
+        # Above all, a client that has lost its permission must not keep the text.
+        session.search_cache.discard(query.cache_key)
+        raise
+    raise StatehouseError(f"the hits changed during each of {_ATTEMPTS} searches; search again")
+
+
+async def _query_vector(session: Session, query: Search) -> bytes:
+    embedder = query.embedder
+    if embedder is None or query.mode == "words" or not query.query.strip():
+        return b""
+    if session.is_blocking:
+        return embedder._vectors([query.query], is_query=True)[0]
+    return (await embedder._avectors([query.query], is_query=True))[0]
+
+
+async def _resolve(session: Session, query: Search, at: At | None) -> Head:
+    return await history.resolve(session, requests.resolve(query.namespace, query.agent_id, at))
+
+
+async def _rank(
+    session: Session, query: Search, vector: bytes, head: Head, commit_ts: int | None
+) -> tuple[list[SearchHit], int]:
+    """Rank the records of a commit, or else of one that is at least as recent as `head`."""
+    cache, key = session.search_cache, query.cache_key
+    generation = cache.generation
+    cached: _CachedIndex | None = cache.get(key)
+    if cached is not None and await _catch_up(session, query, cached, head):
+        with cached.lock:
+            cache.put(key, cached, cached.index.size_bytes, generation)
+            if commit_ts is None:
+                commit_ts = cached.through
+            if cached.since <= commit_ts <= cached.through:
+                return _best(cached.index, query, vector), commit_ts
+        # A search of the past does not displace the index of the present.
+        return _best(await _build(session, query, commit_ts), query, vector), commit_ts
+    cache.discard(key)
+    if commit_ts is None:
+        commit_ts = head.commit_ts
+    index = await _build(session, query, commit_ts)
+    hits = _best(index, query, vector)
+    cache.put(key, _CachedIndex(index, commit_ts, commit_ts, head), index.size_bytes, generation)
+    return hits, commit_ts
+
+
+def _best(index: Index, query: Search, vector: bytes) -> list[SearchHit]:
+    ranked = index.rank(query.query, vector, query.mode or ("hybrid" if vector else "words"))
+    selected = (SearchHit(*hit) for hit in ranked if not query.where or query.where(hit[0]))
+    return list(islice(selected, query.limit))
+
+
+async def _catch_up(session: Session, query: Search, cached: _CachedIndex, head: Head) -> bool:
+    """Bring an index up to the latest commit. Return False if it has to be rebuilt."""
+    known, through = cached.head, cached.through
+    if known.commit_ts > head.commit_ts:
+        # Either a concurrent search saw a later commit, or the cluster was restored.
+        head = await _resolve(session, query, None)
+        if known.commit_ts > head.commit_ts:
+            return False
+    try:
+        is_latest = known.commit_ts == head.commit_ts
+        current = head if is_latest else await _resolve(session, query, known.commit_ts)
+        if current.chain_hash != known.chain_hash:
+            return False
+        events = await _events(session, query, through + 1, head.commit_ts)
+        # A replay omits the earlier generations of a reused name, including their removal.
+        if through < head.commit_ts and await _removed_at(session, query, head) > through:
+            return False
+    except TrimmedError:
+        return False
+    operations = (operation for event in events for operation in event.operations)
+    if len(events) == _EVENTS_MAX or any(map(_needs_rebuild, operations)):
+        return False
+    with cached.lock:
+        for event in events:
+            if event.commit_ts > cached.through:
+                _apply(cached, event)
+        cached.through = max(cached.through, head.commit_ts)
+        cached.head = max(cached.head, head, key=lambda head: head.commit_ts)
+    return True
+
+
+async def _events(session: Session, query: Search, start: int, end: int) -> list[state.Event]:
+    if start > end:
+        return []
+    request = requests.replay(
+        query.namespace, query.agent_id, start, end, limit=_EVENTS_MAX, prefix=query.prefix
+    )
+    return [event for response in await session.collect(request) for event in response.events]
+
+
+async def _removed_at(session: Session, query: Search, head: Head) -> int:
+    request = query.request(history_pb2.LineageRequest, at=head.commit_ts)
+    return int((await reads.read_one(session, request)).removed_at)
+
+
+def _needs_rebuild(operation: state.EventOperation) -> bool:
+    is_implicit = operation.mark.WhichOneof("mark") in _IMPLICIT_CHANGES
+    return is_implicit or operation.erased or operation.trimmed
+
+
+def _apply(cached: _CachedIndex, event: state.Event) -> None:
+    for operation in event.operations:
+        if operation.HasField("mark"):
+            continue
+        # Until the whole event is applied, the index holds the state of no commit.
+        cached.since = event.commit_ts
+        record = state.Record(
+            key=operation.key,
+            value=operation.value,
+            version=operation.version,
+            commit_ts=event.commit_ts,
+            committed_at_us=event.committed_at_us,
+            exists=operation.HasField("value"),
+        )
+        _update(cached.index, record)
+    cached.through = event.commit_ts
+
+
+async def _build(session: Session, query: Search, commit_ts: int) -> Index:
+    index, after = Index(query.schema), ""
+    while True:
+        page = requests.page(query.prefix, _PAGE_RECORDS, after, False)
+        request = query.request(
+            state.ScanRequest, prefix=query.prefix, at=commit_ts, page=page, verified=query.verified
+        )
+        responses = await session.collect(request)
+        records = [record for response in responses for record in response.records]
+        for record in records:
+            _update(index, record)
+        if len(records) < _PAGE_RECORDS:
+            return index
+        after = records[-1].key
+
+
+def _update(index: Index, record: state.Record) -> None:
+    result, text = decode.result_of(record, 0), record.value.json
+    if result.embedding is not None:
+        text = text.partition(embedding.MARKER)[0]
+    index.update(result, values.Encoded(text or record.value.raw, bool(text)))
+
+
+async def _read_hits(
+    session: Session, query: Search, ranked: list[SearchHit], commit_ts: int
+) -> list[SearchHit] | None:
+    """Read the hits from the cluster. Return None if one of them is not what the index holds."""
+    # Even "no match" says something about the agent, so some key is always read.
+    keys = [hit.key for hit in ranked] or [query.prefix or "-"]
+    records: list[StateResult] = []
+    for start in range(0, len(keys), GET_MANY_KEYS_MAX):
+        request = query.request(
+            state.GetManyRequest,
+            keys=keys[start : start + GET_MANY_KEYS_MAX],
+            at=commit_ts,
+            verified=query.verified,
+        )
+        records += await reads.get_many(session, request)
+    pairs = list(zip(ranked, records, strict=False))
+    if any(not record.exists or record.commit_ts != hit.record.commit_ts for hit, record in pairs):
+        return None
+    return [SearchHit(record, hit.score) for hit, record in pairs]

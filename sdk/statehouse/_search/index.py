@@ -1,0 +1,137 @@
+"""The index of the records under one prefix of one agent."""
+
+import heapq
+import sys
+from collections.abc import Callable, Hashable, Iterator
+from datetime import datetime
+from typing import Final, NamedTuple
+
+from statehouse import values
+from statehouse._search.words import WordIndex
+from statehouse.models.search import SearchMode
+from statehouse.models.state import StateResult
+
+SEMANTIC_WEIGHT: Final = 0.5
+"""The share of the cosine similarity in a hybrid score."""
+
+_ENTRY_BYTES: Final = 550
+"""The measured memory of one record's dictionary entries and small objects."""
+
+
+class Schema(NamedTuple):
+    """How records are indexed."""
+
+    text: Callable[[StateResult], str | None]
+    distinct: Callable[[StateResult], Hashable] | None = None
+    model: str = ""
+    dims: int = 0
+    """0 if vectors are not indexed."""
+
+
+class _Entry(NamedTuple):
+    value: values.Encoded
+    version: int
+    commit_ts: int
+    committed_at: datetime | None
+    identity: Hashable
+
+
+class Index:
+    """Ranks records. The result depends only on those that it holds now. Not thread-safe."""
+
+    def __init__(self, schema: Schema) -> None:
+        self._schema = schema
+        self._entries: dict[str, _Entry] = {}
+        self._keys_by_identity: dict[Hashable, set[str]] = {}
+        self._entry_bytes = 0
+        self._words = WordIndex()
+        self._vectors = None
+        if schema.dims:
+            from statehouse._search.vectors import VectorIndex  # numpy is optional.
+
+            self._vectors = VectorIndex(schema.dims)
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    @property
+    def size_bytes(self) -> int:
+        """An estimate of its memory."""
+        vector_bytes = self._vectors.size_bytes if self._vectors else 0
+        return self._entry_bytes + self._words.size_bytes + vector_bytes
+
+    def update(self, record: StateResult, value: values.Encoded) -> None:
+        """Replace a key with a later version, which may be a tombstone. `value` is its encoding."""
+        schema, key = self._schema, record.key
+        # The caller's functions run first, so that their failure changes nothing.
+        text = schema.text(record) if record.exists else None
+        identity = schema.distinct(record) if schema.distinct and text is not None else None
+        if key in self._entries:
+            self._remove(key)
+        if text is None:
+            return
+        self._words.add(key, text)
+        self._entries[key] = _Entry(
+            value, record.version, record.commit_ts, record.committed_at, identity
+        )
+        self._entry_bytes += _size_bytes(key, value)
+        if identity is not None:
+            self._keys_by_identity.setdefault(identity, set()).add(key)
+        embedding = record.embedding
+        if self._vectors and embedding and (embedding.model, embedding.dims) == schema[2:]:
+            self._vectors.add(key, embedding.data)
+
+    def rank(
+        self, query: str, vector: bytes, mode: SearchMode
+    ) -> Iterator[tuple[StateResult, float]]:
+        """Yield the matching records and their scores, best first, and equal ones by key."""
+        words = {} if mode == "semantic" else self._words.scores(query)
+        cosines = self._vectors.scores(vector) if self._vectors and vector else {}
+        scores = _fuse(words, cosines) if mode == "hybrid" else words or cosines
+        heap = [(-score, key) for key, score in scores.items()]
+        heapq.heapify(heap)
+        while heap:
+            _, key = heapq.heappop(heap)
+            value, version, commit_ts, committed_at, identity = self._entries[key]
+            if identity is None or key == self._last_written(identity):
+                decoded = values.decode(*value)
+                yield StateResult(decoded, version, commit_ts, True, key, committed_at), scores[key]
+
+    def _last_written(self, identity: Hashable) -> str:
+        keys = self._keys_by_identity[identity]
+        return max(keys, key=lambda key: (self._entries[key].commit_ts, key))
+
+    def _remove(self, key: str) -> None:
+        entry = self._entries.pop(key)
+        self._entry_bytes -= _size_bytes(key, entry.value)
+        self._words.remove(key)
+        if self._vectors:
+            self._vectors.remove(key)
+        if entry.identity is not None:
+            self._keys_by_identity[entry.identity].remove(key)
+            if not self._keys_by_identity[entry.identity]:
+                del self._keys_by_identity[entry.identity]
+
+
+def _size_bytes(key: str, value: values.Encoded) -> int:
+    return _ENTRY_BYTES + sys.getsizeof(key) + len(value.data)
+
+
+def _fuse(words: dict[str, float], cosines: dict[str, float]) -> dict[str, float]:
+    """Scale both kinds of scores to 0..1, and take their weighted mean.
+
+    See Bruch, Gai and Ingber, "An Analysis of Fusion Functions for Hybrid Retrieval" (2023). A
+    record without a vector is scored by its words alone.
+    """
+    best = max(words.values(), default=1.0)
+    lowest, highest = min(cosines.values(), default=0.0), max(cosines.values(), default=0.0)
+    if lowest == highest:
+        lowest = highest - 1
+    scale = SEMANTIC_WEIGHT / (highest - lowest)
+    scores = {key: (cosine - lowest) * scale for key, cosine in cosines.items()}
+    for key, score in words.items():
+        if key in cosines:
+            scores[key] += (1 - SEMANTIC_WEIGHT) * score / best
+        else:
+            scores[key] = score / best
+    return scores

@@ -1,0 +1,81 @@
+"""Scores texts by the words of a query: BM25 from SQLite's FTS5, plus substring matches."""
+
+import math
+import sqlite3
+import sys
+import weakref
+from itertools import count
+from typing import Final
+
+from statehouse._search.text import normalize, terms_of
+from statehouse.errors import StatehouseError
+
+SUBSTRING_WEIGHT: Final = 1.0
+"""A substring match adds this multiple of its inverse document frequency."""
+
+
+class WordIndex:
+    """The texts of some keys. Scores depend only on the current texts, not on earlier ones."""
+
+    def __init__(self) -> None:
+        self._database = sqlite3.connect(":memory:", check_same_thread=False)
+        weakref.finalize(self, self._database.close)
+        self._database.execute("PRAGMA temp_store = MEMORY")
+        try:
+            self._database.execute(
+                "CREATE VIRTUAL TABLE texts USING"
+                " fts5(text, content='', tokenize='porter unicode61 remove_diacritics 2')"
+            )
+        except sqlite3.OperationalError as error:
+            raise StatehouseError(
+                f"search needs SQLite 3.27 or newer with FTS5 ({error}); use another Python build"
+            ) from None
+        self._texts: dict[str, str] = {}
+        self._row_ids: dict[str, int] = {}
+        self._keys: dict[int, str] = {}
+        self._next_row_ids = count(1)
+        self._text_bytes = 0
+
+    @property
+    def size_bytes(self) -> int:
+        """The memory of the texts and of the FTS5 index."""
+        self._database.commit()
+        (pages,) = self._database.execute("PRAGMA page_count").fetchone()
+        (page_bytes,) = self._database.execute("PRAGMA page_size").fetchone()
+        return int(pages * page_bytes) + self._text_bytes
+
+    def add(self, key: str, text: str) -> None:
+        """Add the text of a key that has none."""
+        text = self._texts[key] = normalize(text)
+        row_id = self._row_ids[key] = next(self._next_row_ids)
+        self._keys[row_id] = key
+        self._text_bytes += sys.getsizeof(text)
+        self._database.execute("INSERT INTO texts(rowid, text) VALUES (?, ?)", (row_id, text))
+
+    def remove(self, key: str) -> None:
+        """Remove the text of a key, also from the statistics."""
+        text, row_id = self._texts.pop(key), self._row_ids.pop(key)
+        del self._keys[row_id]
+        self._text_bytes -= sys.getsizeof(text)
+        self._database.execute(
+            "INSERT INTO texts(texts, rowid, text) VALUES ('delete', ?, ?)", (row_id, text)
+        )
+
+    def scores(self, query: str) -> dict[str, float]:
+        """Return a positive score for each key whose text has a term of the query."""
+        words, substrings = terms_of(query)
+        scores: dict[str, float] = {}
+        if words:
+            rows = self._database.execute(
+                "SELECT rowid, -bm25(texts) FROM texts WHERE texts MATCH ?",
+                (" OR ".join(f'"{word}"' for word in words),),
+            )
+            scores = {self._keys[row_id]: score for row_id, score in rows}
+        for substring in substrings:
+            keys = [key for key, text in self._texts.items() if substring in text]
+            # Lucene's form of the inverse document frequency. Unlike that of FTS5, it stays
+            # positive for a term in half of the texts, which is common among a few memories.
+            rarity = math.log1p((len(self._texts) - len(keys) + 0.5) / (len(keys) + 0.5))
+            for key in keys:
+                scores[key] = scores.get(key, 0.0) + SUBSTRING_WEIGHT * rarity
+        return scores

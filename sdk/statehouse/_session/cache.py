@@ -1,0 +1,46 @@
+"""A least-recently-used cache with a bound in bytes."""
+
+import threading
+from collections import OrderedDict
+from collections.abc import Hashable
+from typing import Any
+
+
+class Cache:
+    """Holds objects up to a total size. Thread-safe."""
+
+    def __init__(self, capacity_bytes: int) -> None:
+        self.capacity_bytes = capacity_bytes
+        self.size_bytes = 0
+        self.generation = 0
+        """Counts the calls of `clear`."""
+        self._entries: OrderedDict[Hashable, tuple[Any, int]] = OrderedDict()
+        self._lock = threading.RLock()
+
+    def get(self, key: Hashable) -> Any:
+        """Return the object of a key, or None."""
+        with self._lock:
+            return self._entries.get(key, (None, 0))[0]
+
+    def put(self, key: Hashable, item: Any, size_bytes: int, generation: int) -> None:
+        """Store an object, unless it is too large or the cache was cleared since `generation`."""
+        with self._lock:
+            self.discard(key)
+            if size_bytes > self.capacity_bytes or generation != self.generation:
+                return
+            self._entries[key] = item, size_bytes
+            self.size_bytes += size_bytes
+            while self.size_bytes > self.capacity_bytes:
+                self.discard(next(iter(self._entries)))
+
+    def discard(self, key: Hashable) -> None:
+        """Drop the object of a key, if there is one."""
+        with self._lock:
+            self.size_bytes -= self._entries.pop(key, (None, 0))[1]
+
+    def clear(self) -> None:
+        """Drop all objects, and reject those that are being computed."""
+        with self._lock:
+            self._entries.clear()
+            self.size_bytes = 0
+            self.generation += 1

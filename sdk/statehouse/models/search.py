@@ -1,0 +1,55 @@
+"""The results of a search and of a backfill."""
+
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from statehouse.models.state import Model, StateResult
+
+SearchMode = Literal["words", "semantic", "hybrid"]
+"""What a search ranks by: the query's words, the similarity of vectors, or both."""
+
+
+@dataclass(frozen=True, slots=True)
+class SearchHit:
+    """A record that a search found.
+
+    Attributes:
+        record: The record. Its `served_at` is the commit that was searched.
+        score: Higher is better: a positive number for words, the cosine similarity for semantic
+            search, and from 0 to 1 for hybrid search.
+    """
+
+    record: StateResult
+    score: float
+
+    @property
+    def key(self) -> str:
+        """The record's key."""
+        return self.record.key
+
+    @property
+    def value(self) -> Any:
+        """The record's value."""
+        return self.record.value
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the record's fields and the score as a JSON-compatible dict."""
+        return self.record.to_dict() | {"score": self.score}
+
+
+@dataclass(frozen=True, slots=True)
+class Backfill(Model):
+    """The progress of a backfill of embeddings.
+
+    Attributes:
+        total: The number of records when it began.
+        scanned: The number of records examined so far.
+        embedded: How many of those were given vectors.
+        skipped: How many needed vectors, but were changed meanwhile, were about to expire, or
+            would have become too large. Another backfill tries them again.
+    """
+
+    total: int
+    scanned: int = 0
+    embedded: int = 0
+    skipped: int = 0

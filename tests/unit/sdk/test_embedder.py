@@ -1,0 +1,77 @@
+import asyncio
+import json
+import math
+
+import pytest
+from statehouse._search.vectors import VectorIndex
+from statehouse_server.core.model import Kind
+from statehouse_server.rpc.v1 import values as v1_values
+
+from statehouse import Embedder, EmbeddingError, InvalidValueError, embedding, values
+from tests.helpers.embeddings import EMBEDDER
+
+
+def test_stored_vectors_are_invisible_to_json_parsers():
+    embedded = EMBEDDER.embed({"text": "dog"})
+    stored = values.encode(embedded).data
+
+    assert json.loads(stored) == {"text": "dog"}
+    assert v1_values.struct_of(Kind.JSON, stored, "k") == v1_values.struct_of(
+        Kind.JSON, b'{"text":"dog"}', "k"
+    )
+    assert embedding.detach(stored) == (b'{"text":"dog"}', embedded.embedding)
+
+
+def test_whitespace_that_is_not_the_embedding_of_the_text_is_ignored():
+    stored = values.encode(EMBEDDER.embed("dog")).data
+    for other in (stored.replace(b"dog", b"cat"), stored[:-4], b"1\n", b"1" + embedding.MARKER):
+        assert embedding.detach(other) == (other, None)
+
+
+def test_an_embedded_value_is_a_copy_and_cannot_be_nested():
+    value = {"text": "dog"}
+    embedded = EMBEDDER.embed(value)
+    value["text"] = "cat"
+
+    assert embedded.value == {"text": "dog"}
+    with pytest.raises(InvalidValueError):
+        values.encode([embedded])
+
+
+@pytest.mark.parametrize(
+    ("function", "message"),
+    [
+        (lambda texts: 1 / 0, "ZeroDivisionError"),
+        (lambda texts: [[1, 2, 3]], r"dims=2, got the shape \(1, 3\)"),
+        (lambda texts: [], "expected 1"),
+        (lambda texts: None, "expected 1"),
+        (lambda texts: [[1, math.nan]], "not a finite number"),
+        (lambda texts: [["a", "b"]], "valid vectors"),
+    ],
+)
+def test_a_failing_function_gives_a_clear_error(function, message):
+    embedder = Embedder(function, model="m", dims=2)
+    with pytest.raises(EmbeddingError, match=f"model 'm'.*{message}.*nothing was written"):
+        embedder.embed("dog")
+    with pytest.raises(EmbeddingError, match=message):
+        asyncio.run(embedder.aembed("dog"))
+
+
+def test_an_async_function_is_rejected_in_a_blocking_call():
+    async def embed(texts):
+        return [[1.0]]
+
+    with pytest.raises(EmbeddingError, match="aembed"):
+        Embedder(embed, model="m", dims=1).embed("dog")
+
+
+def test_the_most_similar_text_of_a_value_counts():
+    vectors = {"x": [1e-9, 0], "y": [0.3, 0.4], "zero": [0, 0]}
+    embedder = Embedder(lambda texts: [vectors[t] for t in texts], model="m", dims=2, text=list)
+    index = VectorIndex(2)
+    for key, texts in {"both": ["y", "x"], "y": ["y"], "zero": ["zero"]}.items():
+        index.add(key, embedder.embed(texts).embedding.data)
+
+    scores = index.scores(embedder.embed(["x"]).embedding.data)
+    assert scores == pytest.approx({"both": 1, "y": 0.6, "zero": 0}, abs=1e-4)
+    assert embedder.embed([" "]).embedding is None

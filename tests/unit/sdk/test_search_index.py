@@ -1,0 +1,88 @@
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from statehouse._search.index import Index, Schema
+from statehouse._search.text import key_and_value, text_of
+
+from statehouse import StateResult, values
+
+TEXTS = {
+    "1": "Ada prefers PostgreSQL",
+    "2": "我喜欢喝绿茶",
+    "3": "東京でラーメンを食べた",
+    "4": "She was running to the Café 🙂",
+    "5": "मुझे चाय पसंद है",
+    "6": "NEAR the AND gate, in C++",
+}
+
+
+def index_of(texts, **schema):
+    index = Index(Schema(key_and_value, **schema))
+    for commit_ts, (key, value) in enumerate(texts.items()):
+        index.update(StateResult(value, 1, commit_ts, True, key), values.encode(value))
+    return index
+
+
+def ranked(index, query):
+    return [(record.key, score) for record, score in index.rank(query, b"", "words")]
+
+
+@pytest.mark.parametrize(
+    ("query", "key"),
+    [
+        ("What does Ada prefer?", "1"),
+        ("gres", "1"),
+        ("ql", "1"),
+        ("\uff21\uff24\uff21", "1"),
+        ("绿茶", "2"),
+        ("茶", "2"),
+        ("你喜欢什么茶", "2"),
+        ("ラーメン", "3"),
+        ("runs", "4"),
+        ("cafe", "4"),
+        ("🙂", "4"),
+        ("चाय", "5"),
+        ('NEAR("gate" AND', "6"),
+        ("text: gate*\0", "6"),
+        ("++", "6"),
+    ],
+)
+def test_a_query_finds_its_text_first(query, key):
+    assert ranked(index_of(TEXTS), query)[0][0] == key
+
+
+@given(st.text(st.characters(), max_size=30))
+def test_any_text_is_a_query_that_finds_itself(text):
+    storable = text.encode(errors="replace").decode()
+    index = index_of({"key": storable})
+    ranked(index, text)
+    if storable.replace("\0", "").strip():
+        assert ranked(index, storable)
+
+
+def test_a_long_query_is_accepted():
+    assert ranked(index_of(TEXTS), " ".join(["ada", *(f"w{n}" for n in range(5000))]))
+
+
+def test_equal_scores_are_ordered_by_key():
+    assert [key for key, _ in ranked(index_of(dict.fromkeys("zxy", "tea")), "tea")] == list("xyz")
+
+
+def test_removed_texts_do_not_affect_scores():
+    index = index_of({"x": "Ada Ada and more words about Ada", **TEXTS})
+    index.update(StateResult(None, 2, 9, False, "x"), values.Encoded(b"", False))
+
+    assert ranked(index, "ada runs") == ranked(index_of(TEXTS), "ada runs")
+
+
+def test_only_the_last_written_of_equivalent_records_is_a_hit():
+    index = index_of({"1": "pet: dog", "2": "pet: cat"}, distinct=lambda record: record.value[:3])
+    assert ranked(index, "dog") == []
+
+    index.update(StateResult(None, 2, 9, False, "2"), values.Encoded(b"", False))
+    assert ranked(index, "dog")
+
+
+def test_the_text_of_a_value_has_its_names_strings_and_numbers():
+    value = {"name": "Ada", "pets": ["dog", {"age": 3}], "none": None}
+    assert text_of(value) == "name: Ada\npets: \ndog\nage: 3"
