@@ -1,6 +1,7 @@
 """Computes the vectors of values and queries with a function that the user supplies."""
 
 import asyncio
+import copy
 import inspect
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, islice
@@ -63,6 +64,12 @@ class Embedder:
 
     def __repr__(self) -> str:
         return f"<Embedder {self.model!r} dims={self.dims}>"
+
+    def with_text(self, text: Callable[[Any], str | Sequence[str]]) -> "Embedder":
+        """Return an embedder with the same model and another `text` function."""
+        other = copy.copy(self)
+        other._text = text
+        return other
 
     def embed(self, value: Any) -> Embedded:
         """Compute the vectors of a value. Nothing is written until you put the result.

@@ -40,6 +40,11 @@ class Embedding:
     dims: int
     data: bytes = field(repr=False)
 
+    @property
+    def stored_bytes(self) -> int:
+        """What it adds to the size of a value."""
+        return len(MARKER) + 4 * (_HEADER.size + len(self.model.encode()) + len(self.data))
+
 
 class Embedded:
     """A value with its vectors, from `Embedder.embed`. Write it wherever a value is accepted.

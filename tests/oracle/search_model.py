@@ -11,6 +11,7 @@ import argparse
 import sys
 import tempfile
 from collections import Counter
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from random import Random
@@ -51,11 +52,11 @@ class Run:
         self.weights = {
             self.write: 40,
             self.act: 4,
-            self.fork: 6,
-            self.merge: 6,
+            self.fork: 4,
+            self.merge: 8,
             self.roll_back: 2,
             self.erase: 2,
-            self.remove: 2,
+            self.remove: 1,
             self.set_retention: 1,
             self.backfill: 1,
         }
@@ -96,7 +97,10 @@ class Run:
             tx.increment(agent, "m/tea-count")
 
     def fork(self, agent):
-        self.writer.fork(self.agent(), agent, self.random.choice([None, self.point()]))
+        parent = self.random.choice([other for other in AGENTS if other != agent])
+        with suppress(sdk.NotFoundError):
+            self.writer.remove_agent(agent)
+        self.writer.fork(parent, agent, self.random.choice([None, self.point()]))
 
     def merge(self, agent):
         self.writer.merge(self.agent(), agent, strategy=self.random.choice(["source", "target"]))

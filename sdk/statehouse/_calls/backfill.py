@@ -1,7 +1,7 @@
 """Adds or replaces the vectors of existing records, one batch per commit."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Final
 
@@ -10,7 +10,8 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse import values
 from statehouse._calls import reads
 from statehouse._calls.transaction import BaseTransaction, committed
-from statehouse._search.text import key_and_value
+from statehouse._layouts.names import RESERVED
+from statehouse._layouts.parts import is_reference
 from statehouse._session.session import Session
 from statehouse._wire import requests
 from statehouse.embedder import Embedder
@@ -51,12 +52,7 @@ class BackfillJob:
             batch = keys[start : start + _BATCH_RECORDS]
             writes = await self._embed(session, batch)
             written = await self._write(session, writes)
-            progress = replace(
-                progress,
-                scanned=progress.scanned + len(batch),
-                embedded=progress.embedded + written,
-                skipped=progress.skipped + len(writes) - written,
-            )
+            progress = progress.advanced(len(batch), written, len(writes) - written)
             if on_progress is not None:
                 on_progress(progress)
         return progress
@@ -68,7 +64,7 @@ class BackfillJob:
             for record in await reads.get_many(session, request)
             if record.exists
             and not self.embedder.matches(record.embedding)
-            and key_and_value(record) is not None
+            and not (record.key.startswith(RESERVED) or is_reference(record.value))
         ]
         plain = [record.value for record in records]
         if session.is_blocking:

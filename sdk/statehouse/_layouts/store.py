@@ -1,8 +1,9 @@
 """The agents and keys of the LangGraph store.
 
 The item `key` in the namespace `(a, b, c)` is the key `b/c/:key` of the agent `store/a`. Its value
-is a record: {"value": ...}, and optionally "created_at", "updated_at" and "ttl_minutes". If the
-agent id or the key had to be shortened, the record also has "namespace" and "key".
+is a record: {"value": ...}, and optionally "created_at", "updated_at", "ttl_minutes" and "index"
+(the argument of `put`). If the agent id or the key had to be shortened, the record also has
+"namespace" and "key".
 """
 
 from collections.abc import Mapping

@@ -146,6 +146,7 @@ _READS: Final = {
     "list_keys",
     "read",
     "scan_prefix",
+    "search",
     "snapshot",
     "transact",
 }

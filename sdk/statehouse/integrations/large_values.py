@@ -20,6 +20,8 @@ from statehouse import (
     AsyncStatehouse,
     AsyncTransaction,
     ConflictError,
+    Embedded,
+    Embedding,
     Get,
     OutcomeUnknownError,
     Preview,
@@ -87,6 +89,7 @@ class ValueWriter:
         header: Mapping[str, Any] | None = None,
         ttl: timedelta | None = None,
         if_version: int | None = None,
+        embedding: Embedding | None = None,
     ) -> None:
         """Buffer a write. Call `release` with the row that it replaces.
 
@@ -98,18 +101,23 @@ class ValueWriter:
                 parts.
             ttl: When the value expires.
             if_version: The version that the key must have.
+            embedding: The value's vectors. Those of a large value are stored with its reference.
 
         Raises:
             TooLargeError: The value exceeds 64 MiB.
         """
         data = _serialized(value)
-        inline_bytes = min(max(self._remaining_bytes, _INLINE_BYTES_MIN), PART_BYTES_MAX)
+        vector_bytes = embedding.stored_bytes if embedding else 0
+        self._remaining_bytes -= vector_bytes
+        inline_bytes = max(
+            min(self._remaining_bytes, PART_BYTES_MAX - vector_bytes), _INLINE_BYTES_MIN
+        )
         if len(data) > inline_bytes or is_reference(value):
             token, count = self._split(agent_id, key, data, ttl)
             value = {REFERENCE: [token, count, not isinstance(value, bytes)], **(header or {})}
             data = _serialized(value)
         self._remaining_bytes -= len(agent_id) + len(key) + len(data)
-        self.tx.write(agent_id, key, value, ttl=ttl, if_version=if_version)
+        self.tx.write(agent_id, key, Embedded(value, embedding), ttl=ttl, if_version=if_version)
 
     def release(self, agent_id: str, rows: Iterable[StateResult]) -> None:
         """Have the parts of rows that the transaction replaces or deletes deleted after it."""

@@ -53,3 +53,9 @@ class Backfill(Model):
     scanned: int = 0
     embedded: int = 0
     skipped: int = 0
+
+    def advanced(self, scanned: int, embedded: int, skipped: int) -> "Backfill":
+        """Return the progress after one more batch with these counts."""
+        return Backfill(
+            self.total, self.scanned + scanned, self.embedded + embedded, self.skipped + skipped
+        )

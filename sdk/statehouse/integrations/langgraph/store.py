@@ -4,8 +4,9 @@ Items whose namespaces have the same first element are stored in one agent, `sto
 that one user's data can be replayed, forked or erased as a unit.
 """
 
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import Any, Final
 
 from langgraph.store.base import (
     BaseStore,
@@ -18,21 +19,27 @@ from langgraph.store.base import (
     validate_op_namespace,
 )
 
-from statehouse import AsyncStatehouse, InvalidRequestError
+from statehouse import AsyncStatehouse, Backfill, InvalidRequestError
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
-from statehouse.integrations.langgraph import store_reader, store_writer
+from statehouse.integrations.langgraph import store_reader, store_search, store_writer
 from statehouse.integrations.langgraph.provenance import calling_step
+from statehouse.integrations.langgraph.store_index import StoreIndex
 from statehouse.integrations.langgraph.store_items import StoredItem
+
+_BACKFILL_BATCH_ITEMS: Final = 64
 
 
 class StatehouseStore(ClientOwner, BaseStore):
     """A LangGraph `BaseStore`. Supports sync and async calls.
 
-    Filters work as in the SQLite store. There is no semantic index, so `query` does not rank
-    results. Every method can raise the client's errors.
+    Filters work as in the SQLite store. `query` ranks items by their words, or with `index` by
+    meaning. Every method can raise the client's errors.
 
     Args:
         client: A client or a URL. A client that you pass in is never closed.
+        index: LangGraph's `IndexConfig`: "embed", "dims" and "fields". Scores are then cosine
+            similarities. Optionally also "mode": "hybrid", which ranks by words too, and "model":
+            the name to store with each vector. Requires the `search` extra.
         ttl_config: LangGraph's `TTLConfig`. Its durations are in minutes, as in all its stores.
         erase_on_delete: Whether `delete` also erases all past values of the item from history.
         **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
@@ -42,12 +49,16 @@ class StatehouseStore(ClientOwner, BaseStore):
         self,
         client: ClientOrUrl = None,
         *,
+        index: Any = None,
         ttl_config: Any = None,
         erase_on_delete: bool = False,
         **options: Any,
     ) -> None:
         self._erase_on_delete = erase_on_delete
         self.ttl_config = ttl_config
+        self.index_config = None if index is None else dict(index)
+        self._index = None if index is None else StoreIndex(index)
+        self.embeddings = self._index and self._index.embeddings
         self._clients = Clients(client, **options)
 
     @property
@@ -65,18 +76,77 @@ class StatehouseStore(ClientOwner, BaseStore):
             One result per operation, in order; None for a put.
 
         Raises:
+            EmbeddingError: The embedding function failed. Nothing was written.
             InvalidNamespaceError: A label is empty, is not a string, or contains a period.
             InvalidRequestError: A filter has an unknown operator.
             TypeError: A value is not JSON serializable.
             TooLargeError: An item exceeds 64 MiB.
         """
-        return self._clients.run(self._batch, list(ops))
+        return self._clients.run(self._batch, list(ops), True)
 
     async def abatch(self, ops: Iterable[Any]) -> list[Any]:
         """The asyncio version of `batch`."""
-        return await self._batch(self._client, list(ops))
+        return await self._batch(self._client, list(ops), False)
 
-    async def _batch(self, client: AsyncStatehouse, ops: list[Any]) -> list[Any]:
+    def backfill_embeddings(
+        self,
+        namespace_prefix: tuple[str, ...] = (),
+        on_progress: Callable[[Backfill], object] | None = None,
+    ) -> Backfill:
+        """Embed the items that have no vectors of the index's model, such as imported ones.
+
+        They keep their `updated_at`, and their TTL restarts. Call it again to resume.
+
+        Args:
+            namespace_prefix: Only the items in or below this namespace.
+            on_progress: Called after each batch of items.
+
+        Returns:
+            The final counts.
+
+        Raises:
+            EmbeddingError: The embedding function failed. Earlier batches stay committed.
+        """
+        return self._clients.run(self._backfill, namespace_prefix, on_progress, True)
+
+    async def abackfill_embeddings(
+        self,
+        namespace_prefix: tuple[str, ...] = (),
+        on_progress: Callable[[Backfill], object] | None = None,
+    ) -> Backfill:
+        """The asyncio version of `backfill_embeddings`."""
+        return await self._backfill(self._client, namespace_prefix, on_progress, False)
+
+    async def _backfill(
+        self,
+        client: AsyncStatehouse,
+        namespace_prefix: tuple[str, ...],
+        on_progress: Callable[[Backfill], object] | None,
+        is_blocking: bool,
+    ) -> Backfill:
+        if self._index is None:
+            raise InvalidRequestError("this store has no index=; nothing was written")
+        op = SearchOp(namespace_prefix)
+        validate_op_namespace(op)
+        (candidates,) = await store_reader.read_candidates(client, [op])
+        items = await store_reader.matching(client, op, candidates)
+        progress, matches = Backfill(len(items)), self._index.embedder.matches
+        for start in range(0, len(items), _BACKFILL_BATCH_ITEMS):
+            batch = items[start : start + _BACKFILL_BATCH_ITEMS]
+            due = [await item.loaded(client) for item in batch if not matches(item.row.embedding)]
+            embeddings = await self._index.embed([item.record for item in due], is_blocking)
+            embedded = [
+                StoredItem(item.agent_id, replace(item.row, embedding=embedding))
+                for item, embedding in zip(due, embeddings, strict=True)
+                if embedding
+            ]
+            written = await store_writer.rewrite(client, embedded)
+            progress = progress.advanced(len(batch), written, len(embedded) - written)
+            if on_progress is not None:
+                on_progress(progress)
+        return progress
+
+    async def _batch(self, client: AsyncStatehouse, ops: list[Any], is_blocking: bool) -> list[Any]:
         """Do the reads of all operations, then commit the writes."""
         for op in ops:
             validate_op_namespace(op)
@@ -99,6 +169,12 @@ class StatehouseStore(ClientOwner, BaseStore):
             )
             if returned and op.refresh_ttl:
                 to_refresh += returned
+        if self._index is not None:
+            embeddings = await self._index.embed([change.record for change in changes], is_blocking)
+            changes = [
+                change._replace(embedding=embedding)
+                for change, embedding in zip(changes, embeddings, strict=True)
+            ]
         await store_writer.refresh(client, to_refresh)
         await store_writer.write(client, changes, self._erase_on_delete, step)
         return results
@@ -110,6 +186,10 @@ class StatehouseStore(ClientOwner, BaseStore):
         if isinstance(op, GetOp):
             items = [await item.loaded(client) for item in candidates]
             return (items[0].as_item(Item) if items else None), items
+        if isinstance(op, SearchOp) and store_reader.has_query(op):
+            matches = await store_search.search(client, op, self._index)
+            results = [item.as_item(SearchItem, score=score) for item, score in matches]
+            return results, [match.item for match in matches]
         if isinstance(op, SearchOp):
             items = await store_reader.matching(client, op, candidates)
             items = [await item.loaded(client) for item in items[op.offset : op.offset + op.limit]]

@@ -31,7 +31,7 @@ async def read_candidates(client: AsyncStatehouse, ops: Sequence[Any]) -> list[l
     The item of a get or a put may not exist.
     """
     agents: list[str] = []
-    if any(isinstance(op, SearchOp) and not op.namespace_prefix for op in ops):
+    if any(_is_listing(op) and not op.namespace_prefix for op in ops):
         agents = await client.list_agents(prefix=AGENTS, live=True)
     queries = [_queries(op, agents) for op in ops]
     found: dict[Get | Scan, list[StoredItem]] = {}
@@ -76,10 +76,19 @@ async def list_namespaces(client: AsyncStatehouse, op: ListNamespacesOp) -> list
     return sorted(selected, key=".".join)[op.offset : op.offset + op.limit]
 
 
+def has_query(op: SearchOp) -> bool:
+    """Return whether a search ranks items, instead of listing the newest."""
+    return bool(op.query and op.query.strip())
+
+
+def _is_listing(op: Any) -> bool:
+    return isinstance(op, SearchOp) and not has_query(op)
+
+
 def _queries(op: Any, agents: list[str]) -> list[Get | Scan]:
     if isinstance(op, GetOp | PutOp):
         return [Get(*item_address(op.namespace, op.key))]
-    if not isinstance(op, SearchOp):
+    if not _is_listing(op):
         return []
     namespace = op.namespace_prefix
     if len(namespace) > 1:

@@ -11,6 +11,7 @@ from statehouse import (
     AsyncStatehouse,
     AsyncTransaction,
     ConflictError,
+    Embedding,
     PermissionDeniedError,
     TransactionAbortedError,
 )
@@ -36,6 +37,7 @@ class Change(NamedTuple):
     old: StoredItem | None
     record: dict[str, Any] | None
     """None for a delete."""
+    embedding: Embedding | None = None
 
 
 def change_of(op: PutOp, old: StoredItem | None) -> Change:
@@ -47,6 +49,8 @@ def change_of(op: PutOp, old: StoredItem | None) -> Change:
         record["created_at"] = old.created_at.isoformat()
     if op.ttl is not None:
         record["ttl_minutes"] = op.ttl
+    if op.index is not None:
+        record["index"] = op.index and list(op.index)  # For a backfill.
     return Change(op, old, record)
 
 
@@ -72,13 +76,14 @@ async def write(
 
 async def _apply(changes: list[Change], step: CallingStep, writer: ValueWriter) -> AsyncTransaction:
     step.link(writer.tx)
-    for op, old, record in changes:
+    for op, old, record, embedding in changes:
         if old is not None:
             writer.release(old.agent_id, [old.row])
         if record is None:
             writer.tx.delete(*item_address(op.namespace, op.key))
         else:
-            put_record(writer, op.namespace, op.key, record, ttl=engine_ttl(op.ttl))
+            ttl = engine_ttl(op.ttl)
+            put_record(writer, op.namespace, op.key, record, ttl=ttl, embedding=embedding)
     return writer.tx
 
 
@@ -87,39 +92,56 @@ async def refresh(client: AsyncStatehouse, items: Iterable[StoredItem]) -> None:
 
     A user who may only read gets the items without renewing them.
     """
-    expiring = {
-        (item.agent_id, item.row.key): item for item in items if "ttl_minutes" in item.record
-    }
-    for batch in batches(expiring.items(), lambda entry: _item_bytes(*entry)):
-        with suppress(PermissionDeniedError):
-            await _refresh_batch(client, dict(batch))
+    with suppress(PermissionDeniedError):
+        await rewrite(client, [item for item in items if "ttl_minutes" in item.record])
 
 
-async def _refresh_batch(client: AsyncStatehouse, items: dict[tuple[str, str], StoredItem]) -> None:
+async def rewrite(client: AsyncStatehouse, items: Iterable[StoredItem]) -> int:
+    """Write loaded items again, with their times and their rows' vectors, and a restarted TTL.
+
+    Returns:
+        The number of items that were written: those that had not changed since they were read.
+    """
+    by_address = {(item.agent_id, item.row.key): item for item in items}
+    written = 0
+    for batch in batches(by_address.items(), lambda entry: _item_bytes(*entry)):
+        written += await _rewrite_batch(client, dict(batch))
+    return written
+
+
+async def _rewrite_batch(client: AsyncStatehouse, items: dict[tuple[str, str], StoredItem]) -> int:
     async def renew(writer: ValueWriter) -> None:
         for item in items.values():
             times = {"created_at": item.created_at, "updated_at": item.updated_at}
             record = item.record | {name: time.isoformat() for name, time in times.items()}
-            ttl = engine_ttl(item.record["ttl_minutes"])
-            put_record(writer, *item.names, record, ttl=ttl, if_version=item.row.version)
+            options = {"if_version": item.row.version, "embedding": item.row.embedding}
+            ttl = engine_ttl(record.get("ttl_minutes"))
+            put_record(writer, *item.names, record, ttl=ttl, **options)
+    return writer.tx
 
     while items:
         try:
-            return await transact(client, renew, actor=_ACTOR, reason="read", attempts=1)
+            await transact(client, renew, actor=_ACTOR, reason="read", attempts=1)
+            break
         except ConflictError as error:
             for conflict in error.conflicts:
                 items.pop((conflict.agent_id, conflict.key), None)
         except TransactionAbortedError as error:
-            if not isinstance(error.cause, PermissionDeniedError):
-                raise
-            return None
+            if isinstance(error.cause, PermissionDeniedError):
+                raise error.cause from None
+            raise
+    return len(items)
 
 
 def _change_bytes(change: Change) -> int:
     address = item_address(change.op.namespace, change.op.key)
-    return len("".join(address).encode()) + len(encoded(change.record)[1])
+    return len("".join(address).encode()) + _record_bytes(change.record, change.embedding)
 
 
 def _item_bytes(address: tuple[str, str], item: StoredItem) -> int:
     # The address is repeated in the precondition.
-    return 2 * len("".join(address).encode()) + len(encoded(item.record)[1])
+    return 2 * len("".join(address).encode()) + _record_bytes(item.record, item.row.embedding)
+
+
+def _record_bytes(record: Any, embedding: Embedding | None) -> int:
+    return len(encoded(record)[1]) + (embedding.stored_bytes if embedding else 0)

@@ -11,7 +11,6 @@ Remembering it again moves it to the layout above.
 
 import asyncio
 import heapq
-import json
 import re
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -29,6 +28,7 @@ from statehouse import (
     ReplayEvent,
     StateResult,
 )
+from statehouse._search.text import text_of
 from statehouse.integrations.clients import verifying
 from statehouse.integrations.deletion import PENDING, finish_erasures, schedule_erasure
 from statehouse.integrations.mcp_server.index import NameIndex
@@ -90,23 +90,33 @@ class Memory:
     async def recall(
         self, query: str = "", prefix: str = "", at: int | str | None = None, limit: int = 20
     ) -> list[dict[str, Any]]:
-        """Find facts whose key or value contains all words of the query, newest first.
+        """Find the facts that best match a question or keywords. Without a query, list the newest.
 
         prefix: only keys with this prefix. at: read the memory as it was at an ISO 8601 time, a
         change number from history, or a label.
         """
-        words = query.lower().split()
-        rows = await self._client.scan_prefix(self._agent_id, "", at=point(at))
-        # After a merge, several keys may hold one fact. The last write wins.
-        rows.sort(key=lambda row: row.commit_ts)
-        facts = {fact["key"]: row.to_dict() | fact for row in rows if (fact := _fact(row))}
-        matches = [
-            fact for key, fact in facts.items() if key.startswith(prefix) and _contains(fact, words)
-        ]
-        newest = heapq.nlargest(limit, matches, key=lambda fact: fact["commit_ts"])
+        if query.strip():
+            # After a merge, several keys may hold one fact. The last write wins.
+            hits = await self._client.search(
+                self._agent_id,
+                query,
+                at=point(at),
+                limit=max(limit, 0),
+                text=_fact_text,
+                distinct=_fact_key,
+                where=lambda row: _fact(row)["key"].startswith(prefix),
+            )
+            rows = [hit.record for hit in hits]
+        else:
+            rows = await self._client.scan_prefix(self._agent_id, "", at=point(at))
+            rows.sort(key=lambda row: row.commit_ts)
+            by_key = {key: row for row in rows if (key := _fact_key(row))}
+            matches = [row for key, row in by_key.items() if key.startswith(prefix)]
+            rows = heapq.nlargest(limit, matches, key=lambda row: row.commit_ts)
+        facts = [row.to_dict() | _fact(row) for row in rows]
         return [
             {"key": fact["key"], "value": fact["value"], "when": fact["committed_at"]}
-            for fact in newest
+            for fact in facts
         ]
 
     async def forget(self, key: str, erase: bool = False, reason: str = "") -> dict[str, Any]:
@@ -276,9 +286,9 @@ def point(at: int | str | None) -> int | str | datetime | None:
     return timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)
 
 
-def _contains(fact: dict[str, Any], words: list[str]) -> bool:
-    text = f"{fact['key']} {json.dumps(fact['value'], ensure_ascii=False)}".lower()
-    return all(word in text for word in words)
+def _fact_text(row: StateResult) -> str | None:
+    fact = _fact(row)
+    return f"{fact['key']}\n{text_of(fact.get('value'))}" if fact else None
 
 
 def _describe(event: ReplayEvent, operations: Iterable[Operation]) -> dict[str, Any]:

@@ -1,0 +1,183 @@
+"""Benchmarks search: recall on LoCoMo, and time and memory against a full scan.
+
+usage: python -m scripts.bench.search recall LOCOMO [--embeddings FILE]
+       python -m scripts.bench.search cost LOCOMO [--memories N...]
+
+LOCOMO is `data/locomo10.json` of github.com/snap-research/locomo, or a directory with one file per
+conversation. Each turn is one memory. `--embeddings` names a cache of all-MiniLM-L6-v2 vectors;
+computing missing ones requires `sentence-transformers`.
+"""
+
+import argparse
+import json
+import re
+import statistics
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import ProcessPoolExecutor
+from itertools import cycle, islice
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import psutil
+from statehouse.testing import Server
+
+from statehouse import Embedder, Statehouse
+
+MODEL, DIMS = "sentence-transformers/all-MiniLM-L6-v2", 384
+ADVERSARIAL = 5
+"""The category of questions that the conversation does not answer."""
+TUNING_CONVERSATIONS = 5
+ROUNDS, SEARCHES_PER_ROUND = 5, 20
+
+
+class Conversation(NamedTuple):
+    name: str
+    turns: dict[str, str]
+    questions: list[tuple[str, set[str]]]
+    """Each with the ids of the turns that answer it."""
+
+
+def load(path: Path) -> list[Conversation]:
+    if path.is_dir():
+        samples = {file.stem: json.loads(file.read_text()) for file in path.glob("*.json")}
+    else:
+        samples = {sample["sample_id"]: sample for sample in json.loads(path.read_text())}
+    return [conversation_of(name, sample) for name, sample in sorted(samples.items())]
+
+
+def conversation_of(name: str, sample: dict[str, Any]) -> Conversation:
+    turns = {
+        turn["dia_id"]: f"{turn['speaker']}: {turn['text']} {turn.get('blip_caption', '')}".strip()
+        for field, session in sample.get("conversation", sample).items()
+        if re.fullmatch(r"session_\d+", field)
+        for turn in session
+    }
+    questions = [
+        (item["question"], evidence)
+        for item in sample["qa"]
+        if item.get("category") != ADVERSARIAL
+        and (evidence := turns.keys() & re.findall(r"D\d+:\d+", str(item.get("evidence"))))
+    ]
+    return Conversation(name, turns, questions)
+
+
+def cached_model(conversations: list[Conversation], cache: Path) -> Embedder:
+    texts = {text for item in conversations for text in item.turns.values()}
+    texts |= {question for item in conversations for question, _ in item.questions}
+    vectors = {}
+    if cache.exists():
+        with np.load(cache) as stored:
+            vectors = dict(zip(stored["texts"].tolist(), stored["vectors"], strict=True))
+    if missing := sorted(texts - vectors.keys()):
+        from sentence_transformers import SentenceTransformer
+
+        computed = SentenceTransformer(MODEL).encode(missing, show_progress_bar=True)
+        vectors |= dict(zip(missing, computed, strict=True))
+        with cache.open("wb") as file:
+            np.savez(file, texts=list(vectors), vectors=list(vectors.values()))
+    return Embedder(lambda texts: [vectors[text] for text in texts], model=MODEL, dims=DIMS)
+
+
+def fill(
+    client: Statehouse, agent: str, items: Iterable[tuple[str, str]], embedder: Embedder | None
+) -> None:
+    remaining = iter(items)
+    while batch := dict(islice(remaining, 500)):
+        values = embedder.embed_many(batch.values()) if embedder else batch.values()
+        with client.begin_transaction() as tx:
+            for key, value in zip(batch, values, strict=True):
+                tx.put(agent, key, value)
+
+
+def report_recall(url: str, conversations: list[Conversation], cache: Path | None) -> None:
+    embedder = cache and cached_model(conversations, cache)
+    count = sum(len(item.questions) for item in conversations)
+    print(f"recall@10 of {count} questions\n{'':10}{'tuning':>9}{'held out':>10}{'all':>7}")
+    with Statehouse(url, timeout=600) as client:
+        for name, turns, _ in conversations:
+            fill(client, name, turns.items(), embedder)
+        for mode in ("words", "semantic", "hybrid") if embedder else ("words",):
+            tuning, held_out = [], []
+            for position, (name, _, questions) in enumerate(conversations):
+                recalls = tuning if position < TUNING_CONVERSATIONS else held_out
+                for question, evidence in questions:
+                    hits = client.search(name, question, embedder=embedder, mode=mode)
+                    recalls.append(len(evidence & {hit.key for hit in hits}) / len(evidence))
+            means = [statistics.mean(part) for part in (tuning, held_out, tuning + held_out)]
+            print(f"{mode:10}{means[0]:9.3f}{means[1]:10.3f}{means[2]:7.3f}", flush=True)
+
+
+def random_model() -> Embedder:
+    """The cost of a search does not depend on what the vectors mean. It excludes the model's."""
+    random = np.random.default_rng(0)
+    return Embedder(lambda texts: random.normal(size=(len(texts), DIMS)), model="random", dims=DIMS)
+
+
+def elapsed_ms(call: Callable[..., object], *arguments: Any, **options: Any) -> float:
+    started_s = time.perf_counter()
+    call(*arguments, **options)
+    return 1000 * (time.perf_counter() - started_s)
+
+
+def measure(url: str, agent: str, is_hybrid: bool, questions: list[str]) -> str:
+    """Runs in a new process, so that its growth is that of the index."""
+    embedder, process = random_model() if is_hybrid else None, psutil.Process()
+    with Statehouse(url, timeout=600) as client:
+        client.search("empty", "warm up", embedder=embedder)
+        before = process.memory_info().rss
+        first_ms = elapsed_ms(client.search, agent, questions[0], embedder=embedder)
+        grown_mib = (process.memory_info().rss - before) / 2**20
+        cache_mib = client._session.search_cache.size_bytes / 2**20
+        scans, searches, remaining = [], [], cycle(questions)
+        for _ in range(ROUNDS):
+            scans.append(elapsed_ms(client.scan_prefix, agent, ""))
+            times = []
+            for question in islice(remaining, SEARCHES_PER_ROUND):
+                # Every search has a write to catch up with.
+                client.put(agent, "latest", question)
+                times.append(elapsed_ms(client.search, agent, question, embedder=embedder))
+            searches.append(statistics.median(times))
+    ratio = statistics.median(search / scan for search, scan in zip(searches, scans, strict=True))
+    return (
+        f"{statistics.median(scans):9.0f}{first_ms:10.0f}{statistics.median(searches):13.1f}"
+        f"{ratio:15.3f}{cache_mib:11.0f}{grown_mib:9.0f}"
+    )
+
+
+def report_cost(url: str, conversations: list[Conversation], sizes: list[int]) -> None:
+    texts = [text for item in conversations for text in item.turns.values()]
+    questions = [question for item in conversations for question, _ in item.questions][::15]
+    print("memories  mode    scan ms  first ms  repeated ms  repeated/scan  cache MiB  RSS MiB")
+    for size in sizes:
+        for mode in ("words", "hybrid"):
+            agent, is_hybrid = f"{mode}-{size}", mode == "hybrid"
+            items = zip((f"{number:07}" for number in range(size)), cycle(texts))
+            with Statehouse(url, timeout=600) as client:
+                fill(client, agent, items, random_model() if is_hybrid else None)
+            with ProcessPoolExecutor(1, get_context("spawn")) as worker:
+                row = worker.submit(measure, url, agent, is_hybrid, questions).result()
+            print(f"{size:8}  {mode:6}{row}", flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("part", choices=("recall", "cost"))
+    parser.add_argument("locomo", type=Path)
+    parser.add_argument("--embeddings", type=Path)
+    parser.add_argument("--memories", type=int, nargs="+", default=[10_000, 100_000])
+    arguments = parser.parse_args()
+    conversations = load(arguments.locomo)
+    with Server() as server:
+        if arguments.part == "recall":
+            report_recall(server.url, conversations, arguments.embeddings)
+        else:
+            report_cost(server.url, conversations, arguments.memories)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,29 @@
+"""The search command."""
+
+from typing import Any
+
+import click
+
+from statehouse.cli import output
+from statehouse.cli.settings import Settings, at_option, command, prefix_option
+from statehouse.formatting import format_value_summary
+
+
+@command("agent")
+@click.argument("query", nargs=-1, required=True)
+@prefix_option
+@click.option("--limit", type=click.IntRange(1), default=10, help="Maximum number of hits [10].")
+@at_option("Search at this point")
+def search(settings: Settings, agent: str, query: tuple[str, ...], **options: Any) -> None:
+    """Find the records of AGENT that best match the words of QUERY."""
+    hits = settings.client.search(agent, " ".join(query), **options)
+    if settings.json:
+        output.json_document(hits)
+    elif hits:
+        rows = [
+            (f"{hit.score:.2f}", hit.key, hit.record.commit_ts, format_value_summary(hit.value))
+            for hit in hits
+        ]
+        output.table(("SCORE", "KEY", "COMMIT", "VALUE"), rows)
+    else:
+        output.line(f"No record of agent {agent!r} matches.")

@@ -1,0 +1,53 @@
+"""The store's `index=` setting: which texts of an item are embedded, and by which model."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from langgraph.store.base import ensure_embeddings, get_text_at_path
+
+from statehouse import Embedder, Embedding, InvalidRequestError
+
+_MODES: Final = ("semantic", "hybrid")
+
+
+class StoreIndex:
+    """LangGraph's `IndexConfig`, with the optional keys "model" and "mode".
+
+    Raises:
+        InvalidRequestError: The configuration is incomplete or is not supported.
+    """
+
+    def __init__(self, config: Mapping[str, Any]) -> None:
+        if config.get("embed") is None or config.get("dims") is None:
+            raise InvalidRequestError('index needs "embed" and "dims"')
+        if config.get("distance_type", "cosine") != "cosine":
+            raise InvalidRequestError('the only "distance_type" is "cosine"; omit it')
+        self.mode = config.get("mode", "semantic")
+        if self.mode not in _MODES:
+            raise InvalidRequestError(f'"mode" must be one of {_MODES}, got {self.mode!r:.60}')
+        self.embeddings = ensure_embeddings(config["embed"])
+        self.embedder = Embedder(self.embeddings, model=_model_name(config), dims=config["dims"])
+        # The SQLite store reads only "text_fields".
+        fields = config.get("fields") or config.get("text_fields") or ["$"]
+        self._fields = [fields] if isinstance(fields, str) else list(fields)
+
+    async def embed(
+        self, records: Iterable[Mapping[str, Any] | None], is_blocking: bool
+    ) -> list[Embedding | None]:
+        """Compute the vectors of items' records, in one call of the model."""
+        texts = [[] if record is None else self._texts(record) for record in records]
+        if is_blocking:
+            return self.embedder.embed_texts(texts)
+        return await self.embedder.aembed_texts(texts)
+
+    def _texts(self, record: Mapping[str, Any]) -> list[str]:
+        paths = record.get("index", self._fields) or ()
+        return [text for path in paths for text in get_text_at_path(record["value"], path)]
+
+
+def _model_name(config: Mapping[str, Any]) -> str:
+    """Return the given name, or else the one that a LangChain embeddings object has."""
+    embed = config["embed"]
+    attributes = (getattr(embed, name, None) for name in ("model", "model_name", "model_id"))
+    names = (config.get("model"), embed, *attributes)
+    return next((name for name in names if name and isinstance(name, str)), "unnamed")

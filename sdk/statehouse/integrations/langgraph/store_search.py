@@ -1,0 +1,85 @@
+"""Ranks the store's items by a query."""
+
+from functools import partial
+from typing import Any, NamedTuple
+from urllib.parse import unquote
+
+from langgraph.store.base import SearchOp
+
+from statehouse import AsyncStatehouse, StateResult
+from statehouse._layouts.items import decoded
+from statehouse._layouts.store import AGENTS, agent_of, is_item, key_prefix
+from statehouse._search.text import text_of
+from statehouse.integrations.langgraph import store_reader
+from statehouse.integrations.langgraph.store_filters import compile_filter
+from statehouse.integrations.langgraph.store_index import StoreIndex
+from statehouse.integrations.langgraph.store_items import StoredItem
+
+
+class Match(NamedTuple):
+    """An item that a search returns. It has no score if it only fills up the page."""
+
+    item: StoredItem
+    score: float | None = None
+
+
+async def search(client: AsyncStatehouse, op: SearchOp, index: StoreIndex | None) -> list[Match]:
+    """Return the page of a search that has a query."""
+    count, namespace = op.offset + op.limit, op.namespace_prefix
+    agents = (
+        [agent_of(namespace)] if namespace else await client.list_agents(prefix=AGENTS, live=True)
+    )
+    options = {"embedder": index.embedder, "mode": index.mode} if index else {}
+    matches = await _ranked(client, op, agents, count, options)
+    others: list[StoredItem] = []
+    if len(matches) < count and index is None:
+        # Without an index, the official stores return the newest items, whatever the query.
+        (items,) = await store_reader.read_candidates(client, [op._replace(query=None)])
+        others = await store_reader.matching(client, op, items)
+    elif len(matches) < count and options["mode"] == "semantic":
+        # Items without a vector are found by words, whose scores are on another scale.
+        by_words = await _ranked(client, op, agents, count, options | {"mode": "words"})
+        others = [match.item for match in by_words]
+    found = {match.item.names for match in matches}
+    matches += [Match(item) for item in others if item.names not in found]
+    return [Match(await item.loaded(client), score) for item, score in matches[op.offset : count]]
+
+
+async def _ranked(
+    client: AsyncStatehouse, op: SearchOp, agents: list[str], count: int, options: dict[str, Any]
+) -> list[Match]:
+    matches: list[Match] = []
+    for agent_id in agents:
+        matches += await _ranked_in(client, op, agent_id, count, options)
+    return sorted(matches, key=lambda match: -(match.score or 0))[:count]
+
+
+async def _ranked_in(
+    client: AsyncStatehouse, op: SearchOp, agent_id: str, count: int, options: dict[str, Any]
+) -> list[Match]:
+    """Return at least the best `count` items of one agent, if it has that many."""
+    namespace, is_match = tuple(op.namespace_prefix), compile_filter(op.filter or {})
+
+    def may_match(row: StateResult) -> bool:
+        item = StoredItem(agent_id, row)
+        is_in_namespace = item.names[0][: len(namespace)] == namespace
+        return is_in_namespace and ("value" not in item.record or is_match(item.record["value"]))
+
+    find = partial(client.search, prefix=key_prefix(namespace), where=may_match, text=_text)
+    limit = count
+    while True:
+        hits = await find(agent_id, op.query, limit=limit, **options)
+        matches = [Match(StoredItem(agent_id, hit.record), hit.score) for hit in hits]
+        if op.filter:
+            # A large item can be filtered only once it is loaded.
+            loaded = [Match(await item.loaded(client), score) for item, score in matches]
+            matches = [match for match in loaded if is_match(match.item.record["value"])]
+        if len(matches) >= count or len(hits) < limit:
+            return matches
+        limit *= 2
+
+
+def _text(row: StateResult) -> str | None:
+    if not is_item(row.key):
+        return None
+    return f"{unquote(row.key.rpartition(':')[2])}\n{text_of(decoded(row.value).get('value'))}"

@@ -1,0 +1,15 @@
+"""The search command."""
+
+import json
+
+
+def test_search_ranks_records_now_and_in_the_past(ctl, ts):
+    ctl("put", "a", "home", '"Ada lives in Lisbon"')
+    ctl("put", "a", "pet", '"Ada has a dog"')
+    ctl("delete", "a", "home")
+
+    past = ctl("search", "a", "where", "does", "Ada", "live?", "--at", str(ts(2)))
+    assert [line.split()[1] for line in past.lines] == ["KEY", "home", "pet"]
+    (hit,) = json.loads(ctl("search", "a", "Ada lives", "-o", "json").out)
+    assert (hit["key"], hit["value"], hit["score"] > 0) == ("pet", "Ada has a dog", True)
+    assert ctl("search", "a", "dog", "--prefix", "h").out == "No record of agent 'a' matches.\n"
