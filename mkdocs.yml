@@ -76,6 +76,7 @@ nav:
           - sdk/transactions.md
           - sdk/history.md
           - sdk/conversations.md
+          - sdk/search.md
           - sdk/provenance.md
           - sdk/watches.md
           - sdk/forks.md

@@ -124,6 +124,20 @@ def test_roles_limit_reads_and_writes(secure):
         assert denied(clerk.auth.check_access, "write", "bill-1", user="admin") == "clerk admin *"
 
 
+@pytest.mark.parametrize("query", ["overdue", "no match"])
+def test_a_cached_search_ends_with_the_permission(secure, query):
+    user = f"searcher-{query[0]}"
+    secure.create_user(user, Grant.on("default/notes", "read"))
+    with secure.client() as admin, secure.client(user) as searcher:
+        admin.put("notes", "bill", "overdue")
+        assert searcher.search("notes", "overdue")
+        admin.auth.set_role(f"of-{user}", [Grant.on("default/other", "read")])
+
+        with pytest.raises(PermissionDeniedError):
+            searcher.search("notes", query)
+        assert searcher._session.search_cache.size_bytes == 0
+
+
 def test_data_of_other_users_is_hidden(secure):
     with secure.client() as admin, secure.client("clerk") as clerk:
         with admin.begin_transaction(reason="private") as tx:

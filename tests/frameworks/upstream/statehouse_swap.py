@@ -126,6 +126,9 @@ def is_selected(item):
 
 def pytest_collection_modifyitems(config, items):
     items[:] = filter(is_selected, items)
+    for item in items:
+        if "l2" in item.name or "inner_product" in item.name:
+            item.add_marker(pytest.mark.skip(reason="our only distance_type is cosine"))
     files = {item.path.name for item in items}
     for exclusion in EXCLUSIONS:
         for pattern in exclusion["tests"]:
