@@ -15,8 +15,10 @@ import statistics
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from itertools import cycle, islice
 from multiprocessing import get_context
+from operator import truediv
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -131,26 +133,34 @@ def measure(url: str, agent: str, is_hybrid: bool, questions: list[str]) -> str:
         first_ms = elapsed_ms(client.search, agent, questions[0], embedder=embedder)
         grown_mib = (process.memory_info().rss - before) / 2**20
         cache_mib = client._session.search_cache.size_bytes / 2**20
-        scans, searches, remaining = [], [], cycle(questions)
+        scans, repeated, after_write, remaining = [], [], [], cycle(questions)
+        search = partial(elapsed_ms, client.search, agent, embedder=embedder)
         for _ in range(ROUNDS):
             scans.append(elapsed_ms(client.scan_prefix, agent, ""))
+            asked = list(islice(remaining, SEARCHES_PER_ROUND))
+            repeated.append(statistics.median(map(search, asked)))
             times = []
-            for question in islice(remaining, SEARCHES_PER_ROUND):
-                # Every search has a write to catch up with.
+            for question in asked:
                 client.put(agent, "latest", question)
-                times.append(elapsed_ms(client.search, agent, question, embedder=embedder))
-            searches.append(statistics.median(times))
-    ratio = statistics.median(search / scan for search, scan in zip(searches, scans, strict=True))
+                times.append(search(question))
+            after_write.append(statistics.median(times))
+    cells = [
+        f"{statistics.median(times):.1f} ({statistics.median(map(truediv, times, scans)):.3f})"
+        for times in (repeated, after_write)
+    ]
     return (
-        f"{statistics.median(scans):9.0f}{first_ms:10.0f}{statistics.median(searches):13.1f}"
-        f"{ratio:15.3f}{cache_mib:11.0f}{grown_mib:9.0f}"
+        f"{statistics.median(scans):9.0f}{first_ms:10.0f}{cells[0]:>21}{cells[1]:>26}"
+        f"{cache_mib:11.0f}{grown_mib:9.0f}"
     )
 
 
 def report_cost(url: str, conversations: list[Conversation], sizes: list[int]) -> None:
     texts = [text for item in conversations for text in item.turns.values()]
     questions = [question for item in conversations for question, _ in item.questions][::15]
-    print("memories  mode    scan ms  first ms  repeated ms  repeated/scan  cache MiB  RSS MiB")
+    print(
+        "memories  mode    scan ms  first ms  repeated ms (/scan)  after a write ms (/scan)"
+        "  cache MiB  RSS MiB"
+    )
     for size in sizes:
         for mode in ("words", "hybrid"):
             agent, is_hybrid = f"{mode}-{size}", mode == "hybrid"

@@ -130,7 +130,9 @@ def test_langmem_tools(client):
     for text in ("a dog sleeps here", "allergic to peanuts and more"):
         manage.invoke({"content": text})
 
-    result = create_search_memory_tool(ADA, store=store).invoke({"query": "a puppy sleeps", "limit": 1})
+    result = create_search_memory_tool(ADA, store=store).invoke(
+        {"query": "a puppy sleeps", "limit": 1}
+    )
     assert "a dog sleeps here" in result
 
 

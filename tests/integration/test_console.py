@@ -42,6 +42,17 @@ def test_home_page_lists_agents_with_their_last_activity(browser, clerk):
     browser.wait_for_text("3 of 3 nodes", "/")
 
 
+def test_search_page_ranks_records_now_and_in_the_past(browser, client, agent_id):
+    at = client.put(agent_id, "home", "lives in <Lisbon>")
+    client.put(agent_id, "home", "lives in Porto")
+    address = f"/search?{urlencode({'id': agent_id, 'q': 'Where does she live?'})}"
+
+    assert "lives in Porto" in browser.get(address).text
+    assert "lives in &lt;Lisbon&gt;" in browser.get(f"{address}&at={at}").text
+    assert "No record has" in browser.get(f"{address}&prefix=pet").text
+    browser.wait_for_text(f'href="/search?id={agent_id}"', f"/agent?id={agent_id}")
+
+
 def test_commit_view_shows_changes_reads_and_state(browser, clerk):
     page = browser.wait_for_text("<b>3</b> of 3", f"/agent?id={clerk}")
     assert "What it read" in page

@@ -5,13 +5,10 @@ import sqlite3
 import sys
 import weakref
 from itertools import count
-from typing import Final
 
+from statehouse._search.substrings import SubstringIndex
 from statehouse._search.text import normalize, terms_of
 from statehouse.errors import StatehouseError
-
-SUBSTRING_WEIGHT: Final = 1.0
-"""A substring match adds this multiple of its inverse document frequency."""
 
 
 class WordIndex:
@@ -35,14 +32,17 @@ class WordIndex:
         self._keys: dict[int, str] = {}
         self._next_row_ids = count(1)
         self._text_bytes = 0
+        self._substrings = SubstringIndex()
+        self._removed = 0
+        """How many removed texts `_substrings` still has."""
 
     @property
     def size_bytes(self) -> int:
-        """The memory of the texts and of the FTS5 index."""
+        """The memory of the texts and of their indexes."""
         self._database.commit()
         (pages,) = self._database.execute("PRAGMA page_count").fetchone()
         (page_bytes,) = self._database.execute("PRAGMA page_size").fetchone()
-        return int(pages * page_bytes) + self._text_bytes
+        return int(pages * page_bytes) + self._text_bytes + self._substrings.size_bytes
 
     def add(self, key: str, text: str) -> None:
         """Add the text of a key that has none."""
@@ -51,6 +51,7 @@ class WordIndex:
         self._keys[row_id] = key
         self._text_bytes += sys.getsizeof(text)
         self._database.execute("INSERT INTO texts(rowid, text) VALUES (?, ?)", (row_id, text))
+        self._substrings.add(row_id, text)
 
     def remove(self, key: str) -> None:
         """Remove the text of a key, also from the statistics."""
@@ -60,22 +61,27 @@ class WordIndex:
         self._database.execute(
             "INSERT INTO texts(texts, rowid, text) VALUES ('delete', ?, ?)", (row_id, text)
         )
+        self._removed += 1
+        if self._removed > len(self._texts):
+            self._substrings, self._removed = SubstringIndex(), 0
+            for row_id, key in self._keys.items():
+                self._substrings.add(row_id, self._texts[key])
 
     def scores(self, query: str) -> dict[str, float]:
         """Return a positive score for each key whose text has a term of the query."""
         words, substrings = terms_of(query)
-        scores: dict[str, float] = {}
+        scores: dict[int, float] = {}
         if words:
-            rows = self._database.execute(
-                "SELECT rowid, -bm25(texts) FROM texts WHERE texts MATCH ?",
-                (" OR ".join(f'"{word}"' for word in words),),
+            scores.update(
+                self._database.execute(
+                    "SELECT rowid, -bm25(texts) FROM texts WHERE texts MATCH ?",
+                    (" OR ".join(f'"{word}"' for word in words),),
+                )
             )
-            scores = {self._keys[row_id]: score for row_id, score in rows}
         for substring in substrings:
-            keys = [key for key, text in self._texts.items() if substring in text]
+            row_ids = self._keys.keys() & self._substrings.find(substring)
             # Lucene's form of the inverse document frequency. Unlike that of FTS5, it stays
             # positive for a term in half of the texts, which is common among a few memories.
-            rarity = math.log1p((len(self._texts) - len(keys) + 0.5) / (len(keys) + 0.5))
-            for key in keys:
-                scores[key] = scores.get(key, 0.0) + SUBSTRING_WEIGHT * rarity
-        return scores
+            rarity = math.log1p((len(self._texts) - len(row_ids) + 0.5) / (len(row_ids) + 0.5))
+            scores.update({row_id: scores.get(row_id, 0.0) + rarity for row_id in row_ids})
+        return dict(zip(map(self._keys.__getitem__, scores), scores.values(), strict=True))

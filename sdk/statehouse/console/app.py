@@ -35,6 +35,7 @@ from statehouse.console.pages import (
     removed,
     run_list,
     runs,
+    search,
     similar_decisions,
 )
 from statehouse.console.request_context import TEMPLATES, Console, RequestContext
@@ -42,6 +43,7 @@ from statehouse.console.request_context import TEMPLATES, Console, RequestContex
 PAGES = {
     "/": agents.show,
     "/agent": agent.show,
+    "/search": search.show,
     "/similar": similar_decisions.show,
     "/removed": removed.show,
     "/board": board.show,

@@ -75,6 +75,15 @@ def test_removed_texts_do_not_affect_scores():
     assert ranked(index, "ada runs") == ranked(index_of(TEXTS), "ada runs")
 
 
+def test_substrings_are_found_after_many_rewrites():
+    index = index_of(TEXTS)
+    for version in range(20):
+        index.update(StateResult("MySQL", version, 9, True, "2"), values.encode("MySQL"))
+
+    assert ranked(index, "sql 绿茶") == ranked(index_of(TEXTS | {"2": "MySQL"}), "sql 绿茶")
+    assert len(ranked(index, "sql 绿茶")) == 2
+
+
 def test_only_the_last_written_of_equivalent_records_is_a_hit():
     index = index_of({"1": "pet: dog", "2": "pet: cat"}, distinct=lambda record: record.value[:3])
     assert ranked(index, "dog") == []

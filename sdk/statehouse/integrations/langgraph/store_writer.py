@@ -117,7 +117,6 @@ async def _rewrite_batch(client: AsyncStatehouse, items: dict[tuple[str, str], S
             options = {"if_version": item.row.version, "embedding": item.row.embedding}
             ttl = engine_ttl(record.get("ttl_minutes"))
             put_record(writer, *item.names, record, ttl=ttl, **options)
-    return writer.tx
 
     while items:
         try:

@@ -1,0 +1,36 @@
+"""The search page: an agent's records that match some words, now or at an earlier point."""
+
+from typing import Final
+
+from starlette.responses import Response
+
+from statehouse.console.formatting import number_in
+from statehouse.console.request_context import RequestContext
+
+HITS_SHOWN: Final = 50
+
+
+async def show(context: RequestContext) -> Response:
+    """Search the agent `id` for `q`. `at` is a commit or a label, and defaults to now."""
+    agent_id, query, at = context.text("id"), context.text("q"), context.text("at")
+    view = await context.view()
+    hits = []
+    if query.strip():
+        hits = await context.console.client.search(
+            agent_id,
+            query,
+            prefix=context.text("prefix"),
+            at=(at or None) if number_in(at) is None else number_in(at),
+            limit=HITS_SHOWN,
+            namespace=context.namespace,
+        )
+    return context.page(
+        "search.html",
+        HITS_SHOWN=HITS_SHOWN,
+        agent_id=agent_id,
+        at=at,
+        hits=hits,
+        labels=await view.labels(agent_id),
+        prefix=context.text("prefix"),
+        query=query,
+    )
