@@ -30,7 +30,8 @@ from statehouse_cluster.interfaces import (
     Ticket,
     is_standalone,
 )
-from statehouse_cluster.membership import learner
+from statehouse_cluster.lag import LagTimer
+from statehouse_cluster.membership import learner, relocation
 from statehouse_cluster.membership.bootstrap import BootstrapStoppedError
 from statehouse_cluster.raft.configuration import Change
 from statehouse_cluster.raft.node import RaftNode
@@ -86,6 +87,9 @@ class Consensus:
         self._parts: Parts | None = None
         self._status = Status(settings.name)
         self._published_at = 0.0
+        self._ticked_at = math.inf
+        self._own_lag = LagTimer(settings.timing.stall_s, is_lagging=True)
+        self._member_lags: dict[str, LagTimer] = {}
         self._leader_seen_at = -math.inf
         self._status_key: tuple[object, ...] | None = None
         self._timers_due_at = 0.0
@@ -109,6 +113,11 @@ class Consensus:
     def leader_silent_s(self) -> float:
         """Return the seconds since this node last had a live leader, or infinity if never."""
         return time.monotonic() - self._leader_seen_at
+
+    def stalled_s(self) -> float:
+        """Return how long the Raft thread has been blocked if that is too long, otherwise 0."""
+        blocked_s = time.monotonic() - self._ticked_at
+        return blocked_s if blocked_s > self._settings.timing.stall_s else 0.0
 
     def propose_all(self, proposals: Sequence[tuple[bytes, Ticket]]) -> None:
         """Propose (command, ticket) pairs.
@@ -160,6 +169,13 @@ class Consensus:
             OutcomeUnknownError: Leadership was lost, and the change may still commit.
         """
         return learner.add_member(self, self._require_parts(), peer_address, progress)
+
+    def update_member(self, peer_address: str) -> Member:
+        """Record the addresses that the member at `peer_address` now advertises, and return it.
+
+        Blocks until the change is committed. Raises the same errors as `add_member`.
+        """
+        return relocation.update_member(self, self._require_parts(), peer_address)
 
     def remove_member(self, name: str) -> None:
         """Remove a member permanently. Blocks until the change is committed.
@@ -242,7 +258,7 @@ class Consensus:
         raft = parts.raft
         self._take_requests(raft)
         raft.step(self._settings.timing.heartbeat_s)
-        now = time.monotonic()
+        now = self._ticked_at = time.monotonic()
         if now >= self._timers_due_at:
             self._timers_due_at = now + _TIMER_INTERVAL_S
             parts.links.tick()
@@ -252,6 +268,7 @@ class Consensus:
             parts.admission.record_progress()
         parts.install_fetched()
         parts.record_removal()
+        parts.hand_over_if_slow(Future)
         self._deliver_outcomes(raft.take_outcomes())
         self._publish(parts, now)
 
@@ -306,10 +323,28 @@ class Consensus:
         self._published_at, self._status_key = now, status_key
         if parts.raft.has_live_leader():
             self._leader_seen_at = now
-        status = _status(parts)
+        raft = parts.raft
+        goal = max(raft.commit_index(), raft.leader_commit_index)
+        is_lagging = self._own_lag.is_lagging(
+            raft.applied_index(), goal if raft.has_live_leader() else math.inf, now
+        )
+        status = _status(parts, is_lagging, self._lagging_members(raft, now))
         if status != self._status:
             self._status = status
             self._on_status(status)
+
+    def _lagging_members(self, raft: RaftNode, now: float) -> set[str]:
+        names = raft.configuration().names if raft.is_leader() else frozenset()
+        stall_s = self._settings.timing.stall_s
+        self._member_lags = {
+            name: self._member_lags.get(name) or LagTimer(stall_s, is_lagging=False)
+            for name in names
+        }
+        return {
+            name
+            for name, timer in self._member_lags.items()
+            if timer.is_lagging(raft.match_index(name), raft.commit_index(), now)
+        }
 
     def _shut_down(self, parts: Parts) -> None:
         """Fail all outstanding requests, whatever stopped the thread."""
@@ -327,7 +362,7 @@ class Consensus:
         return self._parts
 
 
-def _status(parts: Parts) -> Status:
+def _status(parts: Parts, is_lagging: bool, lagging_members: set[str]) -> Status:
     raft = parts.raft
     configuration, learners = raft.configuration(), raft.learners()
     members, standalone = configuration.members, is_standalone(configuration.members)
@@ -355,6 +390,7 @@ def _status(parts: Parts) -> Status:
                 problem=parts.snapshots.problem(member.name),
                 level=raft.level_of(member),
                 client_listen=raft.client_listen_of(member.name),
+                is_lagging=member.name in lagging_members,
             )
             for member, voter in known
         ),
@@ -364,6 +400,7 @@ def _status(parts: Parts) -> Status:
         applied_index=raft.applied_index(),
         level=configuration.level,
         is_standalone=standalone,
+        is_lagging=is_lagging,
     )
 
 

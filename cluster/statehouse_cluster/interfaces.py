@@ -172,6 +172,8 @@ class MemberStatus:
     """The highest feature level that its release supports; 0 while it is disconnected."""
     client_listen: str = ""
     """Where it listens for clients, if it has reported that. The host may be a wildcard."""
+    is_lagging: bool = False
+    """Whether it takes too long to store committed entries. Known only to the leader."""
 
     @property
     def name(self) -> str:
@@ -199,6 +201,8 @@ class Status:
     """The cluster's feature level according to this node's log."""
     is_standalone: bool = False
     """See the function `is_standalone`."""
+    is_lagging: bool = False
+    """Whether it has not caught up with the leader since it started, or has fallen behind."""
 
 
 class NotLeaderError(Exception):

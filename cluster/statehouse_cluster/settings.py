@@ -40,6 +40,12 @@ class Timing:
     """The longest interval between published statuses while indexes are advancing."""
     learner_silence_s: float = 30.0
     """Adding a node fails after this long without progress."""
+    stall_s: float = 5.0
+    """A node is unhealthy if a tick, or catching up with a commit, takes longer than this."""
+    slow_sync_s: float = 0.05
+    """A leader compares its disk with its followers' while its syncs take at least this long."""
+    slow_leader_s: float = 10.0
+    """A leader transfers leadership once its disk has been much slower for this long."""
 
     @classmethod
     def scaled(cls, election_s: float, heartbeat_s: float) -> Self:
@@ -51,6 +57,7 @@ class Timing:
             early_election_max_s=0.3 * election_s,
             leader_fallback_s=2 * election_s,
             transfer_s=2 * election_s,
+            stall_s=5 * max(election_s, 1.0),
         )
 
     def __post_init__(self) -> None:

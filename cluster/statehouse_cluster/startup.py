@@ -21,7 +21,7 @@ from statehouse_cluster.disk.files import Files
 from statehouse_cluster.disk.identity import DataDirectory, Identity
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.disk.record import LOST_JOURNAL_ADVICE
-from statehouse_cluster.interfaces import Certificates, StateMachine
+from statehouse_cluster.interfaces import Certificates, StateMachine, Ticket
 from statehouse_cluster.membership.admission import Admission
 from statehouse_cluster.membership.bootstrap import bootstrap_cluster
 from statehouse_cluster.network.handshake import Hello, Purpose, outdated
@@ -82,6 +82,12 @@ class Parts:
         self.marker.remove()
         if is_installed:
             self.report(f"installed the snapshot at entry {fetched.position.index}")
+
+    def hand_over_if_slow(self, ticket: Callable[[], Ticket]) -> None:
+        """Start a leadership transfer if this leader's disk is much slower than a quorum's."""
+        if successor := self.raft.take_faster_successor():
+            self.report(f"this leader's disk is slow; transferring leadership to {successor}")
+            self.raft.transfer(successor, ticket())
 
     def record_removal(self) -> None:
         """Persist that this node was removed, the first time it finds out."""

@@ -44,9 +44,11 @@ def next_phase(phase: Phase, target: Phase) -> Phase:
     return phase if target in _UNREACHABLE.get(phase, ()) else target
 
 
-def can_serve(phase: Phase, *, leader_known: bool) -> bool:
-    """Whether the node can serve or redirect a client. This is what health checks report."""
-    return phase is Phase.SERVING and leader_known
+def why_not_ready(phase: Phase, *, leader_known: bool, problem: str) -> str:
+    """Return why health checks must fail, or "" if the node serves clients and makes progress."""
+    if not leader_known:
+        return f"{phase.value}, no leader is known"
+    return problem if phase is Phase.SERVING else phase.value
 
 
 def has_status(phase: Phase) -> bool:

@@ -72,6 +72,9 @@ class FakeConsensus:
     def leader_silent_s(self):
         return 0.0
 
+    def stalled_s(self):
+        return 0.0
+
     def clocks_ahead_s(self):
         return self.clocks_ahead
 

@@ -38,7 +38,7 @@ class SimulatedDisk:
         """The UUIDs of the members that can tell that this disk is a copy."""
         self.is_rejected = False
         """Startup was rejected, so no process is started with this disk again."""
-        self._host = node.host
+        self._node = node
         self._world = world
         self._options = world.options
 
@@ -47,8 +47,8 @@ class SimulatedDisk:
         return ClusterSettings(
             name=name,
             directory=DataDirectory.open(DATA, self.files),
-            peer_listen=f"{self._host}:1",
-            client_address=f"{self._host}:2",
+            peer_listen=self._node.peer_addresses[-1],
+            client_address=f"{self._node.host}:2",
             join=True,
             timing=self._options.timing,
             bounds=self._options.bounds,

@@ -23,6 +23,7 @@ class Node(Protocol):
     """Implemented and documented by `node.SimulatedNode`."""
 
     host: str
+    peer_addresses: list[str]
     name: str
     label: str
     uuid: str

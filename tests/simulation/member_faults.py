@@ -38,6 +38,7 @@ class MemberFaults:
         self._learner_name: str | None = None
         self._copied: tuple[SimulatedNode, SimulatedDisk, Configuration] | None = None
         self._copies = 0
+        self._moves = 0
         self._former: dict[str, tuple[str, SimulatedDisk]] = {}
         """By host: the node name and disk that it had before."""
         self._swapped_hosts: set[str] = set()
@@ -52,6 +53,7 @@ class MemberFaults:
             "start a copy": self._start_copy,
             "two changes at once": self._two_changes,
             "transfer": self._transfer,
+            "move a member": self._move,
             "reattach a removed disk": self._reattach_removed_disk,
         }
 
@@ -340,6 +342,39 @@ class MemberFaults:
                 self._add(seeded=True)
 
         self._change(leader, Change.REMOVE, Member(member.name, "", "", ""), on_outcome)
+
+    def _move(self) -> None:
+        """Restart a member at a new peer address. The old one works until the update commits."""
+        leader = self._targets.leader()
+        if leader is None or leader.raft is None:
+            return
+        node = self._world.node_of(self._random.choice(leader.raft.configuration().members))
+        if node is None or not node.is_up or len(node.peer_addresses) > 1:
+            return
+        self._moves += 1
+        node.kill()
+        node.peer_addresses.append(f"{node.host}:{self._moves + 10}")
+        self._world.restart_later(node)
+        self._update(node, node.member)
+
+    def _update(self, node: SimulatedNode, member: Member) -> None:
+        """Record the new address, retrying until that succeeds or the member is removed."""
+
+        def on_outcome(outcome: Outcome) -> None:
+            if outcome.error is None:
+                self._world.cover("member moved")
+                del node.peer_addresses[0]
+            elif not isinstance(outcome.error, MembershipRejectedError):
+                retry()
+
+        def retry() -> None:
+            self._world.at(self._world.now + 0.3, lambda: self._update(node, member))
+
+        leader = self._targets.leader()
+        if leader is None or leader.raft is None:
+            retry()
+        else:
+            self._change(leader, Change.UPDATE, member, on_outcome)
 
     def _two_changes(self) -> None:
         leader = self._targets.leader()

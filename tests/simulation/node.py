@@ -50,12 +50,20 @@ _REPORTS = {
     "completing the installation": "interrupted install finished",
     "installed the snapshot": "snapshot installed",
     "this node was removed": "node learned of its removal",
+    "this leader's disk is slow": "slow leader handed over",
 }
 """Prefixes of log messages, and the coverage counters that they increment."""
 
 
 class ProcessStopped(Exception):
     """The process stopped while it was waiting for its disk."""
+
+
+class Unattended:
+    """The ticket of a request that no client waits for."""
+
+    def on_outcome(self, node: SimulatedNode, outcome: object) -> None:
+        pass
 
 
 class RequestBudget:
@@ -83,6 +91,8 @@ class SimulatedNode:
     def __init__(self, world: Environment, host: str, name: str) -> None:
         self.host = host
         self.name = name
+        self.peer_addresses = [f"{host}:1"]
+        """The addresses at which peers reach it. It advertises the last one."""
         self.clock_ahead_us = 0
         """The skew of this machine's wall clock."""
         self.disk = SimulatedDisk(world, self)
@@ -131,7 +141,7 @@ class SimulatedNode:
     @property
     def member(self) -> Member:
         """The node as a cluster member."""
-        return Member(self.name, self.uuid, f"{self.host}:1", f"{self.host}:2")
+        return Member(self.name, self.uuid, self.peer_addresses[-1], f"{self.host}:2")
 
     @property
     def machine(self) -> SimulatedMachine:
@@ -417,6 +427,7 @@ class SimulatedNode:
         self.snapshots.tick()
         self.parts.install_fetched()
         self.parts.record_removal()
+        self.parts.hand_over_if_slow(Unattended)
         self.deliver_outcomes()
 
     def _schedule_next_tick(self, raft: RaftNode) -> None:

@@ -5,6 +5,7 @@ Most runs are short and intense. Some are long, like real operation: they have h
 compactions, and client sessions that expire because a clock jumped by hours.
 """
 
+import math
 from dataclasses import dataclass, replace
 from random import Random
 
@@ -56,6 +57,7 @@ FAULTS = (
     "start a copy",
     "two changes at once",
     "transfer",
+    "move a member",
     "reattach a removed disk",
 )
 
@@ -79,6 +81,9 @@ ERASERS_FROM = 4_000_000
 
 RETENTION_FROM = 5_000_000
 """The first seed with retention rules for those clients' data, and frequent clock jumps."""
+
+MAINTENANCE_FROM = 6_000_000
+"""The first seed in which members move to other addresses, and slow leaders hand over."""
 
 _REATTACH_DIGITS = (3, 6)
 """Seeds that end in these digits reattach the disks of removed members.
@@ -138,7 +143,7 @@ class Options:
     @property
     def offloads_writes(self) -> bool:
         """Whether long disk writes are offloaded, so that nodes serve reads meanwhile."""
-        return self.seed % 2 == 1
+        return self.seed % 2 == 1 or self.maintenance
 
     @property
     def long_bytes(self) -> int:
@@ -175,6 +180,11 @@ class Options:
         """Whether retention rules trim the erasing clients' data."""
         return self.seed >= RETENTION_FROM
 
+    @property
+    def maintenance(self) -> bool:
+        """Whether members move to other addresses, and slow leaders hand over."""
+        return self.seed >= MAINTENANCE_FROM
+
 
 def draw(seed: int) -> Options:
     """Return the options of a seed. They must never change: seeds.toml depends on them."""
@@ -186,7 +196,12 @@ def draw(seed: int) -> Options:
     if options.retention:
         # Retention keeps everything younger than an hour.
         options = replace(options, rates={**options.rates, "clock jump": 1.0})
-    return replace(options, bounds=bounds)
+    if options.maintenance:
+        timing = replace(options.timing, slow_sync_s=0.0, slow_leader_s=0.2)
+        rates = {**options.rates, "slow disk": 0.5, "move a member": 0.4}
+        return replace(options, bounds=bounds, timing=timing, rates=rates, rocksdb=False)
+    # Offloading more writes would change the runs in seeds.toml.
+    return replace(options, bounds=bounds, timing=replace(options.timing, slow_sync_s=math.inf))
 
 
 def _draw(random: Random, seed: int) -> Options:
@@ -246,7 +261,7 @@ def _short(random: Random, seed: int, adversarial: bool, timing: Timing) -> Opti
 def _rates(random: Random, probability: float, frequency: float) -> dict[str, float]:
     rates = {
         fault: frequency * random.choice((0.05, 0.15, 0.5))
-        for fault in FAULTS[:-1]
+        for fault in FAULTS[:-2]
         if random.random() < probability
     }
     return _capped(rates, _FAULTS_PER_SECOND_MAX)

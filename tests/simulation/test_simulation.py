@@ -17,6 +17,7 @@ from tests.simulation.options import (
     ERASERS_FROM,
     FAULTS,
     HOLDERS_FROM,
+    MAINTENANCE_FROM,
     RETENTION_FROM,
     UPGRADES_FROM,
     draw,
@@ -73,6 +74,14 @@ def test_leases_are_fenced_and_nothing_expires_early():
     run = simulate("--seeds", 3, "--start", HOLDERS_FROM, "--verbose")
     assert run.returncode == 0, run.stdout + run.stderr
     for counter in ("holder write: rejected", "lease expired", "value expired"):
+        assert counter in run.stdout
+
+
+@pytest.mark.slow
+def test_members_move_and_slow_leaders_hand_over():
+    run = simulate("--seeds", 3, "--start", MAINTENANCE_FROM, "--verbose")
+    assert run.returncode == 0, run.stdout + run.stderr
+    for counter in ("member moved", "slow leader handed over"):
         assert counter in run.stdout
 
 

@@ -183,11 +183,13 @@ class World:
 
     def at_address(self, address: str) -> SimulatedNode | None:
         """Return the node on the host at this address, if any."""
-        return self.nodes.get(address.partition(":")[0])
+        node = self.nodes.get(address.partition(":")[0])
+        is_listening = node and address in (node.member.client_address, *node.peer_addresses)
+        return node if is_listening else None
 
     def node_of(self, member: Member) -> SimulatedNode | None:
         """Return the node that has the member's disk, or None if the disk is gone."""
-        node = self.at_address(member.peer_address)
+        node = self.at_address(member.client_address)
         return node if node is not None and node.uuid == member.uuid else None
 
     def next_disk_id(self) -> str:

@@ -85,6 +85,8 @@ class Journal:
         self._failure: BaseException | None = None
         self.run_long: RunLong = run_inline
         """Runs slow disk I/O."""
+        self.is_slow = False
+        """Whether small writes go through `run_long`, too."""
         self.flush_count = 0
         """The number of batches written and synced."""
 
@@ -165,7 +167,7 @@ class Journal:
             segment = self._segments[-1]
             if segment.size_bytes >= self._segment_bytes and len(segment):
                 segment = self._begin_segment(segment)
-            segment.write_batch(self._files, self._pending, self.run_long)
+            segment.write_batch(self._files, self._pending, self.run_long, is_slow=self.is_slow)
         for entry in self._pending:
             self._cache.put(entry)
         self._pending = []

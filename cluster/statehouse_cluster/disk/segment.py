@@ -96,12 +96,17 @@ class Segment:
             files.close(handle)
 
     def write_batch(
-        self, files: Files, entries: Sequence[LogEntry], run_long: RunLong = run_inline
+        self,
+        files: Files,
+        entries: Sequence[LogEntry],
+        run_long: RunLong = run_inline,
+        *,
+        is_slow: bool = False,
     ) -> None:
         """Append entries durably."""
         handle = self._writable()
         data, offsets = self._encode(entries)
-        run = run_long if len(data) >= LONG_BYTES else run_inline
+        run = run_long if is_slow or len(data) >= LONG_BYTES else run_inline
         run(partial(_append, files, handle, self.size_bytes, data))
         self._index_batch(entries, offsets, len(data))
 

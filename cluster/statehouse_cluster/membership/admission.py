@@ -1,7 +1,7 @@
 """Decides which peers may connect, and routes their traffic to Raft and the snapshot transfer.
 
 Only members and learners are admitted, after rollback detection has verified their data directory.
-A lagging follower may not know a recently added member, so it asks the members that it does know.
+A lagging follower may not know a recently added or moved member, so it asks the other members.
 A joining node knows no members and accepts the first cluster that contacts it; once it is a member,
 those peers must repeat the handshake. Runs on the Raft thread and performs no I/O itself.
 """
@@ -128,6 +128,8 @@ class Admission:
         member = next((member for member in known if member.uuid == hello.uuid), None)
         if member is None:
             return self._admit_while_joining(hello, reply)
+        if hello.peer_address != member.peer_address:
+            member = self._relocated(member, hello)
         code, text = self._rollback_detector.check(
             hello, member, self.me, raft.reported_position(member.name)
         )
@@ -221,6 +223,14 @@ class Admission:
         uuids = {member.uuid for member in known}
         # Includes members removed by an uncommitted entry: one may become leader and revert it.
         return [*known, *(m for m in self._confirmed.values() if m.uuid not in uuids)]
+
+    def _relocated(self, member: Member, hello: Hello) -> Member:
+        """Return the member at its new address, if a peer confirms a move that our log lacks."""
+        confirmed = self._confirmed.get(member.name, member)
+        if (confirmed.uuid, confirmed.peer_address) == (hello.uuid, hello.peer_address):
+            return confirmed
+        self._query_members(hello)
+        return member
 
     def _admit_while_joining(self, hello: Hello, reply: HelloReply) -> HelloReply:
         """Admit an unknown peer on a joining node, which any member of a cluster may contact."""

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Protocol, TypeVar
 
+from statehouse_cluster.addresses import AddressError, parse
 from statehouse_cluster.disk.identity import Identity
 from statehouse_cluster.interfaces import (
     AddProgress,
@@ -58,9 +59,7 @@ def add_member(
     """See `Consensus.add_member`."""
     configuration = consensus.call(lambda raft: raft.configuration())
     reply = _probe_candidate(parts, configuration, peer_address)
-    member = Member(
-        reply.name, reply.uuid, reply.peer_address or peer_address, reply.client_address
-    )
+    member = advertised_member(parts, reply, peer_address)
     if reply.level < parts.settings.peer_level_min:
         raise MembershipRejectedError(unsupported(reply.name, reply.level))
     if reply.level < configuration.level:
@@ -90,12 +89,36 @@ def add_member(
     return member
 
 
+def probe_node(parts: Parts, peer_address: str) -> HelloReply:
+    """Ask the node at an address to identify itself. Raises ProbeError."""
+    return probe(peer_address, parts.hello("probe"), _PROBE_TIMEOUT_S, parts.settings.certificates)
+
+
+def advertised_member(parts: Parts, reply: HelloReply, probed_address: str) -> Member:
+    """Return the node with the addresses that it advertises.
+
+    Raises:
+        MembershipRejectedError: Its advertised peer address does not lead to it.
+    """
+    advertised = reply.peer_address or probed_address
+    try:
+        is_usable = not parse(advertised).is_wildcard() and (
+            advertised == probed_address or probe_node(parts, advertised).uuid == reply.uuid
+        )
+    except (AddressError, ProbeError):
+        is_usable = False
+    if not is_usable:
+        raise MembershipRejectedError(
+            f"{reply.name} advertises the peer address {advertised}, at which members cannot reach "
+            f"it; nothing was changed: restart it with --peer-advertise {probed_address}"
+        )
+    return Member(reply.name, reply.uuid, advertised, reply.client_address)
+
+
 def _probe_candidate(parts: Parts, configuration: Configuration, peer_address: str) -> HelloReply:
     """Probe the node at an address. Raises MembershipRejectedError unless it can be added."""
     try:
-        reply = probe(
-            peer_address, parts.hello("probe"), _PROBE_TIMEOUT_S, parts.settings.certificates
-        )
+        reply = probe_node(parts, peer_address)
     except ProbeError as error:
         raise MembershipRejectedError(
             f"cannot reach a node at {error}; start it with --join, and specify its peer address, "

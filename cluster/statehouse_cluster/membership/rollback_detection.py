@@ -69,9 +69,7 @@ class RollbackDetector:
             self._verify_boot_id(member, boot, me)
             if result == (boot, False):
                 return "two-processes", _two_processes_message(member)
-            return "unconfirmed", (
-                f"{member.name!r} restarted; waiting to verify its boot ID at {member.peer_address}"
-            )
+            return "unconfirmed", _unconfirmed_message(member, hello)
         # Skip this for a directory that was never verified: a joining node accepts any member, so
         # the acknowledgement may be more recent than the start that the hello describes.
         if seen.boot and acknowledged > (seen.term, seen.acknowledged):
@@ -148,6 +146,13 @@ def _with_boots(seen: LastSeen, boots: BootHistory) -> LastSeen:
 def _with_progress(seen: LastSeen, acknowledged: tuple[int, int]) -> LastSeen:
     term, index = acknowledged
     return msgspec.structs.replace(seen, term=term, acknowledged=index)
+
+
+def _unconfirmed_message(member: Member, hello: Hello) -> str:
+    text = f"{member.name!r} restarted; waiting to verify its boot ID at {member.peer_address}"
+    if hello.peer_address in ("", member.peer_address):
+        return text
+    return f"{text}; if it has moved, run `statehousectl cluster update {hello.peer_address}`"
 
 
 def _two_processes_message(member: Member) -> str:

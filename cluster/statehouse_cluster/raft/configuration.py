@@ -24,6 +24,8 @@ class Change(Enum):
     ADD = "add"
     REMOVE = "rem"
     RAISE = "lvl"
+    UPDATE = "upd"
+    """New addresses for a member. The caller checks that all members support this type."""
 
 
 _MemberRow = tuple[str, str, str, str]
@@ -42,7 +44,7 @@ class _ChangeRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 Subject = Member | int
-"""The member that a change adds or removes, or the new feature level."""
+"""The member that a change adds, removes or updates, or the new feature level."""
 
 
 class Configuration(msgspec.Struct, frozen=True):
@@ -70,6 +72,9 @@ class Configuration(msgspec.Struct, frozen=True):
         if isinstance(subject, int):
             return msgspec.structs.replace(self, level=max(self.level, subject))
         member = subject
+        if change is Change.UPDATE:
+            updated = tuple(member if m.uuid == member.uuid else m for m in self.members)
+            return Configuration(updated, self.removed, self.level)
         others = tuple(m for m in self.members if m.name != member.name)
         if change is Change.ADD:
             members = tuple(sorted((*others, member), key=lambda m: m.name))
@@ -133,6 +138,10 @@ def change_error(
     `connected` names the nodes that the leader can reach, including itself. A change is rejected if
     they would not form a quorum afterwards, because the cluster would become unavailable.
     """
+    if change is Change.UPDATE:
+        current = configuration.get(member.name)
+        is_member = current is not None and current.uuid == member.uuid
+        return "" if is_member else f"{member.name} is no longer a member"
     if change is Change.ADD:
         existing = configuration.get(member.name)
         if existing is not None:

@@ -58,7 +58,8 @@ Slow disks
 ----------
 A long disk write runs on another thread while the Raft thread keeps sending heartbeats and serving
 reads (`_await_disk`). Incoming messages are held until the next tick, so the log does not change
-during the write.
+during the write. After a slow sync, a leader offloads small writes too. It then sees when its
+followers acknowledge, and slow_leader.py decides whether one of them should lead instead.
 
 State transitions are logged at debug level to `statehouse.cluster.raft`. Nothing is logged per
 entry, read or heartbeat.
@@ -121,6 +122,7 @@ from statehouse_cluster.raft.messages import (
 )
 from statehouse_cluster.raft.progress import FieldView, ProgressTable
 from statehouse_cluster.raft.read_index import ReadIndex
+from statehouse_cluster.raft.slow_leader import SlowLeaderDetector
 from statehouse_cluster.raft.transport import Links, NamedNode, RaftTransport
 from statehouse_cluster.settings import Bounds, Timing
 
@@ -328,6 +330,9 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _init_replication(self) -> None:
         self._progress = ProgressTable()
+        self._slow_leader = SlowLeaderDetector(self._timing)
+        self.leader_commit_index = 0
+        """The highest commit index that a leader has reported. Used only to measure lag."""
         self._request_round = 0
         """While a leader's message is being handled: its ReadIndex round, for the response."""
         self._ack_override: int | None = None
@@ -600,6 +605,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._confirm_round(name, message["x_round"])
         elif message["type"] == "next_node_idx" and self.is_leader():
             self._record_read_ack(node, message["x_round"])
+            if message["success"] and node in self._SyncObj__otherNodes:
+                self._slow_leader.acknowledged(name, message["next_node_idx"] - 1, self._now())
 
     def _confirm_round(self, leader: str, round_number: int) -> None:
         """Confirm the leader's ReadIndex round immediately, without acknowledging any entry."""
@@ -779,6 +786,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def _SyncObj__onBecomeLeader(self) -> None:
         self._fail_leader_requests()
         self._reads = ReadIndex(self.term())
+        self._slow_leader.reset()
         super()._SyncObj__onBecomeLeader()
         self.log.flush()
 
@@ -838,6 +846,11 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._debug("transferring leadership to %s", target)
         self._transfer = _Transfer(target, ticket, self._now() + self._timing.transfer_s)
         return None
+
+    def take_faster_successor(self) -> str | None:
+        """Return a voter that should lead instead, because this leader's disk is too slow."""
+        successors = self._slow_leader.take_successors()
+        return next(filter(self.has_disk_space, successors), None) if self.is_leader() else None
 
     def _advance_transfer(self) -> None:
         transfer = self._transfer
@@ -935,9 +948,15 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._SyncObj__sendAppendEntries()
             # The outcomes of earlier entries need not wait for this sync.
             self.before_flush()
-            self.log.flush()
+            self._flush_own_entries()
         # The library waits for messages next, which must not delay reads.
         self._serve_reads()
+
+    def _flush_own_entries(self) -> None:
+        self._slow_leader.sync_started(self.log.last_index, self._now())
+        self.log.flush()
+        quorum = quorum_size(len(self._configuration.members))
+        self.log.journal.is_slow = self._slow_leader.sync_finished(quorum, self._now())
 
     def _append_group(self) -> None:
         """Append as many queued commands as fit into one entry (group commit)."""
@@ -1025,6 +1044,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _on_append_entries(self, node: NamedNode, message: AppendEntries) -> None:
         self._record_leader_contact(node)
+        self.leader_commit_index = max(self.leader_commit_index, message["commit_index"])
         self._request_round = message["x_round"]
         try:
             self._append_from_leader(node, message)
@@ -1278,7 +1298,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             return
         existing = self._configuration.get(request.member.name)
         member = existing if request.change is Change.REMOVE and existing else request.member
-        self._update_library_voters(request.change, member.name)
+        if request.change is not Change.UPDATE:
+            self._update_library_voters(request.change, member.name)
         payload = configuration.encode_change(request.change, member)
         self._append(MEMBERSHIP + payload, [request.ticket])
         self._refresh_configuration()
@@ -1336,6 +1357,11 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
                 f"pysyncobj's other voters are {sorted(library_voters)}, but the log's voters are "
                 f"{sorted(latest.names)}"
             )
+        old_addresses = {member.uuid: member.peer_address for member in previous.members}
+        for member in latest.members:
+            has_moved = old_addresses.get(member.uuid, member.peer_address) != member.peer_address
+            if has_moved and member.name != self.name:
+                self._disconnect(member.name)
         self._dial_members()
         for name in previous_names - self._known_names():
             self._disconnect(name)
@@ -1345,7 +1371,9 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if command[:1] != MEMBERSHIP:
             return None
         change, subject = configuration.decode_change(command[1:])
-        return None if isinstance(subject, int) else (change.value, subject.name)
+        if isinstance(subject, int) or change is Change.UPDATE:
+            return None
+        return change.value, subject.name
 
     def _SyncObj__changeCluster(self, request: object) -> bool:
         raise SafetyViolationError("membership changes must go through RaftNode.change")
@@ -1364,15 +1392,15 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def accept_peer(self, member: Member) -> None:
         """Connect back to a peer that has connected to us, so that it can get responses.
 
-        A peer that our log does not list becomes a guest. It may be a recently added member, or
-        this node may be waiting to be added.
+        A peer that our log does not list at that address becomes a guest. It may have been added
+        or moved recently, or this node may be waiting to be added.
         """
         known = self._configuration.get(member.name) or self._learners.get(member.name)
         linked = self._guests.get(member.name, known)
         if linked is not None and linked.uuid != member.uuid:
             # The existing connections belong to another data directory with the same name.
             self._disconnect(member.name)
-        if known is not None and known.uuid == member.uuid:
+        if known is not None and _is_same_peer(known, member):
             self._links.dial(known.name, known.peer_address, known.uuid)
             return
         if len(self._guests) >= _GUESTS_MAX:
@@ -1424,7 +1452,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def _dial_members(self) -> None:
         for member in self._configuration.members:
             guest = self._guests.get(member.name, member)
-            if member.name != self.name and guest.uuid == member.uuid:
+            if member.name != self.name and _is_same_peer(guest, member):
                 self._guests.pop(member.name, None)
                 self._links.dial(member.name, member.peer_address, member.uuid)
 
@@ -1452,6 +1480,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _on_snapshot_offer(self, node: NamedNode, message: SnapshotOffer) -> None:
         self._record_leader_contact(node)
+        self.leader_commit_index = max(self.leader_commit_index, message["snap_index"])
         # To the library this is a heartbeat that updates only the term, leader and election timer.
         heartbeat = {"type": "append_entries", "term": message["term"], "commit_index": 0}
         self._pass_to_library(node, heartbeat)
@@ -1611,6 +1640,10 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             stop = min(stop, fromIDx + count)
         entries = self.log.journal.view(fromIDx, max(fromIDx, stop))
         return entries if maxSizeBytes is None else _take_bytes(entries, maxSizeBytes)
+
+
+def _is_same_peer(first: Member, second: Member) -> bool:
+    return (first.uuid, first.peer_address) == (second.uuid, second.peer_address)
 
 
 def _take_bytes(entries: Iterable[LogEntry], bytes_max: int) -> list[LogEntry]:

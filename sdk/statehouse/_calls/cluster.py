@@ -113,6 +113,13 @@ async def add_member(session: Session, peer_address: str) -> AsyncGenerator[Iter
             await session.pause_or_raise(retry, failure)
 
 
+async def update_member(session: Session, peer_address: str) -> Member:
+    """Record the new addresses of the member at this address, and return it."""
+    request = cluster.UpdateMemberRequest(peer_address=peer_address)
+    member: Member = decode.as_read((await reads.read_one(session, request)).member)
+    return member
+
+
 async def remove_member(session: Session, name: str) -> list[Member]:
     """Remove a member and return the remaining ones."""
     request = cluster.RemoveMemberRequest(name=name)

@@ -11,6 +11,11 @@ ATTEMPT_TIMEOUT_S: Final = 1.5
 """The timeout of one attempt of a retryable call. Doubles after each timeout."""
 
 ATTEMPT_TIMEOUT_MAX_S: Final = 12.0
+UPLOAD_BYTES_PER_S_MIN: Final = 32 * 1024
+"""An attempt also gets the time to upload its request at this rate, because gRPC does not report
+the progress of a message. Keepalive pings detect a dead connection in the meantime.
+"""
+
 BACKOFF_FIRST_S: Final = 0.025
 BACKOFF_MAX_S: Final = 0.5
 LAST_ATTEMPT_S: Final = 0.1
@@ -51,6 +56,8 @@ RULES: Final[dict[str, Rule]] = {
     "Exchange": Rule.NEVER,
     # Progress of a second attempt would be mistaken for the first's.
     "AddMember": Rule.NEVER,
+    # A delayed attempt could undo a later update.
+    "UpdateMember": Rule.NEVER,
     # A retry would report a successful removal as a rejection.
     "RemoveMember": Rule.NEVER,
     # A retry could transfer leadership a second time.
@@ -92,12 +99,13 @@ class RetryState:
         """Return the time until the call's deadline. Always positive."""
         return max(self._deadline_s - now_s, 0.001)
 
-    def timeout_s(self, now_s: float) -> float:
+    def timeout_s(self, now_s: float, request_bytes: int = 0) -> float:
         """Return the timeout for the next attempt. Always positive."""
         remaining_s = self._deadline_s - now_s
         if self._rule is not _NEVER:
-            if remaining_s >= self._attempt_timeout_s:
-                return self._attempt_timeout_s
+            timeout_s = self._attempt_timeout_s + request_bytes // UPLOAD_BYTES_PER_S_MIN
+            if remaining_s >= timeout_s:
+                return timeout_s
             # Later attempts are shortened too, because less time remains and their timeouts grow.
             self._is_shortened = True
         return max(remaining_s, 0.001)

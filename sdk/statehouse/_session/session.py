@@ -163,13 +163,16 @@ class Session:
         attempt = attempt or self._transport.call
         if stale:
             request = self._with_minimum_ts(request)
+        size_bytes = len(request) if isinstance(request, bytes) else request.ByteSize()
         while True:
             address = "" if stale else self._endpoints.proven_leader
             if not address:
                 address = await self.choose_node(retry, leader=not stale)
             now_s = time.monotonic()
             try:
-                response = await attempt(address, _SPECS[name], request, retry.timeout_s(now_s))
+                response = await attempt(
+                    address, _SPECS[name], request, retry.timeout_s(now_s, size_bytes)
+                )
             except FailedAttempt as failure:
                 self.note_failure(address, failure)
                 if failure.needs_new_op_id and name == "Commit":

@@ -54,6 +54,25 @@ class Cluster:
         """
         return self._session.iterate(cluster.add_member, peer_address)
 
+    def update_member(self, peer_address: str) -> Member:
+        """Record the new peer and client addresses of a member that has moved.
+
+        Start the member at its new address first. The leader asks it what it advertises.
+
+        Args:
+            peer_address: The `host:port` at which other nodes now reach it.
+
+        Returns:
+            The member with its new addresses.
+
+        Raises:
+            MembershipError: No member responds there, or it still runs at its old address.
+            UpgradeNeededError: A member runs a release that cannot update addresses.
+            UnavailableError: The cluster did not respond within the client's timeout.
+            PermissionDeniedError: The caller lacks the `operate` permission.
+        """
+        return self._session.run(cluster.update_member, peer_address)
+
     def remove_member(self, name: str) -> list[Member]:
         """Remove a member from the cluster.
 

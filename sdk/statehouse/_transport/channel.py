@@ -10,6 +10,7 @@ import grpc
 from statehouse_proto.services import CLUSTER_SERVICE, Method, methods
 from statehouse_proto.v2 import cluster_pb2 as cluster
 
+from statehouse import _certificate_expiry
 from statehouse._transport import forked_process, grpc_setup, routes, status_codes
 from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse._transport.framing import ExchangeClosed, ReplyLost, TooLargeForExchange
@@ -302,7 +303,10 @@ class ChannelPool(Generic[C]):
             if failure.broken or failure.timed_out:
                 details = status_codes.details_of(error)
                 failure = status_codes.not_connected(
-                    channel.address, details, timed_out=failure.timed_out
+                    channel.address,
+                    details,
+                    timed_out=failure.timed_out,
+                    expired=_certificate_expiry.expired_message(self._credentials),
                 )
             # The cluster id is still unverified, and the actual call was not sent.
             channel.used_s = -math.inf
@@ -354,6 +358,7 @@ class ChannelPool(Generic[C]):
         if self._credentials is None:
             return
         renewed = self._credentials.renewed()
+        _certificate_expiry.warn_if_expiring(renewed)
         with self._lock:
             # They are also equal if another thread has just reloaded the same file.
             if renewed == self._credentials or self._closed:

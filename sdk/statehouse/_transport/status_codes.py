@@ -115,16 +115,21 @@ _ADVICE: Final = {
     "Hostname Verification": "its certificate is not valid for this host: use a name or address "
     "that was passed to `statehousectl cert`",
     "Socket closed": "it closed the connection: is this its client port, not its peer port? "
-    "Are the credentials missing, wrong or expired? Their file shows the expiry date",
+    "Are the credentials missing or wrong?",
 }
 """Advice for the user, by a substring of gRPC's error message."""
 
 
-def not_connected(address: str, details: str = "", *, timed_out: bool = False) -> FailedAttempt:
-    """Connecting failed, so nothing was sent. `details` is gRPC's message."""
+def not_connected(
+    address: str, details: str = "", *, timed_out: bool = False, expired: str = ""
+) -> FailedAttempt:
+    """Connecting failed, so nothing was sent.
+
+    `details` is gRPC's message, and `expired` describes an expired client certificate.
+    """
     default = "is statehoused running there, and is STATEHOUSE_URL correct?"
     advice = next((advice for part, advice in _ADVICE.items() if part in details), default)
-    error = errors.ConnectionError(f"no connection to {address}; {advice}")
+    error = errors.ConnectionError(f"no connection to {address}; {expired or advice}")
     return FailedAttempt(
         error,
         True,

@@ -32,6 +32,8 @@ _LIFECYCLE_HINTS = {
 """Why a node in each of these states is not serving, and what to do."""
 
 ADD_ATTEMPTS_MAX = 5
+_CATCH_UP_S = 2.0
+_CATCH_UP_POLL_S = 0.05
 
 
 @click.group()
@@ -43,7 +45,7 @@ def cluster() -> None:
 def status(settings: Settings) -> None:
     """Show the status of every node.
 
-    Exits with code 1 unless all members respond and agree on one leader.
+    Exits with code 1 unless all members respond, agree on one leader and keep up with it.
     """
     first = settings.client.cluster.status()
     unreachable: dict[str, str] = {}
@@ -86,6 +88,12 @@ def show_status(
         for member in leader.members
         if member.problem
     ]
+    problems += [
+        f"{member.name} is lagging behind the leader: check its disk and its log"
+        for leader in leader_statuses
+        for member in leader.members
+        if member.lagging and (node := nodes.get(member.name)) and not node.problem
+    ]
     if not problems and not (
         len(reported_leaders) == 1 and [node.name for node in leader_statuses] == leaders
     ):
@@ -120,8 +128,8 @@ def _node_problems(
             continue
         if member.name == first.name:
             yield (
-                f"{first.name} responds at {first.address}, not at its registered address: move it "
-                "back to that address, or replace the member"
+                f"{first.name} responds at {first.address}, not at its registered address: if it "
+                "has moved, run `statehousectl cluster update` with its peer address"
             )
         else:
             yield f"{member.name} is unreachable: {unreachable[member.client_address]}"
@@ -145,6 +153,8 @@ def _node_problems(
             yield f"{name} was not reached: another node, {node.name}, responds at its address"
         elif not node.leader_name:
             yield f"{name} has no leader: check its log for unreachable peers"
+        elif node.problem:
+            yield f"{name} is not ready: {node.problem}"
     if len(leaders) > 1 and len({node.cluster_id for node in nodes.values() if node}) == 1:
         yield f"nodes disagree on the leader ({', '.join(leaders)}): try again in a few seconds"
 
@@ -237,7 +247,60 @@ def _row(name: str, addresses: dict[str, str], node: NodeStatus | None) -> tuple
         return (name, addresses.get(name, ""), "-", "unreachable", "-", "-", "-", "-")
     counts = (node.term, node.applied_index, node.commit_ts)
     head = node.chain_head.hex()[:12]
-    return (name, addresses.get(name, node.address), node.role, node.lifecycle, *counts, head)
+    is_behind = node.lifecycle == "serving" and node.leader_name and node.problem
+    state = "not ready" if is_behind else node.lifecycle
+    return (name, addresses.get(name, node.address), node.role, state, *counts, head)
+
+
+@command("name", group=cluster, name="can-stop", namespaced=False)
+def can_stop(settings: Settings, name: str) -> None:
+    """Check that the cluster keeps its quorum without the member NAME.
+
+    Exits with code 1 unless a majority of all members, not counting NAME, are ready and have every
+    commit. Changes nothing.
+    """
+    first = settings.client.cluster.status()
+    if name not in {member.name for member in first.members}:
+        raise click.ClickException(f"there is no member named {name}")
+    leader = _status_at(settings, first.leader_address, {}) if first.leader_address else None
+    if leader is None or leader.role != "leader" or leader.problem:
+        raise click.ClickException(f"do not stop {name}: the cluster has no working leader")
+    voters = [member for member in leader.members if member.voter]
+    others = {
+        member.name: _why_not_counted(settings, member, leader)
+        for member in voters
+        if member.name != name
+    }
+    healthy = [other for other, reason in others.items() if not reason]
+    quorum = len(voters) // 2 + 1
+    if len(healthy) < quorum:
+        reasons = "".join(f"; {other} {reason}" for other, reason in others.items() if reason)
+        raise click.ClickException(
+            f"do not stop {name}: a quorum is {quorum} of {len(voters)} members, and only "
+            f"{len(healthy)} would remain{reasons}"
+        )
+    settings.show(
+        {"name": name, "quorum": quorum, "remaining": healthy},
+        f"{name} can be stopped: {', '.join(healthy)} keep the quorum",
+    )
+
+
+def _why_not_counted(settings: Settings, member: Member, leader: NodeStatus) -> str:
+    """Return why a member, as the leader reported it, cannot be relied on for a quorum."""
+    if not member.connected:
+        return "is not connected to the leader"
+    deadline_s = time.monotonic() + _CATCH_UP_S
+    while True:
+        node = _status_at(settings, member.client_address, {})
+        if node is None or node.node_uuid != member.node_uuid:
+            return "is unreachable"
+        if node.lifecycle != "serving" or node.problem:
+            return f"is not ready: {node.problem or node.lifecycle}"
+        if node.applied_index >= leader.commit_index and not member.lagging:
+            return ""
+        if member.lagging or time.monotonic() > deadline_s:
+            return "is lagging behind the leader"
+        time.sleep(_CATCH_UP_POLL_S)
 
 
 @command(group=cluster, namespaced=False)
@@ -313,6 +376,20 @@ def _progress(step: AddProgress) -> str:
     if step.phase == "catching_up":
         return f"catching up: {step.entries_behind} log entries behind"
     return "promoted to voter"
+
+
+@command("peer_address", group=cluster, namespaced=False)
+def update(settings: Settings, peer_address: str) -> None:
+    """Record the new addresses of the member at PEER_ADDRESS (host:port).
+
+    Start the member with its new settings first.
+    """
+    member = settings.client.cluster.update_member(peer_address)
+    settings.show(
+        {"member": member},
+        f"{member.name} is now at {member.client_address} for clients and {member.peer_address} "
+        "for peers",
+    )
 
 
 @command("name", group=cluster, namespaced=False)

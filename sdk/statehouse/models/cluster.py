@@ -21,6 +21,7 @@ class Member(Model):
         problem: Why it cannot store the state that it needs, such as a full disk. Reported only by
             the leader.
         level: The highest feature level that its release supports, or 0 while it is disconnected.
+        lagging: Whether it takes too long to store committed entries. Reported only by the leader.
     """
 
     name: str
@@ -32,6 +33,7 @@ class Member(Model):
     match_index: int
     problem: str = ""
     level: int = 0
+    lagging: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +68,7 @@ class NodeStatus(Model):
         restored_at: The last commit inherited from that cluster.
         certificate_issuer: The CA that signed the node's certificate, or empty without TLS.
         certificate_expires_at: When that certificate expires.
+        problem: Why the node is not making progress, or empty if it is.
     """
 
     address: str
@@ -95,6 +98,7 @@ class NodeStatus(Model):
     restored_at: int = 0
     certificate_issuer: str = ""
     certificate_expires_at: datetime | None = None
+    problem: str = ""
 
 
 @dataclass(frozen=True, slots=True)

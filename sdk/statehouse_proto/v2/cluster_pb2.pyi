@@ -57,6 +57,7 @@ class Member(_message.Message):
     MATCH_INDEX_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
+    LAGGING_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     node_uuid: _builtins.str
     peer_address: _builtins.str
@@ -70,6 +71,8 @@ class Member(_message.Message):
     """Reported by the leader only: why this member cannot store the state that it needs."""
     level: _builtins.int
     """The highest feature level that the member supports. 0 while it is disconnected."""
+    lagging: _builtins.bool
+    """Reported by the leader only: whether this member takes too long to store committed entries."""
     def __init__(
         self,
         *,
@@ -82,10 +85,11 @@ class Member(_message.Message):
         match_index: _builtins.int = ...,
         problem: _builtins.str = ...,
         level: _builtins.int = ...,
+        lagging: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_address", b"client_address", "connected", b"connected", "level", b"level", "match_index", b"match_index", "name", b"name", "node_uuid", b"node_uuid", "peer_address", b"peer_address", "problem", b"problem", "voter", b"voter"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_address", b"client_address", "connected", b"connected", "lagging", b"lagging", "level", b"level", "match_index", b"match_index", "name", b"name", "node_uuid", b"node_uuid", "peer_address", b"peer_address", "problem", b"problem", "voter", b"voter"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -136,6 +140,7 @@ class StatusResponse(_message.Message):
     RESTORED_AT_FIELD_NUMBER: _builtins.int
     CERTIFICATE_ISSUER_FIELD_NUMBER: _builtins.int
     CERTIFICATE_ENDS_AT_US_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     node_uuid: _builtins.str
     cluster_id: _builtins.str
@@ -169,6 +174,8 @@ class StatusResponse(_message.Message):
     certificate_issuer: _builtins.str
     """The CA that issued the node's certificate, and its expiry. Empty and 0 without a certificate."""
     certificate_ends_at_us: _builtins.int
+    problem: _builtins.str
+    """Why the node is not making progress. Empty if it is."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     def __init__(
@@ -200,10 +207,11 @@ class StatusResponse(_message.Message):
         restored_at: _builtins.int = ...,
         certificate_issuer: _builtins.str = ...,
         certificate_ends_at_us: _builtins.int = ...,
+        problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_ends_at_us", b"certificate_ends_at_us", "certificate_issuer", b"certificate_issuer", "chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "epoch", b"epoch", "erased_through", b"erased_through", "expiry_fault", b"expiry_fault", "git_sha", b"git_sha", "leader_address", b"leader_address", "leader_name", b"leader_name", "level", b"level", "lifecycle", b"lifecycle", "log_first_index", b"log_first_index", "log_last_index", b"log_last_index", "members", b"members", "name", b"name", "node_uuid", b"node_uuid", "restored_at", b"restored_at", "restored_from", b"restored_from", "role", b"role", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_ends_at_us", b"certificate_ends_at_us", "certificate_issuer", b"certificate_issuer", "chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "epoch", b"epoch", "erased_through", b"erased_through", "expiry_fault", b"expiry_fault", "git_sha", b"git_sha", "leader_address", b"leader_address", "leader_name", b"leader_name", "level", b"level", "lifecycle", b"lifecycle", "log_first_index", b"log_first_index", "log_last_index", b"log_last_index", "members", b"members", "name", b"name", "node_uuid", b"node_uuid", "problem", b"problem", "restored_at", b"restored_at", "restored_from", b"restored_from", "role", b"role", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -281,6 +289,46 @@ class AddMemberResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AddMemberResponse: _TypeAlias = AddMemberResponse  # noqa: Y015
+
+@_typing.final
+class UpdateMemberRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PEER_ADDRESS_FIELD_NUMBER: _builtins.int
+    peer_address: _builtins.str
+    """The host:port at which peers now reach the member."""
+    def __init__(
+        self,
+        *,
+        peer_address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["peer_address", b"peer_address"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateMemberRequest: _TypeAlias = UpdateMemberRequest  # noqa: Y015
+
+@_typing.final
+class UpdateMemberResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def member(self) -> Global___Member: ...
+    def __init__(
+        self,
+        *,
+        member: Global___Member | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["member", b"member"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["member", b"member"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateMemberResponse: _TypeAlias = UpdateMemberResponse  # noqa: Y015
 
 @_typing.final
 class RemoveMemberRequest(_message.Message):

@@ -5,7 +5,6 @@ from collections.abc import Callable
 from http import HTTPStatus
 from typing import Final
 
-from statehouse_server import status
 from statehouse_server.logs import Log
 from statehouse_server.node.async_bridge import call_in_thread
 from statehouse_server.node.disk import NodeFiles
@@ -78,16 +77,17 @@ class Monitor:
             await asyncio.sleep(DISK_INTERVAL_S)
 
     def _readyz(self) -> Page:
-        phase, is_leader_known = self._node.status().phase, self._node.leader() is not None
-        if status.can_serve(phase, leader_known=is_leader_known):
+        cause = self._node.why_not_ready()
+        if not cause:
             return Page(HTTPStatus.OK, "ready\n")
-        cause = phase.value if is_leader_known else f"{phase.value}, no leader is known"
         return Page(HTTPStatus.SERVICE_UNAVAILABLE, f"not ready: {cause}\n")
 
     def _metrics(self) -> Page:
         version, git_sha = self._build
         data = ScrapeData(
             status=self._node.status(),
+            is_ready=not self._node.why_not_ready(),
+            stalled_s=self._node.stalled_s(),
             counts=self._node.counts,
             commits_in_flight=self._node.in_flight.count,
             journal_syncs=self._files.journal_syncs,

@@ -13,15 +13,24 @@ from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from typing import Any
 
 from statehouse_cluster.consensus import Consensus
-from statehouse_cluster.interfaces import AddProgress, MemberStatus, NotLeaderError, Outcome, Status
+from statehouse_cluster.interfaces import (
+    AddProgress,
+    Member,
+    MemberStatus,
+    NotLeaderError,
+    Outcome,
+    Status,
+)
+from statehouse_cluster.raft.configuration import Change
 from statehouse_cluster.settings import Bounds, ClusterSettings
 
 from statehouse_server import status as lifecycle
 from statehouse_server.core import codec, limits
 from statehouse_server.core.errors import LeaderHint, Reason, RequestError
+from statehouse_server.core.feature_levels import MEMBER_UPDATE_LEVEL
 from statehouse_server.core.model import Committed, Submission
 from statehouse_server.logs import Log
-from statehouse_server.node import translation
+from statehouse_server.node import translation, watchdog
 from statehouse_server.node.async_bridge import (
     BarrierBatch,
     Barriers,
@@ -83,6 +92,8 @@ class Node:
         self._store = store
         self._transfer_task: asyncio.Task[LeaderHint] | None = None
         """A leadership transfer to a member with free disk space."""
+        self._update_task: asyncio.Task[None] | None = None
+        """An update of the addresses of a cluster's only member."""
         self._on_fatal = on_fatal
         self._loop = asyncio.get_running_loop()
         self.phase = Phase.STARTING
@@ -120,6 +131,7 @@ class Node:
             self._erasure.propose_steps(),
             self._erasure.clear_disk(),
             self._retention.run(),
+            watchdog.log_stalls(self._consensus),
             SpaceReclaimer(self._settings, self._store).run(),
         )
         self._work = [start_work(job, self.fail) for job in jobs]
@@ -159,9 +171,25 @@ class Node:
             self._logged_leader = leader
             self.counts.leader_changes += leader is not None
             _log.info("Leader changed", leader=leader or "none", term=status.term)
+        if len(status.members) == 1:
+            self._update_own_addresses(status)
         self._problems.record(status)
         self._expiry.set_leading(is_leader=self.is_leader())
         self._notifier.notify()
+
+    def _update_own_addresses(self, status: Status) -> None:
+        """Record the addresses of a cluster's only member, which no peer needs to verify."""
+        settings = self._settings
+        actual = Member(status.name, status.uuid, settings.peer_address, settings.client_address)
+        if status.members[0].member == actual or status.is_standalone or not actual.peer_address:
+            return
+        is_updating = self._update_task is not None and not self._update_task.done()
+        if status.ready and status.level >= MEMBER_UPDATE_LEVEL and not is_updating:
+            # The next status tries again after a failure.
+            self._update_task = start_work(
+                self._change(lambda: self._consensus.change(Change.UPDATE, actual)),
+                lambda error: _log.debug("Updating this node's addresses failed", error=error),
+            )
 
     def _enter(self, target: Phase) -> None:
         before, self.phase = self.phase, lifecycle.next_phase(self.phase, target)
@@ -289,6 +317,17 @@ class Node:
             return None  # Elected, but not ready to serve yet.
         return translation.hint_of(status.leader, status.term)
 
+    def health_problem(self) -> str:
+        return watchdog.health_problem(self._consensus)
+
+    def why_not_ready(self) -> str:
+        return lifecycle.why_not_ready(
+            self.phase, leader_known=self.leader() is not None, problem=self.health_problem()
+        )
+
+    def stalled_s(self) -> float:
+        return self._consensus.stalled_s()
+
     def status(self) -> NodeStatus:
         status, fault = self._consensus.status(), self._expiry.fault()
         certificates = self._settings.certificates
@@ -323,6 +362,12 @@ class Node:
         finally:
             # The change continues if the caller disconnects, so log its error.
             change.add_done_callback(_log_failed_addition)
+
+    async def update_member(self, peer_address: str) -> MemberStatus:
+        self.require_level(MEMBER_UPDATE_LEVEL)
+        member = await self._change(lambda: self._consensus.update_member(peer_address))
+        _log.info("Member updated", member=member.name, peer_address=member.peer_address)
+        return MemberStatus(member, voter=True, connected=False, match_index=0)
 
     async def remove_member(self, name: str) -> tuple[MemberStatus, ...]:
         self.require_leading()

@@ -98,6 +98,12 @@ class Backend(Protocol):
     def phase(self) -> Phase:
         """The lifecycle phase. Much cheaper than `status`."""
 
+    def health_problem(self) -> str:
+        """Why this node is not making progress, or an empty string."""
+
+    def why_not_ready(self) -> str:
+        """Why health checks fail, or an empty string."""
+
     def status(self) -> NodeStatus: ...
 
     @property
@@ -114,6 +120,9 @@ class Backend(Protocol):
 
     def add_member(self, peer_address: str) -> AsyncGenerator[AddProgress, None]:
         """Add the node at this address, and yield its progress until it is a voter."""
+
+    async def update_member(self, peer_address: str) -> MemberStatus:
+        """Record the new addresses of the member at this address."""
 
     async def remove_member(self, name: str) -> tuple[MemberStatus, ...]:
         """Remove a member; returns those that remain."""

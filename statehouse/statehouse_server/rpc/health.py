@@ -42,7 +42,6 @@ class Health:
 
     def _statuses(self) -> dict[str, bool]:
         """Whether each service is serving. The name "" stands for the whole node."""
-        phase, leader = self._backend.phase, self._backend.leader()
-        is_serving = status.can_serve(phase, leader_known=leader is not None)
+        phase, is_serving = self._backend.phase, not self._backend.why_not_ready()
         services = ("", V1_SERVICE, STATE_SERVICE, HISTORY_SERVICE, ACCESS_SERVICE)
         return {**dict.fromkeys(services, is_serving), CLUSTER_SERVICE: status.has_status(phase)}

@@ -98,6 +98,9 @@ def cluster_handlers(factory: Handlers, cluster: ClusterService) -> MethodHandle
         "AddMember": factory.stream(
             method["AddMember"], cluster.add_member, timeout_reason=unknown
         ),
+        "UpdateMember": factory.unary(
+            method["UpdateMember"], cluster.update_member, timeout_reason=unknown
+        ),
         "RemoveMember": factory.unary(
             method["RemoveMember"], cluster.remove_member, timeout_reason=unknown
         ),

@@ -79,6 +79,8 @@ class ScrapeData:
     """Everything that one scrape reads."""
 
     status: NodeStatus
+    is_ready: bool
+    stalled_s: float
     counts: Counts
     commits_in_flight: int
     journal_syncs: Histogram
@@ -112,10 +114,16 @@ def _connected(data: ScrapeData) -> Value:
 
 def _replication_lag(data: ScrapeData) -> Value:
     status = data.status
-    if status.role is not Role.LEADER:
+    if status.role is not Role.LEADER or data.stalled_s:
         return None
     last = status.commit_index
     return {(peer.name,): max(0, last - peer.match_index) for peer in _peers(status)}
+
+
+def _lagging(data: ScrapeData) -> Value:
+    if data.status.role is not Role.LEADER or data.stalled_s:
+        return None
+    return {(peer.name,): int(peer.is_lagging) for peer in _peers(data.status)}
 
 
 def _requests(data: ScrapeData) -> Value:
@@ -141,15 +149,19 @@ def _history_confirmed(data: ScrapeData) -> Value:
 
 def _voters(data: ScrapeData) -> Value:
     status = data.status
-    return sum(member.voter for member in status.members) if status.ready else None
+    if not status.ready or data.stalled_s:
+        return None
+    return sum(member.voter for member in status.members)
 
 
 def _voters_connected(data: ScrapeData) -> Value:
     status = data.status
-    if not status.ready:
+    if not status.ready or data.stalled_s:
         return None
     voters = [member for member in status.members if member.voter]
-    return sum(voter.connected or voter.name == status.name for voter in voters)
+    return sum(
+        voter.name == status.name or (voter.connected and not voter.is_lagging) for voter in voters
+    )
 
 
 def _peers(status: NodeStatus) -> list[MemberStatus]:
@@ -165,7 +177,17 @@ METRICS: Final = (
     _gauge(
         "statehouse_is_leader",
         "1 if this node is the leader and ready to serve, otherwise 0.",
-        lambda data: int(data.status.ready),
+        lambda data: int(data.status.ready and not data.stalled_s),
+    ),
+    _gauge(
+        "statehouse_ready",
+        "1 if `/readyz` succeeds: the node serves clients and keeps up with the leader.",
+        lambda data: int(data.is_ready),
+    ),
+    _gauge(
+        "statehouse_raft_stall_seconds",
+        "How long the Raft thread has been blocked, usually by the disk. 0 while it is healthy.",
+        lambda data: data.stalled_s,
     ),
     _counter(
         "statehouse_leader_changes_total",
@@ -248,7 +270,7 @@ METRICS: Final = (
     ),
     _gauge(
         "statehouse_voters_connected",
-        "Voting members connected to the leader, including itself. Reported only by the leader.",
+        "Voting members that are connected and not lagging. Reported only by the leader.",
         _voters_connected,
     ),
     _gauge(
@@ -261,6 +283,12 @@ METRICS: Final = (
         "statehouse_peer_behind_entries",
         "Replication lag of the peer, in committed log entries. Reported only by the leader.",
         _replication_lag,
+        ("peer",),
+    ),
+    _gauge(
+        "statehouse_peer_lagging",
+        "1 if the peer takes over 5 s to store committed entries. Reported only by the leader.",
+        _lagging,
         ("peer",),
     ),
     _gauge(

@@ -44,6 +44,7 @@ LEADER_ONLY: Final = _COMMITS | {
     for service, name in (
         (STATE_SERVICE, "WaitForLease"),
         (CLUSTER_SERVICE, "AddMember"),
+        (CLUSTER_SERVICE, "UpdateMember"),
         (CLUSTER_SERVICE, "RemoveMember"),
         (CLUSTER_SERVICE, "TransferLeadership"),
     )

@@ -137,6 +137,7 @@ _METHODS: Final[Mapping[str, Mapping[str, RequirementsOf]]] = {
     CLUSTER_SERVICE: {
         "Status": _nothing,
         "AddMember": _fixed(Requirement(OPERATE)),
+        "UpdateMember": _fixed(Requirement(OPERATE)),
         "RemoveMember": _fixed(Requirement(OPERATE)),
         "TransferLeadership": _fixed(Requirement(OPERATE)),
         "CopyState": _fixed(Requirement(OPERATE), Requirement(READ)),

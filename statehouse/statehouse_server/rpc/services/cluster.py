@@ -25,7 +25,9 @@ class ClusterService:
         self._git_sha = git_sha
 
     async def status(self, request: cluster_pb2.StatusRequest) -> cluster_pb2.StatusResponse:
-        return cluster.status_to_wire(self._backend.status(), self._version, self._git_sha)
+        response = cluster.status_to_wire(self._backend.status(), self._version, self._git_sha)
+        response.problem = self._backend.health_problem()
+        return response
 
     async def add_member(
         self, request: cluster_pb2.AddMemberRequest
@@ -34,6 +36,13 @@ class ClusterService:
         async with aclosing(self._backend.add_member(request.peer_address)) as steps:
             async for step in steps:
                 yield cluster.add_step_to_wire(step)
+
+    async def update_member(
+        self, request: cluster_pb2.UpdateMemberRequest
+    ) -> cluster_pb2.UpdateMemberResponse:
+        check_address("peer_address", request.peer_address)
+        member = await self._backend.update_member(request.peer_address)
+        return cluster_pb2.UpdateMemberResponse(member=cluster.member_to_wire(member))
 
     async def remove_member(
         self, request: cluster_pb2.RemoveMemberRequest

@@ -16,7 +16,6 @@ from google.protobuf.struct_pb2 import Struct
 from statehouse_proto.v1 import statehouse_pb2 as v1
 from statehouse_proto.v2 import common_pb2, state_pb2
 
-from statehouse_server import status as lifecycle
 from statehouse_server.core import validation
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Kind, Operation
@@ -70,12 +69,9 @@ class V1Gateway:
         self._staging.sweep(self._monotonic_s())
 
     async def health(self, request: v1.HealthRequest) -> v1.HealthResponse:
-        status = self._backend.status()
-        if not lifecycle.can_serve(status.phase, leader_known=self._backend.leader() is not None):
-            raise RequestError(
-                Reason.NOT_READY,
-                f"node {status.name} is {status.phase.value} and knows no leader; try again",
-            )
+        if cause := self._backend.why_not_ready():
+            name = self._backend.status().name
+            raise RequestError(Reason.NOT_READY, f"node {name} is not ready: {cause}; try again")
         return v1.HealthResponse(status="ok")
 
     async def version(self, request: v1.VersionRequest) -> v1.VersionResponse:

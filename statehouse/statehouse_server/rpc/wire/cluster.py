@@ -65,6 +65,7 @@ def member_to_wire(status: MemberStatus) -> cluster_pb2.Member:
         connected=status.connected,
         match_index=status.match_index,
         problem=status.problem,
+        lagging=status.is_lagging,
         level=status.level,
     )
 

@@ -1,0 +1,35 @@
+"""Measures replication lag in time, because a number of entries means little at a low rate."""
+
+import math
+
+
+class LagTimer:
+    """Decides whether a log position keeps up with a moving goal. No I/O.
+
+    It samples the goal, and takes the next sample once the position has reached it. A member lags
+    from when a sample is overdue until it reaches a later one in time.
+
+    Args:
+        limit_s: How long reaching a sample may take.
+        is_lagging: The verdict until there is evidence.
+    """
+
+    def __init__(self, limit_s: float, *, is_lagging: bool) -> None:
+        self._limit_s = limit_s
+        self._is_lagging = is_lagging
+        self._sample = math.inf
+        self._sampled_at: float | None = None
+
+    def is_lagging(self, position: int, goal: float, now: float) -> bool:
+        """Record the current position and goal, which is infinite while it is unknown."""
+        if self._sampled_at is None:
+            self._sampled_at = now
+        if self._sample == math.inf:
+            self._sample = goal
+        is_overdue = now - self._sampled_at > self._limit_s
+        if position >= min(self._sample, goal):
+            self._is_lagging = is_overdue and position < goal
+            self._sample, self._sampled_at = goal, now
+        elif is_overdue:
+            self._is_lagging = True
+        return self._is_lagging

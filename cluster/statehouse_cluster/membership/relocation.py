@@ -1,0 +1,45 @@
+"""Records the new addresses of a member that has moved. Runs on the caller's thread.
+
+An operator must ask for this, because a node at an unknown address may as well be a copy of a
+member that is still running. Rollback detection verifies the data directory afterwards, as it does
+after any restart.
+"""
+
+from statehouse_cluster.interfaces import Member, MembershipRejectedError
+from statehouse_cluster.membership.learner import Parts, RaftThread, advertised_member, probe_node
+from statehouse_cluster.network.probe import ProbeError
+from statehouse_cluster.raft.configuration import Change
+
+
+def update_member(consensus: RaftThread, parts: Parts, peer_address: str) -> Member:
+    """See `Consensus.update_member`."""
+    try:
+        reply = probe_node(parts, peer_address)
+    except ProbeError as error:
+        raise MembershipRejectedError(
+            f"cannot reach a node at {error}; nothing was changed: start the member at its new "
+            "address first, and specify its peer address, not its client address"
+        ) from error
+    known = consensus.call(lambda raft: raft.configuration().get(reply.name))
+    if known is None or known.uuid != reply.uuid:
+        raise MembershipRejectedError(
+            f"the node {reply.name} at {peer_address} does not have the data directory of a "
+            "member; nothing was changed: use `cluster add` for a new node"
+        )
+    member = advertised_member(parts, reply, peer_address)
+    if _runs_elsewhere(parts, known, member):
+        raise MembershipRejectedError(
+            f"{known.name} is still running at {known.peer_address}, so the node at {peer_address} "
+            "uses a copy of its data directory; nothing was changed: stop the copy"
+        )
+    consensus.change(Change.UPDATE, member)
+    return member
+
+
+def _runs_elsewhere(parts: Parts, known: Member, moved: Member) -> bool:
+    try:
+        reply = probe_node(parts, known.peer_address)
+    except ProbeError:
+        return False
+    # Both addresses may lead to the same process, as when a DNS name replaces an IP address.
+    return reply.uuid == known.uuid and reply.peer_address != moved.peer_address

@@ -1,0 +1,32 @@
+"""Notices when a node stops making progress, from outside the Raft thread that may be stuck."""
+
+import asyncio
+from typing import Final
+
+from statehouse_cluster.consensus import Consensus
+
+from statehouse_server.logs import Log
+
+_INTERVAL_S: Final = 1.0
+
+_log = Log("node")
+
+
+def health_problem(consensus: Consensus) -> str:
+    """Return why the node is not making progress, or "" if it is."""
+    if stalled_s := consensus.stalled_s():
+        return f"its Raft thread has been blocked for {stalled_s:.0f} s, probably by its disk"
+    return "it has not caught up with the leader" if consensus.status().is_lagging else ""
+
+
+async def log_stalls(consensus: Consensus) -> None:
+    """Log the start and the end of each stall, until cancelled."""
+    was_stalled = False
+    while True:
+        await asyncio.sleep(_INTERVAL_S)
+        stalled_s = consensus.stalled_s()
+        if stalled_s and not was_stalled:
+            _log.warning("The Raft thread is blocked; check the disk", seconds=round(stalled_s))
+        elif was_stalled and not stalled_s:
+            _log.info("The Raft thread has resumed")
+        was_stalled = bool(stalled_s)
