@@ -115,6 +115,7 @@ nav:
       - conformance.md
   - Operations:
       - operations.md
+      - runbook.md
       - access.md
   - Troubleshooting:
       - troubleshooting.md

@@ -1,4 +1,5 @@
 # Prometheus alerting rules. Scrape each cluster as a separate job.
+# `runbook` is a section of docs/runbook.md in the Statehouse repository.
 groups:
   - name: statehouse
     rules:
@@ -8,84 +9,89 @@ groups:
           or on () absent(statehouse_build_info)
         for: 2m
         labels: {severity: critical}
-        annotations: {summary: "No node {{ with $labels.job }}of {{ . }} {{ end }}can be scraped: all are down, or http_listen is not set."}
+        annotations: {summary: "No node {{ with $labels.job }}of {{ . }} {{ end }}can be scraped: all are down, or http_listen is not set.", runbook: "docs/runbook.md#statehousedown"}
       - alert: StatehouseNoLeader
         expr: max by (job) (statehouse_has_leader) == 0
         for: 30s
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.job }} has no leader and cannot accept writes. Restart nodes until it has a quorum."}
+        annotations: {summary: "{{ $labels.job }} has no leader and cannot accept writes. Start the members that are down.", runbook: "docs/runbook.md#statehousenoleader"}
       - alert: StatehouseQuorumAtRisk
         expr: >-
           max by (job) (statehouse_voters_connected - floor(statehouse_voters / 2)) < 2
           and max by (job) (statehouse_voters - statehouse_voters_connected) > 0
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.job }} will lose quorum if one more node fails."}
+        annotations: {summary: "{{ $labels.job }} will lose quorum if one more node fails.", runbook: "docs/runbook.md#statehousequorumatrisk"}
       - alert: StatehouseMemberDown
         expr: max by (job, peer) (statehouse_peer_connected) == 0
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "No other node can reach {{ $labels.peer }}: restart or replace it."}
+        annotations: {summary: "No other node can reach {{ $labels.peer }}: restart or replace it.", runbook: "docs/runbook.md#statehousememberdown"}
       - alert: StatehouseReplicationLag
-        expr: statehouse_peer_behind_entries > 1000 and statehouse_peer_connected == 1
-        for: 10m
+        expr: statehouse_peer_behind_entries and statehouse_peer_lagging == 1 and statehouse_peer_connected == 1
+        for: 5m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.peer }} is {{ $value }} log entries behind: check its disk and its logs."}
+        annotations: {summary: "{{ $labels.peer }} is {{ $value }} log entries behind: check its disk and its logs.", runbook: "docs/runbook.md#statehousereplicationlag"}
+      - alert: StatehouseNodeStalled
+        expr: statehouse_raft_stall_seconds > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} has stopped making progress: check its disk.", runbook: "docs/runbook.md#statehousenodestalled"}
       - alert: StatehouseElections
         expr: increase(statehouse_leader_changes_total[15m]) > 3
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} is seeing frequent leader changes: check disk latency, CPU load and the network."}
+        annotations: {summary: "{{ $labels.instance }} is seeing frequent leader changes: check disk latency, CPU load and the network.", runbook: "docs/runbook.md#statehouseelections"}
       - alert: StatehouseDiskFull
         expr: statehouse_disk_free_bytes < statehouse_disk_reserve_bytes
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "The data disk of {{ $labels.instance }} is full: writes are rejected until space is freed."}
+        annotations: {summary: "The data disk of {{ $labels.instance }} is full: writes are rejected until space is freed.", runbook: "docs/runbook.md#statehousediskfull"}
       - alert: StatehouseDiskFillingUp
         expr: predict_linear(statehouse_disk_free_bytes[6h], 3 * 86400) < statehouse_disk_reserve_bytes
         for: 1h
         labels: {severity: warning}
-        annotations: {summary: "The data disk of {{ $labels.instance }} will be full within three days."}
+        annotations: {summary: "The data disk of {{ $labels.instance }} will be full within three days.", runbook: "docs/runbook.md#statehousediskfillingup"}
       - alert: StatehouseCommitsSlow
         expr: histogram_quantile(0.99, sum by (job, le) (rate(statehouse_commit_duration_seconds_bucket[5m]))) > 0.5
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: "p99 commit latency of {{ $labels.job }} is above 500 ms."}
+        annotations: {summary: "p99 commit latency of {{ $labels.job }} is above 500 ms.", runbook: "docs/runbook.md#statehousecommitsslow"}
       - alert: StatehouseSyncSlow
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(statehouse_journal_sync_duration_seconds_bucket[5m]))) > 0.1
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: "p99 fsync latency of {{ $labels.instance }} is above 100 ms."}
+        annotations: {summary: "p99 fsync latency of {{ $labels.instance }} is above 100 ms.", runbook: "docs/runbook.md#statehousesyncslow"}
       - alert: StatehouseCommitsRejected
         expr: sum by (job, outcome) (rate(statehouse_commits_total{outcome=~"overloaded|storage_full|internal"}[5m])) > 0
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.job }} is rejecting commits: {{ $labels.outcome }}."}
+        annotations: {summary: "{{ $labels.job }} is rejecting commits: {{ $labels.outcome }}.", runbook: "docs/runbook.md#statehousecommitsrejected"}
       - alert: StatehouseInternalErrors
         expr: sum by (job, instance, method) (increase(statehouse_requests_total{code="INTERNAL"}[10m])) > 0
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.method }} failed with an internal error on {{ $labels.instance }}: see its logs, and report a bug."}
+        annotations: {summary: "{{ $labels.method }} failed with an internal error on {{ $labels.instance }}: see its logs, and report a bug.", runbook: "docs/runbook.md#statehouseinternalerrors"}
       - alert: StatehouseHighErrorRate
         expr: >-
           sum by (job) (rate(statehouse_requests_total{code=~"UNAVAILABLE|RESOURCE_EXHAUSTED|DEADLINE_EXCEEDED"}[5m]))
           / sum by (job) (rate(statehouse_requests_total[5m])) > 0.05
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.job }} is failing more than 5% of requests: the dashboard shows the methods and status codes."}
+        annotations: {summary: "{{ $labels.job }} is failing more than 5% of requests: the dashboard shows the methods and status codes.", runbook: "docs/runbook.md#statehousehigherrorrate"}
       - alert: StatehouseHistoryNotConfirmed
         expr: statehouse_history_confirmed_age_seconds > 600
         for: 5m
         labels: {severity: critical}
-        annotations: {summary: "No quorum has confirmed the history of {{ $labels.instance }} for ten minutes: run statehousectl verify."}
+        annotations: {summary: "No quorum has confirmed the history of {{ $labels.instance }} for ten minutes: run statehousectl verify.", runbook: "docs/runbook.md#statehousehistorynotconfirmed"}
       - alert: StatehouseExpiryStopped
         expr: statehouse_expiry_stopped == 1
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "TTL expiry is stalled in {{ $labels.job }}: statehousectl cluster status shows why."}
+        annotations: {summary: "TTL expiry is stalled in {{ $labels.job }}: statehousectl cluster status shows why.", runbook: "docs/runbook.md#statehouseexpirystopped"}
       - alert: StatehouseCertificateExpiring
         expr: statehouse_certificate_end_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
-        annotations: {summary: "The certificate of {{ $labels.instance }} expires within two weeks: run statehousectl cert renew."}
+        annotations: {summary: "The certificate of {{ $labels.instance }} expires within two weeks: run statehousectl cert renew.", runbook: "docs/runbook.md#statehousecertificateexpiring"}
       - alert: StatehouseRestarts
         expr: changes(process_start_time_seconds[1h]) > 2 and on (job, instance) statehouse_build_info
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} keeps restarting: see its logs."}
+        annotations: {summary: "{{ $labels.instance }} keeps restarting: see its logs.", runbook: "docs/runbook.md#statehouserestarts"}

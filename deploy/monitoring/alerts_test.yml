@@ -11,7 +11,9 @@ tests:
       - {series: 'statehouse_voters_connected{job="a",instance="n1"}', values: '3x20 2x40'}
       - {series: 'statehouse_peer_connected{job="a",instance="n1",peer="n2"}', values: '1x60'}
       - {series: 'statehouse_peer_connected{job="a",instance="n1",peer="n3"}', values: '1x20 0x40'}
-      - {series: 'statehouse_peer_behind_entries{job="a",instance="n1",peer="n2"}', values: '0x5 5000x55'}
+      - {series: 'statehouse_peer_behind_entries{job="a",instance="n1",peer="n2"}', values: '0x5 3x55'}
+      - {series: 'statehouse_peer_lagging{job="a",instance="n1",peer="n2"}', values: '0x5 1x55'}
+      - {series: 'statehouse_raft_stall_seconds{job="a",instance="n2"}', values: '0x5 10+15x55'}
     alert_rule_test:
       - {eval_time: 4m, alertname: StatehouseQuorumAtRisk, exp_alerts: []}
       - {eval_time: 4m, alertname: StatehouseMemberDown, exp_alerts: []}
@@ -21,17 +23,23 @@ tests:
         alertname: StatehouseQuorumAtRisk
         exp_alerts:
           - exp_labels: {severity: warning, job: a}
-            exp_annotations: {summary: "a will lose quorum if one more node fails."}
+            exp_annotations: {summary: "a will lose quorum if one more node fails.", runbook: "docs/runbook.md#statehousequorumatrisk"}
       - eval_time: 14m
         alertname: StatehouseMemberDown
         exp_alerts:
           - exp_labels: {severity: warning, job: a, peer: n3}
-            exp_annotations: {summary: "No other node can reach n3: restart or replace it."}
+            exp_annotations: {summary: "No other node can reach n3: restart or replace it.", runbook: "docs/runbook.md#statehousememberdown"}
       - eval_time: 14m
         alertname: StatehouseReplicationLag
         exp_alerts:
           - exp_labels: {severity: warning, job: a, instance: n1, peer: n2}
-            exp_annotations: {summary: "n2 is 5000 log entries behind: check its disk and its logs."}
+            exp_annotations: {summary: "n2 is 3 log entries behind: check its disk and its logs.", runbook: "docs/runbook.md#statehousereplicationlag"}
+      - {eval_time: 1m, alertname: StatehouseNodeStalled, exp_alerts: []}
+      - eval_time: 3m
+        alertname: StatehouseNodeStalled
+        exp_alerts:
+          - exp_labels: {severity: critical, job: a, instance: n2}
+            exp_annotations: {summary: "n2 has stopped making progress: check its disk.", runbook: "docs/runbook.md#statehousenodestalled"}
   - name: clusters of one and of two nodes are as safe as they can be
     interval: 15s
     input_series:
@@ -52,7 +60,7 @@ tests:
         alertname: StatehouseHistoryNotConfirmed
         exp_alerts:
           - exp_labels: {severity: critical, job: a, instance: n1}
-            exp_annotations: {summary: "No quorum has confirmed the history of n1 for ten minutes: run statehousectl verify."}
+            exp_annotations: {summary: "No quorum has confirmed the history of n1 for ten minutes: run statehousectl verify.", runbook: "docs/runbook.md#statehousehistorynotconfirmed"}
   - name: no leader
     interval: 15s
     input_series:
@@ -64,7 +72,7 @@ tests:
         alertname: StatehouseNoLeader
         exp_alerts:
           - exp_labels: {severity: critical, job: a}
-            exp_annotations: {summary: "a has no leader and cannot accept writes. Restart nodes until it has a quorum."}
+            exp_annotations: {summary: "a has no leader and cannot accept writes. Start the members that are down.", runbook: "docs/runbook.md#statehousenoleader"}
   - name: a disk is full, all nodes are down, commits are rejected
     interval: 15s
     input_series:
@@ -79,17 +87,17 @@ tests:
         alertname: StatehouseDiskFull
         exp_alerts:
           - exp_labels: {severity: critical, job: a, instance: n1}
-            exp_annotations: {summary: "The data disk of n1 is full: writes are rejected until space is freed."}
+            exp_annotations: {summary: "The data disk of n1 is full: writes are rejected until space is freed.", runbook: "docs/runbook.md#statehousediskfull"}
       - eval_time: 9m
         alertname: StatehouseDown
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: "No node can be scraped: all are down, or http_listen is not set."}
+            exp_annotations: {summary: "No node can be scraped: all are down, or http_listen is not set.", runbook: "docs/runbook.md#statehousedown"}
       - eval_time: 9m
         alertname: StatehouseCommitsRejected
         exp_alerts:
           - exp_labels: {severity: warning, job: a, outcome: storage_full}
-            exp_annotations: {summary: "a is rejecting commits: storage_full."}
+            exp_annotations: {summary: "a is rejecting commits: storage_full.", runbook: "docs/runbook.md#statehousecommitsrejected"}
   - name: a defect, and calls that fail while others succeed
     interval: 15s
     input_series:
@@ -105,12 +113,12 @@ tests:
         alertname: StatehouseInternalErrors
         exp_alerts:
           - exp_labels: {severity: warning, job: a, instance: n1, method: StateService/Get}
-            exp_annotations: {summary: "StateService/Get failed with an internal error on n1: see its logs, and report a bug."}
+            exp_annotations: {summary: "StateService/Get failed with an internal error on n1: see its logs, and report a bug.", runbook: "docs/runbook.md#statehouseinternalerrors"}
       - eval_time: 14m
         alertname: StatehouseHighErrorRate
         exp_alerts:
           - exp_labels: {severity: warning, job: a}
-            exp_annotations: {summary: "a is failing more than 5% of requests: the dashboard shows the methods and status codes."}
+            exp_annotations: {summary: "a is failing more than 5% of requests: the dashboard shows the methods and status codes.", runbook: "docs/runbook.md#statehousehigherrorrate"}
   - name: all nodes of one cluster are gone
     interval: 15s
     input_series:
@@ -124,7 +132,7 @@ tests:
         alertname: StatehouseDown
         exp_alerts:
           - exp_labels: {severity: critical, job: a}
-            exp_annotations: {summary: "No node of a can be scraped: all are down, or http_listen is not set."}
+            exp_annotations: {summary: "No node of a can be scraped: all are down, or http_listen is not set.", runbook: "docs/runbook.md#statehousedown"}
   - name: a certificate ends two weeks and ten minutes after the beginning
     interval: 15s
     input_series:
@@ -136,4 +144,4 @@ tests:
         alertname: StatehouseCertificateExpiring
         exp_alerts:
           - exp_labels: {severity: warning, job: a, instance: n1}
-            exp_annotations: {summary: "The certificate of n1 expires within two weeks: run statehousectl cert renew."}
+            exp_annotations: {summary: "The certificate of n1 expires within two weeks: run statehousectl cert renew.", runbook: "docs/runbook.md#statehousecertificateexpiring"}

@@ -137,7 +137,10 @@ class Faults:
 
             self._world.at(self._until(), recover)
 
-        self._on_random_node(slow)
+        if self._world.options.maintenance and (leader := self._targets.leader()):
+            slow(leader)
+        else:
+            self._on_random_node(slow)
 
     # -- Targets and durations
 

@@ -371,8 +371,12 @@ class SimulatedNode:
         """Like `poller.offload`: run the simulation and `keep_alive` while the disk works."""
         world, raft, lag_s, random = self._world, self.raft, self.lag_s, self._disk_random
         self.awaits_disk, is_polling = True, True
-        for _ in range(random.randint(0, 4)):
-            world.run_until(world.now + random.uniform(0.0, 0.005 + self.sync_s))
+        polls, interval_s = random.randint(0, 4), 0.005 + self.sync_s
+        if world.options.maintenance and self.sync_s > world.options.sync_s:
+            # Poll often enough to see that followers finish early.
+            polls, interval_s = 16, self.sync_s / 8
+        for _ in range(polls):
+            world.run_until(world.now + random.uniform(0.0, interval_s))
             if self.raft is not raft:
                 raise ProcessStopped
             is_polling = is_polling and keep_alive()

@@ -198,8 +198,10 @@ def draw(seed: int) -> Options:
         options = replace(options, rates={**options.rates, "clock jump": 1.0})
     if options.maintenance:
         timing = replace(options.timing, slow_sync_s=0.0, slow_leader_s=0.2)
-        rates = {**options.rates, "slow disk": 0.5, "move a member": 0.4}
-        return replace(options, bounds=bounds, timing=timing, rates=rates, rocksdb=False)
+        rates = {**_capped(options.rates, 0.5), "slow disk": 0.3, "move a member": 0.3}
+        return replace(
+            options, bounds=bounds, timing=timing, rates=rates, fault_s=4.0, faulty_s=25.0
+        )
     # Offloading more writes would change the runs in seeds.toml.
     return replace(options, bounds=bounds, timing=replace(options.timing, slow_sync_s=math.inf))
 

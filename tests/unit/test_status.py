@@ -1,5 +1,5 @@
 import pytest
-from statehouse_server.status import Phase, can_serve, has_status, next_phase
+from statehouse_server.status import Phase, has_status, next_phase, why_not_ready
 
 
 @pytest.mark.parametrize("target", Phase)
@@ -40,8 +40,9 @@ def test_removal_lost_in_an_election_is_reverted():
 
 @pytest.mark.parametrize("phase", Phase)
 def test_only_a_serving_node_that_knows_a_leader_is_healthy(phase):
-    assert can_serve(phase, leader_known=True) is (phase is Phase.SERVING)
-    assert not can_serve(phase, leader_known=False)
+    assert (not why_not_ready(phase, leader_known=True, problem="")) is (phase is Phase.SERVING)
+    assert why_not_ready(phase, leader_known=False, problem="")
+    assert why_not_ready(phase, leader_known=True, problem="stalled")
 
 
 def test_status_is_available_while_forming_joining_and_removed():

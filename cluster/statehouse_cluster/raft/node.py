@@ -332,7 +332,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._progress = ProgressTable()
         self._slow_leader = SlowLeaderDetector(self._timing)
         self.leader_commit_index = 0
-        """The highest commit index that a leader has reported. Used only to measure lag."""
+        """The commit index that a leader last reported. Used only to measure lag."""
         self._request_round = 0
         """While a leader's message is being handled: its ReadIndex round, for the response."""
         self._ack_override: int | None = None
@@ -1044,7 +1044,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _on_append_entries(self, node: NamedNode, message: AppendEntries) -> None:
         self._record_leader_contact(node)
-        self.leader_commit_index = max(self.leader_commit_index, message["commit_index"])
+        self.leader_commit_index = message["commit_index"]
         self._request_round = message["x_round"]
         try:
             self._append_from_leader(node, message)
@@ -1480,7 +1480,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _on_snapshot_offer(self, node: NamedNode, message: SnapshotOffer) -> None:
         self._record_leader_contact(node)
-        self.leader_commit_index = max(self.leader_commit_index, message["snap_index"])
+        self.leader_commit_index = message["snap_index"]
         # To the library this is a heartbeat that updates only the term, leader and election timer.
         heartbeat = {"type": "append_entries", "term": message["term"], "commit_index": 0}
         self._pass_to_library(node, heartbeat)

@@ -40,7 +40,6 @@ _OPTIONS = (
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 3_000),
     ("grpc.http2.ping_timeout_ms", 3_000),
-    ("grpc.dns_min_time_between_resolutions_ms", 500),
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
 )

@@ -107,6 +107,8 @@ def test_cluster_without_a_leader_fails_the_status(status):
             {"members": (*MEMBERS[:2], member(3, problem="it needs 900 MiB of disk"))},
             "n3 cannot install a snapshot: it needs 900 MiB of disk",
         ),
+        ("n2", {"problem": "it is blocked"}, "n2 is not ready: it is blocked"),
+        ("n1", {"members": (*MEMBERS[:2], member(3, lagging=True))}, "n3 is lagging behind"),
         ("n3", {"lifecycle": "draining"}, "n3 is draining and not serving"),
         ("n3", {"name": "n1", "node_uuid": "uuid-1"}, "another node, n1, responds at its address"),
         ("n3", {"chain_head": b"x" * 32}, "n1 and n3 differ at commit_ts 0"),

@@ -194,3 +194,10 @@ def test_no_attempt_starts_after_the_deadline():
 def test_fewer_than_one_attempt_is_rejected():
     with pytest.raises(errors.InvalidRequestError, match="at least 1"):
         ConflictRetry(0, 10.0)
+
+
+def test_large_request_gets_time_to_upload_within_the_deadline():
+    retry = RetryState(Rule.OP_ID, 0.0, 30.0, lambda: 0.5)
+    assert retry.timeout_s(0.0, 1000) == ATTEMPT_TIMEOUT_S
+    assert retry.timeout_s(0.0, 320 * 1024) == ATTEMPT_TIMEOUT_S + 10
+    assert retry.timeout_s(0.0, 4_000_000) == 30

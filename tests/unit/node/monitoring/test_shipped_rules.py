@@ -50,3 +50,13 @@ def test_every_alert_has_a_severity_and_a_summary():
     for rule in rules:
         assert re.search(r"labels: \{severity: (critical|warning)\}\n", rule), rule
         assert 'annotations: {summary: "' in rule, rule
+
+
+def test_every_alert_links_to_its_section_of_the_runbook():
+    runbook = (MONITORING_DIR.parents[1] / "docs" / "runbook.md").read_text("utf-8")
+    rules = (MONITORING_DIR / "alerts.yml").read_text("utf-8").split("- alert: ")[1:]
+    names = [rule.split()[0] for rule in rules]
+    assert sorted(re.findall(r"^## (\w+)$", runbook, re.MULTILINE)) == sorted(names)
+    for name, rule in zip(names, rules, strict=True):
+        assert f'runbook: "docs/runbook.md#{name.lower()}"' in rule
+    assert set(NAME.findall(runbook)) <= series().keys() | {metric.name for metric in METRICS}
