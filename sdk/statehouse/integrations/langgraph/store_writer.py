@@ -113,7 +113,9 @@ async def _rewrite_batch(client: AsyncStatehouse, items: dict[tuple[str, str], S
     async def renew(writer: ValueWriter) -> None:
         for item in items.values():
             times = {"created_at": item.created_at, "updated_at": item.updated_at}
-            record = item.record | {name: time.isoformat() for name, time in times.items()}
+            record: dict[str, Any] = item.record | {
+                name: time.isoformat() for name, time in times.items()
+            }
             options = {"if_version": item.row.version, "embedding": item.row.embedding}
             ttl = engine_ttl(record.get("ttl_minutes"))
             put_record(writer, *item.names, record, ttl=ttl, **options)
