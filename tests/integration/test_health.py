@@ -4,8 +4,9 @@ import subprocess
 import sys
 import time
 
+import grpc
 import pytest
-from statehouse.errors import UnavailableError
+from grpc_health.v1 import health_pb2, health_pb2_grpc
 from statehouse.testing.processes import clean_environment
 
 from statehouse import Statehouse
@@ -35,7 +36,7 @@ def ctl(cluster, *arguments):
 
 def test_member_with_a_hung_disk_is_unhealthy_and_does_not_count_for_the_quorum(cluster):
     hung = cluster.node(1)
-    with Statehouse(cluster.endpoints) as client, Statehouse(hung.client_address) as direct:
+    with Statehouse(cluster.endpoints) as client:
         members.transfer_leadership(client, "n3")
         set_disk(hung, "hang")
         client.put("scout", "step", 1)
@@ -49,8 +50,9 @@ def test_member_with_a_hung_disk_is_unhealthy_and_does_not_count_for_the_quorum(
         assert (status.returncode, "n1 is not ready" in status.stderr) == (1, True)
         assert ctl(cluster, "can-stop", "n1").returncode == 0
         assert "The Raft thread is blocked" in hung.log.read_text()
-        with pytest.raises(UnavailableError, match="blocked"):
-            direct.health()
+        with grpc.insecure_channel(hung.client_address) as channel:
+            response = health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest())
+        assert response.status == response.NOT_SERVING
 
         set_disk(hung, "healthy")
         eventually(lambda: ctl(cluster, "can-stop", "n2").returncode == 0)

@@ -45,6 +45,9 @@ class SimulatedWire:
         while (message := await Next(stream)) is not None:
             yield message
 
+    def redial(self, address):
+        """Do nothing, because no simulated address is a load balancer."""
+
     async def sleep(self, wait_s):
         await Pause(wait_s)
 

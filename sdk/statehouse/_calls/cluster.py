@@ -55,7 +55,7 @@ async def _status_of_member(session: Session) -> NodeStatus | None:
 
 
 async def health(session: Session) -> str:
-    """Return "ok" if a node is serving and knows a leader, waiting briefly for one to start."""
+    """Return "ok" if a node is serving and keeps up with a leader, waiting briefly for one to start."""
     deadline_s = time.monotonic() + min(HEALTH_WAIT_S, session.timeout_s)
     timeout_s = min(ATTEMPT_TIMEOUT_S, session.timeout_s)
     while True:
@@ -66,11 +66,17 @@ async def health(session: Session) -> str:
             except UnavailableError as error:
                 reasons.append(str(error))
                 continue
-            if node.lifecycle == "serving" and node.leader_name:
+            is_serving = node.lifecycle == "serving" and node.leader_name
+            if is_serving and not node.problem:
                 return "ok"
             responded = True
             leader = node.leader_name or "no leader"
-            reasons.append(f"{address} is {node.lifecycle} and reports {leader}")
+            state = (
+                f"not ready: {node.problem}"
+                if is_serving
+                else f"{node.lifecycle} and reports {leader}"
+            )
+            reasons.append(f"{address} is {state}")
         if not responded or time.monotonic() >= deadline_s:
             raise ConnectionError(_join_errors(reasons))
         await session.sleep(HEALTH_PAUSE_S)
