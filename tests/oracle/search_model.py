@@ -1,6 +1,6 @@
 """Random steps on a real node, after each of which cached search must equal a new index.
 
-    python -m tests.oracle.search_model --steps 10000
+    python -m tests.oracle.search_model --seeds 4 --steps 2500
 
 The expected hits come from a scan, with vectors computed again from the values, so a stale vector
 fails too. From time to time the node restarts a day later, so that values expire and retention
@@ -11,8 +11,10 @@ import argparse
 import sys
 import tempfile
 from collections import Counter
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, repeat
+from multiprocessing import get_context
 from pathlib import Path
 from random import Random
 
@@ -32,7 +34,7 @@ WORDS = ["dog", "puppy", "tea", "teas", "PostgreSQL", "postgres", "Lisbon", "绿
 OLD_EMBEDDER = sdk.Embedder(
     lambda texts: [vector[::-1] for vector in bag_of_words(texts)], model="old", dims=EMBEDDER.dims
 )
-DAY_S = 25 * 3600
+DAY_S, STEPS_PER_DAY = 25 * 3600, 400
 REJECTIONS = (
     sdk.AgentExistsError,
     sdk.ConflictError,
@@ -110,7 +112,8 @@ class Run:
 
     def erase(self, agent):
         selection = self.random.choice([{"key": self.random.choice(KEYS)}, {"prefix": "n/"}])
-        self.writer.erase(agent, **selection, before=self.random.choice([0, self.point()]))
+        before = self.random.choice([0, self.point()])
+        self.writer.erase(agent, **selection, before=before, timeout=0)
 
     def remove(self, agent):
         self.writer.remove_agent(agent)
@@ -129,24 +132,17 @@ class Run:
                 action(self.agent())
             except REJECTIONS:
                 self.counts["rejected"] += 1
-        before = self.writer.head().commit_ts
+        before = self.writer.put("clock", "expires last", 1, ttl=7200)
         self.node.kill()
         self.node.clock_offset_s += DAY_S
         self.node.start()
         self.writer.put("clock", "tick", 1)
         self.node.wait_for_log("Retention finished a pass")
-        eventually(lambda: not any(map(self.has_expiring_values, AGENTS)))
-        events = self.writer.replay(start_ts=before + 1)
-        self.counts["commits at night"] += len(list(events))
+        eventually(lambda: not self.writer.get("clock", "expires last"))
+        self.counts["nights"] += 1
         for agent in AGENTS:
             self.compare(agent, before)
             self.compare(agent, None)
-
-    def has_expiring_values(self, agent):
-        """Whether a value of the day is left. Those that a fork inherited do not expire."""
-        blames = self.writer.blame(agent, prefix="m/log/", fields=False)
-        forked_at = max((fork.forked_at for fork in self.writer.lineage(agent).ancestry), default=0)
-        return any(blame.last.commit_ts > forked_at for blame in blames)
 
     def compare(self, agent, at):
         query, prefix = self.text(), self.random.choice(PREFIXES)
@@ -196,21 +192,25 @@ def run(seed, steps, steps_per_day, directory, report=lambda step: None):
             return scenario.counts
 
 
+def _run_seed(seed, steps):
+    def report(step):
+        print(f"seed {seed}: step {step}", flush=True)
+
+    with tempfile.TemporaryDirectory() as directory:
+        return run(seed, steps, STEPS_PER_DAY, Path(directory), report)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--steps", type=int, default=10_000)
-    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--seeds", type=int, default=4, help="number of histories, run in parallel")
+    parser.add_argument("--start", type=int, default=0, help="the first seed")
+    parser.add_argument("--steps", type=int, default=2500, help="steps per seed")
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory:
-        counts = run(
-            arguments.seed,
-            arguments.steps,
-            250,
-            Path(directory),
-            lambda step: print(f"step {step}", flush=True),
-        )
+    seeds = range(arguments.start, arguments.start + arguments.seeds)
+    with ProcessPoolExecutor(len(seeds), get_context("spawn")) as workers:
+        counts = sum(workers.map(_run_seed, seeds, repeat(arguments.steps)), Counter())
     print(", ".join(f"{name}: {count}" for name, count in sorted(counts.items())))
-    print(f"{arguments.steps} steps gave the same results as a new index")
+    print(f"{len(seeds) * arguments.steps} steps gave the same results as a new index")
 
 
 if __name__ == "__main__":

@@ -804,7 +804,8 @@ class AsyncStatehouse:
             ManagedKeyError: The keys belong to an integration. Nothing was written.
         """
         search.check_embedder(embedder)
-        encoded = requests.metadata(**{"reason": "embedding backfill", **metadata})
+        metadata.setdefault("reason", "embedding backfill")
+        encoded = requests.metadata(**metadata)
         scope = self._namespace(namespace), agent_id, prefix
         job = BackfillJob(*scope, embedder, encoded, partial(datetime.now, UTC))
         return await self._session.run(job.run, on_progress)

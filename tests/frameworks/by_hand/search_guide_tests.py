@@ -2,12 +2,15 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.helpers import markdown
 
 GUIDE = Path(__file__).parents[3] / "docs" / "sdk" / "search.md"
 
 
 def test_every_python_example_works(statehouse):
+    pytest.importorskip("sentence_transformers", reason="install it to run the guide")
     namespace = {}
     for snippet in markdown.snippets(GUIDE.name, GUIDE.read_text("utf-8")):
         if snippet.language == "python":

@@ -117,7 +117,7 @@ async def _rewrite_batch(client: AsyncStatehouse, items: dict[tuple[str, str], S
                 name: time.isoformat() for name, time in times.items()
             }
             options = {"if_version": item.row.version, "embedding": item.row.embedding}
-            ttl = engine_ttl(record.get("ttl_minutes"))
+            ttl = engine_ttl(item.record.get("ttl_minutes"))
             put_record(writer, *item.names, record, ttl=ttl, **options)
 
     while items:
