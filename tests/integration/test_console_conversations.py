@@ -77,6 +77,7 @@ def test_a_thread_shows_messages_tools_approvals_and_failures_but_no_bookkeeping
     assert "raw" not in link_in(raw, ">Conversation<")
 
 
+@pytest.mark.slow
 def test_every_recorded_conversation_opens_at_its_first_and_last_commit(browser, client):
     agents = [agent for agent in client.list_agents() if client.list_conversations(agent)]
     assert len({client.conversation(agent).framework for agent in agents}) == 5
@@ -186,6 +187,7 @@ def test_a_recorded_run_is_listed_with_its_status_tokens_and_cost(browser, clien
     assert "Failed travel trip no seats 7 s 1,234 $0.2500" in page
 
 
+@pytest.mark.slow
 def test_the_pages_of_runs_list_each_thread_and_run_once(browser, client):
     for number in range(25):
         message = {"role": "user", "content": f"topic {number}."}
@@ -210,3 +212,33 @@ def test_impact_lists_the_readers_of_one_version(browser, client):
     page = text_of(get(browser, link_in(get(browser, "/key?id=rules&key=limit"), "Who read it?")))
     assert "1 read in 1 thread after" in page
     assert "Written by import" in page
+
+
+@pytest.mark.slow
+def test_an_erased_thread_opens_without_its_content(browser, client, node):
+    for name in ("refund-list", SESSION):
+        with Statehouse(node.url, namespace="erased") as other:
+            load_recording(other, name)
+        client.erase(name, everything=True, reason="request", namespace="erased")
+        first = next(iter(client.replay(name, namespace="erased"))).commit_ts
+        for path in (f"/agent?id={name}", f"/agent?id={name}&at={first}", "/runs?", "/?"):
+            assert "parcel" not in get(browser, f"{path}&ns=erased")
+        assert "&lt;erased" in get(browser, f"/agent?id={name}&ns=erased")
+
+
+@pytest.mark.slow
+def test_a_removed_thread_still_opens(browser, client):
+    client.fork("refund-list", "gone")
+    client.remove_agent("gone")
+    assert "gone" in get(browser, "/agent?id=gone")
+    assert "gone" not in text_of(get(browser, "/runs?prefix=gon"))
+
+
+@pytest.mark.parametrize(
+    "query", ["before=x", "before=x&upto=1", "path=x", "step=x", "at=0", "at=1", "upto=99999999"]
+)
+@pytest.mark.slow
+def test_invalid_positions_are_not_internal_errors(browser, query):
+    for page in ("agent", "selection", "runs", "compare"):
+        for agent in ("nested", SESSION):
+            assert browser.get(f"/{page}?id={agent}&{query}").status != 500, (page, agent)
