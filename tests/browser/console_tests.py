@@ -11,6 +11,7 @@ from playwright.sync_api import expect
 from statehouse import Statehouse
 from tests.browser.layout import check_layout
 from tests.helpers.console import running_console
+from tests.helpers.conversations import load_recording
 from tests.helpers.waiting import eventually
 
 pytest_plugins = "tests.browser.browsing"
@@ -345,6 +346,7 @@ def test_console_survives_failover_and_quorum_loss(open_console, fresh_cluster):
     cluster = fresh_cluster()
     with running_console(cluster.endpoints) as address, Statehouse(cluster.endpoints) as client:
         client.put("walker", "tally", {"steps": 0}, reason="step 0", run_id="day-1")
+        load_recording(client, "nested")
         page = open_console("/agent?id=walker", address=address)
         expect(page.locator(".steps")).to_contain_text("1 of 1")
         for number in range(1, 20):
@@ -357,7 +359,7 @@ def test_console_survives_failover_and_quorum_loss(open_console, fresh_cluster):
 
         cluster.kill(eventually(cluster.leader))
         expect(page.locator(".health")).to_contain_text("1 of 3 nodes, no leader")
-        for name, path in paths("walker").items():
+        for name, path in (paths("walker") | {"conversation": "/agent?id=nested"}).items():
             started_s = time.monotonic()
             response = page.goto(path)
             elapsed_s = time.monotonic() - started_s

@@ -1,5 +1,7 @@
 """Runs `statehousectl console` in a subprocess."""
 
+import html
+import re
 import subprocess
 import sys
 import urllib.error
@@ -7,7 +9,7 @@ import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
 from tests.helpers.waiting import eventually
 
@@ -63,3 +65,25 @@ class Browser:
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
     def redirect_request(self, *_):
         return None
+
+
+def get(browser, path):
+    response = browser.get(path)
+    assert response.status == 200, response.text
+    return response.text
+
+
+def text_of(page):
+    return " ".join(html.unescape(re.sub(r"<[^>]*>", " ", page)).split())
+
+
+def link_in(page, label):
+    """Return the address of the first link whose tag or text contains the label, or None."""
+    links = re.findall(r"<a .*?</a>", page, re.DOTALL)
+    match = re.search(r'href="([^"]*)"', next((link for link in links if label in link), ""))
+    return html.unescape(match[1]) if match else None
+
+
+def submit(browser, path, **fields):
+    form = urlencode({"reason": "to see", **fields}).encode()
+    return browser.get(path, form, origin=browser.base)

@@ -544,6 +544,27 @@ def test_console_shows_only_what_the_user_may_read(secure):
         assert (denied.status, "may not read default/bob" in denied.text) == (403, True)
 
 
+def test_console_conversation_hides_memory_and_readers_that_the_user_may_not_read(secure):
+    grants = Grant.on("desk/openai-agents/ada", "read"), Grant.on("desk/rules", "read")
+    secure.create_user("support", *grants)
+    with secure.client() as admin:
+        for owner in ("rules", "salaries"):
+            admin.put(owner, "limit", 1, namespace="desk")
+        for session in ("ada", "ben"):
+            with admin.begin_transaction(namespace="desk") as tx:
+                for owner in ("rules", "salaries"):
+                    tx.observe(owner, admin.get_state(owner, "limit", "desk"))
+                message = {"role": "assistant", "content": f"hello {session}"}
+                tx.write(f"openai-agents/{session}", "item/1", message)
+    credentials = str(secure.directory / "certs/support.toml")
+    with running_console(secure.nodes[0].client_address, credentials=credentials) as address:
+        browser = Browser(address)
+        page = browser.wait_for_text("hello ada", "/agent?id=openai-agents/ada&ns=desk")
+        assert (page.count('class="memory"'), "salaries" in page) == (1, False)
+        for path in ("/?", "/runs?", "/impact?id=rules&key=limit&"):
+            assert "hello ben" not in browser.wait_for_text("hello ada", f"{path}ns=desk")
+
+
 def test_idempotency_key_needs_access_to_its_records(secure):
     grants = Grant.on("keyed/a", "write"), Grant.on("keyed/.idempotency-keys", "read", "write")
     secure.create_user("webhook", *grants)

@@ -2,13 +2,13 @@
 
 import html
 import re
-from urllib.parse import quote, urlencode
+from urllib.parse import quote
 
 import pytest
 from statehouse.testing import Server
 
 from statehouse import Statehouse
-from tests.helpers.console import Browser, running_console
+from tests.helpers.console import Browser, get, link_in, running_console, submit, text_of
 from tests.helpers.conversations import load_recording
 
 SESSION = "openai-agents/refund"
@@ -33,30 +33,8 @@ def browser(node, client):
         yield Browser(address)
 
 
-def get(browser, path):
-    response = browser.get(path)
-    assert response.status == 200, response.text
-    return response.text
-
-
-def text_of(page):
-    return " ".join(html.unescape(re.sub(r"<[^>]*>", " ", page)).split())
-
-
-def link_in(page, label):
-    """Return the address of the first link whose tag or text contains the label, or None."""
-    links = re.findall(r"<a .*?</a>", page, re.DOTALL)
-    match = re.search(r'href="([^"]*)"', next((link for link in links if label in link), ""))
-    return html.unescape(match[1]) if match else None
-
-
 def selected_step(page):
     return html.unescape(re.search(r'class="event"[^>]* data-step="([^"]*)"', page)[1])
-
-
-def submit(browser, path, **fields):
-    form = urlencode({"reason": "to see", **fields}).encode()
-    return browser.get(path, form, origin=browser.base)
 
 
 def test_a_thread_shows_messages_tools_approvals_and_failures_but_no_bookkeeping(browser):

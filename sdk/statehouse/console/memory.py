@@ -102,7 +102,7 @@ async def _writes(view: NamespaceView, step: ReplayEvent) -> list[Read]:
     written: list[Read] = []
     for commit_ts in filter(None, map(formatting.number_in, numbers)):
         with suppress(PermissionDeniedError, PointOutOfRangeError, TrimmedError):
-            event = await view.first(start_ts=commit_ts, end_ts=commit_ts)
+            event = await view.first(store.AGENTS, start_ts=commit_ts, end_ts=commit_ts)
             items = [
                 Read(view.namespace, item.agent_id, item.key, item.version, commit_ts)
                 for item in (event.operations if event else ())

@@ -209,10 +209,11 @@ class NamespaceView:
             prefix=prefix, before=before, limit=RUNS_PER_PAGE, **self._scope
         )
 
-    async def first(self, **options: Any) -> ReplayEvent | None:
+    async def first(self, agent_prefix: str = "", **options: Any) -> ReplayEvent | None:
         """Return the first event in the namespace that matches the replay options.
 
-        Without permission to read the whole namespace, only the first 1,000 agents are searched.
+        Without permission to read the whole namespace, only the first 1,000 agents with
+        `agent_prefix` are searched.
         """
         options = {"limit": 1, "preview_bytes": 0} | options
         try:
@@ -221,7 +222,9 @@ class NamespaceView:
             pass
         after = ""
         for _ in range(AGENTS_SEARCHED_MAX // AGENTS_PER_PAGE):
-            names = await self.client.list_agents(after=after, limit=AGENTS_PER_PAGE, **self._scope)
+            names = await self.client.list_agents(
+                prefix=agent_prefix, after=after, limit=AGENTS_PER_PAGE, **self._scope
+            )
             per_agent = await asyncio.gather(*(self.events(name, **options) for name in names))
             events = [event for events in per_agent for event in events]
             if events or len(names) < AGENTS_PER_PAGE:

@@ -1,0 +1,98 @@
+"""What the console shows of threads that LangGraph has just written."""
+
+import re
+
+import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import after_model, before_model
+from langchain_core.language_models import GenericFakeChatModel
+from langchain_core.messages import AIMessage
+from langgraph.graph import START, MessagesState, StateGraph
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.testing import Server
+
+from statehouse import Statehouse
+from tests.helpers.console import Browser, get, link_in, running_console, submit, text_of
+
+
+@pytest.fixture(scope="module")
+def node():
+    with Server() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def client(node):
+    with Statehouse(node.url) as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def browser(node):
+    with running_console(node.url) as address:
+        yield Browser(address)
+
+
+@pytest.fixture
+def storage(client):
+    return {"checkpointer": StatehouseSaver(client), "store": StatehouseStore(client)}
+
+
+def ask(app, thread, **options):
+    app.invoke({"messages": ["hello"]}, {"configurable": {"thread_id": thread}}, **options)
+
+
+def one_node(function):
+    return StateGraph(MessagesState).add_node("work", function).add_edge(START, "work")
+
+
+def test_a_run_has_the_cost_of_its_model_calls(browser, storage):
+    usage = {"input_tokens": 100_000, "output_tokens": 10_000, "total_tokens": 110_000}
+    answer = AIMessage("hi", usage_metadata=usage, response_metadata={"model_name": "gpt-4o"})
+    ask(one_node(lambda _: {"messages": [answer]}).compile(**storage), "priced")
+    # $2.50 per million input tokens, and $10 per million output tokens.
+    assert "110,000 $0.3500" in text_of(get(browser, "/runs?id=priced"))
+    assert "110,000 tokens $0.3500" in text_of(get(browser, "/agent?id=priced"))
+
+
+def test_only_idle_hooks_are_hidden_and_a_fork_continues_after_them(browser, storage):
+    @before_model
+    def recall(state, runtime):
+        runtime.store.get(("users",), "ada")
+
+    @after_model
+    def idle(state, runtime):
+        pass
+
+    model = GenericFakeChatModel(messages=iter(["hi"]))
+    ask(create_agent(model, middleware=[recall, idle], **storage), "hooks")
+    page = get(browser, "/agent?id=hooks")
+    assert "before_model read users/ada (absent)" in text_of(page)
+    assert "after_model" not in page
+    forked = submit(browser, link_in(page, "Fork from here"), name="hooks-2")
+    assert "graph.invoke(new_input," in text_of(forked.text)
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_store_write_appears_once_in_its_thread(browser, storage, durability, is_nested):
+    thread = f"{durability}-{is_nested}"
+    graph = one_node(lambda _, store: store.put(("notes",), thread, {"seen": True}))
+    ask(
+        (one_node(graph.compile()) if is_nested else graph).compile(**storage),
+        thread,
+        durability=durability,
+    )
+    page = text_of(get(browser, f"/agent?id={thread}"))
+    assert re.findall(r"wrote (notes/\S+ v\d)", page) == [f"notes/{thread} v1"]
+
+
+def test_an_erased_memory_is_labelled(browser, client, storage):
+    storage["store"].put(("secrets",), "ada", {"allergy": "nuts"})
+    app = one_node(lambda _, store: store.get(("secrets",), "ada") and None).compile(**storage)
+    ask(app, "reader")
+    assert "nuts" in get(browser, "/agent?id=reader")
+    client.erase("store/secrets", everything=True, reason="request")
+    for path in ("/agent?id=reader", "/impact?id=store/secrets&key=:ada&version=1"):
+        page = get(browser, path)
+        assert ("nuts" in page, "<em>erased</em>" in page) == (False, True)
