@@ -105,6 +105,16 @@ def test_clicks_lead_from_the_wrong_answer_to_its_cause_and_to_all_affected_thre
     expect(page.locator(".reader").last).to_contain_text("refunded $450")
 
 
+def test_failures_and_pending_approvals_stand_out(open_console):
+    page = open_console("/runs")
+    page.get_by_role("link", name="Failed").click()
+    expect(page.locator(".runs .name")).to_have_text(["dave"])
+    page.get_by_role("link", name="Please refund order 9999.").click()
+    expect(page.locator(".step.selected .failure")).to_contain_text("KeyError('9999')")
+    page.goto("/agent?id=erin")
+    expect(page.locator(".waiting")).to_contain_text("to call close_account")
+
+
 def test_the_timeline_and_the_arrow_keys_scrub_through_the_conversation(open_console):
     page = open_console("/agent?id=ben")
     selected, box = page.locator(".step.selected"), page.locator(".timeline").bounding_box()

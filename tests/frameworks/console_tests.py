@@ -64,10 +64,11 @@ def test_only_idle_hooks_are_hidden_and_a_fork_continues_after_them(browser, sto
     def idle(state, runtime):
         pass
 
+    storage["store"].put(("users",), "ada", {"tier": "gold"})
     model = GenericFakeChatModel(messages=iter(["hi"]))
     ask(create_agent(model, middleware=[recall, idle], **storage), "hooks")
     page = get(browser, "/agent?id=hooks")
-    assert "before_model read users/ada (absent)" in text_of(page)
+    assert "before_model read users/ada v1" in text_of(page)
     assert "after_model" not in page
     forked = submit(browser, link_in(page, "Fork from here"), name="hooks-2")
     assert "graph.invoke(new_input," in text_of(forked.text)
@@ -83,8 +84,8 @@ def test_a_store_write_appears_once_in_its_thread(browser, storage, durability, 
         thread,
         durability=durability,
     )
-    page = text_of(get(browser, f"/agent?id={thread}"))
-    assert re.findall(r"wrote (notes/\S+ v\d)", page) == [f"notes/{thread} v1"]
+    page = get(browser, f"/agent?id={thread}")
+    assert re.findall(r"wrote <b>(.*?)</b> v1", page) == [f"notes/{thread}"]
 
 
 def test_an_erased_memory_is_labelled(browser, client, storage):

@@ -562,7 +562,8 @@ def test_console_conversation_hides_memory_and_readers_that_the_user_may_not_rea
         page = browser.wait_for_text("hello ada", "/agent?id=openai-agents/ada&ns=desk")
         assert (page.count('class="memory"'), "salaries" in page) == (1, False)
         for path in ("/?", "/runs?", "/impact?id=rules&key=limit&"):
-            assert "hello ben" not in browser.wait_for_text("hello ada", f"{path}ns=desk")
+            page = browser.get(f"{path}ns=desk").text
+            assert ("hello ada" in page, "hello ben" in page) == (True, False), page
 
 
 def test_idempotency_key_needs_access_to_its_records(secure):

@@ -10,6 +10,8 @@ from statehouse.testing import Server
 from statehouse import Statehouse
 from tests.helpers.console import Browser, get, link_in, running_console, submit, text_of
 from tests.helpers.conversations import load_recording
+from tests.helpers.shifted_node import ShiftedNode
+from tests.helpers.waiting import eventually
 
 SESSION = "openai-agents/refund"
 
@@ -69,7 +71,11 @@ def test_a_pending_approval_stands_out_in_the_thread_and_in_the_lists(browser, c
     client.fork("refund-list", "waiting", at=asked.commit_ts)
     assert "Waiting for approval" in get(browser, "/agent?id=waiting")
     assert "Interrupted parcel is lost" in text_of(get(browser, "/?prefix=waiting"))
-    assert "Interrupted waiting parcel is lost" in text_of(get(browser, "/runs?prefix=waiting"))
+    assert "Interrupted waiting parcel is lost" in text_of(get(browser, "/runs?id=waiting"))
+    assert "parcel is lost" not in get(browser, "/runs?prefix=waiting"), "the run is inherited"
+    assert "Waiting for approval to call ask_manager" in text_of(
+        get(browser, "/agent?id=pydantic-ai")
+    )
 
 
 def test_subgraphs_nest_and_their_messages_appear_once(browser):
@@ -220,3 +226,23 @@ def test_invalid_positions_are_not_internal_errors(browser, query):
     for page in ("agent", "selection", "runs", "compare"):
         for agent in ("nested", SESSION):
             assert browser.get(f"/{page}?id={agent}&{query}").status != 500, (page, agent)
+
+
+@pytest.mark.slow
+def test_a_trimmed_thread_shows_its_current_messages(tmp_path):
+    with ShiftedNode(tmp_path) as node:
+        node.start()
+        with Statehouse(node.url) as client:
+            load_recording(client, "chat-list")
+            client.set_retention(versions=1)
+        node.kill()
+        node.clock_offset_s = 2 * 24 * 3600
+        node.start()
+        with Statehouse(node.url) as client, running_console(node.url) as address:
+            client.put("other", "key", 1)
+            eventually(lambda: not client.preview_retention(versions=1).versions)
+            browser = Browser(address)
+            assert "answer to question 11" in get(browser, "/agent?id=chat-list")
+            assert "chat-list" in get(browser, "/runs")
+            for at in range(1, 60, 7):
+                assert browser.get(f"/selection?id=chat-list&at={at}").status != 500

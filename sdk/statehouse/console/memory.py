@@ -116,7 +116,10 @@ async def _writes(view: NamespaceView, step: ReplayEvent) -> list[Read]:
 async def _is_written_by(view: NamespaceView, item: Read, step: ReplayEvent) -> bool:
     """Confirm a write, because commits get other numbers when they move to another cluster."""
     writer = await view.written_by(item.agent_id, item.key, item.version)
-    return writer is not None and writer.commit_ts == step.commit_ts
+    if writer is None or writer.steps:
+        return writer is not None and writer.commit_ts == step.commit_ts
+    # With exit durability, a write names only its thread.
+    return writer.metadata.extra.get("thread_id") == step.agent_id
 
 
 async def read_memory(view: NamespaceView, target: Read, *, with_origin: bool = True) -> Memory:

@@ -168,13 +168,17 @@ class Interrupt(_Part):
 
     @property
     def tool_calls(self) -> tuple[ToolCall, ...]:
-        """The calls to approve, if it has the form of LangChain's `HumanInTheLoopMiddleware`."""
-        requests = self.value.get("action_requests") if isinstance(self.value, dict) else None
-        return tuple(
-            ToolCall("", request["name"], request.get("args"))
-            for request in (requests if isinstance(requests, list) else ())
-            if isinstance(request, dict) and isinstance(request.get("name"), str)
-        )
+        """The calls that it asks to approve, if it is a framework's own request for that."""
+        match self.value:
+            case {"id": str(call_id), "name": str(name), "arguments": arguments}:
+                return (ToolCall(call_id, name, arguments),)
+            case {"action_requests": list(requests)}:  # LangChain's HumanInTheLoopMiddleware
+                return tuple(
+                    ToolCall("", request["name"], request.get("args"))
+                    for request in requests
+                    if isinstance(request, dict) and isinstance(request.get("name"), str)
+                )
+        return ()
 
 
 @dataclass(frozen=True, slots=True)

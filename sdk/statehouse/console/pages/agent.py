@@ -61,7 +61,7 @@ async def _commits(context: RequestContext, view: NamespaceView) -> dict[str, An
         _selection(context, view), view.log(agent_id, view.point(context.number("at")) or view.head)
     )
     calls = await calls_of_log(view, agent_id, log)
-    return selection | {"calls": calls, "log": list(zip(log, _pauses(log), strict=True))}
+    return {**selection, "calls": calls, "log": list(zip(log, _pauses(log), strict=True))}
 
 
 async def _selection(context: RequestContext, view: NamespaceView) -> dict[str, Any]:

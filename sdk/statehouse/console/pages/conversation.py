@@ -70,7 +70,7 @@ async def variables(
     return {
         "accesses": by_step,
         "agent_id": agent_id,
-        "is_other_commit": bool(selection) and _is_other_commit(agent_id, selection.event),
+        "is_other_commit": selection is not None and _is_other_commit(agent_id, selection.event),
         "other_keys": keys,
         "page_arguments": {
             "id": agent_id,

@@ -99,6 +99,13 @@ async def _of_namespace(context: RequestContext, view: NamespaceView) -> Listing
     per_agent = await asyncio.gather(*(_conversations(view, agent) for agent in agents))
     pages = [page for read, _ in per_agent for page in read]
     rows = [_conversation_row(context, page, run) for page in pages for run in page.runs]
+    # The runs that a fork inherited are listed once, with the conversation that ran them.
+    forks = [agent.agent_id for agent in agents if agent.parent_id]
+    lineages = zip(forks, await asyncio.gather(*map(view.lineage, forks)), strict=True)
+    forked_at = {
+        name: item.commit_ts for name, lineage in lineages for item in lineage.ancestry[:1]
+    }
+    rows = [row for row in rows if row.commit_ts > forked_at.get(row.agents[0], 0)]
     listed = {run.id for page in pages for run in page.runs}
     others = await asyncio.gather(*(_tagged_row(context, view, run) for run in runs))
     rows += [row for row in others if row.status or row.title not in listed]
@@ -125,7 +132,10 @@ def _conversation_row(context: RequestContext, page: Conversation, run: Conversa
     names = ", ".join(dict.fromkeys(step.name for step in run.steps if step.name))
     return Row(
         commit_ts=max(step.commit_ts for step in run.steps),
-        title=last_text(run.steps, "user") or names or run.id,
+        title=last_text(run.steps, "user")
+        or last_text(run.steps, "assistant", "unknown")
+        or names
+        or run.id,
         address=context.link(
             "agent", id=page.agent_id, path=page.path, at=last.commit_ts, step=last.id
         ),
