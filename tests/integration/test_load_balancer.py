@@ -12,7 +12,7 @@ import pytest
 from statehouse.console.nodes import Nodes
 from statehouse.testing import LocalCluster
 
-from statehouse import AsyncStatehouse, NotAuthenticatedError, Statehouse, StatehouseError
+from statehouse import AsyncStatehouse, NotAuthenticatedError, Statehouse
 from tests.chaos import verdict, workload
 from tests.chaos.client import Client
 from tests.checkers import check, history
@@ -34,10 +34,10 @@ class HiddenCluster(SecureCluster):
 
 
 @pytest.fixture
-def balanced(tmp_path, monkeypatch):
+def balanced(request, tmp_path, monkeypatch):
     skip_if(haproxy.missing())
     address = LocalCluster(tmp_path / "front", nodes=1).node(1).client_address
-    with HiddenCluster(tmp_path) as cluster:
+    with HiddenCluster(tmp_path, clients=request.param) as cluster:
         servers = {node.name: node.client_address for node in cluster.nodes}
         with haproxy.HAProxy(tmp_path, address, servers):
             monkeypatch.setenv("STATEHOUSE_URL", address)
@@ -45,10 +45,11 @@ def balanced(tmp_path, monkeypatch):
             yield SimpleNamespace(cluster=cluster, endpoints=address)
 
 
+@pytest.mark.parametrize("balanced", ["certificates"], indirect=True)
 def test_history_is_linearizable_while_leaders_are_killed_and_suspended(balanced, tmp_path):
     (tmp_path / "endpoints").write_text(balanced.endpoints)
     recorder, stopped = history.Recorder(tmp_path / "history.jsonl"), threading.Event()
-    errors = []
+    errors, watched = [], []
 
     def work(number):
         rng = random.Random(number)
@@ -61,12 +62,13 @@ def test_history_is_linearizable_while_leaders_are_killed_and_suspended(balanced
             client.close()
 
     def wait_for_commits():
-        before = admin.head().commit_ts
-        eventually(lambda: admin.head().commit_ts >= before + 30)
+        target = admin.head().commit_ts + 30
+        while len(watched) < target:
+            watched.append(next(watch).commit_ts)
 
     threads = [threading.Thread(target=work, args=(number,)) for number in range(3)]
     nodes = {node.name: node for node in balanced.cluster.nodes}
-    with Statehouse() as admin, closing(admin.watch("watched", after=0)) as watch:
+    with Statehouse() as admin, closing(admin.watch(after=0)) as watch:
         for thread in threads:
             thread.start()
         try:
@@ -74,8 +76,6 @@ def test_history_is_linearizable_while_leaders_are_killed_and_suspended(balanced
                 wait_for_commits()
                 leader = nodes[eventually(lambda: admin.cluster.status().leader_name)]
                 leader.signal(fault)
-                written = admin.put("watched", "fault", int(fault))
-                assert next(watch).commit_ts == written
                 wait_for_commits()
                 if fault is signal.SIGSTOP:
                     leader.signal(signal.SIGCONT)
@@ -89,16 +89,18 @@ def test_history_is_linearizable_while_leaders_are_killed_and_suspended(balanced
                 thread.join()
             recorder.close()
     assert not errors
+    assert watched == list(range(1, len(watched) + 1))
     operations = history.read_history([tmp_path / "history.jsonl"])
     report = check.check_all(operations, verdict.read_log(balanced.endpoints))
     assert report.ok, str(report)
 
 
+@pytest.mark.parametrize("balanced", ["tokens"], indirect=True)
 def test_commands_console_and_users_work_through_the_balancer(balanced, tmp_path):
     shell = Shell(balanced)
     shell.output("put", "scout", "secret", '"water"')
     eventually(lambda: shell("cluster", "status").returncode == 0)
-    status = json.loads(shell.output("cluster", "status", "--json"))
+    status = json.loads(shell.output("cluster", "status", "-o", "json"))
     assert len({node["node_uuid"] for node in status["nodes"]}) == 3
     shell.output("cluster", "transfer-leader")
     assert "all 3 nodes hold the same history" in shell.output("verify")
@@ -125,8 +127,11 @@ def test_commands_console_and_users_work_through_the_balancer(balanced, tmp_path
         for client in clients:
             client.put("ada", "k", 1)
         assert {event.user for event in admin.replay("ada")} == {"ada"}
+        watches = [client.watch("ada", after=0) for client in clients]
+        for watch in watches:
+            assert [next(watch).user for _ in clients] == ["ada"] * 3
         admin.auth.remove_user("ada")
-        for client in clients:
-            with client, pytest.raises(StatehouseError) as error:
-                client.get("ada", "k")
-            assert error.type is NotAuthenticatedError
+        admin.put("ada", "k", "no longer hers")
+        for client, watch in zip(clients, watches, strict=True):
+            with client, pytest.raises(NotAuthenticatedError):
+                next(watch)
