@@ -20,12 +20,10 @@ import json
 import shutil
 import sys
 import tempfile
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
@@ -72,9 +70,7 @@ def _costs(directory: Path, arguments: argparse.Namespace) -> tuple[Measurements
         for result in (cpu_costs, started, latencies[-1]):
             measurements.append((f"{events} events", result))
             print(f"{events} events: {result}", flush=True)
-    return measurements, violations + list(
-        bounds.costs(latencies[0], latencies[-1], latencies[0]._fields)
-    )
+    return measurements, violations + list(bounds.costs(latencies[0], latencies[-1]))
 
 
 def _under_load(
@@ -216,17 +212,12 @@ def main() -> int:
             shutil.rmtree(directory)
     if arguments.json:
         result = [
-            {"case": case, "type": type(m).__name__, **_as_dict(m)} for case, m in measurements
+            {"case": case, "type": type(m).__name__, **m._asdict()} for case, m in measurements
         ]
         arguments.json.write_text(json.dumps(result, indent=2) + "\n")
     for violation in violations:
         print(f"BOUND EXCEEDED: {violation}")
     return 1 if violations else 0
-
-
-def _as_dict(measurement: Any) -> dict[str, float]:
-    fields: dict[str, float] = measurement._asdict()
-    return fields
 
 
 if __name__ == "__main__":

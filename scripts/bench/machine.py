@@ -6,6 +6,8 @@ import time
 from pathlib import Path
 from statistics import median
 
+import psutil
+
 SYNCS = 200
 SYNC_BYTES = 4096
 
@@ -15,7 +17,7 @@ def describe(directory: Path) -> dict[str, str]:
     sync_us = _sync_us(directory)
     return {
         "CPUs": f"{os.cpu_count()} x {_cpu_model()}",
-        "memory": f"{_memory_bytes() / 2**30:.0f} GiB",
+        "memory": f"{psutil.virtual_memory().total / 2**30:.0f} GiB",
         "system": f"Linux {platform.release()}, Python {platform.python_version()}",
         "disk": f"{_file_system(directory)}, fdatasync of 4 KiB: {sync_us:.0f} us (median)",
     }
@@ -26,10 +28,6 @@ def _cpu_model() -> str:
         if line.startswith("model name"):
             return line.partition(":")[2].strip()
     return platform.machine()
-
-
-def _memory_bytes() -> int:
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
 def _file_system(directory: Path) -> str:

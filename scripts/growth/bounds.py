@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from scripts.growth.client_latency import Latencies
 from scripts.growth.clusters import Join
 from scripts.growth.interference import BackupImpact, ReplayImpact
 from scripts.growth.overheads import Overheads
@@ -20,9 +21,9 @@ ELECTION_S = 1.0
 """The minimum election timeout; see Timing."""
 
 
-def costs(small: tuple[float, ...], large: tuple[float, ...], names: tuple[str, ...]) -> Iterator:
+def costs(small: Latencies, large: Latencies) -> Iterator[str]:
     """Check that no operation is much slower in the larger store."""
-    for name, before, after in zip(names, small, large, strict=True):
+    for name, before, after in zip(Latencies._fields, small, large, strict=True):
         if after > before * COST_FACTOR_MAX:
             yield f"{name} grew from {before:.1f} to {after:.1f}, more than {COST_FACTOR_MAX} times"
 

@@ -1,7 +1,5 @@
 """Invalid histories with a lost, duplicated, partial, reordered or wrongly decided commit."""
 
-from __future__ import annotations
-
 import random
 
 from msgspec.structs import replace

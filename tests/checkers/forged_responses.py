@@ -1,7 +1,5 @@
 """Invalid histories in which the commits are correct but responses to clients are not."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 

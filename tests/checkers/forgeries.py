@@ -1,7 +1,5 @@
 """All kinds of invalid histories by name, with the checkers that must reject them."""
 
-from __future__ import annotations
-
 from tests.checkers import forged_commits, forged_responses
 from tests.checkers.forging import LINEARIZABILITY, ORDER, Forgery
 

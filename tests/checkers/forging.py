@@ -4,8 +4,6 @@ A forger returns None if the run has no suitable victim. Victims are chosen so t
 make the result valid.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

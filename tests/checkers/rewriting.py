@@ -4,8 +4,6 @@ A forger changes one thing in the log and keeps all responses consistent with th
 resembles a real bug, and is harder to detect than a single wrong response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace

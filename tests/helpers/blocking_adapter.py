@@ -34,11 +34,11 @@ class BlockingAdapter:
         return _blocking(getattr(self._client, name), self._wait)
 
     def begin_transaction(self, *arguments, **options):
-        return _Transaction(self._client.begin_transaction(*arguments, **options), self._wait)
+        return _Handle(self._client.begin_transaction(*arguments, **options), self._wait)
 
     def transact(self, fn, **options):
         async def on_the_loop(tx):
-            return await asyncio.to_thread(fn, _Transaction(tx, self._wait))
+            return await asyncio.to_thread(fn, _Handle(tx, self._wait))
 
         return self._wait(self._client.transact(on_the_loop, **options))
 
@@ -72,23 +72,6 @@ class BlockingAdapter:
                 raise RuntimeError("the test's event loop is closed")
             future = asyncio.run_coroutine_threadsafe(awaitable, self._loop)
         return future.result(CALL_S_MAX)
-
-
-class _Transaction:
-    """The interface of Transaction, backed by an AsyncTransaction."""
-
-    def __init__(self, tx, wait):
-        self._tx = tx
-        self._wait = wait
-
-    def __getattr__(self, name):
-        return _blocking(getattr(self._tx, name), self._wait)
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *error):
-        return self._wait(self._tx.__aexit__(*error))
 
 
 class _Handle:

@@ -16,6 +16,7 @@ from statehouse_cluster.interfaces import Certificates, Member
 from statehouse_cluster.network.handshake import (
     Hello,
     HelloReply,
+    accepted,
     check_hello,
     decode_reply,
     encode_hello,
@@ -97,18 +98,7 @@ class Peer:
     # The links' callbacks.
 
     def admit(self, hello: Hello) -> HelloReply:
-        me = HelloReply(
-            ok=True,
-            code="",
-            text="",
-            name=self.name,
-            uuid=self.uuid,
-            cluster_id=self.cluster_id,
-            peer_address="",
-            client_address="",
-            state="member",
-            members=self.members,
-        )
+        me = accepted(Peer.hello(self), "member", self.members)
         return check_hello(hello, me, self.members)
 
     def on_connected(self, name: str) -> None:

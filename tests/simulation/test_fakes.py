@@ -45,9 +45,8 @@ def files_that_ran():
 
     sys.setprofile(record_call)
     try:
-        timing = replace(QUICK)
         report = Simulation(
-            replace(options, nodes=3, timing=timing, bounds=bounds, rates=rates, rocksdb=False)
+            replace(options, nodes=3, timing=QUICK, bounds=bounds, rates=rates, rocksdb=False)
         ).run()
     finally:
         sys.setprofile(None)

@@ -44,9 +44,6 @@ class LogView(Sequence[LogEntry]):
     def __iter__(self) -> Iterator[LogEntry]:
         return map(self._read, self._indexes)
 
-    def __reversed__(self) -> Iterator[LogEntry]:
-        return map(self._read, reversed(self._indexes))
-
     def __repr__(self) -> str:
         return f"LogView({self._indexes!r})"
 

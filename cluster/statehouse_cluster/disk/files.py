@@ -92,17 +92,12 @@ class RealFiles:
 
     def read(self, handle: int, offset: int, size_bytes: int) -> bytes:
         data = os.pread(handle, size_bytes, offset)
-        if len(data) == size_bytes or not data:
-            return data
-        chunks = [data]
-        read_bytes = len(data)
-        while read_bytes < size_bytes:
-            data = os.pread(handle, size_bytes - read_bytes, offset + read_bytes)
-            if not data:
+        while 0 < len(data) < size_bytes:
+            rest = os.pread(handle, size_bytes - len(data), offset + len(data))
+            if not rest:
                 break
-            chunks.append(data)
-            read_bytes += len(data)
-        return b"".join(chunks)
+            data += rest
+        return data
 
     def write(self, handle: int, offset: int, data: bytes) -> None:
         written_bytes = os.pwrite(handle, data, offset)

@@ -18,6 +18,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -289,7 +290,7 @@ class Journal:
         last = self._segments[-1]
         if index >= last.base_index:
             return last
-        return self._segments[bisect_right(self._segments, index, key=_base_index) - 1]
+        return self._segments[bisect_right(self._segments, index, key=attrgetter("base_index")) - 1]
 
     def _read(self, index: int) -> LogEntry:
         with self._disk():
@@ -344,10 +345,6 @@ class Journal:
                 f"entry {index} is not in the log, which contains {self.first_index} to "
                 f"{self.last_index}"
             )
-
-
-def _base_index(segment: Segment) -> int:
-    return segment.base_index
 
 
 def _open_directory(

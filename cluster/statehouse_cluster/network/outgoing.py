@@ -134,11 +134,6 @@ class OutgoingLink:
         """Whether the send queue is full."""
         return self._connection is not None and self._connection.is_full
 
-    @property
-    def queued_bytes(self) -> int:
-        """The size of the send queue."""
-        return 0 if self._connection is None else self._connection.queued_bytes
-
     def send(self, message: Mapping[str, object]) -> bool:
         """Send a message. Return False if not connected or the send queue has no space for it."""
         connection = self._connection

@@ -9,13 +9,7 @@ from statehouse_server.logs import Log
 from statehouse_server.node.async_bridge import call_in_thread
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.node.monitoring.http import HttpServer, Page
-from statehouse_server.node.monitoring.metrics import (
-    DiskUsage,
-    ScrapeData,
-    disk_usage,
-    exposition,
-    process_usage,
-)
+from statehouse_server.node.monitoring.metrics import DiskUsage, ScrapeData, disk_usage, exposition
 from statehouse_server.node.node import Node
 from statehouse_server.supervisor import supervise
 
@@ -94,7 +88,7 @@ class Monitor:
             disk_reserve_bytes=self._disk_reserve_bytes,
             version=version,
             git_sha=git_sha,
-            process=process_usage(self._start_time_s),
+            start_time_s=self._start_time_s,
             disk=self._disk,
         )
         return Page(HTTPStatus.OK, exposition(data))

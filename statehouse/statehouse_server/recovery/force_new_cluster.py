@@ -294,9 +294,9 @@ def _copy(
             source / OWN_CA_DIRECTORY, directory.path / OWN_CA_DIRECTORY, dirs_exist_ok=True
         )
     pending_install = recovery.InstallMarker(directory.path, RealFiles())
-    note = recovery.InstallMarker(source, RealFiles()).read()
-    if note is not None:
-        pending_install.write(note)
+    position = recovery.InstallMarker(source, RealFiles()).read()
+    if position is not None:
+        pending_install.write(position)
     with (
         closing(state_store.StateStore(directory.state, now_us=now_us)) as store,
         closing(_copy_log(source, directory.journal, store.position(), without_log)) as journal,

@@ -415,14 +415,7 @@ class StateView:
         for key, row in self._events.chain_rows(first, last):
             commit_ts, row_hash = number_of(key), row[:HASH_BYTES]
             if is_compacted_range(row):
-                compacted = decode_compacted_range(key, row)
-                yield compacted_event(
-                    commit_ts,
-                    compacted.committed_at_us,
-                    compacted.first,
-                    row_hash,
-                    compacted.previous_hash,
-                )
+                yield compacted_event(decode_compacted_range(key, row))
                 previous = row_hash
                 continue
             previous = previous or self._events.hash_at(commit_ts - 1)

@@ -47,12 +47,7 @@ class Cluster:
 @pytest.mark.parametrize("change", SYSTEM_RECORDS, ids=repr)
 def test_users_and_roles_round_trip(change):
     operation = system_operation(change)
-    assert (
-        system_records.decode_system_record(
-            operation.agent_id, operation.key, operation.kind, operation.value
-        )
-        == change
-    )
+    assert system_records.record_of(operation) == change
     assert system_records.validation_error(transaction(operation, sequence=1)) is None
 
 

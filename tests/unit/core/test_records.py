@@ -36,12 +36,7 @@ SYSTEM_RECORDS = [
 @pytest.mark.parametrize("change", SYSTEM_RECORDS, ids=repr)
 def test_system_record_round_trips(change):
     operation = system_operation(change)
-    assert (
-        system_records.decode_system_record(
-            operation.agent_id, operation.key, operation.kind, operation.value
-        )
-        == change
-    )
+    assert system_records.record_of(operation) == change
     assert system_records.is_system_record(operation.agent_id, operation.key)
     assert system_records.validation_error(transaction(operation, sequence=1)) is None
 
@@ -99,7 +94,7 @@ MALFORMED = [
 @pytest.mark.parametrize(("record", "expected"), MALFORMED, ids=repr)
 def test_malformed_system_record_is_reported(record, expected):
     with pytest.raises(ValueError, match=expected):
-        system_records.decode_system_record(record.agent_id, record.key, record.kind, record.value)
+        system_records.record_of(record)
     assert expected in system_records.validation_error(transaction(write("k"), record, sequence=1))
 
 

@@ -31,15 +31,6 @@ Value = float | Histogram | Mapping[tuple[str, ...], float | Histogram] | None
 """A number or a histogram, or one per set of label values. None if currently unknown."""
 
 
-class ProcessUsage(NamedTuple):
-    """Measurements that are cheap to take."""
-
-    cpu_s: float
-    memory_bytes: int
-    start_time_s: float
-    """Unix time."""
-
-
 class DiskUsage(NamedTuple):
     """Measurements that may be slow: a disk can hang, and directories can be large."""
 
@@ -47,11 +38,6 @@ class DiskUsage(NamedTuple):
     state_bytes: int
     journal_bytes: int
     open_files: int
-
-
-def process_usage(start_time_s: float) -> ProcessUsage:
-    """Measure this process."""
-    return ProcessUsage(time.process_time(), process.memory_bytes(), start_time_s)
 
 
 def disk_usage(directory: DataDirectory) -> DiskUsage:
@@ -87,7 +73,8 @@ class ScrapeData:
     disk_reserve_bytes: int
     version: str
     git_sha: str
-    process: ProcessUsage
+    start_time_s: float
+    """Unix time."""
     disk: DiskUsage | None
     """None until it is first measured."""
 
@@ -340,17 +327,17 @@ METRICS: Final = (
     _counter(
         "process_cpu_seconds_total",
         "CPU time used by the process.",
-        lambda data: data.process.cpu_s,
+        lambda data: time.process_time(),
     ),
     _gauge(
         "process_resident_memory_bytes",
         "Resident memory of the process.",
-        lambda data: data.process.memory_bytes,
+        lambda data: process.memory_bytes(),
     ),
     _gauge(
         "process_start_time_seconds",
         "Start time of the node, in Unix time.",
-        lambda data: data.process.start_time_s,
+        lambda data: data.start_time_s,
     ),
     _gauge(
         "process_open_fds",

@@ -2,6 +2,7 @@
 
 from statehouse_server.core import codec
 from statehouse_server.core.apply.retention.watermarks import (
+    CompactedRange,
     compacted_range_at,
     decode_compacted_range,
     is_compacted_range,
@@ -73,14 +74,11 @@ def trimmed_event(rows: Rows, commit_ts: int) -> Event:
     compacted = compacted_range_at(rows, commit_ts)
     if compacted is None:
         raise lost(commit_ts)
-    return compacted_event(
-        commit_ts, compacted.committed_at_us, commit_ts, compacted.hash, compacted.previous_hash
-    )
+    return compacted_event(compacted._replace(first=commit_ts, last=commit_ts))
 
 
-def compacted_event(
-    commit_ts: int, committed_at_us: int, first: int, row_hash: bytes, previous_hash: bytes
-) -> Event:
-    """Returns the placeholder for the trimmed events from `first` to `commit_ts`."""
-    body = EventBody(commit_ts, committed_at_us, "", b"", 0, _NO_METADATA, (), ())
-    return Event(body, (), (), row_hash, previous_hash, trimmed_from=first)
+def compacted_event(compacted: CompactedRange) -> Event:
+    """Returns the placeholder for a range of trimmed events."""
+    body = EventBody(compacted.last, compacted.committed_at_us, "", b"", 0, _NO_METADATA, (), ())
+    hashes = compacted.hash, compacted.previous_hash
+    return Event(body, (), (), *hashes, trimmed_from=compacted.first)

@@ -146,12 +146,12 @@ def test_full_send_queue_rejects_messages_and_loses_none(pair):
         first.turn(0)
         assert accepted < 200, "the send queue is unbounded"
     link = first.links._outgoing["b"]
-    assert WINDOW_BYTES_MAX - 1024 * 1024 - 1024 < link.queued_bytes <= WINDOW_BYTES_MAX
+    assert WINDOW_BYTES_MAX - 1024 * 1024 - 1024 < link._connection.queued_bytes <= WINDOW_BYTES_MAX
     while first.links.send("b", append(100)):
         accepted += 1
     assert not first.links.send("b", append(FRAME_BYTES_MAX - 100))
     until(lambda: len(second.messages) == accepted, *pair)
-    assert link.queued_bytes == 0
+    assert link._connection.queued_bytes == 0
     assert first.links.send("b", vote(1))
 
 
