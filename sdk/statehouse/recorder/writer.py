@@ -98,12 +98,27 @@ class RunWriter:
         self._commit([Entry(rows, reason, 0)])
 
     def resume(self, recorder: str) -> None:
-        """Continue from the stored run. Raises ConflictError if another process took it over."""
-        agent_id, _, run_key = self._names
-        head: Any = self._client.get_state(agent_id, run_key)
-        if not head.exists or head.value["recorder"] != recorder:
+        """Continue from the stored run. Raises ConflictError if another process took it over.
+
+        It rewrites the run's key. That fences off earlier commits that are still in flight, which
+        could otherwise replace newer rows.
+        """
+        agent_id, run_id, run_key = self._names
+
+        def fence(tx: Transaction) -> Transaction | None:
+            info: Any = tx.get(agent_id, run_key)
+            if info is None or info["recorder"] != recorder:
+                tx.abort()
+                return None
+            if self._claim is not None:
+                tx.require(self._claim)
+            tx.write(agent_id, run_key, info)
+            return tx
+
+        tx = self._client.transact(fence, actor="recorder", reason="recovering", run_id=run_id)
+        if tx is None:
             raise ConflictError(f"another process has taken over {self}")
-        self._recorder, self._since = recorder, head.commit_ts
+        self._recorder, self._since = recorder, tx.commit_ts
 
     def write(self, rows: Rows, reason: str = "", *, within_s: float = 0) -> Future[None]:
         """Queue rows, to be committed within `within_s` seconds or with the next due rows."""
@@ -199,7 +214,7 @@ class RunWriter:
         try:
             self._commit(batch)
         except OutcomeUnknownError as error:
-            if not error.is_final:
+            if not error.is_final or self._is_abandoned:
                 raise
             self.resume(self._recorder)
             self._commit_until_resolved(batch)

@@ -13,7 +13,7 @@ from argparse import Namespace
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass
-from threading import Thread
+from threading import Event, Thread
 
 import pytest
 from statehouse.recorder import (
@@ -36,6 +36,7 @@ from statehouse import (
     InvalidRequestError,
     ManagedKeyError,
     NotFoundError,
+    UnavailableError,
     register_type,
 )
 
@@ -525,6 +526,42 @@ def test_no_response_is_lost_during_an_outage(
         recover(leftover, client)
         assert not leftover.exists()
         assert Run.load("scout", "other", client).info["state"] == "done"
+
+
+@pytest.mark.parametrize("late_key", ["", "/calls/1"])
+def test_commit_that_was_in_flight_does_not_disturb_recovery(
+    client, agent_id, monkeypatch, tmp_path, late_key
+):
+    """It arrives just before the last recovered row, and has an older value of one row."""
+    monkeypatch.setattr(writer, "END_TIMEOUT_S", 0)
+    monkeypatch.setattr(writer.tempfile, "tempdir", str(tmp_path))
+    running, done = ({"recorder": "r", "state": state} for state in ("running", "done"))
+    abandoned = writer.RunWriter(client, agent_id, "trip", "run")
+    abandoned.start({"": running}, "started")
+    is_in_flight, may_arrive = Event(), Event()
+    send, commit = abandoned._send, writer.RunWriter.commit
+
+    def send_late(tx):
+        if is_in_flight.is_set():
+            raise UnavailableError("the outage continues")
+        is_in_flight.set()
+        may_arrive.wait(60)
+        return send(tx)
+
+    def commit_after_the_late_one(self, rows, reason):
+        if "" in rows:
+            may_arrive.set()
+            late.result(60)
+        commit(self, rows, reason)
+
+    monkeypatch.setattr(abandoned, "_send", send_late)
+    late = abandoned.write({late_key: running})
+    assert is_in_flight.wait(60)
+    abandoned.write({"/calls/1": done, "": done})
+    abandoned.close()
+    monkeypatch.setattr(writer.RunWriter, "commit", commit_after_the_late_one)
+    recover(*tmp_path.glob("statehouse-run-*.json"), client)
+    assert [record.value for record in client.scan_prefix(agent_id, "run")] == [done, done]
 
 
 def test_a_client_closed_during_a_commit_is_not_waited_for(
