@@ -43,6 +43,11 @@ class Printable:
 
     __slots__: tuple[str, ...] = ()
 
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        # IPython prefers a class's own __repr__, which dataclasses have, to an inherited method.
+        cls._repr_pretty_ = cls._repr_pretty_  # type: ignore[method-assign]
+
     def _display_lines(self) -> list[str]:
         """Return a heading, then the details."""
         raise NotImplementedError

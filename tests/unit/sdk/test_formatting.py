@@ -59,6 +59,8 @@ def test_results_display_stored_data_escaped(result):
     assert "<script>\\x1b[2J\\u202e" in str(result)
     assert "&lt;script&gt;\\x1b[2J\\u202e" in result._repr_html_()
     assert "<script" not in result._repr_html_()
+    # IPython ignores an inherited method if the class has its own __repr__.
+    assert "_repr_pretty_" in vars(type(result))
 
 
 def test_empty_diff_says_so():
