@@ -3,6 +3,7 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from hashlib import sha256
 from uuid import uuid4
 
 import pytest
@@ -124,6 +125,14 @@ def test_key_stays_used_after_rollback_erasure_and_removal(client):
         undo("a")
         assert client.append("a", "log/", "x", idempotency_key="k") == key
     assert client.list_keys("a") == []
+
+
+def test_erasing_the_record_removes_its_digest_and_frees_the_key(client):
+    commit_ts = client.put("a", "pin", 1234, idempotency_key="k")
+    name = sha256(b"k").hexdigest()
+    client.erase(".idempotency-keys", key=name)
+    assert client.get_state(".idempotency-keys", name, at=commit_ts).erased
+    assert client.put("a", "pin", 1, idempotency_key="k") > commit_ts
 
 
 def test_results_that_cannot_be_read_are_never_guessed(client):
