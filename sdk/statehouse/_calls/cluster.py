@@ -55,7 +55,7 @@ async def _status_of_member(session: Session) -> NodeStatus | None:
 
 
 async def health(session: Session) -> str:
-    """Return "ok" if a node is serving and keeps up with a leader, waiting briefly for one to start."""
+    """Return "ok" if a node is serving and keeps up with a leader. Wait briefly for one."""
     deadline_s = time.monotonic() + min(HEALTH_WAIT_S, session.timeout_s)
     timeout_s = min(ATTEMPT_TIMEOUT_S, session.timeout_s)
     while True:
