@@ -23,7 +23,7 @@ from statehouse.errors import InvalidRequestError
 DEFAULT_URL: Final = "localhost:50051"
 DEFAULT_PORT: Final = 50051
 DEFAULT_NAMESPACE: Final = "default"
-DEFAULT_SEARCH_CACHE_BYTES = 256 * 1024 * 1024
+DEFAULT_SEARCH_CACHE_BYTES = 512 * 1024 * 1024
 DEFAULT_TIMEOUT_S: Final = 30.0
 WAIT_S_MAX: Final = 1e9
 """About 30 years. gRPC treats much longer timeouts as already expired or as infinite."""

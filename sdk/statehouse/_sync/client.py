@@ -174,7 +174,7 @@ class Statehouse:
                 Defaults to STATEHOUSE_CREDENTIALS; "" means none.
             tracing: Emit OpenTelemetry spans. Defaults to STATEHOUSE_TRACING, then to False.
             search_cache_bytes: The memory that the indexes of `search` may keep between calls.
-                Defaults to 256 MiB; 0 keeps none.
+                Defaults to 512 MiB; 0 keeps none.
 
         Raises:
             InvalidRequestError: A setting is invalid.
