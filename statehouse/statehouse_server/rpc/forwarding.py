@@ -234,9 +234,9 @@ class Forwarder:
             options: Any = {"timeout": context.time_remaining(), "metadata": metadata}
             # On the wire, a single response is the same as a stream of one.
             hop.call = (
-                channel.stream_stream(method.path)(**options)
+                channel.stream_stream(method.path, None, None)(**options)
                 if payload is None
-                else channel.unary_stream(method.path)(payload, **options)
+                else channel.unary_stream(method.path, None, None)(payload, **options)
             )
             try:
                 async with hop.deadline:
