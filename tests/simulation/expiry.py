@@ -1,11 +1,13 @@
 """Expires leases and values on a simulated leader."""
 
+from itertools import islice, takewhile
+
 from statehouse_cluster.interfaces import Outcome
 from statehouse_cluster.raft.node import RaftNode
-from statehouse_server.core import codec
+from statehouse_server.core import codec, limits
 from statehouse_server.core.apply.timers import LeaseRow
 from statehouse_server.core.model import Submission
-from statehouse_server.node.expiry import LeaseClock, clock_problem, expired
+from statehouse_server.node.expiry import LeaseClock, clock_problem
 
 from tests.simulation.interfaces import Node
 
@@ -37,7 +39,9 @@ class SimulatedExpiry:
                     self._known[key] = lease
                     self._leases.renew(key, lease, now)
             expirations = self._leases.take_expired(view, now)
-            values = expired(view, self._node.now_us())
+            now_us = self._node.now_us()
+            due = takewhile(lambda value: value.number <= now_us, view.timers.expiries())
+            values = list(islice(due, limits.EXPIRATIONS_MAX))
         voters = sorted(raft.configuration().names)
         if values and not clock_problem(raft.name, voters, raft.clocks_ahead_s()):
             expirations += values

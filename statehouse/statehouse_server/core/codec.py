@@ -154,6 +154,8 @@ class Session(Struct, array_like=True, gc=False):
     """The highest sequence that has an outcome."""
     last_index: int
     """The log index of the client's newest receipt."""
+    user: str = ""
+    """The only user who may use this client id; empty if it has no owner."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -381,7 +383,8 @@ def decode_group_clients(row: bytes) -> GroupClients:
 
 
 def encode_session(session: Session) -> bytes:
-    return _encode(session)
+    # Omit an unset user, which keeps the encoding of earlier feature levels.
+    return _encode(session if session.user else msgspec.structs.astuple(session)[:-1])
 
 
 def decode_session(row: bytes) -> Session:

@@ -63,6 +63,8 @@ REMOVING_ERASURE_LEVEL: Final = 6
 """One transaction can erase an agent and remove it."""
 PROVENANCE_LEVEL: Final = 7
 """Events record observations and links."""
+OWNER_LEVEL: Final = 7
+"""Client sessions, leases and TTLs record their user."""
 MEMBER_UPDATE_LEVEL: Final = 7
 """A membership entry can change a member's addresses."""
 

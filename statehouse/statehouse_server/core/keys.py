@@ -57,9 +57,9 @@ class Table(IntEnum):
 
     A fork has no row for a value that it inherited."""
     EXPIRIES = 15
-    """due_us, namespace, agent, key -> the commit_ts of the write that expires then."""
+    """due_us, namespace, agent, key -> the commit_ts and user of the write that expires then."""
     LEASES = 16
-    """namespace, agent, key of a lease -> the log index of its last renewal, and its ttl."""
+    """namespace, agent, key of a lease -> the log index of its last renewal, its ttl and user."""
     GENERATIONS = 17
     """namespace, agent, commit_ts of a removal -> the generation that it ended."""
     ERASURES = 18

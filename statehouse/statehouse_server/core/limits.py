@@ -153,6 +153,25 @@ EXCHANGE_CALLS_MAX: Final = 1024
 CALL_METADATA_BYTES_MAX: Final = 16 * 1024
 """Bytes of one call's gRPC metadata."""
 
+USER_CALLS_MAX: Final = 4096
+"""Calls and streams of one user in flight on one node. Admins are exempt from all user limits."""
+
+USER_UNSENT_BYTES_MAX: Final = 8 * 1024 * 1024
+"""Bytes of responses that one user has not read yet; beyond it, that user's reads wait."""
+
+USER_OPEN_TRANSACTIONS_MAX: Final = 1024
+"""Transactions of the v1 protocol staged by one user on one node."""
+
+USER_STAGED_BYTES_MAX: Final = 16 * 1024 * 1024
+"""Bytes of the transactions of the v1 protocol staged by one user on one node."""
+
+USER_LEASES_MAX: Final = 10_000
+"""Leases and claims that one user holds."""
+
+USER_EXPIRY_BACKLOG_MAX: Final = 4096
+"""Values of one user that are past their TTL but not yet deleted; beyond it, that user's
+writes with a TTL are rejected."""
+
 DISK_RESERVE_BYTES_MIN: Final = 512 * 1024 * 1024
 """Free bytes below which writes are rejected: 2 % of the data disk, but at least this."""
 

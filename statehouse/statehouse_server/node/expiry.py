@@ -7,7 +7,7 @@ delay an expiration, but can never expire a lease that was renewed.
 import asyncio
 import contextlib
 import heapq
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Mapping, Sequence
 from datetime import timedelta
 from typing import Final
@@ -20,6 +20,7 @@ from statehouse_server.core.errors import RequestError
 from statehouse_server.core.model import Expiration, Submission
 from statehouse_server.core.view import LeaseChange
 from statehouse_server.node.async_bridge import start_work
+from statehouse_server.node.expiry_backlog import ExpiryBacklog
 from statehouse_server.node.worker import WorkerHost
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.views import StateView
@@ -43,13 +44,21 @@ class LeaseClock:
         """A min-heap of (deadline, key, the renewal that set this deadline)."""
         self._held: dict[bytes, tuple[float, bytes, int]] = {}
         """The current heap entry of each key. Other entries are outdated."""
+        self._users: dict[bytes, str] = {}
+        self.counts: Counter[str] = Counter()
+        """The number of leases that each user holds."""
 
     def renew(self, key: bytes, lease: LeaseRow | None, now_s: float) -> None:
         """Restart a lease's TTL from now, or stop tracking the lease if it is None."""
+        if (user := self._users.pop(key, None)) is not None:
+            self.counts[user] -= 1
         if lease is None:
             self._held.pop(key, None)
-        else:
-            self._add(now_s + lease.ttl_us / 1e6, key, lease.renewed_at)
+            return
+        self._add(now_s + lease.ttl_us / 1e6, key, lease.renewed_at)
+        if lease.user:
+            self._users[self._held[key][1]] = lease.user
+            self.counts[lease.user] += 1
 
     def _add(self, due_s: float, key: bytes, renewed_at: int) -> None:
         if key in self._held:
@@ -82,16 +91,6 @@ class LeaseClock:
     def delay_s(self, now_s: float) -> float:
         """Return the seconds until the next deadline or the next poll, whichever is sooner."""
         return min(_POLL_S, max(self._due[0][0] - now_s, 0.0)) if self._due else _POLL_S
-
-
-def expired(view: StateView, now_us: int) -> list[Expiration]:
-    """Return the values expired by the wall clock, up to the limit for one command."""
-    expirations: list[Expiration] = []
-    for expiration in view.timers.expiries():
-        if expiration.number > now_us or len(expirations) == limits.EXPIRATIONS_MAX:
-            break
-        expirations.append(expiration)
-    return expirations
 
 
 def clock_lead_us(ahead_s: Collection[float]) -> int:
@@ -147,6 +146,10 @@ class ExpiryWorker:
         self._consensus = consensus
         self._loop = asyncio.get_running_loop()
         self._renewals: deque[tuple[bytes, LeaseRow | None, float]] = deque()
+        self._leases = LeaseClock()
+        self._is_loading = True
+        """Whether `_leases` is about to be replaced, so that renewals must stay queued."""
+        self._backlog = ExpiryBacklog()
         self._task: asyncio.Task[None] | None = None
         self._waiters: dict[bytes, set[asyncio.Future[None]]] = {}
         """Callers waiting for a lease to be released, by lease key."""
@@ -157,12 +160,22 @@ class ExpiryWorker:
         """Start on gaining leadership, and stop on losing it."""
         if is_leader and self._task is None:
             self._renewals.clear()
+            self._is_loading, self._backlog = True, ExpiryBacklog()
             self._task = start_work(self._run(), self._node.fail)
         elif not is_leader and self._task is not None:
             self._task.cancel()
             self._task = None
             for key in list(self._waiters):
                 self._wake(key)
+
+    def leases_of(self, user: str) -> int:
+        """Return the number of leases that the user holds. Only the leader knows."""
+        self._apply_renewals()
+        return self._leases.counts[user]
+
+    def backlog_of(self, user: str) -> int:
+        """Return the number of the user's values that are past their TTL. Only the leader knows."""
+        return self._backlog.counts[user]
 
     def fault(self) -> str:
         """Describe the clock problem that delays expiry and retention on this leader, if any."""
@@ -215,38 +228,39 @@ class ExpiryWorker:
                 with contextlib.suppress(RuntimeError):
                     self._loop.call_soon_threadsafe(self._wake, key)
 
+    def _apply_renewals(self) -> None:
+        while self._renewals and not self._is_loading:
+            self._leases.renew(*self._renewals.popleft())
+
     async def _run(self) -> None:
-        leases, stall_deadline_s = LeaseClock(), -_STALL_S
+        stall_deadline_s = self._loop.time()
         while True:
-            has_stalled = self._loop.time() > stall_deadline_s + _STALL_S
-            if has_stalled:
-                # The view includes these renewals, and every TTL restarts from now.
-                self._renewals.clear()
+            if self._is_loading or self._loop.time() > stall_deadline_s + _STALL_S:
+                await self._load_leases()
             with self._store.view() as view:
-                if has_stalled:
-                    leases = LeaseClock()
-                    await self._add_all(leases, view)
-                while self._renewals:
-                    leases.renew(*self._renewals.popleft())
-                now_s = self._loop.time()
-                expirations = leases.take_expired(view, now_s)
-                values = expired(view, self._store.now_us())
+                self._apply_renewals()
+                leases = self._leases.take_expired(view, self._loop.time())
+                values = await self._backlog.next_batch(view.timers, self._store.now_us())
+            # Leases first, because clients may be waiting for them.
+            has_progress = bool(leases) and await self._propose(leases)
             if values and not self._clock_problem():
-                # Leases first, because clients may be waiting for them.
-                expirations = (expirations + values)[: limits.EXPIRATIONS_MAX]
-            delay_s = (
-                0.0 if expirations and await self._propose(expirations) else leases.delay_s(now_s)
-            )
+                has_progress |= await self._propose(values)
+            delay_s = 0.0 if has_progress else self._leases.delay_s(self._loop.time())
             stall_deadline_s = self._loop.time() + delay_s
             await asyncio.sleep(delay_s)
 
-    async def _add_all(self, leases: LeaseClock, view: StateView) -> None:
+    async def _load_leases(self) -> None:
         """Give each holder its full TTL, because it could not renew before this node served."""
-        now_s = self._loop.time()
-        for number, (key, lease) in enumerate(view.timers.leases()):
-            leases.renew(key, lease, now_s)
-            if number % _LOAD_BATCH == 0:
-                await asyncio.sleep(0)
+        self._is_loading = True
+        # The view includes these renewals.
+        self._renewals.clear()
+        leases, now_s = LeaseClock(), self._loop.time()
+        with self._store.view() as view:
+            for number, (key, lease) in enumerate(view.timers.leases(), 1):
+                leases.renew(key, lease, now_s)
+                if number % _LOAD_BATCH == 0:
+                    await asyncio.sleep(0)
+        self._leases, self._is_loading = leases, False
 
     async def _propose(self, expirations: list[Expiration]) -> bool:
         try:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from typing import Any
 
@@ -116,6 +117,9 @@ class Node:
         self._retention = RetentionWorker(self, store, self._expiry)
         self._work: list[asyncio.Task[None]] = []
         self.wait_for_lease = self._expiry.wait_for_end
+        self.expiry_backlog_of = self._expiry.backlog_of
+        self._reserved_leases: Counter[str] = Counter()
+        self._reservations: set[asyncio.Task[None]] = set()
         self.access, self.applied = store.access, store.view
         self.leader_silent_s = self._consensus.leader_silent_s
         # A failed read indicates a bad disk just as a failed write does.
@@ -238,6 +242,19 @@ class Node:
                 proposals.append((command, ticket))
         if proposals:
             self._consensus.propose_all(proposals)
+
+    def leases_of(self, user: str) -> int:
+        return self._expiry.leases_of(user) + self._reserved_leases[user]
+
+    def reserve_leases(self, user: str, count: int) -> None:
+        async def release() -> None:
+            await self.in_flight.wait_for_earlier()
+            self._reserved_leases[user] -= count
+
+        self._reserved_leases[user] += count
+        task = self._loop.create_task(release())
+        self._reservations.add(task)
+        task.add_done_callback(self._reservations.discard)
 
     def require_level(self, level: int) -> None:
         self.require_leading()

@@ -51,6 +51,15 @@ class Backend(Protocol):
     async def commit(self, submission: Submission) -> Committed:
         """Propose a commit and return its outcome; cancelling does not undo the proposal."""
 
+    def leases_of(self, user: str) -> int:
+        """The number of leases that a user holds or has reserved. Only the leader knows."""
+
+    def reserve_leases(self, user: str, count: int) -> None:
+        """Count leases until their commit completes. Propose it before the next await."""
+
+    def expiry_backlog_of(self, user: str) -> int:
+        """The number of a user's values that are past their TTL. Only the leader knows."""
+
     def require_level(self, level: int) -> None:
         """Raise if the cluster has not reached this feature level."""
 

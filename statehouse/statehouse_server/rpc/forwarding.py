@@ -196,8 +196,20 @@ class Forwarder:
             await hop.call.done_writing()
 
     async def _read(self, hop: _Hop) -> Any:
-        await self._response_budget.wait_for_capacity()
-        return await hop.call.read()
+        budget = self._response_budget
+        try:
+            await budget.wait_for_capacity()
+            message = await hop.call.read()
+            # Any number of calls may have passed the check above before their messages arrived.
+            is_large = message is not _EOF and len(message) > _SMALL_BYTES
+            if is_large and budget.account().unsent_bytes > 2 * limits.USER_UNSENT_BYTES_MAX:
+                budget.require_share()
+        except RequestError as failure:
+            message = b""  # The traceback keeps this frame alive.
+            if hop.method is _EXCHANGE or hop.method.path in _CHANGES_MEMBERS:
+                raise _interrupted(hop.member, failure.message) from None
+            raise
+        return message
 
     @contextmanager
     def _holding(self, payload: bytes) -> Iterator[None]:

@@ -10,8 +10,9 @@ import asyncio
 import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
-from contextlib import aclosing, nullcontext
-from typing import Any, NoReturn
+from contextlib import ExitStack, aclosing, nullcontext
+from functools import partial
+from typing import Any, NoReturn, TypeVar
 
 import grpc
 from google.protobuf.message import Message
@@ -36,6 +37,7 @@ Context = grpc.aio.ServicerContext[Any, Any]
 Unary = Callable[..., Awaitable["Message"]]
 Streaming = Callable[..., "AsyncGenerator[Message | bytes, None]"]
 """It may yield encoded messages."""
+_Result = TypeVar("_Result")
 
 _DELAY_S_MAX = 1.0
 _DELAYED_MAX = 1024
@@ -90,7 +92,7 @@ class Handlers:
             late: The error reason for a timeout.
             prefix: Prepended to every error message.
             pass_connection: Pass the client's connection to `respond` as a second argument.
-            pass_caller: Pass the caller instead.
+            pass_caller: Pass the caller, as the last argument.
             is_large: Requests may be megabytes, so read only a few at a time.
             expands: Decoding may take ten times their size, so process one at a time.
         """
@@ -105,7 +107,7 @@ class Handlers:
                 request, payload = decoded(method.request, payload), b""
                 self._authorize(caller, method, request)
                 async with asyncio.timeout(_time_left_s(context)):
-                    extra_args = (caller,) if pass_caller else (client,) if pass_connection else ()
+                    extra_args = (client,) * pass_connection + (caller,) * pass_caller
                     pending = respond(request, *extra_args)
                     # Drop this reference early, because the request may be megabytes.
                     request = b""
@@ -130,7 +132,11 @@ class Handlers:
         take = handle_alone if expands else handle
 
         async def serve(requests: AsyncIterable[bytes], context: Context) -> bytes:
-            caller = await self._caller(context, method, prefix)
+            return await self._admit(context, method, prefix, partial(receive, requests, context))
+
+        async def receive(
+            requests: AsyncIterable[bytes], context: Context, caller: Caller
+        ) -> bytes:
             # No variable here may hold the request: see above.
             if not is_large or self._request_budget is None:
                 return await take(await only_request(context), context, caller)
@@ -169,8 +175,10 @@ class Handlers:
         """A handler for one request and a stream of responses; parameters as for `unary`."""
         forwarder = self._forwarder
 
-        async def handle(_requests: AsyncIterable[bytes], context: Context) -> None:
-            caller = await self._caller(context, method, prefix)
+        async def serve(_requests: AsyncIterable[bytes], context: Context) -> None:
+            await self._admit(context, method, prefix, partial(handle, context))
+
+        async def handle(context: Context, caller: Caller) -> None:
             payload = await only_request(context)
             self._record_delivery(context.peer(), payload)
             deadline = asyncio.timeout(context.time_remaining())
@@ -199,7 +207,7 @@ class Handlers:
             await abort_call(context, failure, prefix)
 
         counts = self._counts.of_method(method.path)
-        return grpc.stream_stream_rpc_method_handler(with_metrics(counts, handle))
+        return grpc.stream_stream_rpc_method_handler(with_metrics(counts, serve))
 
     def _record_delivery(self, client: str, payload: bytes) -> None:
         if self._request_budget is not None:
@@ -220,14 +228,29 @@ class Handlers:
                 self._delayed -= 1
             failure.retry_after_ms = 1
 
-    async def _caller(self, context: Context, method: Method, prefix: str) -> Caller:
-        """Authenticate before reading the request, so that rejected clients use no memory."""
+    async def _admit(
+        self,
+        context: Context,
+        method: Method,
+        prefix: str,
+        handle: Callable[[Caller], Awaitable[_Result]],
+    ) -> _Result:
+        """Authenticate and count a call, then handle it.
+
+        This precedes reading the request, so that rejected clients use no memory.
+        """
         if self._controller is None:
-            return UNRESTRICTED
-        try:
-            return await self._controller.caller(context)
-        except Exception as error:
-            failure = failure_of(method, error)
+            return await handle(UNRESTRICTED)
+        with ExitStack() as stack:
+            try:
+                caller = await self._controller.caller(context)
+                stack.enter_context(caller.calling())
+            except Exception as error:
+                failure = failure_of(method, error)
+            else:
+                self._response_budget.charge_to(caller)
+                return await handle(caller)
+        await self._delay(failure)
         return await abort_call(context, failure, prefix)
 
     def _authorize(self, caller: Caller, method: Method, request: Any) -> None:

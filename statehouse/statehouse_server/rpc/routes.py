@@ -117,7 +117,6 @@ def v1_handlers(factory: Handlers, gateway: V1Gateway) -> MethodHandlers:
     calls: dict[str, Unary] = {
         "Health": gateway.health,
         "Version": gateway.version,
-        "Delete": gateway.delete,
         "Abort": gateway.abort,
     }
     reads: dict[str, Unary] = {
@@ -131,13 +130,22 @@ def v1_handlers(factory: Handlers, gateway: V1Gateway) -> MethodHandlers:
     unknown = Reason.OUTCOME_UNKNOWN
     handlers = {
         "Write": factory.unary(
-            method["Write"], gateway.write, prefix=prefix["Write"], is_large=True, expands=True
+            method["Write"],
+            gateway.write,
+            prefix=prefix["Write"],
+            pass_caller=True,
+            is_large=True,
+            expands=True,
+        ),
+        "Delete": factory.unary(
+            method["Delete"], gateway.delete, prefix=prefix["Delete"], pass_caller=True
         ),
         "BeginTransaction": factory.unary(
             method["BeginTransaction"],
             gateway.begin,
             prefix=prefix["BeginTransaction"],
             pass_connection=True,
+            pass_caller=True,
         ),
         "Commit": factory.unary(
             method["Commit"],

@@ -189,8 +189,12 @@ class Engine:
         )
         if result is None:
             result = self._commit(transaction, submission, index, has_system=has_system)
-        self._sessions.remember(submission, transaction, result, index)
+        self._sessions.remember(submission, transaction, result, index, self._owner(submission))
         return result
+
+    def _owner(self, submission: Submission) -> str:
+        """Returns the user to record in the submission's session, leases and TTLs."""
+        return submission.user if self._level >= feature_levels.OWNER_LEVEL else ""
 
     def _repeat_result(
         self, receipt: Receipt, submission: Submission, transaction: Transaction
@@ -238,7 +242,7 @@ class Engine:
             if operation.action or operation.ttl_us:
                 return self._commit_actions(transaction, submission, index, has_system=has_system)
         if has_system:
-            self._apply_system_records(operations, index)
+            self._apply_system_records(operations, index, self._owner(submission))
         result = commits.commit(
             transaction, operations, commits.salts, submission.user, (), submission.provenance
         )
@@ -257,16 +261,19 @@ class Engine:
         if writes.rejected is not None:
             return writes.rejected
         if has_system:
-            self._apply_system_records(transaction.operations, index)
+            self._apply_system_records(transaction.operations, index, self._owner(submission))
         salts, actions = iter(writes.salts), tuple(writes.actions)
         result = commits.commit(
             transaction, writes.operations, salts, submission.user, actions, submission.provenance
         )
         for key, ttl_us in writes.ttls():
-            self._timers.start_expiry(key, result.committed_at_us + ttl_us, result.commit_ts)
+            due_us = result.committed_at_us + ttl_us
+            self._timers.start_expiry(key, due_us, result.commit_ts, self._owner(submission))
         return writes.result(result)
 
-    def _apply_system_records(self, operations: tuple[Operation, ...], index: int) -> None:
+    def _apply_system_records(
+        self, operations: tuple[Operation, ...], index: int, owner: str
+    ) -> None:
         """Applies the side effects of system records: pins, forks, leases and counters."""
         for operation in operations:
             agent_id, key = operation.agent_id, operation.key
@@ -297,7 +304,7 @@ class Engine:
                 if not system_record.name:
                     self._claims += 1 if system_record.ttl_us else -1
                 if system_record.ttl_us:
-                    self._timers.renew_lease(lease, index, system_record.ttl_us)
+                    self._timers.renew_lease(lease, index, system_record.ttl_us, owner)
                 else:
                     self._timers.end_lease(lease)
 
@@ -383,7 +390,7 @@ class Engine:
         latest, lease = commits.latest_of(agent, key), self._timers.lease(key)
         if latest is None or lease is None or str(latest[1]).encode() != operation.value:
             return preconditions.lease_lost(operation, commits)
-        self._timers.renew_lease(key, index, lease.ttl_us)
+        self._timers.renew_lease(key, index, lease.ttl_us, lease.user)
         return Committed(commits.commit_ts, time_us, (latest[0],))
 
     def _expire(self, expirations: tuple[Expiration, ...], time_us: int) -> CommitResult:

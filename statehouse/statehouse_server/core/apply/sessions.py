@@ -8,6 +8,7 @@ their highest sequence. Each client has a session row:
 acknowledged  the client will never retry sequences up to here
 expired       the highest sequence whose receipt has expired
 highest       the highest sequence that has, or had, a receipt
+user          the first authenticated user of the client id; all others are rejected
 
 No op id is decided twice. Suppose (c, s) was decided and is retried. While c's session row exists,
 its fields only grow, so highest >= s. If s <= acknowledged, the retry is rejected. If the receipt
@@ -59,6 +60,12 @@ from statehouse_server.core.view import Delete, Put, View
 
 _APPEND_SUFFIX_LENGTH = len("0000000000000000-0000")
 _NO_ACTION = ActionRow(0, Action.WRITE.value)
+_FOREIGN = Rejected(
+    # Clients already react to this reason with a new client id, and only if that is safe.
+    Reason.OP_ID_EXPIRED.value,
+    "this client id belongs to another user, so this attempt wrote nothing; if there was an "
+    "earlier attempt, read the state to learn its outcome, then use a new client id",
+)
 
 
 class Sessions:
@@ -88,6 +95,8 @@ class Sessions:
         session = self._session(client_id)
         if session is None:
             return _too_old(sequence) if submission.born_at < self.floor else None
+        if session.user != submission.user and session.user and submission.user:
+            return _FOREIGN
         if sequence > session.highest:
             return None
         if sequence <= session.acknowledged:
@@ -98,13 +107,22 @@ class Sessions:
         return receipt
 
     def remember(
-        self, submission: Submission, transaction: Transaction, result: CommitResult, index: int
+        self,
+        submission: Submission,
+        transaction: Transaction,
+        result: CommitResult,
+        index: int,
+        owner: str,
     ) -> None:
-        """Stores the result of an op id that `find_receipt` found to be new."""
+        """Stores the result of an op id that `find_receipt` found to be new.
+
+        `owner` becomes the session's user, unless it has one.
+        """
         client_id, sequence = transaction.client_id, transaction.sequence
         session = self._sessions[client_id]
         if session is None:
             session = self._sessions[client_id] = Session(0, 0, 0, 0)
+        session.user = session.user or owner
         receipts = self._new.get(client_id)
         if receipts is None:
             receipts = self._new[client_id] = Receipts({}, {})

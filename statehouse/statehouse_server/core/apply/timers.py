@@ -20,6 +20,8 @@ class LeaseRow(NamedTuple):
     renewed_at: int
     """The log index of the renewal."""
     ttl_us: int
+    user: str = ""
+    """Who acquired it; empty if unknown."""
 
 
 def expiry_key(due_us: int, key: bytes) -> bytes:
@@ -27,12 +29,18 @@ def expiry_key(due_us: int, key: bytes) -> bytes:
     return u64(due_us) + key
 
 
-encode_lease = _LEASE.pack
-"""renewed_at, ttl_us -> row."""
+def decode_expiry(row: bytes) -> tuple[int, str]:
+    """Returns the commit_ts of the write that set a TTL, and its user if known."""
+    return int.from_bytes(row[:8], "big"), row[8:].decode()
+
+
+def encode_lease(renewed_at: int, ttl_us: int, user: str = "") -> bytes:
+    return _LEASE.pack(renewed_at, ttl_us) + user.encode()
 
 
 def decode_lease(row: bytes) -> LeaseRow:
-    return LeaseRow(*_LEASE.unpack(row))
+    renewed_at, ttl_us = _LEASE.unpack_from(row)
+    return LeaseRow(renewed_at, ttl_us, row[_LEASE.size :].decode())
 
 
 class Timers:
@@ -43,9 +51,9 @@ class Timers:
         self._rows: dict[tuple[Table, bytes], bytes | None] = {}
         """The changed rows; None if deleted."""
 
-    def start_expiry(self, key: bytes, due_us: int, commit_ts: int) -> None:
+    def start_expiry(self, key: bytes, due_us: int, commit_ts: int, user: str) -> None:
         """Schedules the value written by this commit to expire at `due_us`."""
-        self._rows[Table.EXPIRIES, expiry_key(due_us, key)] = u64(commit_ts)
+        self._rows[Table.EXPIRIES, expiry_key(due_us, key)] = u64(commit_ts) + user.encode()
 
     def expire(self, key: bytes, due_us: int, time_us: int) -> int | None:
         """Removes a TTL that is due; returns the commit_ts of the write that set it."""
@@ -54,11 +62,11 @@ class Timers:
         if row is None or time_us < due_us:
             return None
         self._rows[row_key] = None
-        return int.from_bytes(row, "big")
+        return decode_expiry(row)[0]
 
-    def renew_lease(self, key: bytes, index: int, ttl_us: int) -> None:
+    def renew_lease(self, key: bytes, index: int, ttl_us: int, user: str) -> None:
         """Starts or renews a lease."""
-        self._rows[Table.LEASES, key] = encode_lease(index, ttl_us)
+        self._rows[Table.LEASES, key] = encode_lease(index, ttl_us, user)
 
     def lease(self, key: bytes) -> LeaseRow | None:
         """Returns the last renewal of a lease; None if it is not held."""

@@ -38,7 +38,7 @@ from statehouse_server.rpc.auth.permissions import (
     Requirement,
     digest_of,
 )
-from statehouse_server.rpc.auth.quotas import QuotaExceeded
+from statehouse_server.rpc.auth.quotas import QuotaExceeded, UserLimit
 from statehouse_server.rpc.auth.requirements import ADD, requirements_of
 from statehouse_server.rpc.backend import Backend
 
@@ -58,6 +58,19 @@ class Caller:
     user = ""
     """The authenticated user name."""
     is_restricted = False
+
+    @property
+    def tenant(self) -> str:
+        """The user, if the user limits apply: not to admins, nodes, or without access control."""
+        return ""
+
+    def require_within(self, limit: UserLimit, actual: int) -> None:
+        """Raise RequestError if the user may not hold this amount."""
+
+    @contextmanager
+    def calling(self) -> Iterator[None]:
+        """Count a call or stream in flight; raises RequestError if the user has too many."""
+        yield
 
     def charge_commit(self, request: CommitRequest) -> None:
         """Count a transaction, valid or not. Raises RequestError if it exceeds a quota."""
@@ -311,6 +324,36 @@ class KnownCaller(Caller):
         finally:
             permissions.budget.watchers -= 1
 
+    @property
+    def tenant(self) -> str:
+        permissions = self._known_permissions()
+        return "" if permissions is None else permissions.tenant
+
+    def _known_permissions(self) -> Permissions | None:
+        """None also for an unknown user, whom the serving node rejects when it authorizes."""
+        try:
+            return self.permissions()
+        except RequestError:
+            return None
+
+    def require_within(self, limit: UserLimit, actual: int) -> None:
+        exceeded = limit.exceeded(actual)
+        if exceeded is not None and self.tenant:
+            self._enforce_quota(exceeded)
+
+    @contextmanager
+    def calling(self) -> Iterator[None]:
+        permissions = self._known_permissions()
+        if permissions is None:
+            yield
+            return
+        self.require_within(UserLimit.CALLS, permissions.budget.calls + 1)
+        permissions.budget.calls += 1
+        try:
+            yield
+        finally:
+            permissions.budget.calls -= 1
+
     def _check_watchers(self) -> None:
         permissions = self._permissions
         if permissions is not None and permissions.quota is not None:
@@ -324,9 +367,7 @@ class KnownCaller(Caller):
         self._controller.denials.record(
             user=self.user, quota=exceeded.name, client=self._context.peer()
         )
-        advice = (
-            f"try again in {exceeded.wait_s:.3f} s" if exceeded.wait_s else "close a watch first"
-        )
+        advice = exceeded.advice or f"try again in {exceeded.wait_s:.3f} s"
         raise RequestError(
             Reason.OVERLOADED,
             f"{self.user} exceeded the quota {exceeded.name} = {exceeded.maximum}; {advice}",
@@ -348,6 +389,9 @@ class KnownCaller(Caller):
             return
         known = permissions.writable
         if not (transaction.preconditions or transaction.ranges):
+            if not (transaction.operations or permissions.may_write_any()):
+                # It names no agent, but would still add an event to the history.
+                raise self._denied(Requirement(access.WRITE))
             for operation in transaction.operations:
                 agent = operation.namespace, operation.agent_id
                 if agent not in known or operation.key < "\x01" or operation.action == ADD:

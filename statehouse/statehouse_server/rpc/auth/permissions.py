@@ -81,6 +81,9 @@ class Permissions:
         self.quota = quota
         """None means unlimited."""
         self.budget = budget or Budget()
+        is_exempt = budget is None or Requirement(ADMIN).is_in(grants)
+        self.tenant = "" if is_exempt else user
+        """As `Caller.tenant`. Nodes have no budget of their own."""
         self.writable: set[tuple[str, str]] = set()
         """A cache of the (namespace, agent) pairs that the user may write."""
         self._readable: set[tuple[str, str]] = set()
@@ -98,6 +101,10 @@ class Permissions:
         return any(
             READ in grant.verbs and grant.namespace in ("", namespace) for grant in self.grants
         )
+
+    def may_write_any(self) -> bool:
+        """Whether the user may write to at least one agent."""
+        return any(WRITE in grant.verbs for grant in self.grants)
 
     def may_write(self, namespace: str, agent_id: str) -> bool:
         return self._may(WRITE, namespace, agent_id, self.writable)

@@ -1,14 +1,20 @@
-"""Per-user rate limits and watcher limits on one node."""
+"""Per-user quotas, which roles configure, and the fixed limits on what a user may hold."""
 
 import math
 import time
 from collections.abc import Iterable
+from enum import Enum
 from typing import Final, NamedTuple
 
+from statehouse_server.core import limits
 from statehouse_server.core.access import NO_QUOTA, Quota
 
 _SLACK_S: Final = 0.001
 """Added to the retry delay, so that the bucket is not empty when the client retries."""
+
+
+_LIMIT_RETRY_S: Final = 0.1
+"""The retry delay for a limit. Nobody knows when the user will release something."""
 
 
 class QuotaExceeded(NamedTuple):
@@ -18,12 +24,34 @@ class QuotaExceeded(NamedTuple):
     maximum: int
     actual: int
     wait_s: float = 0.0
+    advice: str = ""
+    """What to do, other than to wait."""
+
+
+class UserLimit(Enum):
+    """A resource of which each user may hold only a share. The value is the advice."""
+
+    CALLS = "close some streams, or wait for calls to complete"
+    UNSENT_BYTES = "read the responses of open calls, or cancel them"
+    OPEN_TRANSACTIONS = "commit or abort some transactions"
+    STAGED_BYTES = "commit or abort some large transactions"
+    LEASES = "nothing was written: release some leases"
+    EXPIRY_BACKLOG = "nothing was written: wait until earlier values have expired"
+
+    def exceeded(self, actual: int) -> QuotaExceeded | None:
+        """Compare an amount with this resource's entry in core/limits.py."""
+        name = f"USER_{self.name}_MAX"
+        maximum = getattr(limits, name)
+        if actual <= maximum:
+            return None
+        return QuotaExceeded(name.lower(), maximum, actual, _LIMIT_RETRY_S, self.value)
 
 
 class Budget:
     """One user's recent usage of this node."""
 
     def __init__(self) -> None:
+        self.calls = 0
         self.watchers = 0
         self._commits = _TokenBucket()
         self._reads = _TokenBucket()
@@ -59,7 +87,7 @@ class Budget:
         """Check the user's number of watchers, including the new one."""
         if not 0 < quota.watchers < self.watchers:
             return None
-        return QuotaExceeded("followers", quota.watchers, self.watchers)
+        return QuotaExceeded("followers", quota.watchers, self.watchers, 0, "close a watch first")
 
 
 class _TokenBucket:

@@ -27,6 +27,7 @@ class Replies:
     ) -> None:
         self.size_bytes = 0
         self._response_budget = response_budget
+        self._account = response_budget.account()
         self._count_commits = count_commits
         self._committed: deque[tuple[int, float, Committed, int]] = deque()
         self._encoded: deque[bytes] = deque()
@@ -94,4 +95,4 @@ class Replies:
 
     def _hold(self, size_bytes: int) -> None:
         self.size_bytes += size_bytes
-        self._response_budget.unsent_bytes += size_bytes
+        self._response_budget.hold(self._account, size_bytes)

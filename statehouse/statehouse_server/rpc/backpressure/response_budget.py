@@ -1,20 +1,29 @@
-"""Bounds the memory used by responses that clients have not read yet."""
+"""Bounds the memory used by responses that clients have not read yet.
+
+Each user has a share of it. A user who has filled that share waits alone, so the node's limit is
+not reached and other users are unaffected.
+"""
 
 import asyncio
 import time
-from collections import Counter
-from collections.abc import Callable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 import grpc
 
 from statehouse_server.core import limits
 from statehouse_server.logs import Log
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
+from statehouse_server.rpc.auth.quotas import UserLimit
 
 _log = Log("rpc")
 
 _STALLED_S = 0.5
 """A client that stalls for this long may be disconnected under memory pressure."""
+_USER_STALLED_S = 2.0
+"""The same if only its user's share is full, which delays nobody else."""
 _POLL_S = 0.05
 """The minimum interval between disconnections while responses are waiting for memory."""
 _GIVE_UP_S = limits.CALL_TIME_MS_MAX / 1000
@@ -23,7 +32,23 @@ SWEEP_INTERVAL_S = 5.0
 """How often to call `sweep`."""
 
 
+class Account:
+    """The unread responses of one user, or of all callers who have no user limits."""
+
+    def __init__(self) -> None:
+        self.unsent_bytes = 0
+        self.queue = asyncio.Lock()
+        """Only the first of the calls that wait for this account polls it."""
+        self.check_again_at_s = 0.0
+        self.rejects_until_s = 0.0
+
+
+_reader: ContextVar[tuple[Caller, str]] = ContextVar("reader", default=(UNRESTRICTED, ""))
+"""The caller of the current task's call, and its `tenant` when the call began."""
+
+
 class _Write(NamedTuple):
+    account: Account
     context: grpc.aio.ServicerContext[Any, Any]
     size_bytes: int
     started_s: float
@@ -38,10 +63,23 @@ class ResponseBudget:
 
     def __init__(self, disconnect: Callable[[str], None]) -> None:
         self.unsent_bytes = 0
-        """Callers add encoded responses that are waiting to be written."""
+        self._accounts: defaultdict[str, Account] = defaultdict(Account)
         self._disconnect = disconnect
         self._writes: dict[asyncio.Timeout, _Write] = {}
         self._check_again_at_s = 0.0
+
+    def charge_to(self, caller: Caller) -> None:
+        """Charge the responses of the current task, and of those it starts, to this caller."""
+        _reader.set((caller, caller.tenant))
+
+    def account(self) -> Account:
+        """The account of the current call."""
+        return self._accounts[_reader.get()[1]]
+
+    def hold(self, account: Account, size_bytes: int) -> None:
+        """Count encoded responses that wait to be written. A negative size releases them."""
+        self.unsent_bytes += size_bytes
+        account.unsent_bytes += size_bytes
 
     async def write(
         self,
@@ -50,19 +88,61 @@ class ResponseBudget:
         deadline: asyncio.Timeout,
     ) -> None:
         """Send a message; `deadline` is the timeout around the call, which `sweep` may expire."""
-        self._writes[deadline] = _Write(context, len(message), time.monotonic())
-        self.unsent_bytes += len(message)
+        account = self.account()
+        self._writes[deadline] = _Write(account, context, len(message), time.monotonic())
+        self.hold(account, len(message))
         try:
             await context.write(message)
         finally:
-            self.unsent_bytes -= len(message)
+            self.hold(account, -len(message))
             del self._writes[deadline]
 
     async def wait_for_capacity(self) -> None:
-        """Return when there is memory for one more response, up to 4 MiB."""
+        """Return when there is memory for one more response, up to 4 MiB.
+
+        Raises RequestError like `wait_for_share`.
+        """
+        while self.is_share_full() or self.unsent_bytes > limits.UNSENT_BYTES_MAX:
+            await self.wait_for_share()
+            await self.wait_for_node()
+
+    async def wait_for_node(self) -> None:
+        """Return when the node is within its limit, even if the current user is not."""
         while self.unsent_bytes > limits.UNSENT_BYTES_MAX:
-            self._disconnect_largest()
+            now_s = time.monotonic()
+            if now_s >= self._check_again_at_s:
+                self._check_again_at_s = now_s + _POLL_S
+                self._disconnect_largest(self._writes.values(), now_s - _STALLED_S)
             await asyncio.sleep(_POLL_S)
+
+    def is_share_full(self) -> bool:
+        """Whether the current call's user must read some responses before getting more."""
+        tenant = _reader.get()[1]
+        return bool(tenant) and self._accounts[tenant].unsent_bytes > limits.USER_UNSENT_BYTES_MAX
+
+    async def wait_for_share(self) -> None:
+        """Return when the current call's user is within its share.
+
+        Raises RequestError if the user has stopped reading.
+        """
+        if not self.is_share_full():
+            return
+        account = self.account()
+        async with account.queue:
+            while self.is_share_full():
+                now_s = time.monotonic()
+                if now_s >= account.check_again_at_s:
+                    account.check_again_at_s = now_s + _POLL_S
+                    writes = (write for write in self._writes.values() if write.account is account)
+                    if self._disconnect_largest(writes, now_s - _USER_STALLED_S):
+                        account.rejects_until_s = now_s + _POLL_S
+                if now_s < account.rejects_until_s:
+                    self.require_share()
+                await asyncio.sleep(_POLL_S)
+
+    def require_share(self) -> None:
+        """Raise RequestError if the current call's user is over its share."""
+        _reader.get()[0].require_within(UserLimit.UNSENT_BYTES, self.account().unsent_bytes)
 
     def sweep(self) -> None:
         """Cancel the calls of clients that have stopped reading."""
@@ -71,14 +151,10 @@ class ResponseBudget:
             if write.started_s <= give_up_s and not deadline.expired():
                 deadline.reschedule(asyncio.get_running_loop().time())
 
-    def _disconnect_largest(self) -> None:
-        """Disconnect the client with the most unread bytes."""
-        now_s = time.monotonic()
-        if now_s < self._check_again_at_s:
-            return
-        self._check_again_at_s, stalled_s = now_s + _POLL_S, now_s - _STALLED_S
+    def _disconnect_largest(self, writes: Iterable[_Write], stalled_s: float) -> bool:
+        """Disconnect the client with the most bytes unread since `stalled_s`, if there is one."""
         unread: Counter[str] = Counter()
-        for write in self._writes.values():
+        for write in writes:
             if write.started_s <= stalled_s:
                 unread[write.context.peer()] += write.size_bytes
         for client, size_bytes in unread.most_common(1):
@@ -86,3 +162,4 @@ class ResponseBudget:
                 "Disconnected a client that stopped reading", client=client, bytes=size_bytes
             )
             self._disconnect(client)
+        return bool(unread)

@@ -49,6 +49,7 @@ class Pacer:
         self.is_busy = is_busy
         self._response_budget = response_budget
         self.wait_for_capacity = response_budget.wait_for_capacity
+        self.wait_for_share = response_budget.wait_for_share
         self._is_locked = False
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
         self._positions = itertools.count()
@@ -62,18 +63,19 @@ class Pacer:
     @contextmanager
     def track_unsent(self, size_bytes: int) -> Iterator[None]:
         """Count encoded messages that wait to be sent."""
-        self._response_budget.unsent_bytes += size_bytes
+        account = self._response_budget.account()
+        self._response_budget.hold(account, size_bytes)
         try:
             yield
         finally:
-            self._response_budget.unsent_bytes -= size_bytes
+            self._response_budget.hold(account, -size_bytes)
 
     def position(self) -> int:
         """The next position in the queue."""
         return next(self._positions)
 
     async def acquire(self, position: int) -> bool:
-        """Wait up to QUIET_S for a turn, and return False on timeout. `release` ends the turn."""
+        """Wait for a turn, which `release` ends. Returns False if a keepalive is due first."""
         if self._is_locked:
             future = asyncio.get_running_loop().create_future()
             # A read that waits again keeps its position, so the second number breaks ties.
@@ -90,11 +92,16 @@ class Pacer:
         try:
             await asyncio.sleep(0)
             await self._yield_to_commits()
-            await self.wait_for_capacity()
+            await self._response_budget.wait_for_node()
         except BaseException:
             self.release()
             raise
-        return True
+        if not self._response_budget.is_share_full():
+            return True
+        # Other users read meanwhile.
+        self.release()
+        await self.wait_for_share()
+        return False
 
     async def _yield_to_commits(self) -> None:
         """While commits are in flight, wait up to half as long as reads have just run."""

@@ -108,13 +108,18 @@ class Exchange:
             caller = UNRESTRICTED
             if self._controller is not None:
                 caller = await self._controller.caller(context)
-            if member := self._forwarder.target(_EXCHANGE, b"", context):
-                await self._forwarder.exchange(member, context, caller)
-                return
-            if self._controller is not None:
-                self._controller.authorize(caller, _EXCHANGE.path, None)
+            self._response_budget.charge_to(caller)
+            with caller.calling():
+                if member := self._forwarder.target(_EXCHANGE, b"", context):
+                    await self._forwarder.exchange(member, context, caller)
+                else:
+                    await self._serve_here(context, caller)
         except RequestError as failure:
             await abort_call(context, failure)
+
+    async def _serve_here(self, context: Context, caller: Caller) -> None:
+        if self._controller is not None:
+            self._controller.authorize(caller, _EXCHANGE.path, None)
         stream = _Stream(self._reads, self._request_budget, self._response_budget, context, caller)
         self._streams.add(stream)
         if self._is_ending:
@@ -217,8 +222,7 @@ class _Stream:
         ):
             self._has_capacity.clear()
             await self._has_capacity.wait()
-        if self._response_budget.unsent_bytes > limits.UNSENT_BYTES_MAX:
-            await self._response_budget.wait_for_capacity()
+        await self._response_budget.wait_for_capacity()
         return await self._context.read()
 
     def _take(self, calls: Iterator[bytes], started_s: float) -> bool:
@@ -277,8 +281,6 @@ class _Stream:
             now_s = asyncio.get_running_loop().time
             pause_at_s = now_s() + TURN_S
             for read in reads:
-                if self._response_budget.unsent_bytes > limits.UNSENT_BYTES_MAX:
-                    await self._response_budget.wait_for_capacity()
                 await self._run_read(view, read, is_separate=len(reads) == 1)
                 if now_s() >= pause_at_s:
                     await asyncio.sleep(0)
@@ -295,6 +297,7 @@ class _Stream:
         reply = response.replies.add()
         reply.id = read.call_id
         try:
+            await self._response_budget.wait_for_capacity()
             if read.kind == "get" or reveals_agent(read.request):
                 self._caller.require_read(read.request.namespace, read.request.agent_id)
             if is_separate:

@@ -13,10 +13,11 @@ from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import feature_levels, system_records, validation
 from statehouse_server.core.keys import latest_key
-from statehouse_server.core.model import Provenance, Record, Submission
+from statehouse_server.core.model import Action, Kind, Provenance, Record, Submission, Transaction
 from statehouse_server.core.query_results import AgentRow, HeldLease
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.filtering import readable_provenance
+from statehouse_server.rpc.auth.quotas import UserLimit
 from statehouse_server.rpc.backend import Backend, StateView
 from statehouse_server.rpc.services import point_reads, queries
 from statehouse_server.rpc.services.point_resolution import LabelScope
@@ -227,6 +228,7 @@ def submission(
             backend.require_level(level)
     if caller.is_restricted:
         caller.authorize(transaction)
+        _admit_timers(transaction, backend, caller)
     has_provenance = request.observations or request.links
     return Submission(
         op_id.born_at,
@@ -236,6 +238,21 @@ def submission(
         read_at=request.read_at,
         provenance=_provenance(request, backend, caller) if has_provenance else None,
     )
+
+
+def _admit_timers(transaction: Transaction, backend: Backend, caller: Caller) -> None:
+    """Enforce the user's limits on leases and TTLs. Renewals and releases are always admitted."""
+    leases, has_ttl = 0, False
+    for operation in transaction.operations:
+        if operation.ttl_us:
+            has_ttl = True
+        elif operation.key.startswith(system_records.LEASE):
+            leases += operation.kind != Kind.TOMBSTONE and operation.action != Action.RENEW
+    if has_ttl:
+        caller.require_within(UserLimit.EXPIRY_BACKLOG, backend.expiry_backlog_of(caller.user))
+    if leases and caller.tenant:
+        caller.require_within(UserLimit.LEASES, backend.leases_of(caller.user) + leases)
+        backend.reserve_leases(caller.user, leases)
 
 
 def _provenance(

@@ -85,6 +85,7 @@ class WatchHub:
             while True:
                 if watcher.through >= feed.start:
                     await self._turn(watcher)
+                    await self._pacer.wait_for_share()
                 if watcher.through < feed.start:
                     # The feed has moved on while the client was reading.
                     async for message in self._catch_up(watcher):

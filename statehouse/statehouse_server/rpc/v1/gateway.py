@@ -59,7 +59,8 @@ class V1Gateway:
         self._version = version
         self._monotonic_s = monotonic_s
         self._random_id = random_id
-        self._identity: Identity | None = None
+        self._identities: dict[str, Identity] = {}
+        """By user, because a client id belongs to one user."""
         self._staging = Staging(_release)
         self._converter = ThreadPoolExecutor(1, "v1")
         self._converting_bytes = 0
@@ -79,13 +80,15 @@ class V1Gateway:
         return v1.VersionResponse(version=version, git_sha=git_sha)
 
     async def begin(
-        self, request: v1.BeginTransactionRequest, connection: str
+        self, request: v1.BeginTransactionRequest, connection: str, caller: Caller = UNRESTRICTED
     ) -> v1.BeginTransactionResponse:
         timeout_ms = request.timeout_ms if request.HasField("timeout_ms") else DEFAULT_TIMEOUT_MS
-        txn_id = self._staging.begin(timeout_ms, self._monotonic_s(), connection)
+        txn_id = self._staging.begin(timeout_ms, self._monotonic_s(), connection, caller)
         return v1.BeginTransactionResponse(txn_id=txn_id)
 
-    async def write(self, request: v1.WriteRequest) -> v1.WriteResponse:
+    async def write(
+        self, request: v1.WriteRequest, caller: Caller = UNRESTRICTED
+    ) -> v1.WriteResponse:
         self._staging.find(request.txn_id, self._monotonic_s())
         is_small = request.value.ByteSize() < _THREAD_BYTES_MIN
         value = (
@@ -93,15 +96,19 @@ class V1Gateway:
             if is_small
             else await asyncio.to_thread(values.json_of, request.value)
         )
-        self._stage(request, Kind.JSON, value)
+        self._stage(request, Kind.JSON, value, caller)
         return v1.WriteResponse()
 
-    async def delete(self, request: v1.DeleteRequest) -> v1.DeleteResponse:
+    async def delete(
+        self, request: v1.DeleteRequest, caller: Caller = UNRESTRICTED
+    ) -> v1.DeleteResponse:
         self._staging.find(request.txn_id, self._monotonic_s())
-        self._stage(request, Kind.TOMBSTONE, b"")
+        self._stage(request, Kind.TOMBSTONE, b"", caller)
         return v1.DeleteResponse()
 
-    def _stage(self, request: v1.WriteRequest | v1.DeleteRequest, kind: Kind, value: bytes) -> None:
+    def _stage(
+        self, request: v1.WriteRequest | v1.DeleteRequest, kind: Kind, value: bytes, caller: Caller
+    ) -> None:
         operation = Operation(
             request.namespace or DEFAULT_NAMESPACE,
             request.agent_id,
@@ -110,7 +117,7 @@ class V1Gateway:
             value,
         )
         validation.check_operation(operation)
-        self._staging.stage(request.txn_id, operation, self._monotonic_s())
+        self._staging.stage(request.txn_id, operation, self._monotonic_s(), caller)
 
     async def commit(
         self, request: v1.CommitRequest, caller: Caller = UNRESTRICTED
@@ -120,7 +127,7 @@ class V1Gateway:
             return v1.CommitResponse(commit_ts=earlier_commit_ts)
         staged = self._staging.find(request.txn_id, self._monotonic_s())
         if staged.op_id is None:
-            identity = self._identity or await self._new_identity()
+            identity = self._identities.get(caller.user) or await self._new_identity(caller)
             # Meanwhile another Commit of the same transaction may have taken an op id.
             staged = self._staging.find(request.txn_id, self._monotonic_s())
             staged.op_id = staged.op_id or identity.take()
@@ -144,7 +151,7 @@ class V1Gateway:
                 ) from None
         # The cluster has dropped this node's session; nothing was committed under this op id.
         _release(staged)
-        staged.op_id = (await self._new_identity()).take()
+        staged.op_id = (await self._new_identity(caller)).take()
         return await self._attempt(staged, caller)
 
     async def _attempt(self, staged: Staged, caller: Caller) -> state_pb2.CommitResponse:
@@ -156,10 +163,10 @@ class V1Gateway:
                 staged.outcome_unknown = unknown_before
             raise
 
-    async def _new_identity(self) -> Identity:
+    async def _new_identity(self, caller: Caller) -> Identity:
         born_at = await self._route.last_commit_ts()
-        self._identity = Identity(self._random_id(), born_at)
-        return self._identity
+        identity = self._identities[caller.user] = Identity(self._random_id(), born_at)
+        return identity
 
     async def abort(self, request: v1.AbortRequest) -> v1.AbortResponse:
         self._staging.abort(request.txn_id)

@@ -1,7 +1,7 @@
 """Keeps the open transactions of v1 clients, and the op ids under which the node commits them.
 
-The v1 protocol has no op ids, so the node acts as the client: it has an identity of its own and
-numbers its commits. The cluster drops an identity after an hour without commits; the node then
+The v1 protocol has no op ids, so the node acts as the client: it has an identity for each user
+and numbers its commits. The cluster drops an identity after an hour without commits; the node then
 creates a new one.
 """
 
@@ -15,6 +15,8 @@ from dataclasses import dataclass, field
 from statehouse_server.core import limits
 from statehouse_server.core.errors import Reason, RequestError, too_large
 from statehouse_server.core.model import Operation
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
+from statehouse_server.rpc.auth.quotas import UserLimit
 
 
 @dataclass(slots=True)
@@ -60,7 +62,7 @@ _CALL_TIME_S_MAX = limits.CALL_TIME_MS_MAX / 1000
 
 @dataclass(slots=True)
 class _Share:
-    """What one client connection has staged."""
+    """What one client connection, or one user, has staged."""
 
     transactions: int = 0
     size_bytes: int = 0
@@ -73,6 +75,7 @@ class Staged:
     txn_id: str
     expires_at_s: float
     share: _Share
+    user_share: _Share
     operations: list[Operation] = field(default_factory=list)
     bytes_staged: int = 0
     op_id: OpId | None = None
@@ -91,6 +94,7 @@ class Staging:
         """The commit_ts of each; None if it expired."""
         self._bytes = 0
         self._shares: dict[str, _Share] = {}
+        self._user_shares: dict[str, _Share] = {}
 
     def __len__(self) -> int:
         return len(self._open)
@@ -99,10 +103,14 @@ class Staging:
     def bytes_staged(self) -> int:
         return self._bytes
 
-    def begin(self, timeout_ms: int, now_s: float, connection: str = "") -> str:
+    def begin(
+        self, timeout_ms: int, now_s: float, connection: str = "", caller: Caller = UNRESTRICTED
+    ) -> str:
         """Start a transaction that expires after `timeout_ms`; returns its id."""
         if timeout_ms > limits.STAGED_TIME_MS_MAX:
             raise _too_large("staged_time_ms_max", timeout_ms)
+        user_share = self._user_shares.setdefault(caller.user, _Share())
+        caller.require_within(UserLimit.OPEN_TRANSACTIONS, user_share.transactions + 1)
         share = self._shares.get(connection) or _Share()
         if self._is_full(share):
             self.sweep(now_s)
@@ -113,7 +121,8 @@ class Staging:
                 "this connection; commit or abort some, or try again later",
             )
         txn_id = str(uuid.uuid4())
-        self._open[txn_id] = Staged(txn_id, now_s + timeout_ms / 1000, share)
+        self._open[txn_id] = Staged(txn_id, now_s + timeout_ms / 1000, share, user_share)
+        user_share.transactions += 1
         share.transactions += 1
         self._shares[connection] = share
         return txn_id
@@ -135,7 +144,9 @@ class Staging:
             raise self._not_open(txn_id)
         return staged
 
-    def stage(self, txn_id: str, operation: Operation, now_s: float) -> None:
+    def stage(
+        self, txn_id: str, operation: Operation, now_s: float, caller: Caller = UNRESTRICTED
+    ) -> None:
         """Add a validated operation."""
         staged = self.find(txn_id, now_s)
         if staged.op_id is not None:
@@ -148,6 +159,7 @@ class Staging:
         size = _bytes_of(operation)
         if staged.bytes_staged + size > limits.TRANSACTION_BYTES_MAX:
             raise _too_large("transaction_bytes_max", staged.bytes_staged + size)
+        caller.require_within(UserLimit.STAGED_BYTES, staged.user_share.size_bytes + size)
         if not self._has_capacity(staged.share, size):
             self.sweep(now_s)
         if not self._has_capacity(staged.share, size):
@@ -159,6 +171,7 @@ class Staging:
         staged.operations.append(operation)
         staged.bytes_staged += size
         staged.share.size_bytes += size
+        staged.user_share.size_bytes += size
         self._bytes += size
 
     def _has_capacity(self, share: _Share, size_bytes: int) -> bool:
@@ -206,8 +219,9 @@ class Staging:
         if self._open.pop(staged.txn_id, None) is None:
             return
         self._bytes -= staged.bytes_staged
-        staged.share.size_bytes -= staged.bytes_staged
-        staged.share.transactions -= 1
+        for share in (staged.share, staged.user_share):
+            share.size_bytes -= staged.bytes_staged
+            share.transactions -= 1
 
     def _not_open(self, txn_id: str) -> RequestError:
         short_id = txn_id[:64]

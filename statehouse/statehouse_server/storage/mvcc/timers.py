@@ -5,7 +5,7 @@ These rows are updated in place, so they show the current state regardless of a 
 
 from collections.abc import Iterator
 
-from statehouse_server.core.apply.timers import LeaseRow, decode_lease
+from statehouse_server.core.apply.timers import LeaseRow, decode_expiry, decode_lease, expiry_key
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Expiration
 from statehouse_server.storage.table_rows import Rows
@@ -19,8 +19,15 @@ class StoredTimers:
 
     def expiries(self) -> Iterator[Expiration]:
         """Yields the values with a TTL, the next to expire first."""
-        for key, _ in self._rows.forward(Table.EXPIRIES, b"", b""):
-            yield Expiration(key[8:], int.from_bytes(key[:8], "big"))
+        return (expiration for expiration, _ in self.expiries_with_users())
+
+    def expiries_with_users(
+        self, after: Expiration | None = None
+    ) -> Iterator[tuple[Expiration, str]]:
+        """Like `expiries`, with the user who set each TTL; empty if unknown."""
+        start = b"" if after is None else expiry_key(after.number, after.key) + b"\x00"
+        for key, row in self._rows.forward(Table.EXPIRIES, start, b""):
+            yield Expiration(key[8:], int.from_bytes(key[:8], "big")), decode_expiry(row)[1]
 
     def leases(self, scope: bytes = b"") -> Iterator[tuple[bytes, LeaseRow]]:
         """Yields the key and row of each held lease whose key starts with `scope`."""

@@ -61,15 +61,15 @@ async def read(pacer, clock, turns, cpu_used_s):
 def test_read_that_fails_at_the_start_of_its_turn_releases_it(clock):
     async def scenario():
         pacer = pacer_of(clock, busy=False)
-        original = pacer.wait_for_capacity
+        original = pacer._response_budget.wait_for_node
 
         async def broken():
             raise OSError("too many open files")
 
-        pacer.wait_for_capacity = broken
+        pacer._response_budget.wait_for_node = broken
         with pytest.raises(OSError, match="too many"):
             await pacer.start().resume()
-        pacer.wait_for_capacity = original
+        pacer._response_budget.wait_for_node = original
         assert await pacer.start().resume()
 
     asyncio.run(scenario())

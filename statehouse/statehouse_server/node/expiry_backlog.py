@@ -1,0 +1,75 @@
+"""Orders the expiration of values, so that one user's backlog does not delay another's values."""
+
+import asyncio
+from collections import Counter, deque
+from itertools import islice, takewhile
+from typing import Final
+
+from statehouse_server.core import limits
+from statehouse_server.core.model import Expiration
+from statehouse_server.storage.mvcc.timers import StoredTimers
+
+_PROMPT_MAX: Final = 64
+"""How many of a user's newly due values may overtake the backlog in each round."""
+_THROTTLED_BATCH_MAX: Final = 16
+"""The batch size for a user over the limit. Other users' commits wait behind each batch."""
+_SCAN_ROWS_MAX: Final = 16_384
+_YIELD_ROWS: Final = 128
+
+
+class ExpiryBacklog:
+    """Counts each user's values that are due but not yet deleted.
+
+    Each value is examined once, when it becomes due, and a few per user overtake the backlog. All
+    others expire oldest first, including any that the scan missed because their commit was slow.
+    """
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+        """By user. A scan's values count until the last of them is deleted."""
+        self._scans: deque[tuple[Expiration, Counter[str]]] = deque()
+        """The last value of each scan, and how many of its values joined the backlog."""
+        self._scanned: Expiration | None = None
+
+    async def next_batch(self, timers: StoredTimers, now_us: int) -> list[Expiration]:
+        """Return the values to expire next, up to the limit for one command."""
+        due = takewhile(lambda row: row[0].number <= now_us, timers.expiries_with_users())
+        oldest = list(islice(due, limits.EXPIRATIONS_MAX))
+        self._forget_before(oldest[0][0] if oldest else None)
+        if len(oldest) < limits.EXPIRATIONS_MAX:
+            return [expiration for expiration, _ in oldest]
+        batch = dict.fromkeys(await self._scan(timers, now_us))
+        if self.counts[oldest[0][1]] > limits.USER_EXPIRY_BACKLOG_MAX:
+            del oldest[_THROTTLED_BATCH_MAX:]
+        batch.update(dict.fromkeys(expiration for expiration, _ in oldest))
+        return list(batch)[: limits.EXPIRATIONS_MAX]
+
+    async def _scan(self, timers: StoredTimers, now_us: int) -> list[Expiration]:
+        """Examine the values that became due, and return those that overtake the backlog."""
+        prompt: list[Expiration] = []
+        taken: Counter[str] = Counter()
+        added: Counter[str] = Counter()
+        rows = islice(timers.expiries_with_users(self._scanned), _SCAN_ROWS_MAX)
+        for number, (expiration, user) in enumerate(rows, 1):
+            if expiration.number > now_us:
+                break
+            self._scanned = expiration
+            if taken[user] < _PROMPT_MAX and self.counts[user] <= limits.USER_EXPIRY_BACKLOG_MAX:
+                taken[user] += 1
+                prompt.append(expiration)
+            else:
+                added[user] += 1
+            if number % _YIELD_ROWS == 0:
+                await asyncio.sleep(0)
+        if added and self._scanned is not None:
+            self._scans.append((self._scanned, added))
+            self.counts += added
+        return prompt
+
+    def _forget_before(self, oldest: Expiration | None) -> None:
+        while self._scans and (oldest is None or _order(self._scans[0][0]) < _order(oldest)):
+            self.counts -= self._scans.popleft()[1]
+
+
+def _order(expiration: Expiration) -> tuple[int, bytes]:
+    return expiration.number, expiration.key
