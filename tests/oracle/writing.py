@@ -78,8 +78,9 @@ def transaction(
     )
 
 
-def submission(txn, *, born_at=0, acknowledged=0):
-    return codec.encode_submission(Submission(born_at, acknowledged, codec.encode_transaction(txn)))
+def submission(txn, *, born_at=0, acknowledged=0, user=""):
+    encoded = codec.encode_transaction(txn)
+    return codec.encode_submission(Submission(born_at, acknowledged, encoded, user))
 
 
 def group(*submissions, at_us=START_US, erases=False, trims=False):

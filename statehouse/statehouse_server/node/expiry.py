@@ -16,7 +16,7 @@ from statehouse_cluster.consensus import Consensus
 
 from statehouse_server.core import limits
 from statehouse_server.core.apply.timers import LeaseRow, decode_lease
-from statehouse_server.core.errors import RequestError
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Expiration, Submission
 from statehouse_server.core.view import LeaseChange
 from statehouse_server.node.async_bridge import start_work
@@ -149,6 +149,7 @@ class ExpiryWorker:
         self._leases = LeaseClock()
         self._is_loading = True
         """Whether `_leases` is about to be replaced, so that renewals must stay queued."""
+        self._has_counted = False
         self._backlog = ExpiryBacklog()
         self._task: asyncio.Task[None] | None = None
         self._waiters: dict[bytes, set[asyncio.Future[None]]] = {}
@@ -160,7 +161,8 @@ class ExpiryWorker:
         """Start on gaining leadership, and stop on losing it."""
         if is_leader and self._task is None:
             self._renewals.clear()
-            self._is_loading, self._backlog = True, ExpiryBacklog()
+            self._is_loading, self._has_counted = True, False
+            self._backlog = ExpiryBacklog()
             self._task = start_work(self._run(), self._node.fail)
         elif not is_leader and self._task is not None:
             self._task.cancel()
@@ -169,7 +171,15 @@ class ExpiryWorker:
                 self._wake(key)
 
     def leases_of(self, user: str) -> int:
-        """Return the number of leases that the user holds. Only the leader knows."""
+        """Return the number of leases that the user holds. Only the leader knows.
+
+        Raises RequestError until a new leader has counted them.
+        """
+        if not self._has_counted:
+            raise RequestError(
+                Reason.OVERLOADED,
+                "the new leader is loading the leases; nothing was written: try again",
+            )
         self._apply_renewals()
         return self._leases.counts[user]
 
@@ -260,7 +270,7 @@ class ExpiryWorker:
                 leases.renew(key, lease, now_s)
                 if number % _LOAD_BATCH == 0:
                     await asyncio.sleep(0)
-        self._leases, self._is_loading = leases, False
+        self._leases, self._is_loading, self._has_counted = leases, False, True
 
     async def _propose(self, expirations: list[Expiration]) -> bool:
         try:

@@ -6,11 +6,13 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
+from statehouse_server.core import limits
 from statehouse_server.core.access import Quota
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.logs import Log
 
 COMMITTED: Final = "committed"
+_USER_LIMITS: Final = tuple(name.lower() for name in vars(limits) if name.startswith("USER_"))
 _PREREGISTERED_REASONS: Final = (
     Reason.CONFLICT,
     Reason.OVERLOADED,
@@ -97,8 +99,8 @@ class Counts:
         self.barrier_durations = Histogram()
         self.methods: dict[str, MethodCounts] = {}
         """By service and name, such as StateService/Get."""
-        self.quota_rejections = dict.fromkeys(Quota.__struct_encode_fields__, 0)
-        """By the name of the quota."""
+        self.quota_rejections = dict.fromkeys((*Quota.__struct_encode_fields__, *_USER_LIMITS), 0)
+        """By the name of the quota or user limit."""
         self.leader_changes = 0
         self.history_confirmed_s: float | None = None
         """Monotonic time of the last successful consistency check."""

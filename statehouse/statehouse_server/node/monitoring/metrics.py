@@ -216,7 +216,7 @@ METRICS: Final = (
     ),
     _counter(
         "statehouse_quota_refusals_total",
-        "Calls rejected because the user exceeded a quota. The log names the user.",
+        "Calls rejected because the user exceeded a quota or a user limit. The log names the user.",
         lambda data: {(name,): count for name, count in data.counts.quota_rejections.items()},
         ("quota",),
     ),

@@ -6,6 +6,7 @@ import pytest
 from msgspec import structs
 from statehouse_server.core import limits
 from statehouse_server.core.errors import Reason
+from statehouse_server.core.feature_levels import OWNER_LEVEL
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Committed, Metadata
 
@@ -285,3 +286,26 @@ def _note(clients, observed, txn, result):
         raise AssertionError(f"{op_id} was rejected as too old, and then decided")
     assert observed.setdefault(op_id, result) == result
     client.open.pop(txn.sequence, None)
+
+
+def send_as(store, user, txn, level=OWNER_LEVEL):
+    entry = structs.replace(group(submission(txn, user=user)), level=level)
+    return store.apply(entry)[0][0]
+
+
+def test_client_id_belongs_to_its_first_user(store):
+    first = send_as(store, "ada", once(1))
+    for sequence in (1, 2):
+        assert send_as(store, "eve", once(sequence)).reason == Reason.OP_ID_EXPIRED
+    assert send_as(store, "ada", once(1)) == first
+    assert send_as(store, "ada", once(2)).commit_ts == 2
+
+
+def test_retry_that_spans_the_upgrade_to_owners_commits_once(store):
+    first = send_as(store, "ada", once(1), OWNER_LEVEL - 1)
+    assert b"ada" not in store.rows.get(Table.SESSIONS, client_id(1))
+    assert send_as(store, "ada", once(1)) == first
+    assert send_as(store, "ada", once(2)).commit_ts == 2
+    assert send_as(store, "ada", once(1)) == first
+    assert send_as(store, "eve", once(3)).reason == Reason.OP_ID_EXPIRED
+    assert store.head.commit_ts == 2

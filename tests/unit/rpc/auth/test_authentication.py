@@ -12,7 +12,7 @@ from statehouse_proto.v2 import common_pb2
 from statehouse_proto.v2.cluster_pb2 import RemoveMemberRequest
 from statehouse_proto.v2.history_pb2 import ListRulesRequest
 from statehouse_proto.v2.state_pb2 import CommitRequest
-from statehouse_server.core import access
+from statehouse_server.core import access, limits
 from statehouse_server.core.access import Access, Grant, Quota, Role, Token, User
 from statehouse_server.core.errors import LimitExceeded, Reason, RequestError
 from statehouse_server.core.model import Metadata
@@ -346,3 +346,18 @@ def test_lowering_the_watcher_quota_closes_only_the_excess():
         ):
             pytest.fail("one too many")
         assert [stream.recheck() for stream in streams[1:]] == [None, None]
+
+
+def test_calls_are_limited_per_user_except_for_admins(monkeypatch):
+    monkeypatch.setattr(limits, "USER_CALLS_MAX", 1)
+    node = Node(rules(1, ROOT, ADA, user("eve", "reader", "e")))
+    controller = controller_for(node)
+    with ExitStack() as calls:
+        for token in "earr":
+            calls.enter_context(authenticate(controller, token).calling())
+        with pytest.raises(RequestError) as error:
+            calls.enter_context(authenticate(controller, "e").calling())
+    assert error.value.reason is Reason.OVERLOADED
+    assert error.value.limit == LimitExceeded("user_calls_max", 1, 2)
+    with authenticate(controller, "e").calling():
+        assert node.rejections == ["user_calls_max"]

@@ -1,0 +1,123 @@
+"""One user cannot exhaust a node or fail the commits of another, also through a follower."""
+
+import os
+import signal
+from contextlib import ExitStack
+
+import pytest
+from statehouse_proto.services import V1_SERVICE
+from statehouse_server.core import limits
+
+from statehouse import Grant, OverloadedError, StatehouseError
+from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.tenant import Tenant, acquire, put, rejection
+from tests.helpers.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with SecureCluster(tmp_path_factory.mktemp("tenants")) as cluster:
+        for user in ("ada", "eve"):
+            cluster.create_user(user, Grant.on(f"{user}/a*", "read", "write"))
+        cluster.create_user("nobody")
+        yield cluster
+
+
+def node_of(cluster, *, leads):
+    with cluster.client() as admin:
+        admin.head()
+        leader = admin.cluster.status().leader_name
+    return next(node for node in cluster.nodes if (node.name == leader) == leads and node.pid())
+
+
+@pytest.fixture
+def connect(cluster):
+    """Opens a connection for a user, by default to a follower."""
+    addresses = {leads: node_of(cluster, leads=leads).client_address for leads in (False, True)}
+    with ExitStack() as stack:
+        yield lambda user, leads=False: stack.enter_context(
+            Tenant(addresses[leads], cluster.credentials(user))
+        )
+
+
+def test_empty_commit_requires_write_permission_on_something(connect):
+    assert rejection(connect("nobody").commit().exception()) == "REASON_NOT_PERMITTED"
+    assert connect("ada").commit().result().commit_ts
+
+
+def test_user_limited_to_a_prefix_can_delete_its_cursor(cluster):
+    with cluster.client("ada", namespace="ada") as ada:
+        ada.subscribe("mailer", "a")
+        ada.delete_cursor("mailer")
+        assert ada.list_cursors() == []
+
+
+def test_user_cannot_take_the_op_ids_of_another(connect):
+    ada, eve, client_id = connect("ada"), connect("eve"), os.urandom(16)
+    ada.commit(put("ada", "k"), client_id=client_id, sequence=1).result()
+    stolen = eve.commit(put("eve", "k"), client_id=client_id, sequence=2)
+    assert rejection(stolen.exception()) == "REASON_OP_ID_EXPIRED"
+    assert ada.commit(put("ada", "k"), client_id=client_id, sequence=2).result().commit_ts
+
+
+def test_v1_transactions_are_limited_across_connections(connect):
+    def begin(tenant):
+        return tenant.start("BeginTransaction", V1_SERVICE, timeout_ms=900_000)
+
+    tenants = [connect("eve") for _ in range(4)]
+    calls = [begin(tenant) for tenant in tenants * (limits.USER_OPEN_TRANSACTIONS_MAX // 4)]
+    txn_ids = [call.result().txn_id for call in calls]
+    assert rejection(begin(connect("eve")).exception()) == "user_open_transactions_max"
+    ada = connect("ada")
+    for tenant, txn_id in ((ada, begin(ada).result().txn_id), (tenants[0], txn_ids[0])):
+        assert tenant.start("Commit", V1_SERVICE, txn_id=txn_id).result().commit_ts
+    assert begin(tenants[0]).result().txn_id
+
+
+@pytest.mark.parametrize("leads", [True, False], ids=["direct", "forwarded"])
+def test_unread_responses_fail_only_their_user(cluster, connect, leads):
+    with cluster.client() as admin:
+        for number in range(3):
+            admin.put("a-large", f"k{number}", bytes(1_000_000), namespace="eve")
+    scan = {"namespace": "eve", "agent_id": "a-large"}
+    eve = connect("eve", leads)
+    log = node_of(cluster, leads=leads).log
+    offset = len(log.read_text())
+    unread = [eve.start("Scan", **scan) for _ in range(60)]
+    eventually(lambda: "user=eve quota=user_unsent_bytes_max" in log.read_text()[offset:])
+    assert list(connect("ada", leads).start("Scan", namespace="ada", agent_id="a"))
+    for call in unread:
+        call.cancel()
+
+
+def test_leases_are_limited_even_if_pipelined_and_after_a_leader_change(cluster, connect):
+    eve, batches = connect("eve"), limits.USER_LEASES_MAX // 1000
+    calls = [
+        eve.commit(*[acquire("eve", f"{batch}-{number}") for number in range(1000)])
+        for batch in range(batches)
+    ]
+    surplus = [eve.commit(*[acquire("eve", f"x{number}") for number in range(1000)])]
+    errors = [call.exception() for call in calls + surplus]
+    assert {rejection(error) for error in errors if error} == {"user_leases_max"}
+    with cluster.client() as admin:
+        # A lease may count twice for a moment, while its commit completes.
+        for batch in range(batches - errors.count(None)):
+            eve.commit(*[acquire("eve", f"y{batch}-{number}") for number in range(1000)]).result()
+        assert len(admin.list_leases(namespace="eve")) == limits.USER_LEASES_MAX
+    leader = node_of(cluster, leads=True)
+    leader.signal(signal.SIGKILL)
+    assert leader.wait_for_exit(20)
+    with cluster.client("ada", namespace="ada") as ada, ada.lease("a", "lock"):
+        pass
+    with (
+        cluster.client("eve", namespace="eve", timeout=3) as client,
+        pytest.raises(StatehouseError) as raised,
+        client.lease("a", "one-more"),
+    ):
+        pytest.fail("one lease too many")
+    error = getattr(raised.value, "cause", raised.value)
+    assert isinstance(error, OverloadedError)
+    assert error.quota == "user_leases_max"
+    cluster.start(leader)

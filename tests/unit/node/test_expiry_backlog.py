@@ -1,0 +1,38 @@
+"""One user's expiry backlog is counted, and does not delay the values of another."""
+
+import asyncio
+
+from statehouse_server.core import codec, limits
+from statehouse_server.core.keys import names
+from statehouse_server.core.model import Submission
+from statehouse_server.node.expiry_backlog import ExpiryBacklog
+
+from tests.oracle.memory_store import MemoryStore
+from tests.oracle.writing import START_US, group, submission, transaction, write
+
+NOW_US = START_US + 10_000_000
+
+
+def expire_next(backlog, store):
+    """Expire one batch, and return its keys."""
+    batch = asyncio.run(backlog.next_batch(store.view().timers, NOW_US))
+    command = codec.encode_submission(Submission(0, 0, b"", expirations=tuple(batch)))
+    store.apply(group(command, at_us=NOW_US))
+    return [names(expiration.key)[2] for expiration in batch]
+
+
+def test_value_overtakes_the_backlog_of_another_user_which_still_drains(monkeypatch):
+    monkeypatch.setattr(limits, "EXPIRATIONS_MAX", 100)
+    monkeypatch.setattr(limits, "USER_EXPIRY_BACKLOG_MAX", 100)
+    store, backlog = MemoryStore(), ExpiryBacklog()
+    flood = transaction(*[write(f"e{n}", ttl_us=1_000_000) for n in range(300)], sequence=1)
+    due, later = write("due", ttl_us=2_000_000), write("later", ttl_us=60_000_000)
+    single = transaction(due, later, client=2, sequence=1)
+    store.apply(group(submission(flood, user="eve"), submission(single, user="ada")))
+    assert "due" in expire_next(backlog, store)
+    assert backlog.counts["eve"] > limits.USER_EXPIRY_BACKLOG_MAX
+    assert backlog.counts["ada"] == 0
+    while expire_next(backlog, store):
+        pass
+    assert not backlog.counts
+    assert list(store.view().keys("default", "a")) == ["later"]
