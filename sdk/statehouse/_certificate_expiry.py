@@ -1,4 +1,4 @@
-"""Tells a user that their client certificate is about to expire, or has expired."""
+"""Warns a user that their client certificate is about to expire, or has expired."""
 
 import logging
 import re

@@ -74,7 +74,7 @@ UNKNOWN: Final = Encoded(b"", True)
 """A placeholder for a value that is computed at commit time. JSON text is never empty."""
 
 
-def typed(text: str) -> JsonValue:
+def parse_json(text: str) -> JsonValue:
     """Parse JSON text that a user entered.
 
     Raises:

@@ -45,8 +45,10 @@ def test_completion_offers_every_public_name():
 def loaded(code, *modules):
     """Run the code in a new process, and return which of the modules it imported."""
     code = f"import sys; {code}; print(*(name for name in {modules} if name in sys.modules))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    return done.stdout.split()
+    result = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True
+    )
+    return result.stdout.split()
 
 
 def test_client_imports_neither_the_server_nor_the_cli():

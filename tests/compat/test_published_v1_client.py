@@ -71,15 +71,15 @@ def outcomes(v1_python, nodes) -> dict[tuple[str, str], str | None]:
     failures = {}
     for role, other in (("leader", "follower"), ("follower", "leader")):
         prefix = f"v1-{role}-{os.getpid()}"
-        done = subprocess.run(
+        result = subprocess.run(
             [v1_python, v1_client_driver.__file__, nodes[role], nodes[other], prefix],
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
             timeout=DRIVE_TIMEOUT_S,
         )
-        assert done.returncode == 0, done.stdout
-        for line in filter(lambda line: line.startswith("{"), done.stdout.splitlines()):
+        assert result.returncode == 0, result.stdout
+        for line in filter(lambda line: line.startswith("{"), result.stdout.splitlines()):
             output = json.loads(line)
             failures[role, output["check"]] = output["failure"]
     return failures
@@ -106,12 +106,12 @@ def test_v1_client_reads_what_our_client_writes(cluster, v1_python, nodes, agent
         "import json, sys; from statehouse import Statehouse; from v1_client_driver import plain;"
         "print(json.dumps(plain(Statehouse(sys.argv[1]).get_state(sys.argv[2], 'k').value)))"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [v1_python, "-c", script, nodes["follower"], agent_id],
         cwd=Path(v1_client_driver.__file__).parent,
         capture_output=True,
         text=True,
         timeout=DRIVE_TIMEOUT_S,
     )
-    assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout) == {"n": 7, "half": 0.5, "list": [1, {"deep": [None]}]}
+    assert result.returncode == 0, result.stderr
+    assert json.loads(result.stdout) == {"n": 7, "half": 0.5, "list": [1, {"deep": [None]}]}

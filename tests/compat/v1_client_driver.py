@@ -63,14 +63,14 @@ class Target:
     def command(self, *arguments, code=0):
         """Returns the output of the published CLI when run against this node."""
         executable = Path(sys.executable).with_name("statehousectl")
-        done = subprocess.run(
+        result = subprocess.run(
             [executable, "--address", self.address, *arguments],
             capture_output=True,
             text=True,
             timeout=COMMAND_TIMEOUT_S,
         )
-        assert done.returncode == code, (done.returncode, done.stdout, done.stderr)
-        return done.stdout
+        assert result.returncode == code, (result.returncode, result.stdout, result.stderr)
+        return result.stdout
 
 
 def plain(value):

@@ -89,8 +89,8 @@ async def main():
             await client.put("coder", "step", step)
             child = pexpect.spawn("sh", ["-c", ECHO], preexec_fn=report_threads, encoding="utf-8")
             print(child.read().strip(), child.wait())
-            done = subprocess.run(ECHO, shell=True, preexec_fn=report_threads, capture_output=True)
-            print(done.stdout.decode().strip(), done.returncode)
+            result = subprocess.run(ECHO, shell=True, preexec_fn=report_threads, capture_output=True)
+            print(result.stdout.decode().strip(), result.returncode)
 
 asyncio.run(main())
 """

@@ -1,4 +1,4 @@
-"""Embedded mode with real processes: sharing a directory, its lifetime, and refusals."""
+"""Embedded mode with real processes: sharing a directory, its lifetime, and open errors."""
 
 import asyncio
 import json
@@ -161,9 +161,9 @@ class TestOpenDirectory:
 
     def test_node_of_another_version_is_not_used(self, shared, monkeypatch):
         monkeypatch.setattr("statehouse._version.__version__", "9.9.9")
-        with Statehouse(shared) as client, pytest.raises(DataDirectoryError) as refused:
+        with Statehouse(shared) as client, pytest.raises(DataDirectoryError) as raised:
             client.get("agent", "key")
-        assert f"process {node_pid(shared)} has it open with Statehouse 0." in str(refused.value)
+        assert f"process {node_pid(shared)} has it open with Statehouse 0." in str(raised.value)
 
     @pytest.mark.slow
     def test_socket_is_recreated_after_temporary_files_are_cleaned(self, shared):
@@ -277,7 +277,7 @@ class TestLifetime:
         assert not list(temporary.iterdir())
 
 
-class TestRefusals:
+class TestOpenErrors:
     """tests/unit/embedded/test_checks.py has the other reasons."""
 
     def test_foreign_directory(self, directory):

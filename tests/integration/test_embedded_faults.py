@@ -171,14 +171,14 @@ def test_full_and_read_only_disk(tmp_path):
         from tests.helpers.embedded import contents
         from tests.helpers.small_disk import MIB, fill
         path = Path(sys.argv[1])
-        def refusal():
+        def expect_open_error():
             before = contents(path.parent)
             try:
                 Statehouse(path).get("agent", "key")
             except DataDirectoryError as error:
                 assert contents(path.parent) == before
                 print(error)
-        refusal()
+        expect_open_error()
         os.environ["STATEHOUSE_DISK_RESERVE_MIB"] = "64"
         with Statehouse(path) as opened:
             opened.put("agent", "key", 1)
@@ -189,10 +189,10 @@ def test_full_and_read_only_disk(tmp_path):
             except TransactionAbortedError as error:
                 print(type(error.cause).__name__, opened.get("agent", "key"))
         fill(path.parent / "filler", 96 * MIB)
-        refusal()
+        expect_open_error()
         (path.parent / "filler").unlink()
         subprocess.run(["mount", "-o", "remount,bind,ro", path.parent], check=True)
-        refusal()
+        expect_open_error()
         """
     new, low, full, read_only = run(tmp_path / "agent-data", code, *isolated).splitlines()
     assert "96 MiB are free, and 128 MiB are needed" in new
@@ -210,9 +210,9 @@ def test_corruption_errors_give_commands_that_work_without_a_cluster(directory, 
         corrupt = shutil.copytree(directory, tmp_path / "DIR")
         for path in corrupt.glob(pattern):
             path.write_bytes(b"?" + path.read_bytes()[1:])
-        with pytest.raises(DataDirectoryError) as refused:
+        with pytest.raises(DataDirectoryError) as raised:
             Statehouse(corrupt).get("agent", "key")
-        message = str(refused.value)
+        message = str(raised.value)
         assert "member" not in message + (corrupt / "local/node.log").read_text()
 
         _, *arguments = message.split("`")[1].split()

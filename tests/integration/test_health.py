@@ -40,8 +40,8 @@ def test_member_with_a_hung_disk_is_unhealthy_and_does_not_count_for_the_quorum(
         members.transfer_leadership(client, "n3")
         set_disk(hung, "hang")
         client.put("scout", "step", 1)
-        refusal = ctl(cluster, "can-stop", "n2")
-        assert (refusal.returncode, "only 1 would remain; n1 is" in refusal.stderr) == (1, True)
+        result = ctl(cluster, "can-stop", "n2")
+        assert (result.returncode, "only 1 would remain; n1 is" in result.stderr) == (1, True)
 
         eventually(lambda: "blocked" in client.cluster.status(hung.client_address).problem)
         leader = cluster.node(3).client_address

@@ -111,8 +111,12 @@ def diff_lines(settings: Settings, changes: Diff) -> list[str]:
         ]
         framework = next(filter(None, conversations)).framework
         first, second = (item or Conversation(framework, "", path, 0) for item in conversations)
-        found = first.compare(second).lines() + _stop_lines(first, second)
-        lines += [f"conversation {one_line(path)}", *found] if path and found else found
+        differences = first.compare(second).lines() + _stop_lines(first, second)
+        lines += (
+            [f"conversation {one_line(path)}", *differences]
+            if path and differences
+            else differences
+        )
         others = tuple(
             change
             for change in others

@@ -283,7 +283,7 @@ def _parse_value(text: str, as_string: bool) -> Any:
         if text == "-":
             with click.open_file("-", encoding="utf-8") as stdin:
                 text = stdin.read()
-        return text if as_string else values.typed(text)
+        return text if as_string else values.parse_json(text)
     except UnicodeDecodeError:
         raise click.UsageError(
             "standard input is not valid UTF-8; use --bytes-file - to store raw bytes"

@@ -87,10 +87,10 @@ async def accesses(view: NamespaceView, agent_id: str, steps: Sequence[Step]) ->
     except TrimmedError:
         events = await view.events(agent_id, **options)
     recorded = {event.commit_ts: event for event in events}
-    found = [(step, recorded[at]) for at, step in by_commit.items() if at in recorded]
-    writes = await asyncio.gather(*(_writes(view, event) for _, event in found))
+    step_events = [(step, recorded[at]) for at, step in by_commit.items() if at in recorded]
+    writes = await asyncio.gather(*(_writes(view, event) for _, event in step_events))
     used: list[Access] = []
-    for (step, event), written in zip(found, writes, strict=True):
+    for (step, event), written in zip(step_events, writes, strict=True):
         used += [Access(step, read, is_write=False) for read in event.reads or () if read.observed]
         used += [Access(step, target, is_write=True) for target in written]
     return used

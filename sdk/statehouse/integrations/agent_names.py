@@ -1,4 +1,4 @@
-"""Lists the agents whose ids are paths of a framework's names, such as app, user and session."""
+"""Lists agents whose ids are built from a framework's names, such as `app/user/session`."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -17,10 +17,10 @@ async def list_names(
     client: AsyncStatehouse, root: str, parent: Sequence[str], depth: int
 ) -> dict[str, tuple[str, ...]]:
     """Return the names of the live agents at the last level below a parent, by agent id."""
-    found = {}
+    names_by_agent = {}
     for prefix in sorted(child_prefixes(root, parent, depth)):
         for agent_id in await client.list_agents(prefix=prefix, live=True):
             if agent_id.count("/") == depth:
                 stored: Any = await client.get(agent_id, NAMES) if "%%" in agent_id else None
-                found[agent_id] = path_names(agent_id, stored or {})
-    return found
+                names_by_agent[agent_id] = path_names(agent_id, stored or {})
+    return names_by_agent

@@ -1,8 +1,8 @@
 """Backend for Anthropic's memory tool: its files are the keys of one agent.
 
 A file is the key `/memories/<random id>` with the value ``{"path": ..., "text": ...}``. The model
-chooses the paths, so they are content, and key names cannot be erased. A renamed file keeps its
-key. Earlier releases used the path as the key and the text as the value; those keys stay in use.
+chooses the paths, which may contain user data, and key names cannot be erased. A renamed file keeps
+its key. Earlier releases used the path as the key and the text as the value; those stay in use.
 """
 
 from __future__ import annotations

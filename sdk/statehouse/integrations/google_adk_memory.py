@@ -48,7 +48,7 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
 
     Args:
         client: A client or a URL. A client that you pass in is never closed.
-        embedder: Makes the search hybrid. Without it, memories are found by their words.
+        embedder: Makes the search hybrid. Without it, it is a keyword search.
         limit: The maximum number of memories that a search returns.
         erase_on_delete: Whether `delete_memory` also erases memories from history. The sessions
             that they came from are not affected.

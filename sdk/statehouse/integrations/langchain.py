@@ -1,8 +1,9 @@
 """An LLM cache and a byte store for LangChain.
 
-Prompts are content, and so are store keys: `CacheBackedEmbeddings` derives them by hashing the
-text. Both are therefore named by a keyed hash (see `key_names`). A store entry consists of the
-secret, a two-byte key length, the UTF-8 key, and the value. Legacy keys are still read.
+Key names cannot be erased, and both prompts and store keys may reveal user data:
+`CacheBackedEmbeddings` derives its keys by hashing the text. Both are therefore stored under a
+keyed hash (see `key_names`). A store entry consists of the secret, a two-byte key length, the UTF-8
+key, and the value. Legacy keys are still read.
 """
 
 from __future__ import annotations
@@ -108,7 +109,6 @@ class StatehouseCache(ClientOwner, BaseCache):
     async def _lookup(
         self, client: AsyncStatehouse, prompt: str, llm_string: str
     ) -> list[Any] | None:
-        """The asyncio version of `lookup`."""
         name = _cache_key(prompt, llm_string)
         (new,), (old,) = await self._keys.read(client, [name], [name])
         # Once the new key has been written, the legacy key is permanently stale.
@@ -122,7 +122,6 @@ class StatehouseCache(ClientOwner, BaseCache):
     async def _update(
         self, client: AsyncStatehouse, prompt: str, llm_string: str, generations: Sequence[Any]
     ) -> None:
-        """The asyncio version of `update`."""
         name, texts = (
             _cache_key(prompt, llm_string),
             [dumps(generation) for generation in generations],
@@ -137,7 +136,6 @@ class StatehouseCache(ClientOwner, BaseCache):
             await self._keys.write(client, write, actor=_ACTOR)
 
     async def _clear(self, client: AsyncStatehouse) -> None:
-        """The asyncio version of `clear`."""
         metadata = {"actor": _ACTOR, "reason": "cache cleared"}
         await delete_agent(client, self._agent_id, erase=self._erase_on_delete, **metadata)
 
@@ -213,7 +211,6 @@ class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
         self._erase_on_delete = erase_on_delete
 
     async def _mget(self, client: AsyncStatehouse, keys: Sequence[str]) -> list[bytes | None]:
-        """The asyncio version of `mget`."""
         values: list[bytes | None] = []
         for start in range(0, len(keys), _KEY_BATCH_SIZE):
             batch = keys[start : start + _KEY_BATCH_SIZE]
@@ -227,7 +224,6 @@ class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
         return values
 
     async def _mset(self, client: AsyncStatehouse, pairs: Sequence[tuple[str, bytes]]) -> None:
-        """The asyncio version of `mset`."""
 
         async def write(
             writer: ValueWriter, secret: bytes, batch: list[Any], replaced: list[str]
@@ -248,7 +244,6 @@ class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
             await self._keys.write(client, write_batch, actor=_ACTOR)
 
     async def _mdelete(self, client: AsyncStatehouse, keys: Sequence[str]) -> None:
-        """The asyncio version of `mdelete`."""
         for start in range(0, len(keys), _KEY_BATCH_SIZE):
             batch = keys[start : start + _KEY_BATCH_SIZE]
             rows, old_rows = await self._keys.read(client, batch, _legacy_keys(batch))

@@ -90,9 +90,9 @@ def _path_text(steps: tuple[str | int, ...]) -> str:
     return "".join(map(step_text, steps)).removeprefix(".")
 
 
-def same(left: Any, other: Any) -> bool:
+def same(left: Any, right: Any) -> bool:
     """Return whether two values are equal as JSON or as bytes."""
-    return next(_differences(left, other), None) is None
+    return next(_differences(left, right), None) is None
 
 
 def _differences(before: Any, after: Any) -> Iterator[tuple[tuple[str | int, ...], Any, Any]]:

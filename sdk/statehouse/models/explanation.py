@@ -25,8 +25,8 @@ class ExplainedCommit(Model):
         committed_at: The time of the commit.
         txn_id: The transaction's id.
         metadata: The metadata that the client supplied.
-        operations: Its operations. Those on the explained key have their value. So do those that
-            led to it, with long values as a `Preview`. All other values are None.
+        operations: Its operations. Values are included for the explained key and for the writes
+            that led to it (long ones as a `Preview`). All other values are None.
         reads: The keys that it read, including the first 100 of each range.
         distance: The number of steps from the commit that set the value.
         ranges: The key ranges that it read.
@@ -128,7 +128,7 @@ class _Branch(NamedTuple):
     """A line of the tree that has not been printed yet."""
 
     indent: str
-    """The line's indentation. `below` is that of its children."""
+    """The line's own indentation."""
     child_indent: str
     label: str
     commit_ts: int | None

@@ -256,7 +256,7 @@ class _Tool:
 
     @property
     def result_type(self) -> Any:
-        """The return annotation, or Any. Those of the parameters need not be resolvable."""
+        """The return annotation, or Any. Parameter annotations are not evaluated."""
         function = inspect.unwrap(self.inner)
         hint = getattr(function, "__annotations__", {}).get("return", Any)
         holder = SimpleNamespace(__annotations__={"return": hint})

@@ -17,7 +17,7 @@ from statehouse_cluster.disk.identity import (
 from statehouse_cluster.interfaces import is_standalone
 from statehouse_proto import local_socket
 
-from statehouse_server.embedded.report import RefusedError
+from statehouse_server.embedded.report import EmbeddedOpenError
 
 _MIB: Final = 1024 * 1024
 _OPEN_BYTES_MIN: Final = 32 * _MIB
@@ -31,20 +31,20 @@ _NETWORK_FILE_SYSTEMS: Final = {"nfs", "nfs4", "cifs", "smb3", "smbfs", "afpfs",
 
 
 def check(path: Path, reserve_bytes: int) -> None:
-    """Raise RefusedError, IdentityError or OSError if the directory cannot be used."""
+    """Raise EmbeddedOpenError, IdentityError or OSError if the directory cannot be used."""
     existing = next(parent for parent in (path, *path.parents) if os.path.exists(parent))
     if not existing.is_dir():
-        raise RefusedError(
+        raise EmbeddedOpenError(
             f"{existing} is a file; Statehouse stores its data in a directory. To convert a SQLite"
             " database, see `statehouse-import --help`"
         )
     if not os.access(existing, os.R_OK | os.W_OK | os.X_OK):
-        raise RefusedError(
+        raise EmbeddedOpenError(
             f"{existing} is read-only or belongs to another user, and even reading needs write"
             " access; change its permissions, or open a copy"
         )
     if (file_system := _file_system(existing)) in _NETWORK_FILE_SYSTEMS:
-        raise RefusedError(
+        raise EmbeddedOpenError(
             f"it is on a network file system ({file_system}), whose locks cannot be trusted; use a"
             " local disk, or run statehoused to share data between machines"
         )
@@ -54,16 +54,16 @@ def check(path: Path, reserve_bytes: int) -> None:
     free_bytes = shutil.disk_usage(existing).free
     needed_bytes = max(_OPEN_BYTES_MIN, reserve_bytes if identity is None else 0)
     if free_bytes < needed_bytes:
-        raise RefusedError(
+        raise EmbeddedOpenError(
             f"its disk is full: {free_bytes // _MIB} MiB are free, and {needed_bytes // _MIB} MiB"
             " are needed; free up space"
         )
 
 
 def check_standalone(identity: Identity) -> None:
-    """Raise RefusedError if the directory's node may have peers."""
+    """Raise EmbeddedOpenError if the directory's node may have peers."""
     if identity.cluster_id and not is_standalone(identity.bound_members):
-        raise RefusedError(
+        raise EmbeddedOpenError(
             f"it belongs to {identity.name}, a member of a cluster; start statehoused and connect"
             " to its host:port"
         )
@@ -74,10 +74,10 @@ def _identity(path: Path) -> Identity | None:
     if IDENTITY_FILE in names:
         if (path / IDENTITY_FILE).stat().st_uid != os.geteuid():
             # Even for root, whose new files would lock the owner out.
-            raise RefusedError("it belongs to another user; run this program as that user")
+            raise EmbeddedOpenError("it belongs to another user; run this program as that user")
         return DataDirectory(path, -1, RealFiles()).load()
     if names and not (LOCK_FILE in names and names <= _INCOMPLETE):
-        raise RefusedError(
+        raise EmbeddedOpenError(
             f"it is not a Statehouse data directory, and contains {min(names)!r}; choose a new or"
             " empty directory"
         )

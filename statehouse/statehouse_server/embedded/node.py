@@ -14,7 +14,7 @@ from statehouse_cluster.settings import ClusterSettings
 from statehouse_server import build, process
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
 from statehouse_server.embedded import checks
-from statehouse_server.embedded.report import RefusedError, Reporter
+from statehouse_server.embedded.report import EmbeddedOpenError, Reporter
 from statehouse_server.node import expiry
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.node.node import Node, bounds
@@ -88,7 +88,7 @@ async def _serve(
         if not _is_same_file(path / LOCK_FILE, lock):
             # RocksDB opens files by path, so it would write into the directory's replacement.
             server.stop_listening()
-            reporter.fail(RefusedError("it was moved or deleted"))
+            reporter.fail(EmbeddedOpenError("it was moved or deleted"))
         if server.connections or server.accepted != accepted:
             idle_until_s, accepted = now_s() + _LINGER_S, server.accepted
 
@@ -105,7 +105,7 @@ async def _catch_up(node: Node, files: NodeFiles, clock: process.Clock, reporter
         await asyncio.sleep(_STARTUP_POLL_S)
     if files.store.access().changed_at:
         reporter.fail(
-            RefusedError(
+            EmbeddedOpenError(
                 "it has users and permissions, which embedded mode cannot enforce; start"
                 " statehoused and connect to its host:port"
             )

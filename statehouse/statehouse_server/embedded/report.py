@@ -1,4 +1,4 @@
-"""Tells the client that started this node whether it is ready, and later writes to a log file."""
+"""Reports readiness to the client that started this node, and then logs to a file."""
 
 import errno
 import os
@@ -19,7 +19,7 @@ _EXIT_FAULT: Final = 70
 _log = logs.Log("embedded")
 
 
-class RefusedError(Exception):
+class EmbeddedOpenError(Exception):
     """The directory cannot be used in embedded mode. The message says why and what to do."""
 
 
@@ -52,7 +52,7 @@ class Reporter:
         """Exit immediately, so that data that cannot be trusted is never served."""
         try:
             reason = _describe(error)
-            if not isinstance(error, RefusedError):
+            if not isinstance(error, EmbeddedOpenError):
                 # A traceback would repeat the advice that `_describe` has replaced.
                 cause = error if reason == str(error) else None
                 _log.error(f"Fatal error; the node is stopping: {reason}", cause=cause)

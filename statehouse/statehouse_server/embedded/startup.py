@@ -15,7 +15,7 @@ from statehouse_proto import local_socket
 
 from statehouse_server import build, process
 from statehouse_server.embedded import checks
-from statehouse_server.embedded.report import RefusedError, Reporter
+from statehouse_server.embedded.report import EmbeddedOpenError, Reporter
 
 _RESERVE_MIB: Final = 128
 """Smaller than a server's disk reserve, because a laptop's disk is often nearly full."""
@@ -31,7 +31,7 @@ def main(
         os.chdir("/")
         process.prepare()
         if client_version != build.version():
-            raise RefusedError(
+            raise EmbeddedOpenError(
                 f"statehouse-client is {client_version}, but statehouse-server is"
                 f" {build.version()}; install the same version of both"
             )
@@ -54,7 +54,7 @@ def main(
 def _reserve_bytes(environment: Mapping[str, str]) -> int:
     text = environment.get("STATEHOUSE_DISK_RESERVE_MIB") or "0"
     if not (text.isascii() and text.isdigit()):
-        raise RefusedError(f"STATEHOUSE_DISK_RESERVE_MIB is {text!r}; use a whole number")
+        raise EmbeddedOpenError(f"STATEHOUSE_DISK_RESERVE_MIB is {text!r}; use an integer")
     return (int(text) or _RESERVE_MIB) * 1024 * 1024
 
 
@@ -71,7 +71,7 @@ def _lock(path: Path, deadline_s: float, reporter: Reporter) -> DataDirectory | 
                 " can reach at its host:port"
             )
             if time.monotonic() >= deadline_s:
-                raise RefusedError(reason) from None
+                raise EmbeddedOpenError(reason) from None
             if error.process != holder:
                 holder = error.process
                 reporter.waiting(reason)

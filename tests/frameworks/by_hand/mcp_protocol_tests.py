@@ -59,7 +59,7 @@ def test_server_conforms_to_the_protocol(server_url, scenario, tmp_path, on_page
     npx = shutil.which("npx")
     assert npx, "npx was not found: install Node.js 22 or later"
     command = [npx, "--yes", SUITE, "server", "--url", server_url, "--scenario", scenario]
-    done = subprocess.run(
+    result = subprocess.run(
         [*command, "--output-dir", str(tmp_path)],
         env={**os.environ, "NO_COLOR": "1"},
         stdout=subprocess.PIPE,
@@ -73,6 +73,6 @@ def test_server_conforms_to_the_protocol(server_url, scenario, tmp_path, on_page
     ]
     passed, failed = checks.count("SUCCESS"), checks.count("FAILURE")
     on_page("mcp", f"{len(SCENARIOS)} scenarios of `{SUITE}`", passed=passed, failed=failed)
-    assert done.returncode == 0, done.stdout
+    assert result.returncode == 0, result.stdout
     assert passed
-    assert not failed, done.stdout
+    assert not failed, result.stdout

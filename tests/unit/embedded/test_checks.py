@@ -9,7 +9,7 @@ import pytest
 from statehouse_cluster.disk.identity import DataDirectory, IdentityError
 from statehouse_cluster.interfaces import Member
 from statehouse_server.embedded.checks import check
-from statehouse_server.embedded.report import RefusedError
+from statehouse_server.embedded.report import EmbeddedOpenError
 
 from tests.helpers.embedded import contents
 
@@ -22,15 +22,15 @@ def create(path, *members):
 
 
 @pytest.fixture
-def refusal(tmp_path):
-    def refusal(path, reserve_bytes=0):
+def open_error(tmp_path):
+    def open_error(path, reserve_bytes=0):
         before = contents(tmp_path)
-        with pytest.raises((RefusedError, IdentityError)) as refused:
+        with pytest.raises((EmbeddedOpenError, IdentityError)) as raised:
             check(path, reserve_bytes)
         assert contents(tmp_path) == before
-        return str(refused.value)
+        return str(raised.value)
 
-    return refusal
+    return open_error
 
 
 def test_new_empty_interrupted_and_own_directories_are_accepted(tmp_path):
@@ -45,51 +45,51 @@ def test_new_empty_interrupted_and_own_directories_are_accepted(tmp_path):
 
 
 @pytest.mark.parametrize("names", [["main.py"], ["state"], ["CURRENT", "LOCK"]])
-def test_foreign_directory(tmp_path, refusal, names):
+def test_foreign_directory(tmp_path, open_error, names):
     for name in names:
         (tmp_path / name).touch()
-    assert f"not a Statehouse data directory, and contains '{names[0]}'" in refusal(tmp_path)
+    assert f"not a Statehouse data directory, and contains '{names[0]}'" in open_error(tmp_path)
 
 
-def test_file(tmp_path, refusal):
+def test_file(tmp_path, open_error):
     (tmp_path / "checkpoints.sqlite").touch()
-    assert "statehouse-import" in refusal(tmp_path / "checkpoints.sqlite")
-    assert "is a file" in refusal(tmp_path / "checkpoints.sqlite" / "data")
+    assert "statehouse-import" in open_error(tmp_path / "checkpoints.sqlite")
+    assert "is a file" in open_error(tmp_path / "checkpoints.sqlite" / "data")
 
 
 @pytest.mark.parametrize("addresses", [[], ["a:1"], ["a:1", "b:1", "c:1"]])
-def test_member_of_a_cluster(tmp_path, refusal, addresses):
+def test_member_of_a_cluster(tmp_path, open_error, addresses):
     create(tmp_path, *[Member("n1", "u", address, "") for address in addresses])
-    assert "a member of a cluster; start statehoused" in refusal(tmp_path)
+    assert "a member of a cluster; start statehoused" in open_error(tmp_path)
 
 
-def test_format_of_a_later_release(tmp_path, refusal):
+def test_format_of_a_later_release(tmp_path, open_error):
     (tmp_path / "identity.json").write_text('{"format_version": 99}')
-    assert "format version 99" in refusal(tmp_path)
+    assert "format version 99" in open_error(tmp_path)
 
 
-def test_directory_of_another_user(tmp_path, refusal, monkeypatch):
+def test_directory_of_another_user(tmp_path, open_error, monkeypatch):
     create(tmp_path, Member("n1", "u", "", ""))
     monkeypatch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
-    assert "belongs to another user" in refusal(tmp_path)
+    assert "belongs to another user" in open_error(tmp_path)
 
 
-def test_read_only_directory(tmp_path, refusal, monkeypatch):
+def test_read_only_directory(tmp_path, open_error, monkeypatch):
     # Permissions do not stop root, so tests/integration also uses a read-only mount.
     monkeypatch.setattr(os, "access", lambda path, mode: not mode & os.W_OK)
-    assert "is read-only" in refusal(tmp_path / "new")
+    assert "is read-only" in open_error(tmp_path / "new")
 
 
-def test_only_a_new_directory_needs_space_for_the_reserve(tmp_path, refusal):
-    assert "its disk is full" in refusal(tmp_path, 2**60)
+def test_only_a_new_directory_needs_space_for_the_reserve(tmp_path, open_error):
+    assert "its disk is full" in open_error(tmp_path, 2**60)
     create(tmp_path, Member("n1", "u", "", ""))
     check(tmp_path, 2**60)
 
 
-def test_network_file_system(tmp_path, refusal, monkeypatch):
+def test_network_file_system(tmp_path, open_error, monkeypatch):
     types = {"/": "ext4", str(tmp_path): "nfs4", str(tmp_path / "disk"): "ext4"}
     mounts = [SimpleNamespace(mountpoint=path, fstype=name) for path, name in types.items()]
     monkeypatch.setattr(psutil, "disk_partitions", lambda all: mounts)
     (tmp_path / "disk").mkdir()
-    assert "network file system (nfs4)" in refusal(tmp_path / "new")
+    assert "network file system (nfs4)" in open_error(tmp_path / "new")
     check(tmp_path / "disk" / "new", 0)

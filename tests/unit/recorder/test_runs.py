@@ -248,8 +248,8 @@ with record("scout", "forked"):
 def test_a_forked_process_is_not_recorded(server, tmp_path):
     environment = os.environ | {"STATEHOUSE_URL": server.url, "STATEHOUSE_NAMESPACE": "forked"}
     command = [sys.executable, "-W", "ignore", "-c", FORKING_SCRIPT]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    assert (done.stdout, done.returncode) == ("3\n", 0), done.stderr
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert (result.stdout, result.returncode) == ("3\n", 0), result.stderr
 
 
 def test_async_functions_can_be_decorated(client, agent_id):

@@ -46,8 +46,8 @@ def run(url, before, in_child, after=""):
     """Return the output of the child, then of the parent."""
     code = SCENARIO.format(before=before, in_child=in_child, after=after)
     command = [sys.executable, "-W", "ignore", "-c", code, url]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
-    return done.stdout.splitlines()
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    return result.stdout.splitlines()
 
 
 @pytest.mark.parametrize("use", ["put(client)", "put(Statehouse(url))", "asyncio.run(look())"])

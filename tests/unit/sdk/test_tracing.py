@@ -190,8 +190,10 @@ def test_only_tracing_needs_opentelemetry(monkeypatch):
         "import sys, statehouse; statehouse.Statehouse();"
         "print([name for name in sys.modules if 'opentelemetry' in name])"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout == "[]\n"
+    result = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True
+    )
+    assert result.stdout == "[]\n"
     from statehouse._sync.client import Statehouse
 
     monkeypatch.delitem(sys.modules, "statehouse._session.tracing")

@@ -159,19 +159,17 @@ def recorded(operation, stored, salt):
             change.name, change.position, change.agent_id, change.prefix, change.deleted
         )
     if change is not None:
-        reported = system_records.operation_of("default", operation.agent_id, change)
+        request = system_records.operation_of("default", operation.agent_id, change)
     else:
         kind = 0 if operation.deleted else 2 if isinstance(operation.value, bytes) else 1
-        reported = model.Operation(
-            "default", operation.agent_id, operation.key, kind, stored or b""
-        )
+        request = model.Operation("default", operation.agent_id, operation.key, kind, stored or b"")
     return model.EventOperationRow(
-        reported.namespace,
-        reported.agent_id,
-        reported.key,
+        request.namespace,
+        request.agent_id,
+        request.key,
         operation.version,
-        reported.kind,
-        codec.value_digest(salt + reported.value if reported.kind else b""),
+        request.kind,
+        codec.value_digest(salt + request.value if request.kind else b""),
     )
 
 
@@ -238,15 +236,15 @@ def test_omitted_operation_is_detected():
     (first, *_), proof = events[0].operations, events[0].proof
     proof = replace(proof, stored=proof.stored[:1], salts=proof.salts[:1])
     events[0] = replace(events[0], operations=[first], proof=proof)
-    assert check_event(events[0]) is None, "so it comes from a replay with a prefix"
+    assert check_event(events[0]) is None, "a replay with a prefix may omit operations"
     assert omits_operations(events[0])
     assert omits_operations(replace(events[0], operations=[]))
     assert check_events(events, complete=True).bad_commit_ts == 1
 
 
 def first_operation(event, **changes):
-    reported, *others = event.operations
-    return replace(event, operations=[replace(reported, **changes), *others])
+    first, *others = event.operations
+    return replace(event, operations=[replace(first, **changes), *others])
 
 
 FORGERIES = {
@@ -259,20 +257,20 @@ FORGERIES = {
     "an agent": lambda event: first_operation(event, agent_id="b"),
     "a namespace": lambda event: first_operation(event, namespace="elsewhere"),
     "a delete": lambda event: first_operation(event, deleted=True, value=None),
-    "a mark": lambda event: first_operation(event, system_change=LabelChange("x", 1)),
+    "a system record": lambda event: first_operation(event, system_change=LabelChange("x", 1)),
     "an actor": lambda event: replace(event, metadata=replace(event.metadata, actor="y")),
-    "free-form strings": lambda event: replace(event, metadata=replace(event.metadata, extra={})),
+    "extra metadata": lambda event: replace(event, metadata=replace(event.metadata, extra={})),
     "a cause": lambda event: replace(event, metadata=replace(event.metadata, caused_by=(9,))),
     "a time": lambda event: replace(event, committed_at=datetime_of_us(5)),
     "no time": lambda event: replace(event, committed_at=None),
     "a transaction id": lambda event: replace(event, txn_id="other"),
     "a hash": lambda event: replace(event, hash=bytes(32)),
-    "the hash before": lambda event: replace(
+    "the previous hash": lambda event: replace(
         event, proof=replace(event.proof, previous_hash=b"\x01" * 32)
     ),
-    "its bytes": lambda event: replace(event, proof=replace(event.proof, body=b"\x01\x98")),
+    "the body": lambda event: replace(event, proof=replace(event.proof, body=b"\x01\x98")),
     "no proof": lambda event: replace(event, proof=None),
-    "values of others": lambda event: replace(event, proof=replace(event.proof, stored=())),
+    "missing stored values": lambda event: replace(event, proof=replace(event.proof, stored=())),
 }
 
 

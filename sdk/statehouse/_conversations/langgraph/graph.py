@@ -224,10 +224,12 @@ class GraphReader:
     async def load_tasks(self, wanted: Sequence[tuple[str, int]]) -> None:
         """Read the tasks of checkpoints, given by id and commit. Later commits take precedence."""
         queries = [self.source.prefix(self.keys.writes(name), at) for name, at in wanted]
-        found: dict[str, dict[str, StateResult]] = {name: {} for name, _ in wanted}
+        rows_by_name: dict[str, dict[str, StateResult]] = {name: {} for name, _ in wanted}
         for (name, _), rows in zip(wanted, await self.source.scan(queries), strict=True):
-            found[name] |= {} if isinstance(rows, Placeholder) else {row.key: row for row in rows}
-        for name, by_key in found.items():
+            rows_by_name[name] |= (
+                {} if isinstance(rows, Placeholder) else {row.key: row for row in rows}
+            )
+        for name, by_key in rows_by_name.items():
             prefix, tasks = self.keys.writes(name), []
             for task_id, task_rows in groupby(
                 (by_key[key] for key in sorted(by_key)),

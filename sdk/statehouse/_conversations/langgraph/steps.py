@@ -131,19 +131,19 @@ class StepBuilder:
         steps = self._task_steps(transition)
         if child is None:
             return steps + self._pending_steps(transition, steps)
-        unknown = Step(f"{child.id}/earlier", child.commit_ts, EARLIER, path=self._path)
+        earlier = Step(f"{child.id}/earlier", child.commit_ts, EARLIER, path=self._path)
         if parent is not None and parent.loss and not self._has_steps:
-            unknown = replace(unknown, messages=(unreadable(parent.loss),))
-        own = self._checkpoint_step(transition, child)
-        unknown, *steps, own = self._attribute(transition, child, [unknown, *steps, own])
-        if child.source in ("update", "fork") or own.messages or own.removed or own.updates:
-            steps.append(replace(own, starts_run=own.starts_run or self._starts_run))
+            earlier = replace(earlier, messages=(unreadable(parent.loss),))
+        final = self._checkpoint_step(transition, child)
+        earlier, *steps, final = self._attribute(transition, child, [earlier, *steps, final])
+        if child.source in ("update", "fork") or final.messages or final.removed or final.updates:
+            steps.append(replace(final, starts_run=final.starts_run or self._starts_run))
             self._starts_run = child.source == "update"
         elif child.source == "input":
             # The input reaches the state in the next step.
             self._starts_run = True
         self._has_steps = True
-        return [unknown, *steps] if unknown.messages else steps
+        return [earlier, *steps] if earlier.messages else steps
 
     def _task_steps(self, transition: Transition) -> list[Step]:
         """Return a step for each attempt, in commit order. A repeated task starts a new run."""
@@ -237,7 +237,7 @@ class StepBuilder:
             known[_fingerprint(message)].append((message, attributed))
         del self._tail[start:]
         authors = _Authors(transition.tasks, self._channel)
-        is_blind = transition.change.is_reset or any(map(_is_unreadable, old))
+        is_parent_unreadable = transition.change.is_reset or any(map(_is_unreadable, old))
         writer = authors.sole_writer or steps[-1].id
         added, removed = defaultdict(list), defaultdict(list)
         for message in new:
@@ -246,7 +246,7 @@ class StepBuilder:
             if matches:
                 self._tail.append(matches.popleft()[1])
                 continue
-            is_earlier = is_blind and not _is_unreadable(message)
+            is_earlier = is_parent_unreadable and not _is_unreadable(message)
             step_id = authors.of(message) or (steps[0].id if is_earlier else writer)
             added[step_id].append(replace(message, commit_ts=child.commit_ts, step_id=step_id))
             self._tail.append(added[step_id][-1])
@@ -311,7 +311,7 @@ class StepBuilder:
 
 
 class _Authors:
-    """Finds the task that wrote a message. Reducers may add ids, so the content also counts."""
+    """Finds the task that wrote a message, by id or else by content: reducers may add ids."""
 
     def __init__(self, tasks: Sequence[Task], channel: str) -> None:
         self._by_id: dict[str, str] = {}

@@ -75,7 +75,7 @@ async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -
     agent_id, key = context.text("id"), context.text("key") or form.get("name", "")
     check_unmanaged("edit", agent_id, [key])
     try:
-        value = values.typed(form.get("value", ""))
+        value = values.parse_json(form.get("value", ""))
     except (ValueError, RecursionError) as error:
         raise InvalidRequestError(
             f'the value is not valid JSON (strings need "quotes"): {error}'

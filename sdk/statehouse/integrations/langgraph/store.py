@@ -32,13 +32,13 @@ _BACKFILL_BATCH_ITEMS: Final = 64
 class StatehouseStore(ClientOwner, BaseStore):
     """A LangGraph `BaseStore`. Supports sync and async calls.
 
-    Filters work as in the SQLite store. `query` ranks items by their words, or with `index` by
-    meaning. Every method can raise the client's errors.
+    Filters work as in the SQLite store. `query` is a keyword search, or a semantic search if
+    `index` is set. Every method can raise the client's errors.
 
     Args:
         client: A client or a URL. A client that you pass in is never closed.
         index: LangGraph's `IndexConfig`: "embed", "dims" and "fields". Scores are then cosine
-            similarities. Optionally also "mode": "hybrid", which ranks by words too, and "model":
+            similarities. Optionally also "mode": "hybrid", which adds keyword search, and "model":
             the name to store with each vector. Requires the `search` extra.
         ttl_config: LangGraph's `TTLConfig`. Its durations are in minutes, as in all its stores.
         erase_on_delete: Whether `delete` also erases all past values of the item from history.
@@ -133,11 +133,13 @@ class StatehouseStore(ClientOwner, BaseStore):
         progress, matches = Backfill(len(items)), self._index.embedder.matches
         for start in range(0, len(items), _BACKFILL_BATCH_ITEMS):
             batch = items[start : start + _BACKFILL_BATCH_ITEMS]
-            due = [await item.loaded(client) for item in batch if not matches(item.row.embedding)]
-            embeddings = await self._index.embed([item.record for item in due], is_blocking)
+            outdated = [
+                await item.loaded(client) for item in batch if not matches(item.row.embedding)
+            ]
+            embeddings = await self._index.embed([item.record for item in outdated], is_blocking)
             embedded = [
                 StoredItem(item.agent_id, replace(item.row, embedding=embedding))
-                for item, embedding in zip(due, embeddings, strict=True)
+                for item, embedding in zip(outdated, embeddings, strict=True)
                 if embedding
             ]
             written = await store_writer.rewrite(client, embedded)
@@ -163,7 +165,7 @@ class StatehouseStore(ClientOwner, BaseStore):
                 continue
             result, returned = await self._read(client, op, candidates)
             results.append(result)
-            # That an item was missing may have decided the step, too.
+            # Record misses too: the step may depend on an item's absence.
             step.read(
                 (item.agent_id, item.row) for item in (items if isinstance(op, GetOp) else returned)
             )

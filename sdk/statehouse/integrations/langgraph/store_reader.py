@@ -34,12 +34,16 @@ async def read_candidates(client: AsyncStatehouse, ops: Sequence[Any]) -> list[l
     if any(_is_listing(op) and not op.namespace_prefix for op in ops):
         agents = await client.list_agents(prefix=AGENTS, live=True)
     queries = [_queries(op, agents) for op in ops]
-    found: dict[Get | Scan, list[StoredItem]] = {}
+    items_by_query: dict[Get | Scan, list[StoredItem]] = {}
     for batch in batches(dict.fromkeys(chain.from_iterable(queries)), _query_bytes):
         for query, response in zip(batch, await client.read(*batch), strict=True):
             rows = response if isinstance(query, Scan) else [response]
-            found[query] = [StoredItem(query.agent_id, row) for row in rows if is_item(row.key)]
-    return [[item for query in op_queries for item in found[query]] for op_queries in queries]
+            items_by_query[query] = [
+                StoredItem(query.agent_id, row) for row in rows if is_item(row.key)
+            ]
+    return [
+        [item for query in op_queries for item in items_by_query[query]] for op_queries in queries
+    ]
 
 
 async def matching(

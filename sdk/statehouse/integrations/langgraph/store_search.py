@@ -37,11 +37,11 @@ async def search(client: AsyncStatehouse, op: SearchOp, index: StoreIndex | None
         (items,) = await store_reader.read_candidates(client, [op._replace(query=None)])
         others = await store_reader.matching(client, op, items)
     elif len(matches) < count and options["mode"] == "semantic":
-        # Items without a vector are found by words, whose scores are on another scale.
-        by_words = await _ranked(client, op, agents, count, options | {"mode": "words"})
-        others = [match.item for match in by_words]
-    found = {match.item.names for match in matches}
-    matches += [Match(item) for item in others if item.names not in found]
+        # Items without a vector are found by keyword search, whose scores are not comparable.
+        keyword_matches = await _ranked(client, op, agents, count, options | {"mode": "words"})
+        others = [match.item for match in keyword_matches]
+    matched_names = {match.item.names for match in matches}
+    matches += [Match(item) for item in others if item.names not in matched_names]
     return [Match(await item.loaded(client), score) for item, score in matches[op.offset : count]]
 
 

@@ -60,7 +60,7 @@ class Checkpoint:
     """Channels of a rewritten checkpoint whose values were already erased or trimmed."""
 
     def with_small_metadata(self, codec: Codec) -> Self:
-        """Move large metadata fields to a channel, which stores them once while they are equal."""
+        """Move large metadata fields to a channel, so that unchanged ones are stored only once."""
         if len(as_json(codec.plain(self.metadata))) <= METADATA_BYTES_MAX:
             return self
         small = {name: field for name, field in self.metadata.items() if name in _OWN_METADATA}
@@ -72,7 +72,7 @@ class Checkpoint:
         """Build the checkpoint's record: everything except the channel values."""
         record = {name: part for name, part in self.content.items() if name != "channel_values"}
         values = {name: value.descriptor() for name, (_, value) in channels.items()}
-        # They reference a chunk that never exists, so reading them still raises LostValueError.
+        # Lost channels reference a nonexistent chunk, so reading them still raises LostValueError.
         values |= {name: ["lost", "", [["-lost", 1]]] for name in self.lost}
         fields = {"parent": self.parent_id, "metadata": codec.plain(self.metadata)}
         return record | {"values": values} | fields
@@ -99,13 +99,13 @@ async def put(
     entries = [append.entries for append in appends if append.entries]
     records, parts = pack_records(entries, checkpoint_id[-12:])
     if sum(map(len, chunks.values())) > INLINE_BYTES_MAX:
-        channels, first = _split_changed(codec, graph, state, new, values, f"-{checkpoint_id}")
-        chunks, parts = {}, parts | first
+        channels, chunks = _split_changed(codec, graph, state, new, values, f"-{checkpoint_id}")
+        chunks, parts = {}, parts | chunks
     required = await write_parts(begin, thread, parts)
     tx = begin()
     inputs.add_to(tx, thread)
     if state is None and new.parent_id is not None:
-        # Otherwise the condition below is what leads `explain` to the parent.
+        # With a state, `explain` finds the parent through the version condition below.
         tx.link(thread, graph.checkpoint(new.parent_id))
     condition = None if state is None else state.version
     tx.write(thread, graph.newest, checkpoint_id, if_version=condition)
@@ -181,17 +181,12 @@ def _split_changed(
     before = {} if state is None else state.channels
     channels, chunks = {}, dict[str, bytes]()
     for name, content in values.items():
-        version, previous_channels = versions.get(name), before.get(name)
-        if (
-            previous_channels
-            and name not in new.changed
-            and version is not None
-            and previous_channels[0] == version
-        ):
-            channels[name] = previous_channels
+        version, previous = versions.get(name), before.get(name)
+        if previous and name not in new.changed and version is not None and previous[0] == version:
+            channels[name] = previous
             continue
         kind, data = codec.serde.dumps_typed(content)
-        value, parts = split(kind, data, previous_channels and previous_channels[1], suffix)
+        value, parts = split(kind, data, previous and previous[1], suffix)
         channels[name] = version, value
         if parts:
             keys = value.keys(graph.channel(name))[-len(parts) :]

@@ -1,7 +1,7 @@
 """Key-value memory with history: the tools remember, recall, forget, history and undo.
 
-The model chooses the key of a fact and writes the reasons, so both are content, and key names and
-commit metadata cannot be erased. A fact is therefore stored as `fact/<opaque id>` with the value
+The model chooses the key of a fact and writes the reasons, so both may contain user data. Key names
+and commit metadata cannot be erased, so a fact is stored as `fact/<opaque id>` with the value
 ``{"key": ..., "value": ..., "reason": ...}``, and a `NameIndex` finds it by its key. The reason
 for a delete is a version without "value", which the deleting commit writes just before the delete.
 
@@ -261,7 +261,7 @@ def _name(operation: Operation) -> str:
 
 
 def _changes(event: ReplayEvent) -> list[dict[str, Any]]:
-    """Summarize an event. Raw keys are omitted, because those of earlier releases are content."""
+    """Summarize an event. Raw keys are omitted, because legacy ones may contain user data."""
     system_changes = [
         {"system_change": item.system_change.kind}
         for item in event.operations

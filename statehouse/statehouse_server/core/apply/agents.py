@@ -169,10 +169,10 @@ class Agents:
         name = key[len(agent) :]
         if key not in self._inherited:
             self._inherited[key] = self._find_inherited(agent, name)
-        found = self._inherited[key]
-        if found is None:
+        inherited = self._inherited[key]
+        if inherited is None:
             return None
-        version, index = found
+        version, index = inherited
         if level < MASKED_ERASURE_LEVEL:
             return version
         return self._masks_of(agent)[index].erased(name, version[0]) or version
@@ -212,7 +212,7 @@ class Agents:
         return self.events_at(parent, min(commit_ts, generation.point))
 
     def last_number(self, agent: bytes, commit_ts: int, since: int = 0) -> int:
-        """Returns the number of the agent's last own event with since < commit_ts <= `commit_ts`.
+        """Returns the number of the agent's last own event in the range (`since`, `commit_ts`].
 
         Numbers continue across generations. Returns 0 if there is no such event.
         """

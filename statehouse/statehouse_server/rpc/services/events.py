@@ -34,7 +34,7 @@ class EventScope:
     complete: bool = False
     """Fails if anything in scope was trimmed, instead of skipping it."""
     follows: bool = False
-    """The reader has seen all earlier events, so it also gets the end of an earlier generation."""
+    """Continues a watch, so it also includes the removal that ended an earlier generation."""
     caller: Caller | None = None
     """Filters `with_reads` by this caller's permissions. None disables filtering."""
 
@@ -74,7 +74,7 @@ class EventScope:
 
 
 class EventReader:
-    """Reads the events of a scope, in batches, taking turns with other long reads."""
+    """Reads the events of a scope, in batches, time-sliced with other long reads."""
 
     def __init__(self, scope: EventScope, pacer: Pacer, *, throttled: bool = False) -> None:
         self._scope = scope
@@ -146,7 +146,7 @@ class _Batch:
         return self.count == self._batch_size or self._total_bytes >= limits.READ_AHEAD_BYTES_MAX
 
     def is_nearly_full(self) -> bool:
-        """Whether to stop at this point, where the store has not read ahead."""
+        """Whether to end the batch before the store starts its next read-ahead."""
         return self._total_bytes + self._field_bytes >= limits.READ_AHEAD_BYTES_MAX // 2
 
     def messages(self) -> list[bytes]:

@@ -54,7 +54,7 @@ def make_database(directory: StoreDirectory) -> None:
 def open_database(
     path: Path, min_index: int, reserve_bytes: int = DISK_RESERVE_BYTES_MIN
 ) -> tuple[Database, State, bytes]:
-    """Opens a database and reads its position and configuration. Raises StoreOpenError.
+    """Opens a database and reads its state and configuration. Raises StoreOpenError.
 
     A database whose applied index is below `min_index` has lost data. See `Database` for
     `reserve_bytes`.
@@ -79,13 +79,13 @@ def check_files(path: Path, min_index: int) -> None:
     database = Database(path, read_only=True)
     try:
         state, _ = _read(database, min_index)
-        _check_dense(database, state.head)
+        _check_no_gaps(database, state.head)
     finally:
         database.release()
 
 
 def read_state(path: Path) -> tuple[State, bytes]:
-    """Reads the position and configuration of a closed database. Raises StoreOpenError."""
+    """Reads the state and configuration of a closed database. Raises StoreOpenError."""
     database = Database(path, read_only=True)
     try:
         return _read(database, 0)
@@ -94,7 +94,7 @@ def read_state(path: Path) -> tuple[State, bytes]:
 
 
 def _read(database: Database, min_index: int) -> tuple[State, bytes]:
-    """Reads the position and configuration; StoreOpenError if unsupported or corrupt."""
+    """Reads the state and configuration; StoreOpenError if unsupported or corrupt."""
     try:
         version = database.get(Table.META, META_FORMAT)
         if version != str(STORE_FORMAT).encode():
@@ -133,7 +133,7 @@ def _check_head(database: Database, head: Head) -> None:
         )
 
 
-def _check_dense(database: Database, head: Head) -> None:
+def _check_no_gaps(database: Database, head: Head) -> None:
     """Checks that no event is missing; other tables are flushed together with events."""
     expected = 1
     for key, row in database.forward(Table.EVENTS, b"", b""):
