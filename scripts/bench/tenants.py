@@ -4,8 +4,8 @@ usage: python -m scripts.bench.tenants [--forwarded] [ABUSE ...]
 
 Each abuse gets a new node with TLS and tokens. The victim repeats a put, a get and a scan, first
 alone and then during the abuse. The abuser runs in another process, and has a quota of 50 commits
-per second: the user limits bound what a user holds, and quotas bound its rate. With --forwarded,
-there are three nodes and the abuser calls a follower.
+per second: user limits cap the resources that it holds, and quotas cap its rate. With
+--forwarded, there are three nodes and the abuser calls a follower.
 """
 
 import argparse

@@ -89,8 +89,8 @@ async def main():
             await client.put("coder", "step", step)
             child = pexpect.spawn("sh", ["-c", ECHO], preexec_fn=report_threads, encoding="utf-8")
             print(child.read().strip(), child.wait())
-            result = subprocess.run(ECHO, shell=True, preexec_fn=report_threads, capture_output=True)
-            print(result.stdout.decode().strip(), result.returncode)
+            shell = subprocess.run(ECHO, shell=True, preexec_fn=report_threads, capture_output=True)
+            print(shell.stdout.decode().strip(), shell.returncode)
 
 asyncio.run(main())
 """

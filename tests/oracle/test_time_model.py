@@ -33,7 +33,7 @@ steps = st.one_of(
         st.just("write"),
         agents,
         st.lists(writes, min_size=1, max_size=3),
-        st.sampled_from(["no proof", "proof", "old proof"]),
+        st.sampled_from(["no token", "token", "stale token"]),
     ),
     st.tuples(st.sampled_from(["acquire", "transfer", "acquire and release", "release"]), leases),
     st.tuples(st.just("renew"), leases, st.booleans()),
@@ -64,7 +64,7 @@ class Model:
         self.writer = Writer()
         self.values: dict[tuple[str, str], Value] = {}
         self.held: dict[tuple[str, str], HeldLease] = {}
-        self.begun: set[str] = set()
+        self.existing_agents: set[str] = set()
         self.expirations: list[Expiration] = []
         """All expirations that a leader has ever seen in the store, due or not."""
         self.commit_ts = self.time_us = self.index = 0
@@ -83,7 +83,7 @@ class Model:
     def _rejected(self, reason, *operations, preconditions=()):
         return self.writer.submit(*operations, preconditions=preconditions), reason
 
-    def _write(self, agent, writes, proof):
+    def _write(self, agent, writes, fencing):
         operations = [
             delete(key, agent=agent)
             if ttl_us is None
@@ -92,14 +92,16 @@ class Model:
         ]
         claim = self.held.get((agent, ""))
         preconditions = []
-        if proof != "no proof":
-            token = (claim.commit_ts if claim else 0) + (proof == "old proof")
+        if fencing != "no token":
+            token = (claim.commit_ts if claim else 0) + (fencing == "stale token")
             preconditions = [expect(system_records.LEASE, Expectation.HELD, token, agent=agent)]
-        is_free = all(key.startswith("inbox/") for key, _ in writes)
-        if proof == "old proof" or (claim is None if preconditions else claim and not is_free):
+        is_inbox_only = all(key.startswith("inbox/") for key, _ in writes)
+        if fencing == "stale token" or (
+            claim is None if preconditions else claim and not is_inbox_only
+        ):
             return self._rejected(Reason.STALE_OWNER, *operations, preconditions=preconditions)
         result = self._committed(*operations, preconditions=preconditions)
-        self.begun.add(agent)
+        self.existing_agents.add(agent)
         for key, ttl_us in writes:
             self.values.pop((agent, key), None)
             if ttl_us is not None:
@@ -127,7 +129,7 @@ class Model:
         operations = _acquired(lease), _released(lease)
         if lease in self.held:
             return self._rejected(Reason.LEASE_HELD, *operations)
-        self.begun.add(lease[0])
+        self.existing_agents.add(lease[0])
         return self._committed(*operations)
 
     def _release(self, lease):
@@ -175,24 +177,24 @@ class Model:
         fork = system_operation(Fork(parent, self.commit_ts), agent=name)
         if (name, "") in self.held:
             return self._rejected(Reason.STALE_OWNER, fork)
-        if name in self.begun:
+        if name in self.existing_agents:
             return self._rejected(Reason.AGENT_EXISTS, fork)
-        if parent not in self.begun:
+        if parent not in self.existing_agents:
             return self._rejected(Reason.AGENT_NOT_FOUND, fork)
         copied = {key: value for (agent, key), value in self.values.items() if agent == parent}
         self.values.update(
             {(name, key): Value(record.commit_ts, None) for key, record in copied.items()}
         )
-        self.begun.add(name)
+        self.existing_agents.add(name)
         return self._committed(fork)
 
     def _remove(self, agent, is_owner):
         removal, claim = system_operation(Removal(), agent=agent), self.held.get((agent, ""))
         if claim and not is_owner:
             return self._rejected(Reason.STALE_OWNER, removal)
-        if agent not in self.begun:
+        if agent not in self.existing_agents:
             return self._rejected(Reason.AGENT_NOT_FOUND, removal)
-        self.begun.discard(agent)
+        self.existing_agents.discard(agent)
         for entries in (self.values, self.held):
             for name in [name for name in entries if name[0] == agent]:
                 del entries[name]
@@ -205,7 +207,7 @@ class Model:
 
     def _begin(self, lease, commit_ts=None):
         self.held[lease] = HeldLease(commit_ts or self.commit_ts, self.index)
-        self.begun.add(lease[0])
+        self.existing_agents.add(lease[0])
 
 
 def _acquired(lease):

@@ -13,10 +13,10 @@ from statehouse.models.merge import (
     MergedKey,
     Resolver,
     Strategy,
-    Word,
+    StrategyName,
 )
 
-WORDS: Final = get_args(Word)
+STRATEGY_NAMES: Final = get_args(StrategyName)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,9 +40,10 @@ class Choices:
                 raise InvalidRequestError(
                     f"strategy has the prefix {prefix!r:.60}; key prefixes must be strings"
                 )
-            if not (callable(choice) or choice in WORDS):
+            if not (callable(choice) or choice in STRATEGY_NAMES):
                 raise InvalidRequestError(
-                    f"strategy[{prefix!r}] is {choice!r:.60}; choose one of {', '.join(WORDS)}, or"
+                    f"strategy[{prefix!r}] is {choice!r:.60}; choose one of"
+                    f" {', '.join(STRATEGY_NAMES)}, or"
                     " pass a function of (key, base, ours, theirs)"
                 )
         if resolve is not None and not callable(resolve):

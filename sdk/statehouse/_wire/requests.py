@@ -215,8 +215,8 @@ def query(namespace: str, read: Get | Scan) -> state.Query:
     fields: dict[str, Any] = {"namespace": namespace, "agent_id": read.agent_id, "at": read.at}
     if isinstance(read, Get):
         return build(state.Query, key=read.key, **fields)
-    part = page(read.prefix, read.limit, read.after, read.reverse)
-    return build(state.Query, prefix=read.prefix, page=part, **fields)
+    pagination = page(read.prefix, read.limit, read.after, read.reverse)
+    return build(state.Query, prefix=read.prefix, page=pagination, **fields)
 
 
 def span(start_ts: At | None, end_ts: At | None, count: int | None) -> dict[str, Any]:

@@ -5,13 +5,13 @@ from typing import Any
 
 import click
 
-from statehouse._merge.three_way import WORDS
+from statehouse._merge.three_way import STRATEGY_NAMES
 from statehouse.cli import output
 from statehouse.cli.settings import Point, Settings, at_option, command, reason_option
 from statehouse.errors import MergeConflict, MergeConflictError
 from statehouse.formatting import format_value_summary
 from statehouse.models.diff import ABSENT
-from statehouse.models.merge import Merge, Word, conflict_to_dict
+from statehouse.models.merge import Merge, StrategyName, conflict_to_dict
 
 
 @command("agent", "new")
@@ -26,15 +26,15 @@ def fork(settings: Settings, agent: str, new: str, at: Point | None) -> None:
 @command("agent")
 def lineage(settings: Settings, agent: str) -> None:
     """Show the ancestors and forks of AGENT."""
-    origins = settings.client.lineage(agent)
+    result = settings.client.lineage(agent)
     lines = [
         f"{step.agent_id} is a fork of {step.parent_id} at commit_ts {step.commit_ts}, "
         f"created by commit {step.forked_at}"
-        for step in origins.ancestry
+        for step in result.ancestry
     ] or [f"Agent {agent} is not a fork."]
-    lines.append(f"Forks of {agent}: {len(origins.forks)}")
-    lines += [f"  • {child.agent_id} at commit_ts {child.commit_ts}" for child in origins.forks]
-    settings.show(origins, "\n".join(lines))
+    lines.append(f"Forks of {agent}: {len(result.forks)}")
+    lines += [f"  • {child.agent_id} at commit_ts {child.commit_ts}" for child in result.forks]
+    settings.show(result, "\n".join(lines))
 
 
 @command("source", "target")
@@ -87,12 +87,14 @@ def merge(
         output.fail(f"merge conflict: {outcome}; use --strategy to resolve it")
 
 
-def _parse_strategies(strategies: Iterable[str]) -> dict[str, Word]:
+def _parse_strategies(strategies: Iterable[str]) -> dict[str, StrategyName]:
     by_prefix: dict[str, Any] = {}
     for text in strategies:
         prefix, _, strategy = text.rpartition("=")
-        if strategy not in WORDS:
-            raise click.UsageError(f"invalid --strategy {text!r}; choose from {', '.join(WORDS)}")
+        if strategy not in STRATEGY_NAMES:
+            raise click.UsageError(
+                f"invalid --strategy {text!r}; choose from {', '.join(STRATEGY_NAMES)}"
+            )
         by_prefix[prefix] = strategy
     return by_prefix
 

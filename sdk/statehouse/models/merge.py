@@ -8,7 +8,7 @@ from statehouse.errors import MergeConflict
 from statehouse.models.diff import ABSENT
 from statehouse.models.state import Model, value_to_dict
 
-Word = Literal["source", "target", "error", "union"]
+StrategyName = Literal["source", "target", "error", "union"]
 
 Resolver = Callable[[str, Any, Any, Any], Any]
 """``resolve(key, base, ours, theirs)`` returns the value; ours is the target's.
@@ -16,7 +16,7 @@ Resolver = Callable[[str, Any, Any, Any], Any]
 ABSENT means that the key does not exist, in the arguments and in the result.
 """
 
-Choice = Word | Resolver
+Choice = StrategyName | Resolver
 Strategy = Choice | Mapping[str, Choice]
 """One choice for all conflicts, or one per key prefix. The longest matching prefix wins."""
 

@@ -320,13 +320,13 @@ def _connected(
     """Start a recorder. A client that is created here is closed when the run ends."""
     if isinstance(client, Statehouse):
         return start(client)
-    own = connect(client)
+    own_client = connect(client)
     try:
-        recorder = start(own)
+        recorder = start(own_client)
     except BaseException:
-        own.close()
+        own_client.close()
         raise
-    recorder.own_client = own
+    recorder.own_client = own_client
     return recorder
 
 
@@ -350,7 +350,7 @@ def _recording(
         options["prices"] = {}  # The earlier calls may be priced in another currency.
     info["list_prices"] = options["prices"] is None
     writer = RunWriter(client, *names, key_of_run(names[1]), since=since, claim=claim)
-    # The run's own key looks like a user's. The second one makes a merge of it recognizable.
+    # The run's key looks like any user key, so "/recorder" lets `merge` recognize a run.
     writer.start({"": info, "/recorder": info["recorder"]}, reason)
     return Recorder(*names, tape, writer, info=info, last_number=last_number, **options)
 

@@ -26,7 +26,7 @@ from statehouse_server.core.model import (
 )
 
 CLIENT_ID_BYTES = 16
-_APPENDED = "0000000000000000-0000"
+_APPEND_SUFFIX = "0000000000000000-0000"
 """The form of the suffix that a commit adds to the key of an append."""
 _NO_METADATA = Metadata()
 _U63_MAX = 2**63 - 1
@@ -34,9 +34,9 @@ _TOMBSTONE, _JSON, _BYTES = Kind.TOMBSTONE.value, Kind.JSON.value, Kind.BYTES.va
 _KINDS = frozenset(kind.value for kind in Kind)
 _ACTIONS = frozenset({Action.WRITE, Action.APPEND, Action.ADD, Action.CREATE})
 _EXPECTATIONS = frozenset(expectation.value for expectation in Expectation)
-_ordinary = re.compile(r"[ -~]{1,256}").fullmatch
-# Matches three newline-terminated names at once; an ordinary name contains no newline.
-_ordinary_key = re.compile(r"(?:[ -~]{1,256}\n){3}").fullmatch
+_is_simple_name = re.compile(r"[ -~]{1,256}").fullmatch
+# Matches three newline-terminated names at once; a simple name contains no newline.
+_is_simple_key = re.compile(r"(?:[ -~]{1,256}\n){3}").fullmatch
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 # Possessive, so that no input causes backtracking.
 _NESTING = re.compile(rb'"(?:[^"\\]|\\.)*+"?|([\[{])|([\]}])', re.DOTALL)
@@ -304,7 +304,7 @@ def _check_action(operation: Operation, field: str, operations: int) -> None:
     if problem is not None:
         raise invalid_argument(f"{field}key {operation.key!r} {problem}")
     if operation.action == Action.APPEND:
-        check_name(operation.key + _APPENDED, field, "key")
+        check_name(operation.key + _APPEND_SUFFIX, field, "key")
 
 
 def _check_ranges(ranges: Sequence[KeyRange]) -> None:
@@ -344,7 +344,7 @@ def _element(field: str, number: int) -> str:
 
 
 def _check_key(namespace: str, agent_id: str, key: str, path: str) -> None:
-    if _ordinary_key(f"{namespace}\n{agent_id}\n{key}\n"):
+    if _is_simple_key(f"{namespace}\n{agent_id}\n{key}\n"):
         return
     check_name(namespace, path, "namespace")
     check_name(agent_id, path, "agent_id")
@@ -353,7 +353,7 @@ def _check_key(namespace: str, agent_id: str, key: str, path: str) -> None:
 
 def check_name(name: str, path: str, field: str = "") -> None:
     """Checks that a name is non-empty, printable and not too long; errors name its field."""
-    if _ordinary(name):
+    if _is_simple_name(name):
         return
     if not name:
         raise invalid_argument(f"{path}{field} is empty; give a name")

@@ -73,7 +73,7 @@ async def copy_state(
         create_task.add_done_callback(lambda _: _remove(directory))
 
 
-def list_copies(settings: ClusterSettings) -> set[Path]:
+def list_checkpoints(settings: ClusterSettings) -> set[Path]:
     """List the checkpoints for backups and Raft snapshots, under their final names."""
     parents = settings.directory.outgoing, settings.directory.incoming
     return {
@@ -84,25 +84,27 @@ def list_copies(settings: ClusterSettings) -> set[Path]:
     }
 
 
-def remove_copies(settings: ClusterSettings, copies: Collection[Path]) -> None:
+def remove_checkpoints(settings: ClusterSettings, copies: Collection[Path]) -> None:
     """Abort the backups among these checkpoints, except those still being created."""
     for directory in settings.directory.outgoing.glob(f"{_PREFIX}*"):
         if directory in copies:
             _remove_tree(directory)
 
 
-def remove_stalled_copies(settings: ClusterSettings, copies: Collection[Path]) -> None:
+def remove_stalled_checkpoints(settings: ClusterSettings, copies: Collection[Path]) -> None:
     """Abort the backups among these checkpoints that have not been read recently."""
     since_s = time.monotonic() - _STALLED_S
-    remove_copies(settings, [copy for copy in copies if _active_at_s.get(copy, since_s) <= since_s])
+    remove_checkpoints(
+        settings, [copy for copy in copies if _active_at_s.get(copy, since_s) <= since_s]
+    )
 
 
-def remove_copies_that_use_space(settings: ClusterSettings) -> None:
+def remove_checkpoints_using_space(settings: ClusterSettings) -> None:
     """Abort the backups that pin SST files the database has deleted."""
-    for directory in list_copies(settings):
+    for directory in list_checkpoints(settings):
         with suppress(FileNotFoundError):  # The backup has finished in the meantime.
             if any(table.stat().st_nlink == 1 for table in directory.glob(f"*{_TABLE}")):
-                remove_copies(settings, [directory])
+                remove_checkpoints(settings, [directory])
 
 
 def _create(store: StateStore, directory: Path) -> StateCopy:

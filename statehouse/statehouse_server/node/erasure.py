@@ -24,9 +24,9 @@ from statehouse_server.core.model import Submission
 from statehouse_server.logs import Log
 from statehouse_server.node.async_bridge import call_in_thread
 from statehouse_server.node.checkpoint import (
-    list_copies,
-    remove_copies_that_use_space,
-    remove_stalled_copies,
+    list_checkpoints,
+    remove_checkpoints_using_space,
+    remove_stalled_checkpoints,
 )
 from statehouse_server.node.worker import WorkerHost
 from statehouse_server.storage.compaction import CompactionError, NotEnoughSpaceError
@@ -50,7 +50,7 @@ class _Unconfirmed(NamedTuple):
     log_index: int
     database: Path
     files: set[Path]
-    copies: set[Path]
+    checkpoints: set[Path]
     since_s: float
 
 
@@ -92,7 +92,7 @@ class ErasureWorker:
                 self._stepped_index = truncate_index
 
     def _must_step(self) -> bool:
-        # The journal can only start after an entry once a later one is applied.
+        # The journal keeps its last applied entry, so truncating that one needs a later entry.
         needs_entry = self._stepped_index < self._truncate_index
         return (self._store.head.erasures > 0 or needs_entry) and self._node.is_leader()
 
@@ -133,14 +133,14 @@ class ErasureWorker:
             files = self._store.compact_erased(after)
         except NotEnoughSpaceError:
             # Backup checkpoints may be using the space that is needed.
-            remove_copies_that_use_space(self._settings)
+            remove_checkpoints_using_space(self._settings)
             if index > self._truncate_index:
                 self._erase_log(index)
             raise
-        copies = list_copies(self._settings)
+        checkpoints = list_checkpoints(self._settings)
         self._erase_log(index)
         self._unconfirmed.append(
-            _Unconfirmed(commit_ts, index, database, files, copies, time.monotonic())
+            _Unconfirmed(commit_ts, index, database, files, checkpoints, time.monotonic())
         )
         _log.info("Purging erased values from disk", commit_ts=commit_ts)
 
@@ -166,8 +166,8 @@ class ErasureWorker:
 
     def _holders(self, erasure: _Unconfirmed) -> list[str]:
         """List the files that may still hold the values, after trying to remove them."""
-        remove_stalled_copies(self._settings, erasure.copies)
-        paths = erasure.copies & list_copies(self._settings)
+        remove_stalled_checkpoints(self._settings, erasure.checkpoints)
+        paths = erasure.checkpoints & list_checkpoints(self._settings)
         paths |= self._store.still_on_disk(erasure.files)
         holders = sorted(map(str, paths))
         if self._consensus.status().log_first_index <= erasure.log_index:

@@ -15,7 +15,7 @@ from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server.logs import Log
 from statehouse_server.node.async_bridge import call_in_thread
-from statehouse_server.node.checkpoint import list_copies, remove_copies_that_use_space
+from statehouse_server.node.checkpoint import list_checkpoints, remove_checkpoints_using_space
 from statehouse_server.storage.compaction import CompactionError
 from statehouse_server.storage.state_store import StateStore
 
@@ -73,7 +73,7 @@ class SpaceReclaimer:
         if is_low_on_space:
             self._store.purge_obsolete_files()
         if free_bytes < reserve_bytes // 2:
-            remove_copies_that_use_space(self._settings)
+            remove_checkpoints_using_space(self._settings)
         if self._is_due(is_low_on_space=is_low_on_space):
             self._compact()
         if self._replaced is not None and not self._store.still_on_disk(self._replaced):
@@ -99,7 +99,7 @@ class SpaceReclaimer:
         with store.view() as view:
             is_trimming = bool(view.sweep.through)
         # A backup or snapshot pins the old files, so compacting now would use more space.
-        return is_low_on_space or not (is_trimming or list_copies(self._settings))
+        return is_low_on_space or not (is_trimming or list_checkpoints(self._settings))
 
     def _compact(self) -> None:
         store = self._store

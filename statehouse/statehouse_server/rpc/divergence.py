@@ -164,7 +164,7 @@ class DivergenceCheck:
                     return None  # Trimmed on the peer.
         except RequestError:
             return None
-        if view.hashed_from(commit_ts) != commit_ts:
+        if view.hashed_commit(commit_ts) != commit_ts:
             return None  # Trimmed on this node.
         return PeerChain(member.name, address, commit_ts, chain_hash, view.chain_hash_at(commit_ts))
 

@@ -90,7 +90,7 @@ class StateStore:
             self._directory.database, self._directory.durable_index, reserve_bytes
         )
         self._engine_view = EngineView(self._database, self._state.head)
-        self._gaps = TombstoneRangeCache(self._state.head.commit_ts)
+        self._tombstone_cache = TombstoneRangeCache(self._state.head.commit_ts)
         self._verified: set[VerifiedScope] = set()
         self._access = Access()
         self.trimming_s = 0.0
@@ -130,7 +130,7 @@ class StateStore:
         """Returns a view of the applied state; close it."""
         with self._swap:
             database, head = self._database, self._state.head
-            caches = self._gaps, self._verified
+            caches = self._tombstone_cache, self._verified
             database.retain()
         return StateView(database, head, database.release, *caches)
 
@@ -289,7 +289,7 @@ class StateStore:
         self._database.write(puts, deletes)
         self._engine_view.advance(head, latest)
         # Must happen before any view can see the new keys.
-        self._gaps.fill(live, head.commit_ts)
+        self._tombstone_cache.fill(live, head.commit_ts)
         self._state = state
         if configuration is not None:
             self._configuration = configuration
@@ -348,7 +348,7 @@ class StateStore:
         with self._swap:
             old, self._database = self._database, database
             self._engine_view = EngineView(database, state.head)
-            self._gaps = TombstoneRangeCache(state.head.commit_ts)
+            self._tombstone_cache = TombstoneRangeCache(state.head.commit_ts)
             self._verified = set()
             self._state, self._configuration = state, configuration
         old.on_close(partial(_remove_database, old.path, self._on_failure))

@@ -64,13 +64,13 @@ from statehouse_server.storage.integrity.verified_reads import (
 )
 from statehouse_server.storage.mvcc.erasure_preview import ErasurePreview
 from statehouse_server.storage.mvcc.erasures import later_erasures, with_erasures
-from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment, followed
+from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment, segments_for_watch
 from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
 from statehouse_server.storage.mvcc.records import Records
 from statehouse_server.storage.mvcc.retention import Retention
 from statehouse_server.storage.mvcc.timers import StoredTimers
 from statehouse_server.storage.mvcc.tombstones import TombstoneRangeCache
-from statehouse_server.storage.mvcc.trims import compacted_event, last_by
+from statehouse_server.storage.mvcc.trims import compacted_event, last_commit_at
 from statehouse_server.storage.table_rows import Rows, YieldPoint
 
 _TOMBSTONE = Kind.TOMBSTONE.value
@@ -88,7 +88,7 @@ class _EventUser(Struct, frozen=True, array_like=True, gc=False):
     metadata: Raw
     preconditions: Raw
     operations: Raw
-    segment: int = 1
+    level: int = 1
     user: str = ""
 
 
@@ -108,7 +108,7 @@ class StateView:
         rows: Rows,
         head: Head,
         release: Callable[[], None],
-        gaps: TombstoneRangeCache | None = None,
+        tombstone_cache: TombstoneRangeCache | None = None,
         verified: set[VerifiedScope] | None = None,
     ) -> None:
         self._rows = rows
@@ -126,7 +126,9 @@ class StateView:
             trims=head.trimmed > 0 or head.rules > 0,
             masks=head.level >= MASKED_ERASURE_LEVEL,
         )
-        self._records = Records(rows, head.commit_ts, self._lineage, gaps or TombstoneRangeCache())
+        self._records = Records(
+            rows, head.commit_ts, self._lineage, tombstone_cache or TombstoneRangeCache()
+        )
         self._verified = set() if verified is None else verified
 
     # Created lazily: a plain get needs neither.
@@ -180,13 +182,13 @@ class StateView:
 
     def get(self, namespace: str, agent_id: str, key: str, at: int | None = None) -> Record | None:
         """Returns the last version at `at`, which may be a tombstone; None if there was none."""
-        return self._records.get(namespace, agent_id, key, self._clip(at))
+        return self._records.get(namespace, agent_id, key, self._clamp(at))
 
     def get_version(
         self, namespace: str, agent_id: str, key: str, version: int, at: int | None = None
     ) -> Record | None:
         """Returns a version by its number, up to `at`, or None."""
-        ref = self._records.version(namespace, agent_id, key, version, self._clip(at))
+        ref = self._records.version(namespace, agent_id, key, version, self._clamp(at))
         return None if ref is None else self._records.record(key, ref)
 
     def keys(
@@ -203,7 +205,7 @@ class StateView:
         `reverse` reverses the order; `after` starts after that key in the chosen order.
         """
         scan = PrefixScan(prefix, after, reverse)
-        for entry in self._records.live(namespace, agent_id, scan, self._clip(at)):
+        for entry in self._records.live(namespace, agent_id, scan, self._clamp(at)):
             yield None if entry is None else entry[0]
 
     def scan(
@@ -217,7 +219,7 @@ class StateView:
     ) -> Iterator[Record | None]:
         """Like `keys`, but yields the records."""
         record, scan = self._records.record, PrefixScan(prefix, after, reverse)
-        for entry in self._records.live(namespace, agent_id, scan, self._clip(at)):
+        for entry in self._records.live(namespace, agent_id, scan, self._clamp(at)):
             yield None if entry is None else record(*entry)
 
     def agents(
@@ -275,11 +277,11 @@ class StateView:
 
     def lineage(self, namespace: str, agent_id: str, at: int | None = None) -> tuple[ForkRow, ...]:
         """Returns the fork points of the agent and its ancestors, for its generation at `at`."""
-        return self._lineage.ancestry(namespace, agent_id, self._clip(at))
+        return self._lineage.ancestry(namespace, agent_id, self._clamp(at))
 
     def removed_at(self, namespace: str, agent_id: str, at: int | None = None) -> int:
         """Returns the commit_ts of the agent's last removal up to `at`, or 0."""
-        return self._lineage.removed_at(namespace, agent_id, self._clip(at))
+        return self._lineage.removed_at(namespace, agent_id, self._clamp(at))
 
     def forks(self, namespace: str, agent_id: str, limit: int) -> tuple[ForkRow, ...]:
         """Returns the first `limit` forks of this agent, the oldest first."""
@@ -299,9 +301,11 @@ class StateView:
         commit_ts = 0 if row is None else min(number_of(row[1]), self.commit_ts)
         if not self._lineage.trims:
             return commit_ts
-        return last_by(self._rows, time_us, commit_ts, self.commit_ts, before_compacted=first)
+        return last_commit_at(
+            self._rows, time_us, commit_ts, self.commit_ts, before_compacted=first
+        )
 
-    def hashed_from(self, commit_ts: int) -> int:
+    def hashed_commit(self, commit_ts: int) -> int:
         """Returns the commit whose hash `chain_hash_at` reports: the end of a compacted range."""
         compacted = (
             compacted_range_at(self._rows, commit_ts) if self._lineage.trims and commit_ts else None
@@ -312,7 +316,7 @@ class StateView:
         """Returns the hash of an event. Raises ValueError if it is past the view."""
         if not 0 <= commit_ts <= self.commit_ts:
             raise ValueError(f"commit_ts {commit_ts} is not between 0 and {self.commit_ts}")
-        return self._events.hash_at(self.hashed_from(commit_ts))
+        return self._events.hash_at(self.hashed_commit(commit_ts))
 
     def event(self, commit_ts: int) -> Event | None:
         """Returns an event without values, a placeholder if it was trimmed, or None."""
@@ -359,7 +363,7 @@ class StateView:
             with_reads: Adds what each transaction read to its context.
             with_before: Adds the previous value of each key to its context.
             complete: Fails on trimmed events or values instead of skipping them.
-            follows: Also yields the end of generations that were still current at start_ts.
+            follows: Continues a watch: also yields the removal that ends an earlier generation.
             read_ahead: Number of events to read per batch.
 
         Raises:
@@ -370,14 +374,14 @@ class StateView:
             raise ValueError("the events of an agent or of a run need their namespace")
         if run_id and caused_by:
             raise ValueError("run_id and caused_by cannot be combined")
-        first, last = max(start_ts, 1), self._clip(end_ts)
+        first, last = max(start_ts, 1), self._clamp(end_ts)
         if first > last:
             return iter(())
         events = self._events
         lineage: list[LineageSegment] = []
         if namespace is not None and agent_id is not None:
             lineage = self._lineage.event_segments(namespace, agent_id, last)
-        segments = followed(lineage, first) if follows and lineage else lineage
+        segments = segments_for_watch(lineage, first) if follows and lineage else lineage
         # A watcher still in an earlier generation has inherited nothing from these ancestors.
         begin = first if segments is lineage else lineage[0].since + 1
         later = later_erasures(self._rows, lineage, begin, last)
@@ -410,7 +414,7 @@ class StateView:
 
         The other body fields are empty. A compacted range is yielded as one event.
         """
-        first, last = max(start_ts, 1), self._clip(end_ts)
+        first, last = max(start_ts, 1), self._clamp(end_ts)
         previous = b""
         for key, row in self._events.chain_rows(first, last):
             commit_ts, row_hash = number_of(key), row[:HASH_BYTES]
@@ -439,8 +443,8 @@ class StateView:
 
         `generation_at` selects the agent's generation and defaults to end_ts.
         """
-        first, last = max(start_ts, 1), self._clip(end_ts)
-        at = last if generation_at is None else self._clip(generation_at)
+        first, last = max(start_ts, 1), self._clamp(end_ts)
+        at = last if generation_at is None else self._clamp(generation_at)
         return self._history.versions(namespace, agent_id, key, first, last, newest_first, at)
 
     def blame(
@@ -452,7 +456,7 @@ class StateView:
         fields: bool = False,
     ) -> Iterator[KeyBlame | None]:
         """Yields each key of `keys` with the commit that set it, and those that set its fields."""
-        return self._history.blame(namespace, agent_id, prefix, self._clip(at), fields)
+        return self._history.blame(namespace, agent_id, prefix, self._clamp(at), fields)
 
     def explain(
         self,
@@ -470,7 +474,7 @@ class StateView:
         Yields at most `limit` commits, the latest first at equal distance. See `History.explain`
         for `may_read`.
         """
-        at = self._clip(at)
+        at = self._clamp(at)
         if version:
             ref = self._records.version(namespace, agent_id, key, version, at)
         else:
@@ -524,7 +528,7 @@ class StateView:
         prefix: str = "",
     ) -> Iterator[DiffRow | None]:
         """Yields the keys that differ between agent_id at a and other_agent_id at b, in order."""
-        a, b = self._clip(a), self._clip(b)
+        a, b = self._clamp(a), self._clamp(b)
         return self._history.diff(namespace, agent_id, a, other_agent_id, b, prefix)
 
     # -- System records
@@ -652,7 +656,7 @@ class StateView:
             self._rows, self._events, self._lineage, self._verified, self.commit_ts, self.chain_head
         )
 
-    def _clip(self, at: int | None) -> int:
+    def _clamp(self, at: int | None) -> int:
         return self.commit_ts if at is None or at > self.commit_ts else at
 
 

@@ -40,17 +40,17 @@ def stateful_set():
 
 
 @pytest.fixture
-def secure(tmp_path, monkeypatch):
+def create_certs(tmp_path, monkeypatch):
     """A function that runs the certificate command found in a file, and returns its output path."""
     monkeypatch.chdir(tmp_path)
 
-    def secure(file: str) -> Path:
+    def create_certs(file: str) -> Path:
         text = (DEPLOY / file).read_text().replace("\\\n#", "")
         command = re.search(r"statehousectl (cert init .*)", text)[1]
         assert CliRunner().invoke(cli, shlex.split(command)).exit_code == 0
         return tmp_path / "certs"
 
-    return secure
+    return create_certs
 
 
 @pytest.fixture(scope="module")
@@ -62,8 +62,8 @@ def kubernetes(stateful_set) -> list[dict[str, str]]:
         environment: dict[str, str] = {}
         for variable in variables:
             value = variable.get("value", f"statehouse-{number}")
-            for name, known in environment.items():
-                value = value.replace(f"$({name})", known)
+            for name, earlier_value in environment.items():
+                value = value.replace(f"$({name})", earlier_value)
             environment[variable["name"]] = value
         pods.append(environment)
     return pods
@@ -84,9 +84,9 @@ def test_settings_describe_a_three_node_cluster(platform, image, request):
 
 @pytest.mark.parametrize("platform", ["compose", "kubernetes"])
 def test_documented_command_creates_the_node_certificates(
-    platform, image, request, secure, stateful_set
+    platform, image, request, create_certs, stateful_set
 ):
-    directory = secure(f"{platform}.yaml")
+    directory = create_certs(f"{platform}.yaml")
     for node in request.getfixturevalue(platform):
         settings = config.load({}, image | node, None).config
         assert Path(settings.certs_dir).name == settings.name

@@ -44,11 +44,11 @@ def test_notification_from_another_thread_wakes_every_waiter():
 
 def test_condition_that_raises_ends_the_wait():
     async def scenario():
-        def refuse():
+        def fail():
             raise LookupError
 
         with pytest.raises(LookupError):
-            await Notifier(asyncio.get_running_loop()).wait_until(refuse)
+            await Notifier(asyncio.get_running_loop()).wait_until(fail)
 
     asyncio.run(scenario())
 

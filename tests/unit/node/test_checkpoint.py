@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import grpc
 import pytest
-from statehouse_server.node.checkpoint import list_copies, remove_copies
+from statehouse_server.node.checkpoint import list_checkpoints, remove_checkpoints
 
 from tests.helpers.served_node import drain, run, serving
 
@@ -76,7 +76,7 @@ def test_checkpoint_ends_when_its_reader_leaves_or_it_is_aborted(tmp_path):
                 if end == "the reader":
                     stream.cancel()
                 else:
-                    remove_copies(node.node._settings, list_copies(node.node._settings))
+                    remove_checkpoints(node.node._settings, list_checkpoints(node.node._settings))
                     with pytest.raises(grpc.aio.AioRpcError, match="the backup was aborted"):
                         await drain(stream)
                 await no_copies(tmp_path)

@@ -33,7 +33,7 @@ class FakeView:
         self.commit_ts = commit_ts
         self.closed = False
 
-    def hashed_from(self, commit_ts):
+    def hashed_commit(self, commit_ts):
         return commit_ts
 
     def chain_hash_at(self, commit_ts):

@@ -74,10 +74,10 @@ def test_agents_and_groups_appear_once_ordered_by_last_commit(
                         ),
                         limit,
                     )
-                separator = [(row.agent_id, row.last.commit_ts) for row in rows]
-                assert dict(separator) == expected
-                assert len(separator) == len(expected)
-                assert [ts for _, ts in separator] == sorted(expected.values(), reverse=True)
+                actual = [(row.agent_id, row.last.commit_ts) for row in rows]
+                assert dict(actual) == expected
+                assert len(actual) == len(expected)
+                assert [ts for _, ts in actual] == sorted(expected.values(), reverse=True)
 
 
 def test_agent_has_its_details_and_group_its_size(store, writer):
@@ -121,8 +121,8 @@ def test_events_are_counted_across_forks_and_reused_names(store, writer):
 
     def record_commit(*operations, **counts):
         commit(store, writer, *operations)
-        for agent, known in expected.items():
-            known.append(counts.get(agent, known[-1]))
+        for agent, history in expected.items():
+            history.append(counts.get(agent, history[-1]))
 
     record_commit(write("k"), a=1)
     record_commit(write("k", agent="f"))

@@ -51,7 +51,7 @@ async def copies_of(client: AsyncStatehouse, thread: str) -> set[str]:
         return set()
     copies = {fork.agent for fork in preview.forks}
     copies |= {copy.agent for copy in preview.remaining if copy.relation == "fork"}
-    # The dry run omits an unchanged copy whose name an unrelated agent had before.
+    # The dry run omits a copy that has no writes and reuses the name of an unrelated agent.
     return copies | {fork.agent_id for fork in (await client.lineage(thread)).forks}
 
 
@@ -93,9 +93,9 @@ async def _rewrite_rows(
     client: AsyncStatehouse, codec: Codec, begin: Begin, thread: str, start: int
 ) -> None:
     """Rewrite the pending writes and the reachable transcript entries from before `start`."""
-    logs = await client.scan_prefix(thread, TRANSCRIPTS)
-    unreachable = await _unreachable_entries(client, codec, thread, logs)
-    rows = [row for row in logs if row.key not in unreachable]
+    transcript_rows = await client.scan_prefix(thread, TRANSCRIPTS)
+    unreachable = await _unreachable_entries(client, codec, thread, transcript_rows)
+    rows = [row for row in transcript_rows if row.key not in unreachable]
     rows += await client.scan_prefix(thread, WRITES)
     # Delete the chunks, so that a large checkpoint in flight cannot commit on top of old ones.
     rows += await client.scan_prefix(thread, CHANNELS)
@@ -115,18 +115,19 @@ def _size_bytes(row: Any) -> int:
 
 
 async def _unreachable_entries(
-    client: AsyncStatehouse, codec: Codec, thread: str, logs: list[Any]
+    client: AsyncStatehouse, codec: Codec, thread: str, transcript_rows: list[Any]
 ) -> set[str]:
     unreachable: set[str] = set()
     namespaces = (
-        name_or_segment(row.key.removeprefix(TRANSCRIPTS).partition("/")[0]) for row in logs
+        name_or_segment(row.key.removeprefix(TRANSCRIPTS).partition("/")[0])
+        for row in transcript_rows
     )
     for ns, _ in groupby(namespaces):
         graph, refs = GraphKeys(thread, ns), []
         for record in await client.scan_prefix(thread, graph.checkpoints):
             values = await _readable_values(client, codec, graph, record)
             refs += transcripts.pointers(values.values())
-        unreachable |= transcripts.unreachable_entries(graph, refs, logs)
+        unreachable |= transcripts.unreachable_entries(graph, refs, transcript_rows)
     return unreachable
 
 

@@ -67,7 +67,7 @@ class HistoryService:
             scope = LabelScope(request.namespace, request.agent_id)
             at = self._reads.resolve(view, request, "at", scope)
             event = view.event(at)
-            hash_of = view.hashed_from(at)
+            hash_of = view.hashed_commit(at)
             return history_pb2.ResolveResponse(
                 commit_ts=at,
                 committed_at_us=0 if event is None else event.committed_at_us,
@@ -123,8 +123,8 @@ class HistoryService:
                 )
 
             rows = truncate_rows(_versions(view, request, start, end), truncate_version, request)
-            first = limit_rows(rows, request.limit)
-            async for message in self._reads.stream(first, history.version_bytes, build):
+            rows = limit_rows(rows, request.limit)
+            async for message in self._reads.stream(rows, history.version_bytes, build):
                 yield message
 
     async def diff(self, request: history_pb2.DiffRequest) -> AsyncGenerator[bytes, None]:
@@ -340,14 +340,14 @@ def _versions(
     view: StateView, request: history_pb2.VersionsRequest, start: int, end: int
 ) -> Iterator[VersionRow | None]:
     names, after = (request.namespace, request.agent_id, request.key), request.after_version
-    known, last = None, end
+    after_record, last = None, end
     with suppress(RequestError):  # If it was trimmed, scan all versions.
-        known = view.get_version(*names, after, end) if after else None
+        after_record = view.get_version(*names, after, end) if after else None
     # That version's commit may have written other versions too, so include it in the range.
-    if known is not None and request.newest_first:
-        end = min(end, known.commit_ts)
-    elif known is not None:
-        start = max(start, known.commit_ts)
+    if after_record is not None and request.newest_first:
+        end = min(end, after_record.commit_ts)
+    elif after_record is not None:
+        start = max(start, after_record.commit_ts)
     rows = view.versions(*names, start, end, request.newest_first, last)
     if not after:
         return rows
@@ -380,7 +380,7 @@ def _explained_limit(limit: int) -> int:
             "explain_commits_max",
             limit,
             f"limit is {limit}, above explain_commits_max = {limits.EXPLAIN_COMMITS_MAX}; ask for "
-            "fewer, and continue from one of them",
+            "fewer commits, then explain one of them to continue",
         )
     return limit or _EXPLAINED_DEFAULT
 

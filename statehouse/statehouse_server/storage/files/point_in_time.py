@@ -54,7 +54,7 @@ from statehouse_server.core.model import EventBody, Kind
 from statehouse_server.core.system_records import Rule
 from statehouse_server.core.view import Delete, Put
 from statehouse_server.storage.database import Database
-from statehouse_server.storage.mvcc.trims import last_by
+from statehouse_server.storage.mvcc.trims import last_commit_at
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError, lost
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
@@ -80,7 +80,7 @@ def rewind(path: Path, at: int | datetime) -> list[tuple[str, Rule]]:
             time_us = max(0, (at - _EPOCH) // timedelta(microseconds=1))
             row = database.last(Table.TIMES, u64(time_us))
             end = codec.decode_state(database.get(Table.META, META_STATE) or b"").head.commit_ts
-            at = 0 if row is None else last_by(database, time_us, number_of(row[1]), end)
+            at = 0 if row is None else last_commit_at(database, time_us, number_of(row[1]), end)
         rules = _Rollback(database, at).run()
         database.sync()
         return rules

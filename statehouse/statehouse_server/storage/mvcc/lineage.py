@@ -35,7 +35,7 @@ class LineageSegment(NamedTuple):
     """The versions hidden by erasures in nearer segments."""
 
 
-def followed(segments: list[LineageSegment], first: int) -> list[LineageSegment]:
+def segments_for_watch(segments: list[LineageSegment], first: int) -> list[LineageSegment]:
     """Returns the segments for a watcher that has seen all events before `first`.
 
     A watcher still in an earlier generation sees that generation end. The fork record then

@@ -58,11 +58,13 @@ class Verifier(Protocol):
 class Records:
     """The versions of all keys up to commit_ts `last`."""
 
-    def __init__(self, rows: Rows, last: int, lineage: Lineage, gaps: TombstoneRangeCache) -> None:
+    def __init__(
+        self, rows: Rows, last: int, lineage: Lineage, tombstone_cache: TombstoneRangeCache
+    ) -> None:
         self._rows = rows
         self._last = last
         self._lineage = lineage
-        self._gaps = gaps
+        self._tombstone_cache = tombstone_cache
         self.read_verifier: Verifier | None = None
         """If set, verifies every read."""
 
@@ -317,7 +319,9 @@ class Records:
         """Scans an agent that is not a fork, skipping runs of deleted keys."""
         names_at, at, since = len(segment.agent), segment.through, segment.since
         decode = codec.decode_latest
-        skipper = TombstoneSkipper(self._rows, self._gaps, segment, scan, trims=self._lineage.trims)
+        skipper = TombstoneSkipper(
+            self._rows, self._tombstone_cache, segment, scan, trims=self._lineage.trims
+        )
         start: bytes | None = b""
         while start is not None:
             deleted = 0
@@ -343,7 +347,7 @@ class Records:
         # Before the fork was created its state is the parent's, which has changed since.
         can_skip = self._lineage.generation_at(own, segments[0].through) is not None
         skipper = TombstoneSkipper(
-            self._rows, self._gaps, segments[0], scan, trims=self._lineage.trims
+            self._rows, self._tombstone_cache, segments[0], scan, trims=self._lineage.trims
         )
         lowest, highest = scan.bounds(own)
         first, last = (highest, lowest) if scan.reverse else (lowest, highest)

@@ -121,7 +121,7 @@ class TombstoneSkipper:
     def __init__(
         self,
         rows: Rows,
-        gaps: TombstoneRangeCache,
+        tombstone_cache: TombstoneRangeCache,
         segment: LineageSegment,
         scan: PrefixScan,
         *,
@@ -129,11 +129,11 @@ class TombstoneSkipper:
     ) -> None:
         """`trims` indicates whether any history was trimmed."""
         self._rows = rows
-        self._gaps = gaps
+        self._tombstone_cache = tombstone_cache
         self._agent = segment.agent
         self._scan = scan
         self._since = segment.through + 1
-        self._writes = gaps.writes_at(segment.through)
+        self._writes = tombstone_cache.writes_at(segment.through)
         self._events = 0
         self._deleted: set[bytes] = set()
         # Events with deletes may have been trimmed.
@@ -169,7 +169,7 @@ class TombstoneSkipper:
 
         The result may be the end of the scan range. Returns None if nothing is cached here.
         """
-        gap = self._gaps.around(key)
+        gap = self._tombstone_cache.around(key)
         if gap is None or not self.can_skip():
             return None
         begin, end = gap
@@ -182,13 +182,13 @@ class TombstoneSkipper:
     def remember(self, key: bytes, other: bytes) -> None:
         """Records that no key between these two, in either order, had a value in this view."""
         if self._writes is not None:
-            self._gaps.add(min(key, other), max(key, other), self._writes)
+            self._tombstone_cache.add(min(key, other), max(key, other), self._writes)
 
     def _next_live(self, key: bytes) -> bytes | None:
         """Returns the next key that has a value now, and caches the gap before it."""
         reverse = self._scan.reverse
-        writes = self._gaps.writes
-        begin, end = self._gaps.around(key) or (key, key + b"\x00")
+        writes = self._tombstone_cache.writes
+        begin, end = self._tombstone_cache.around(key) or (key, key + b"\x00")
         start = begin if reverse else end
         lowest, highest = self._scan.bounds(self._agent)
         if (begin <= lowest) if reverse else (end >= highest):
@@ -197,9 +197,9 @@ class TombstoneSkipper:
         row = next(self._scan.walk(self._rows, Table.LIVE, self._agent, start), None)
         live = None if row is None else row[0]
         if reverse:
-            self._gaps.add(live or lowest, end, writes)
+            self._tombstone_cache.add(live or lowest, end, writes)
         else:
-            self._gaps.add(begin, live or highest, writes)
+            self._tombstone_cache.add(begin, live or highest, writes)
         return live
 
     def _read_later_events(self) -> None:

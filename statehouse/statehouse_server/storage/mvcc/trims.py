@@ -44,7 +44,7 @@ def require_compacted(rows: Rows, commit_ts: int) -> None:
         raise lost(commit_ts)
 
 
-def last_by(
+def last_commit_at(
     rows: Rows, time_us: int, commit_ts: int, last: int, *, before_compacted: bool = False
 ) -> int:
     """Advances `commit_ts` to the last commit up to `last` that is not later than `time_us`.

@@ -117,13 +117,20 @@ def test_commit_index_is_capped_at_the_last_verified_entry():
 @pytest.mark.parametrize(
     ("next_index", "commit", "hint"),
     [(5, 0, 5), (4, 0, 3), (3, 0, 3), (2, 0, 1), (4, 3, 4), (9, 0, 9)],
-    ids=["the end", "whole term", "its first", "earlier term", "committed stays", "past the end"],
+    ids=[
+        "the end",
+        "whole term",
+        "first of a term",
+        "earlier term",
+        "stops at the commit index",
+        "past the end",
+    ],
 )
 def test_the_hint_skips_a_conflicting_term(next_index, commit, hint):
     assert rules.conflict_hint(LOG, next_index, commit) == hint
 
 
-def test_the_hint_never_asks_for_the_base():
+def test_hint_never_points_at_a_compacted_entry():
     assert rules.conflict_hint(Terms(3, 3, 3, first_index=7), 9, 0) == 8
     assert rules.conflict_hint(Terms(3, first_index=7), 8, 7) == 8
 
@@ -161,34 +168,34 @@ def test_vote_from_another_term_or_a_non_member_is_ignored():
 FIVE = frozenset("abcde")
 
 
-def poll_for(term):
-    poll = PreVote()
-    assert poll.should_request(term, now=0.0, retry_s=0.1)
-    return poll
+def prevote_for(term):
+    prevote = PreVote()
+    assert prevote.should_request(term, now=0.0, retry_s=0.1)
+    return prevote
 
 
 def test_prevote_needs_a_quorum_including_the_candidate():
-    poll = poll_for(7)
-    poll.grant(7, "b")
-    assert not poll.has_quorum(7, FIVE, "a")
-    poll.grant(7, "c")
-    assert poll.has_quorum(7, FIVE, "a")
+    prevote = prevote_for(7)
+    prevote.grant(7, "b")
+    assert not prevote.has_quorum(7, FIVE, "a")
+    prevote.grant(7, "c")
+    assert prevote.has_quorum(7, FIVE, "a")
 
 
 def test_a_prevote_counts_once_and_only_for_the_requested_term():
-    poll = poll_for(7)
+    prevote = prevote_for(7)
     for term, voter in [(7, "b"), (7, "b"), (6, "c"), (8, "d"), (7, "a"), (7, "unknown")]:
-        poll.grant(term, voter)
-    assert not poll.has_quorum(7, FIVE, "a")
+        prevote.grant(term, voter)
+    assert not prevote.has_quorum(7, FIVE, "a")
 
 
 def test_new_term_discards_earlier_prevotes():
-    poll = poll_for(7)
-    poll.grant(7, "b")
-    poll.grant(7, "c")
-    assert not poll.has_quorum(8, FIVE, "a")
-    assert poll.should_request(8, now=0.0, retry_s=0.1)
-    assert not poll.has_quorum(8, FIVE, "a")
+    prevote = prevote_for(7)
+    prevote.grant(7, "b")
+    prevote.grant(7, "c")
+    assert not prevote.has_quorum(8, FIVE, "a")
+    assert prevote.should_request(8, now=0.0, retry_s=0.1)
+    assert not prevote.has_quorum(8, FIVE, "a")
 
 
 def test_single_voter_wins_prevote_and_non_member_does_not():
@@ -198,11 +205,11 @@ def test_single_voter_wins_prevote_and_non_member_does_not():
 
 
 def test_prevote_is_retried_after_the_interval():
-    poll = poll_for(7)
-    assert not poll.should_request(7, now=0.05, retry_s=0.1)
-    assert poll.should_request(7, now=0.11, retry_s=0.1)
-    poll.reset()
-    assert poll.should_request(7, now=0.11, retry_s=0.1)
+    prevote = prevote_for(7)
+    assert not prevote.should_request(7, now=0.05, retry_s=0.1)
+    assert prevote.should_request(7, now=0.11, retry_s=0.1)
+    prevote.reset()
+    assert prevote.should_request(7, now=0.11, retry_s=0.1)
 
 
 def test_a_log_is_compared_by_term_then_by_length():

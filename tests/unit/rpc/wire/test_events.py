@@ -29,7 +29,7 @@ def operations(kinds, values):
 
 writes = operations(st.sampled_from([Kind.JSON.value, Kind.BYTES.value]), st.binary(max_size=5000))
 deletes = operations(st.just(Kind.TOMBSTONE.value), st.just(b""))
-marked = st.sampled_from(
+system_operations = st.sampled_from(
     [
         (
             EventOperationRow("ns", "a", system_records.LABEL + "here", 1, Kind.JSON.value, b""),
@@ -73,10 +73,10 @@ events = st.builds(
         body, tuple(row for row, _ in pairs), tuple(value for _, value in pairs), *hashed
     ),
     bodies,
-    st.lists(writes | deletes | marked, max_size=4),
+    st.lists(writes | deletes | system_operations, max_size=4),
     hashes,
 )
-proven = st.builds(
+events_with_proofs = st.builds(
     lambda event, previous, canonical: structs.replace(
         event, previous_hash=previous, canonical=canonical
     ),
@@ -86,7 +86,7 @@ proven = st.builds(
 )
 
 
-@given(st.lists(events | proven, max_size=3), numbers)
+@given(st.lists(events | events_with_proofs, max_size=3), numbers)
 def test_direct_encoding_equals_message_encoding(replayed, served_at):
     by_objects = state_pb2.ReplayResponse(served_at=served_at)
     for event in replayed:
