@@ -58,6 +58,9 @@ REDIAL_S: Final = 0.5
 ABANDONED_MAX: Final = 3
 """How many replaced connections stay open, so that their calls in flight can complete."""
 
+_DNS_ERRORS: Final = ("DNS resolution failed", "errors resolving")
+"""How different releases of gRPC report a name that does not resolve."""
+
 _STATUS: Final = methods(CLUSTER_SERVICE)["Status"]
 
 
@@ -113,6 +116,8 @@ class NodeChannel:
         """Whether a new connection to the same address might lead to another node."""
         self.used_s = -math.inf
         """When a call last completed or timed out. Minus infinity after the connection broke."""
+        self.is_unresolved = False
+        """Whether the last check failed in DNS. gRPC then backs off for up to two minutes."""
         self.has_exchange = True
         """Whether the node implements Exchange."""
         self._callables: dict[str, Any] = {}
@@ -302,6 +307,7 @@ class ChannelPool(Generic[C]):
             failure = self.failure(channel, error)
             if failure.broken or failure.timed_out:
                 details = status_codes.details_of(error)
+                channel.is_unresolved = any(text in details for text in _DNS_ERRORS)
                 failure = status_codes.not_connected(
                     channel.address,
                     details,
@@ -313,16 +319,17 @@ class ChannelPool(Generic[C]):
             failure.certainty = Certainty.ATTEMPT
             raise failure from None
         is_alone = len(status.members) == 1 and status.role == cluster.ROLE_LEADER
+        channel.is_unresolved = False
         channel.may_be_balanced = not is_alone and advertised_address(status) != channel.address
         return status
 
     def redial(self, address: str) -> None:
-        """Use a new connection from now on if a load balancer might assign it to another node."""
+        """Use a new connection from now on if a load balancer or DNS might lead elsewhere."""
         with self._lock:
             channel = self._channels.get(address)
             if (
                 channel
-                and channel.may_be_balanced
+                and (channel.may_be_balanced or channel.is_unresolved)
                 and time.monotonic() - channel.opened_s > REDIAL_S
             ):
                 self._abandoned.append(self._channels.pop(address))

@@ -73,13 +73,11 @@ def show_status(
         unreachable: Error message for each address that did not respond.
         foreign: Configured endpoints that belong to another cluster.
     """
-    reported_leaders = {
-        (node.cluster_id, node.leader_name) for node in nodes.values() if node is not None
-    }
+    # A stalled node still reports the leader that it knew when it stalled.
+    current = [node for node in nodes.values() if node is not None and not node.problem]
+    reported_leaders = {(node.cluster_id, node.leader_name) for node in current}
     leaders = sorted({name for _, name in reported_leaders if name})
-    leader_statuses = [
-        node for node in nodes.values() if node is not None and node.role == "leader"
-    ]
+    leader_statuses = [node for node in current if node.role == "leader"]
     problems = [*_node_problems(first, nodes, unreachable, leaders), *_divergences(nodes)]
     problems += [_cluster_mismatch(first, node) for node in foreign]
     problems += [

@@ -125,3 +125,16 @@ def test_burst_of_tasks_shares_one_check(monkeypatch):
     assert asyncio.run(burst()) == [[]] * 20
     assert fake.nodes[0].count("Status") == 1
     fake.stop()
+
+
+def test_channel_is_replaced_after_a_dns_failure(monkeypatch):
+    """gRPC would otherwise wait up to two minutes before it resolves the name again."""
+    monkeypatch.setattr("statehouse._transport.channel.REDIAL_S", 0.0)
+    address = "a..invalid:1"  # Malformed, so that no name server is asked.
+    with Statehouse(address, timeout=1) as client:
+        transport = client._session._transport
+        first = transport.channel(address)
+        first.may_be_balanced = False
+        with pytest.raises(UnavailableError):
+            client.cluster.status()
+        assert transport.channel(address) is not first

@@ -1,6 +1,9 @@
-"""Incoming messages are held while the node waits for disk I/O."""
+"""Listeners accept both IP versions, and messages are held while the node waits for disk I/O."""
+
+import socket
 
 import pytest
+from statehouse_cluster.network.incoming import open_listener
 from statehouse_cluster.network.wire import encode, frame
 
 from tests.helpers.peers import Peer, raw_link, until
@@ -55,3 +58,14 @@ def test_held_messages_of_a_replaced_connection_are_dropped(peers):
     assert terms(receiver) == [2]
     for connection in connections:
         connection.close()
+
+
+@pytest.mark.parametrize("wildcard", ["0.0.0.0", "::"])
+def test_wildcard_accepts_ipv4_and_ipv6(wildcard, monkeypatch):
+    if not socket.has_dualstack_ipv6():
+        pytest.skip("this system has no IPv6")
+    # Tests must not be reachable from other hosts.
+    monkeypatch.setattr(socket.socket, "listen", lambda self, backlog: None)
+    with open_listener(wildcard, 0) as listener:
+        assert listener.getsockname()[0] == "::"
+        assert not listener.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)
