@@ -138,7 +138,7 @@ _ALL = (
         (
             Edit(RaftNode, _TICK, _FIRST_FLUSH, "super()._onTick("),
             Edit(RaftNode, _TICK, _LAST_FLUSH, "if not self.is_leader():\n        " + _LAST_FLUSH),
-            Edit(RaftNode, "_checkCommandsToApply", "self.log.flush()", "pass"),
+            Edit(RaftNode, "_flush_own_entries", "self.log.flush()", "pass"),
             Edit(RaftNode, "_SyncObj__onBecomeLeader", "self.log.flush()", "pass"),
         ),
     ),

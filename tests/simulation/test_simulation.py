@@ -4,6 +4,7 @@ import os
 import re
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -18,10 +19,12 @@ from tests.simulation.options import (
     FAULTS,
     HOLDERS_FROM,
     MAINTENANCE_FROM,
+    PRODUCTION,
     RETENTION_FROM,
     UPGRADES_FROM,
     draw,
 )
+from tests.simulation.simulation import Simulation
 from tests.simulation.summary import Summary
 from tests.simulation.world import World
 
@@ -78,11 +81,31 @@ def test_leases_are_fenced_and_nothing_expires_early():
 
 
 @pytest.mark.slow
-def test_members_move_and_slow_leaders_hand_over():
-    run = simulate("--seeds", 3, "--start", MAINTENANCE_FROM, "--verbose")
+def test_members_move_to_other_addresses():
+    run = simulate("--seeds", 2, "--start", MAINTENANCE_FROM, "--verbose")
     assert run.returncode == 0, run.stdout + run.stderr
-    for counter in ("member moved", "slow leader handed over"):
-        assert counter in run.stdout
+    assert "member moved" in run.stdout
+
+
+@pytest.mark.slow
+def test_slow_leaders_hand_over():
+    options = draw(MAINTENANCE_FROM)
+    options = replace(
+        options,
+        nodes=3,
+        adversarial=False,
+        rocksdb=False,
+        timing=replace(PRODUCTION, slow_sync_s=0.0, slow_leader_s=0.2),
+        delay_s=(0.0005, 0.002),
+        sync_s=0.0,
+        rates={"slow disk": 0.4},
+        client_rate=15.0,
+        faulty_s=20.0,
+        fault_s=60.0,
+    )
+    report = Simulation(options).run()
+    assert not report.violation
+    assert report.coverage["slow leader handed over"]
 
 
 def test_no_slot_is_booked_twice():

@@ -15,7 +15,7 @@ from unittest import mock
 
 from statehouse._calls.commit import PendingCommit
 from statehouse._session import ids, session
-from statehouse._transport import status_codes
+from statehouse._transport import routes, status_codes
 from statehouse._transport.failure import FailedAttempt
 from statehouse.config import ClientConfig
 from statehouse_proto.v2 import common_pb2 as common
@@ -315,7 +315,7 @@ class User:
 
     def _send_call(self, step: Call) -> None:
         world, call = self._world, self._call
-        name = step.address.split(":")[0]
+        name = routes.address_of(step.address).split(":")[0]
         node = world.nodes[name]
         request = step.request
         if step.name == "Commit":

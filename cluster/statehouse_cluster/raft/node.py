@@ -800,6 +800,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _on_state_changed(self, old: int, new: int) -> None:
         self._debug("role changed from %s to %s", _STATE_NAMES[old], _STATE_NAMES[new])
+        self.log.journal.is_slow = False
 
     def _step_down(self, term: int) -> None:
         self._SyncObj__setCurrentTerm(term, None)
