@@ -16,14 +16,14 @@ STEPS = 200
 PATHS = [*FILES, "/memories", "/memories/d", "/memories/d/e", "/memories/../x", "/elsewhere"]
 
 
-def random_command(chance):
-    path, text = chance.choice(PATHS), "".join(chance.choices("ab\n", k=chance.randint(0, 9)))
-    old, new, line = chance.choice(FILES), chance.choice(FILES), chance.randint(-1, 3)
-    return chance.choice(
+def random_command(rng):
+    path, text = rng.choice(PATHS), "".join(rng.choices("ab\n", k=rng.randint(0, 9)))
+    old, new, line = rng.choice(FILES), rng.choice(FILES), rng.randint(-1, 3)
+    return rng.choice(
         [
             {"command": "view", "path": path},
-            {"command": "view", "path": path, "view_range": [chance.randint(0, 3), 3]},
-            {"command": "create", "path": chance.choice(FILES), "file_text": text},
+            {"command": "view", "path": path, "view_range": [rng.randint(0, 3), 3]},
+            {"command": "create", "path": rng.choice(FILES), "file_text": text},
             {"command": "str_replace", "path": path, "old_str": "ab", "new_str": text},
             {
                 "command": "insert",
@@ -53,17 +53,19 @@ def outcome(call, command):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_memory_matches_the_filesystem_tool(statehouse, seed, tmp_path, on_page):
-    chance = random.Random(seed)
+def test_memory_matches_the_filesystem_tool(statehouse, seed, tmp_path, report_conformance):
+    rng = random.Random(seed)
     ours, theirs = StatehouseMemoryTool(statehouse), BetaLocalFilesystemMemoryTool(str(tmp_path))
     for _ in range(STEPS):
-        command = random_command(chance)
+        command = random_command(rng)
         expected = outcome(theirs.call, command)
         assert outcome(ours.call, command) == expected, command
         for directory in sorted((tmp_path / "memories").rglob("*"), reverse=True):
             if directory.is_dir() and not any(directory.iterdir()):
                 directory.rmdir()  # Ours has no empty directories.
-    on_page("anthropic", "differential test with `BetaLocalFilesystemMemoryTool`", passed=STEPS)
+    report_conformance(
+        "anthropic", "differential test with `BetaLocalFilesystemMemoryTool`", passed=STEPS
+    )
 
 
 def test_async_tool_shares_the_memory(statehouse):

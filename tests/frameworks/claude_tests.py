@@ -30,7 +30,7 @@ def with_store(check):
     asyncio.run(run())
 
 
-def test_sdk_contract_suite_passes(statehouse, on_page):
+def test_sdk_contract_suite_passes(statehouse, report_conformance):
     async def run():
         clients = []
 
@@ -46,12 +46,12 @@ def test_sdk_contract_suite_passes(statehouse, on_page):
         assert len(clients) == CONTRACTS + 1  # Plus one that probes for optional methods.
 
     asyncio.run(run())
-    on_page("claude-agent-sdk", SUITE, passed=CONTRACTS)
+    report_conformance("claude-agent-sdk", SUITE, passed=CONTRACTS)
 
 
-def test_sdk_contract_suite_passes_on_the_official_in_memory_store(on_page):
+def test_sdk_contract_suite_passes_on_the_official_in_memory_store(report_conformance):
     asyncio.run(run_session_store_conformance(InMemorySessionStore))
-    on_page("claude-agent-sdk", SUITE, "`InMemorySessionStore`", passed=CONTRACTS)
+    report_conformance("claude-agent-sdk", SUITE, "`InMemorySessionStore`", passed=CONTRACTS)
 
 
 def test_a_repeated_batch_is_stored_once(statehouse):

@@ -63,16 +63,16 @@ def postgres_database(postgres):
 
 
 @pytest.fixture
-def on_page(record_property):
+def report_conformance(record_property):
     """Report a test's results in docs/conformance.md.
 
-    Call on_page(package, tests, store="Statehouse", passed=, failed=, lacks=). Without counts, the
+    Call it with (package, tests, store="Statehouse", passed=, failed=, lacks=). Without counts, the
     calling test counts as one pass or failure. Rows with the same labels are summed.
     """
 
     def record(package, tests, store="Statehouse", **results):
         line = {"framework": f"{package} {version(package)}", "tests": tests, "store": store}
-        record_property("on_page", json.dumps(line | results))
+        record_property("report_conformance", json.dumps(line | results))
 
     return record
 

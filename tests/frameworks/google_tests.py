@@ -34,13 +34,13 @@ def plain(session):
     return session.model_dump(mode="json", exclude={"last_update_time"}) if session else None
 
 
-def random_state(chance):
+def random_state(rng):
     values = [None, 1, 0.5, "ü", [1, {"x": None}], Profile(), datetime(2026, 3, 1, tzinfo=UTC)]
     values += [b"text", b"\xfb\xff", (1, 2), {1: "a"}, len]
-    return {key: chance.choice(values) for key in chance.sample(KEYS, chance.randint(0, 3))}
+    return {key: rng.choice(values) for key in rng.sample(KEYS, rng.randint(0, 3))}
 
 
-def random_event(chance, number):
+def random_event(rng, number):
     parts = [
         types.Part(text=f"event {number}"),
         types.Part.from_bytes(data=b"\xff\0", mime_type="a/b"),
@@ -50,29 +50,29 @@ def random_event(chance, number):
         invocation_id=f"run-{number}",
         timestamp=4e9 + number,
         content=types.Content(role="user", parts=parts),
-        actions=EventActions(state_delta=random_state(chance)),
+        actions=EventActions(state_delta=random_state(rng)),
     )
 
 
 def random_steps(seed, count):
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     kinds = ["create", "append", "get", "list", "delete"]
     for number in range(count):
         names = {
             "app_name": "app/1",
-            "user_id": chance.choice(USERS),
-            "session_id": chance.choice(["s", "t/1", "話" * 120]),
+            "user_id": rng.choice(USERS),
+            "session_id": rng.choice(["s", "t/1", "話" * 120]),
         }
         config = GetSessionConfig(
-            num_recent_events=chance.choice([None, 0, 1, 3]),
-            after_timestamp=chance.choice([None, 4e9 - 10 + number]),
+            num_recent_events=rng.choice([None, 0, 1, 3]),
+            after_timestamp=rng.choice([None, 4e9 - 10 + number]),
         )
-        kind = chance.choices(kinds, [15, 50, 20, 10, 5])[0]
+        kind = rng.choices(kinds, [15, 50, 20, 10, 5])[0]
         argument = {
-            "create": random_state(chance),
-            "append": random_event(chance, number),
+            "create": random_state(rng),
+            "append": random_event(rng, number),
             "get": config,
-            "list": chance.choice([None, names["user_id"]]),
+            "list": rng.choice([None, names["user_id"]]),
         }
         yield kind, names, argument.get(kind)
 
@@ -102,7 +102,7 @@ async def step(service, kind, names, argument):
 
 @pytest.mark.parametrize("database", ["SQLite", "PostgreSQL"])
 async def test_service_matches_the_database_services(
-    statehouse, database, request, tmp_path, on_page
+    statehouse, database, request, tmp_path, report_conformance
 ):
     if database == "SQLite":
         theirs = SqliteSessionService(str(tmp_path / "adk.db"))
@@ -116,7 +116,9 @@ async def test_service_matches_the_database_services(
             user = {"app_name": names["app_name"], "user_id": names["user_id"]}
             assert await ours.get_user_state(**user) == await theirs.get_user_state(**user)
     await theirs.close()
-    on_page("google-adk", f"differential test with its service for {database}", passed=STEPS)
+    report_conformance(
+        "google-adk", f"differential test with its service for {database}", passed=STEPS
+    )
 
 
 def test_half_an_emoji_is_stored_and_an_event_is_stored_once(statehouse):

@@ -28,19 +28,19 @@ MIB = 1 << 20
 
 
 @pytest.fixture(params=[StatehouseCache, InMemoryCache])
-def empty_cache(request, statehouse, on_page):
-    return empty(request.param, on_page)
+def empty_cache(request, statehouse, report_conformance):
+    return empty(request.param, report_conformance)
 
 
 @pytest.fixture(params=[StatehouseByteStore, InMemoryByteStore])
-def empty_store(request, statehouse, on_page):
-    return empty(request.param, on_page)
+def empty_store(request, statehouse, report_conformance):
+    return empty(request.param, report_conformance)
 
 
-def empty(kind, on_page):
+def empty(kind, report_conformance):
     is_ours = kind.__name__.startswith("Statehouse")
     store = "Statehouse" if is_ours else f"`{kind.__name__}`"
-    on_page("langchain-core", f"langchain-tests {version('langchain-tests')}", store)
+    report_conformance("langchain-core", f"langchain-tests {version('langchain-tests')}", store)
     return kind()
 
 

@@ -87,13 +87,13 @@ def test_growing_list_is_stored_incrementally(url, namespace, saver, reducer):
 
 
 def test_arbitrarily_edited_lists_round_trip(saver):
-    chance = random.Random(5)
+    rng = random.Random(5)
     steps, items, snapshots = Steps(saver), [], []
     for _ in range(60):
-        kind = chance.choice(["add", "add", "add", "change", "drop", "cut", "same"])
-        position = chance.randrange(len(items) + 1)
+        kind = rng.choice(["add", "add", "add", "change", "drop", "cut", "same"])
+        position = rng.randrange(len(items) + 1)
         if kind == "add":
-            items = [*items, *(os.urandom(chance.choice([9, 900, 9000])) for _ in range(3))]
+            items = [*items, *(os.urandom(rng.choice([9, 900, 9000])) for _ in range(3))]
         elif kind == "change" and position < len(items):
             items = [*items[:position], b"changed", *items[position + 1 :]]
         elif kind == "drop":
@@ -101,7 +101,7 @@ def test_arbitrarily_edited_lists_round_trip(saver):
         elif kind == "cut":
             items = items[: position + 3]
         values = {"items": items, "text": "x" * len(items) * 40, "none": None}
-        if chance.random() < 0.2:
+        if rng.random() < 0.2:
             del values["text"]
             steps.saver.get_tuple(THREAD)  # As after a restart.
         snapshots.append((steps.put(**values), values))

@@ -45,19 +45,19 @@ def stores(url, postgres_database):
         yield ours, sqlite, postgres
 
 
-def operation(chance):
-    name, key = chance.choice(NAMESPACES), chance.choice(KEYS)
-    value = {"n": chance.randint(0, 5), "s": chance.choice("ab"), "l": [1, {"x": None}]}
-    conditions = tuple(MatchCondition(*path) for path in chance.sample(PATHS, chance.randint(0, 2)))
-    prefix = name[: chance.randint(0, len(name))]
-    return chance.choice(
+def operation(rng):
+    name, key = rng.choice(NAMESPACES), rng.choice(KEYS)
+    value = {"n": rng.randint(0, 5), "s": rng.choice("ab"), "l": [1, {"x": None}]}
+    conditions = tuple(MatchCondition(*path) for path in rng.sample(PATHS, rng.randint(0, 2)))
+    prefix = name[: rng.randint(0, len(name))]
+    return rng.choice(
         [
             PutOp(name, key, value),
             PutOp(name, key, value),
             PutOp(name, key, None),
             GetOp(name, key),
-            SearchOp(prefix, filter=chance.choice(FILTERS), limit=1000),
-            ListNamespacesOp(conditions, chance.choice([None, 1, 2]), 5, chance.randint(0, 2)),
+            SearchOp(prefix, filter=rng.choice(FILTERS), limit=1000),
+            ListNamespacesOp(conditions, rng.choice([None, 1, 2]), 5, rng.randint(0, 2)),
         ]
     )
 
@@ -76,16 +76,16 @@ def outcome(function, *arguments):
         return next(kind for kind in type(error).__mro__ if "statehouse" not in kind.__module__)
 
 
-def test_random_operations_match_both_stores(stores, on_page):
-    chance = random.Random(7)
+def test_random_operations_match_both_stores(stores, report_conformance):
+    rng = random.Random(7)
     for _ in range(STEPS):
-        operations = [operation(chance) for _ in range(chance.randint(1, 4))]
+        operations = [operation(rng) for _ in range(rng.randint(1, 4))]
         ours, sqlite, postgres = (list(map(plain, store.batch(operations))) for store in stores)
         assert ours == sqlite == postgres, operations
-    on_page("langgraph", TITLE, passed=STEPS)
+    report_conformance("langgraph", TITLE, passed=STEPS)
 
 
-def test_filters_match_sqlite_and_what_only_postgres_supports(stores, on_page):
+def test_filters_match_sqlite_and_what_only_postgres_supports(stores, report_conformance):
     scalars = [None, True, False, 0, 1, 7, 10, -2.5, "", "7", "10", "high", "2026-03-01", "é"]
     containers = [[1, 2], {"a": 1}]
     values = [{}, *({"field": value} for value in scalars + containers)]
@@ -110,7 +110,7 @@ def test_filters_match_sqlite_and_what_only_postgres_supports(stores, on_page):
     for filter in only_postgres:
         ours, _, postgres = found(filter)
         assert ours == postgres != set(), filter
-    on_page("langgraph", TITLE, passed=len(filters) + len(only_postgres))
+    report_conformance("langgraph", TITLE, passed=len(filters) + len(only_postgres))
 
 
 def test_values_read_back_as_from_a_store_that_accepts_them(stores):

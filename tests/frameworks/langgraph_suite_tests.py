@@ -23,17 +23,17 @@ def results_of(make):
     return {"passed": passed, "failed": len(failures), "lacks": unsupported}, failures
 
 
-def test_our_saver_passes_all(url, on_page):
+def test_our_saver_passes_all(url, report_conformance):
     async def make():
         async with StatehouseSaver(url, namespace="conformance") as saver:
             yield saver
 
     results, failures = results_of(make)
-    on_page("langgraph", SUITE, **results)
+    report_conformance("langgraph", SUITE, **results)
     assert results == {"passed": TESTS, "failed": 0, "lacks": []}, failures
 
 
-def test_our_saver_passes_all_in_embedded_mode(tmp_path, on_page):
+def test_our_saver_passes_all_in_embedded_mode(tmp_path, report_conformance):
     async def make():
         async with StatehouseSaver(tmp_path) as saver:
             yield saver
@@ -42,16 +42,16 @@ def test_our_saver_passes_all_in_embedded_mode(tmp_path, on_page):
     with Statehouse(tmp_path) as client:
         client.health()
         results, failures = results_of(make)
-    on_page("langgraph", SUITE, "Statehouse, embedded", **results)
+    report_conformance("langgraph", SUITE, "Statehouse, embedded", **results)
     assert results == {"passed": TESTS, "failed": 0, "lacks": []}, failures
 
 
-def test_official_sqlite_saver_for_comparison(on_page):
+def test_official_sqlite_saver_for_comparison(report_conformance):
     async def make():
         async with AsyncSqliteSaver.from_conn_string(":memory:") as saver:
             yield saver
 
     results, _ = results_of(make)
     package = "langgraph-checkpoint-sqlite"
-    on_page("langgraph", SUITE, f"{package} {version(package)}", **results)
+    report_conformance("langgraph", SUITE, f"{package} {version(package)}", **results)
     assert results["passed"]

@@ -277,14 +277,14 @@ def results_of(adapter):
 
 
 @pytest.mark.timeout(240)
-def test_our_saver_rejects_every_tampered_thread(on_page):
+def test_our_saver_rejects_every_tampered_thread(report_conformance):
     results, accepted = results_of(Thread())
-    on_page("langgraph", SUITE, **results)
+    report_conformance("langgraph", SUITE, **results)
     assert results == {"passed": EDITS, "failed": 0}, accepted
 
 
-def test_official_saver_for_comparison(on_page):
+def test_official_saver_for_comparison(report_conformance):
     package = "langgraph-checkpoint-sqlite"
     results, _ = results_of(LangGraphSqliteAdapter())
-    on_page("langgraph", SUITE, f"{package} {version(package)}", **results)
+    report_conformance("langgraph", SUITE, f"{package} {version(package)}", **results)
     assert sum(results.values()) == EDITS

@@ -310,18 +310,18 @@ def history(app):
 def test_transcripts_match_the_in_memory_saver(saver):
     """Both savers have the same history after messages, edits, removals and branches."""
     ours, theirs = chat(saver), chat(InMemorySaver())
-    chance = random.Random(7)
+    rng = random.Random(7)
     for step in range(15):
         now = theirs.get_state(THREAD).values.get("messages", [])
         kinds = ["turn", "remove", "edit", "branch"]
-        kind = chance.choices(kinds, [55, 15, 15, 15])[0] if now else "turn"
+        kind = rng.choices(kinds, [55, 15, 15, 15])[0] if now else "turn"
         positions = [THREAD, THREAD]
         if kind == "branch":
-            index = chance.randrange(len(history(theirs)))
+            index = rng.randrange(len(history(theirs)))
             positions = [
                 list(app.get_state_history(THREAD))[index].config for app in (ours, theirs)
             ]
-        known = chance.choice(now).id if now else ""
+        known = rng.choice(now).id if now else ""
         for app, position in zip((ours, theirs), positions, strict=True):
             if kind == "remove":
                 app.update_state(position, {"messages": [RemoveMessage(id=known)]})

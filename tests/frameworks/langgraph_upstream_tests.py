@@ -12,10 +12,10 @@ GRAPH_FILES_IN_CI = ["test_interruption.py", "test_subgraph_persistence.py", "te
 @pytest.mark.parametrize(
     "package", ["langgraph-checkpoint-sqlite", "langgraph-checkpoint-postgres"]
 )
-def test_saver_and_store_tests(package, url, on_page):
-    check_suite(package, [], url, on_page, "its own saver and store tests")
+def test_saver_and_store_tests(package, url, report_conformance):
+    check_suite(package, [], url, report_conformance, "its own saver and store tests")
 
 
-def test_graph_tests_of_interrupts_subgraphs_and_time_travel(url, on_page):
+def test_graph_tests_of_interrupts_subgraphs_and_time_travel(url, report_conformance):
     title = "its own graph tests: interrupts, subgraphs and time travel"
-    check_suite("langgraph", GRAPH_FILES_IN_CI, url, on_page, title)
+    check_suite("langgraph", GRAPH_FILES_IN_CI, url, report_conformance, title)

@@ -30,17 +30,15 @@ async def step(session, kind, argument):
 
 
 def random_steps(seed, count):
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     for _ in range(count):
-        kind = chance.choices(["add", "pop", "clear", "get"], [40, 25, 5, 30])[0]
-        items = [
-            {"role": "user", "content": str(chance.random())} for _ in range(chance.randint(0, 4))
-        ]
-        yield kind, items if kind == "add" else chance.choice([None, 0, 1, 3, 50])
+        kind = rng.choices(["add", "pop", "clear", "get"], [40, 25, 5, 30])[0]
+        items = [{"role": "user", "content": str(rng.random())} for _ in range(rng.randint(0, 4))]
+        yield kind, items if kind == "add" else rng.choice([None, 0, 1, 3, 50])
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_session_matches_the_sqlite_session(statehouse, seed, on_page):
+def test_session_matches_the_sqlite_session(statehouse, seed, report_conformance):
     async def run():
         async with AsyncStatehouse() as client:
             settings = [None, SessionSettings(limit=5), {"limit": 5}][seed]
@@ -53,7 +51,7 @@ def test_session_matches_the_sqlite_session(statehouse, seed, on_page):
             theirs.close()
 
     asyncio.run(run())
-    on_page("openai-agents", "differential test with `SQLiteSession`", passed=STEPS)
+    report_conformance("openai-agents", "differential test with `SQLiteSession`", passed=STEPS)
 
 
 def test_concurrent_pops_return_each_item_once(statehouse):

@@ -70,17 +70,17 @@ async def everything(store, limit):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_store_matches_the_in_memory_store(statehouse, seed, on_page):
+def test_store_matches_the_in_memory_store(statehouse, seed, report_conformance):
     async def run():
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         async with AsyncStatehouse() as client:
             ours = StatehouseConversationStore(client, erase_on_delete=seed > 0)
             stores = [InMemoryConversationStore(), ours]
             for number in range(STEPS):
-                kind = chance.choices(KINDS, [40, 15, 15, 15, 5, 5, 5])[0]
+                kind = rng.choices(KINDS, [40, 15, 15, 15, 5, 5, 5])[0]
                 name, at, messages = (
-                    chance.choice(["a", "b", "a/"]),
-                    chance.randint(0, 4),
+                    rng.choice(["a", "b", "a/"]),
+                    rng.randint(0, 4),
                     turn(number),
                 )
                 results = []
@@ -94,7 +94,9 @@ def test_store_matches_the_in_memory_store(statehouse, seed, on_page):
                 assert results[0] == results[1], (number, kind, name, at)
 
     asyncio.run(run())
-    on_page("pydantic-ai-slim", "differential test with `InMemoryConversationStore`", passed=STEPS)
+    report_conformance(
+        "pydantic-ai-slim", "differential test with `InMemoryConversationStore`", passed=STEPS
+    )
 
 
 def test_one_of_two_concurrent_saves_is_rejected(statehouse):

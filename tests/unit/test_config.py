@@ -141,7 +141,7 @@ def test_insecure_allows_a_non_loopback_address():
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ("nmae = 1", "unknown setting"),
         ('[peers]\nn1 = "a:1"\nhttp_listen = "a:2"', "http_listen below .peers.*move it above"),
@@ -151,8 +151,8 @@ def test_insecure_allows_a_non_loopback_address():
         ("\xff", "TOML"),
     ],
 )
-def test_invalid_file_is_rejected(tmp_path, text, words):
-    with pytest.raises(ConfigError, match=words):
+def test_invalid_file_is_rejected(tmp_path, text, message):
+    with pytest.raises(ConfigError, match=message):
         loaded(file=written(tmp_path, text))
 
 

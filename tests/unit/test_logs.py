@@ -7,7 +7,7 @@ from statehouse_server import logs
 
 
 @pytest.fixture(autouse=True)
-def _restored():
+def _restore_logging():
     root, node = logging.getLogger(), logging.getLogger(logs.ROOT)
     before = root.handlers[:], root.level, node.handlers[:], node.level, node.propagate
     yield
@@ -17,9 +17,9 @@ def _restored():
     node.propagate = before[4]
 
 
-def logged(form: str, level: str = "info") -> tuple[logs.Log, io.StringIO]:
+def logged(log_format: str, level: str = "info") -> tuple[logs.Log, io.StringIO]:
     stream = io.StringIO()
-    logs.configure(level, form, stream)
+    logs.configure(level, log_format, stream)
     return logs.Log("test"), stream
 
 
@@ -68,9 +68,9 @@ def test_a_json_line_is_one_object():
     assert result["time"].endswith("Z")
 
 
-@pytest.mark.parametrize("form", logs.FORMATS)
-def test_cause_adds_its_traceback(form):
-    log, stream = logged(form)
+@pytest.mark.parametrize("log_format", logs.FORMATS)
+def test_cause_adds_its_traceback(log_format):
+    log, stream = logged(log_format)
     try:
         raise ValueError("boom")
     except ValueError as error:

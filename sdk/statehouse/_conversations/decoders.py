@@ -20,8 +20,8 @@ from statehouse.models.state import At
 
 _PATHS_SHOWN: Final = 5
 
-_SHOWN_WITHOUT_STEPS: Final = ("google-adk", "pydantic-ai")
-"""Their other commits set state or titles, or may be another program's, so they stay undecoded."""
+_DECODED_ONLY_WITH_STEPS: Final = ("google-adk", "pydantic-ai")
+"""For these frameworks, a commit without steps sets state or a title, or is not theirs."""
 
 
 class Decoder(Protocol):
@@ -138,6 +138,6 @@ async def decode_commits(
                 decoder.framework, tuple(keys), tuple(steps.get(commit_ts, ()))
             )
             for commit_ts, keys in owned.items()
-            if commit_ts in steps or decoder.framework not in _SHOWN_WITHOUT_STEPS
+            if commit_ts in steps or decoder.framework not in _DECODED_ONLY_WITH_STEPS
         }
     return dict(sorted(decoded.items()))

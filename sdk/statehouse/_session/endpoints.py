@@ -38,7 +38,7 @@ class Endpoints:
     def __init__(self, addresses: Sequence[str]) -> None:
         self.configured = tuple(dict.fromkeys(addresses))
         self._nodes = {address: _Node() for address in self.configured}
-        self.proven_leader = ""
+        self.confirmed_leader = ""
         """The leader that responded last, until a failure invalidates it. It may be read without
         the lock, so most calls skip `choose`.
         """
@@ -64,7 +64,7 @@ class Endpoints:
         """The address of the presumed leader, or empty if it is unknown."""
         return self._leader
 
-    def is_proven(self, address: str) -> bool:
+    def is_confirmed(self, address: str) -> bool:
         """Return whether the address is configured, or has responded to this client."""
         node = self._nodes.get(address)
         return address in self.configured or (node is not None and node.has_responded)
@@ -72,7 +72,7 @@ class Endpoints:
     def gateway(self) -> str:
         """Return the node that is most likely to be reachable, to forward a call to a member."""
         return min(
-            filter(self.is_proven, self._nodes),
+            filter(self.is_confirmed, self._nodes),
             key=lambda at: (self._nodes[at].failures, not self._nodes[at].has_responded),
         )
 
@@ -88,9 +88,9 @@ class Endpoints:
         """Skip the addresses that are probably unreachable: each attempt may take a second."""
         if not self.is_forwarding:
             return self._nodes
-        proven = {at: node for at, node in self._nodes.items() if self.is_proven(at)}
-        has_hope = any(node.failures < FAILURES_BEFORE_DETOUR for node in proven.values())
-        return proven if has_hope else self._nodes
+        confirmed = {at: node for at, node in self._nodes.items() if self.is_confirmed(at)}
+        has_candidate = any(node.failures < FAILURES_BEFORE_DETOUR for node in confirmed.values())
+        return confirmed if has_candidate else self._nodes
 
     def _choose_node(self, now_s: float, *, leader: bool) -> tuple[str, float]:
         self._turn += 1
@@ -122,7 +122,7 @@ class Endpoints:
             if address != self._leader:
                 # Its term is unknown, so any hint may replace it.
                 self._leader, self._leader_term = address, 0
-            self.proven_leader = route if node is not None else ""
+            self.confirmed_leader = route if node is not None else ""
 
     def reached_leader(self, address: str) -> None:
         """Stop forwarding, because the leader has responded at its own address."""
@@ -133,7 +133,7 @@ class Endpoints:
     def unreachable(self, address: str) -> None:
         """Start forwarding if this is an advertised address, and none of those ever responded."""
         learned = self._nodes.keys() - self.configured
-        if address in learned and not any(map(self.is_proven, learned)):
+        if address in learned and not any(map(self.is_confirmed, learned)):
             self.is_forwarding = True
 
     def failed(self, route: str, now_s: float, *, timed_out: bool = False) -> None:
@@ -171,13 +171,13 @@ class Endpoints:
         if self.is_forwarding or leader_address == address:
             return
         if leader_address != self._leader:
-            self.proven_leader = ""
+            self.confirmed_leader = ""
         self._leader, self._leader_term = leader_address, leader_term
         self._nodes.setdefault(leader_address, _Node())
 
     def _has_given_up_on(self, address: str) -> bool:
         node = self._nodes.get(address)
-        limit = FAILURES_BEFORE_DETOUR if self.is_proven(address) else 1
+        limit = FAILURES_BEFORE_DETOUR if self.is_confirmed(address) else 1
         return node is not None and node.failures >= limit
 
     def expect_leader(self, address: str) -> None:
@@ -192,12 +192,12 @@ class Endpoints:
         self.members = frozenset(advertised)
         all_addresses = (*self.configured, *advertised)
         self._nodes = {address: self._nodes.get(address) or _Node() for address in all_addresses}
-        if routes.address_of(self.proven_leader) not in self._nodes:
-            self.proven_leader = ""
+        if routes.address_of(self.confirmed_leader) not in self._nodes:
+            self.confirmed_leader = ""
 
     def _invalidate(self, address: str) -> None:
-        if address == routes.address_of(self.proven_leader):
-            self.proven_leader = ""
+        if address == routes.address_of(self.confirmed_leader):
+            self.confirmed_leader = ""
             if (node := self._nodes.get(address)) is not None:
                 # The node was called without `choose`, so move it to the end of the rotation.
                 self._turn += 1

@@ -165,7 +165,7 @@ class Session:
             request = self._with_minimum_ts(request)
         size_bytes = len(request) if isinstance(request, bytes) else request.ByteSize()
         while True:
-            address = "" if stale else self._endpoints.proven_leader
+            address = "" if stale else self._endpoints.confirmed_leader
             if not address:
                 address = await self.choose_node(retry, leader=not stale)
             now_s = time.monotonic()
@@ -181,7 +181,7 @@ class Session:
                 continue
             if stale:
                 self._note_seen(response)
-            if address != self._endpoints.proven_leader:
+            if address != self._endpoints.confirmed_leader:
                 self.note_success(address, as_leader=not stale)
             if now_s >= self._members_expire_s:
                 await self.refresh_members(address)
@@ -331,7 +331,7 @@ class Session:
         with self._lock:
             # An advertised address such as localhost:50051 may mean something else to this client.
             is_foreign = isinstance(failure.error, HistoryReplacedError) and not (
-                self._endpoints.is_proven(routes.address_of(address))
+                self._endpoints.is_confirmed(routes.address_of(address))
             )
             if failure.broken or failure.retry:
                 self._members_expire_s = self._members_learned_s + MEMBERS_AGE_AFTER_FAILURE_S_MAX
@@ -411,17 +411,17 @@ class Session:
         endpoints = self._endpoints
         if address not in endpoints.members:
             return address, await self._transport.status(address, timeout_s)
-        is_proven = endpoints.is_proven(address)
-        if not (is_proven or endpoints.is_forwarding):
+        is_confirmed = endpoints.is_confirmed(address)
+        if not (is_confirmed or endpoints.is_forwarding):
             with suppress(FailedAttempt):
                 status = await self._transport.status(address, min(timeout_s, MEMBERS_TIMEOUT_S))
                 if self._is_member_at(address, status):
                     self.note_success(address, as_leader=False)
                     return address, status
-        if not is_proven and (found := await self._locate_via_gateway(address, timeout_s)):
-            return found
+        if not is_confirmed and (located := await self._locate_via_gateway(address, timeout_s)):
+            return located
         status = await self._transport.status(address, timeout_s)
-        if is_proven and not self._is_member_at(address, status):
+        if is_confirmed and not self._is_member_at(address, status):
             # A balancer or a tunnel may have the address that a member advertises.
             return await self._locate_via_gateway(address, timeout_s) or (address, status)
         return address, status

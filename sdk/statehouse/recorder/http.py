@@ -198,7 +198,7 @@ class _ResponseBuffer:
             self._response["request_id"] = request_id
         if upload := uploads.stored_headers(headers, self.recorder.digests.placeholder):
             self._response["headers"] = upload
-        if uploads.needs_its_session(request, upload):
+        if uploads.must_repeat_on_resume(request, upload):
             self._pending_call.note(incomplete=True)
         self._pending_call.note(status=response.status_code, host=request.url.host)
 

@@ -28,7 +28,7 @@ def stored_headers(headers: Any, hide: Hide) -> dict[str, str]:
     return stored
 
 
-def needs_its_session(request: Any, stored: dict[str, str]) -> bool:
-    """Return whether a resumed run must repeat the call: all but a whole file in one chunk."""
+def must_repeat_on_resume(request: Any, stored: dict[str, str]) -> bool:
+    """Return whether this is an upload request, except one that sends a whole file at once."""
     is_whole_file = stored.get(_STATUS) == "final" and request.headers.get(_OFFSET) == "0"
     return bool(stored) and not is_whole_file

@@ -34,10 +34,10 @@ OPERATE: Final = "operate"
 ADMIN: Final = "admin"
 VERBS: Final = (READ, WRITE, ERASE, OPERATE, ADMIN)
 
-_PARTS_MAX: Final = 256
+_ENTRIES_MAX: Final = 256
 """Maximum number of roles or tokens of a user, and of grants of a role."""
 _QUOTA_MAX: Final = 10**12
-_SECOND_MAX: Final = 10**11
+_UNIX_TIME_MAX: Final = 10**11
 _JSON, _TOMBSTONE = Kind.JSON.value, Kind.TOMBSTONE.value
 _is_name = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}").fullmatch
 _is_owner = re.compile(r"(node|user)/[A-Za-z0-9][A-Za-z0-9._-]{0,62}").fullmatch
@@ -85,7 +85,7 @@ class Grant(Struct, frozen=True, array_like=True, gc=False):
     """Match `agents` as a full name instead of a prefix."""
 
     def covers(self, verb: str, namespace: str, agents: str, *, exact: bool = True) -> bool:
-        """Whether it allows `verb` on an agent, or unless `exact` on all agents with a prefix."""
+        """Whether it allows `verb` on one agent or, if `exact` is false, on a whole prefix."""
         if verb not in self.verbs:
             return False
         if not self.namespace:
@@ -161,7 +161,7 @@ BUILT_IN: Final[Mapping[str, tuple[Grant, ...]]] = {
 _encode = msgspec.json.encode
 _decode_user = msgspec.json.Decoder(tuple[tuple[str, ...], tuple[Token, ...]]).decode
 _decode_role = msgspec.json.Decoder(tuple[Grant, ...] | _RoleWithQuota).decode
-_decode_second = msgspec.json.Decoder(int).decode
+_decode_unix_time = msgspec.json.Decoder(int).decode
 
 
 def operation_of(system_record: AccessRecord) -> Operation:
@@ -182,12 +182,12 @@ def operation_of(system_record: AccessRecord) -> Operation:
     value = _encode(
         (system_record.roles, system_record.tokens)
         if isinstance(system_record, User)
-        else _parts_of(system_record)
+        else _stored_value_of(system_record)
     )
     return Operation(NAMESPACE, AGENT, key, _JSON, value)
 
 
-def _parts_of(role: Role) -> Any:
+def _stored_value_of(role: Role) -> Any:
     return role.grants if role.quota == NO_QUOTA else _RoleWithQuota(role.grants, role.quota)
 
 
@@ -242,17 +242,17 @@ def _decode_owner_revocation(owner: str, kind: int, value: bytes) -> Revocation:
     if (kind, value) == (_TOMBSTONE, b""):
         return Revocation(owner=owner, deleted=True)
     try:
-        second = _decode_second(value) if kind == _JSON else 0
+        unix_time = _decode_unix_time(value) if kind == _JSON else 0
     except (msgspec.MsgspecError, UnicodeError):
-        second = 0
-    if not 0 < second <= _SECOND_MAX or _encode(second) != value:
+        unix_time = 0
+    if not 0 < unix_time <= _UNIX_TIME_MAX or _encode(unix_time) != value:
         raise ValueError(f"the revocation of the certificates of {owner} needs a Unix time")
-    return Revocation(owner=owner, issued_before_s=second)
+    return Revocation(owner=owner, issued_before_s=unix_time)
 
 
 def _checked_user(user: User, subject: str) -> User:
-    if max(len(user.roles), len(user.tokens)) > _PARTS_MAX:
-        raise ValueError(f"{subject} has more than {_PARTS_MAX} roles or tokens; remove some")
+    if max(len(user.roles), len(user.tokens)) > _ENTRIES_MAX:
+        raise ValueError(f"{subject} has more than {_ENTRIES_MAX} roles or tokens; remove some")
     if list(user.roles) != sorted(set(user.roles)):
         raise ValueError(f"{subject}: list each role once, sorted by name")
     for token in user.tokens:
@@ -264,8 +264,8 @@ def _checked_user(user: User, subject: str) -> User:
 
 
 def _checked_role(role: Role, subject: str) -> Role:
-    if len(role.grants) > _PARTS_MAX or not (role.grants or role.quota != NO_QUOTA):
-        raise ValueError(f"{subject} has {len(role.grants)} grants; give it 1 to {_PARTS_MAX}")
+    if len(role.grants) > _ENTRIES_MAX or not (role.grants or role.quota != NO_QUOTA):
+        raise ValueError(f"{subject} has {len(role.grants)} grants; give it 1 to {_ENTRIES_MAX}")
     if not all(0 <= number <= _QUOTA_MAX for number in astuple(role.quota)):
         raise ValueError(f"{subject}: quota values must be between 0 and {_QUOTA_MAX}")
     for grant in role.grants:

@@ -10,7 +10,7 @@ from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server.logs import Log
 from statehouse_server.node.expiry import CLOCK_DIFFERENCE_S_MAX
-from statehouse_server.node.translation import known_self
+from statehouse_server.node.translation import own_member
 
 _REPEAT_INTERVAL_S: Final = 3600.0
 """A persistent problem is logged once per interval."""
@@ -35,13 +35,13 @@ class ProblemLog:
     def record(self, status: Status) -> None:
         """Log the problems in `status`, unless they were logged recently."""
         now_s = time.monotonic()
-        for fault, fields in self._problems(status):
-            if now_s >= self._logged_s.get(fault, -math.inf) + _REPEAT_INTERVAL_S:
-                self._logged_s[fault] = now_s
-                _log.warning(fault, **fields)
+        for message, fields in self._problems(status):
+            if now_s >= self._logged_s.get(message, -math.inf) + _REPEAT_INTERVAL_S:
+                self._logged_s[message] = now_s
+                _log.warning(message, **fields)
 
     def _problems(self, status: Status) -> Iterator[tuple[str, Mapping[str, object]]]:
-        self_status, actual = known_self(status), self._settings.client_address
+        self_status, actual = own_member(status), self._settings.client_address
         if self_status and (address := self_status.client_address) != actual:
             yield "Advertised client address is out of date", {"known": address, "actual": actual}
         if self_status and self._settings.peer_listen and not self_status.peer_address:

@@ -87,7 +87,7 @@ def phase_error(phase: Phase, name: str) -> RequestError:
     return RequestError(reason, f"{name} {text}")
 
 
-def known_self(status: Status) -> Member | None:
+def own_member(status: Status) -> Member | None:
     """This node's entry in the cluster's membership, if any."""
     return next((peer.member for peer in status.members if peer.name == status.name), None)
 

@@ -17,7 +17,7 @@ from tests.frameworks.importing_tests import (
 from tests.frameworks.langgraph_suite_tests import SUITE, results_of
 
 
-def test_official_saver_for_comparison(postgres, on_page):
+def test_official_saver_for_comparison(postgres, report_conformance):
     async def make():
         async with AsyncPostgresSaver.from_conn_string(postgres) as saver:
             await saver.setup()
@@ -25,7 +25,7 @@ def test_official_saver_for_comparison(postgres, on_page):
 
     results, _ = results_of(make)
     package = "langgraph-checkpoint-postgres"
-    on_page("langgraph", SUITE, f"{package} {version(package)}", **results)
+    report_conformance("langgraph", SUITE, f"{package} {version(package)}", **results)
     assert results["passed"]
 
 

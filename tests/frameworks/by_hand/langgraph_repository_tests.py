@@ -31,12 +31,14 @@ def run_suite(tmp_path, monkeypatch):
     return module.run_delta_channel_history_tests
 
 
-def test_delta_channels_are_kept(run_suite, url, on_page):
+def test_delta_channels_are_kept(run_suite, url, report_conformance):
     async def run():
         async with StatehouseSaver(url, namespace="delta-channels") as saver:
             return await run_suite(saver), await run_suite(InMemorySaver())
 
     (passed, failed, failures), official = asyncio.run(run())
-    on_page("langgraph", SUITE, passed=passed, failed=failed)
-    on_page("langgraph", SUITE, "`InMemorySaver`", passed=official[0], failed=official[1])
+    report_conformance("langgraph", SUITE, passed=passed, failed=failed)
+    report_conformance(
+        "langgraph", SUITE, "`InMemorySaver`", passed=official[0], failed=official[1]
+    )
     assert (passed, failed) == (TESTS, 0), failures

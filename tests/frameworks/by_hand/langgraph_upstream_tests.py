@@ -6,6 +6,6 @@ from tests.frameworks.upstream.suites import check_suite, graph_test_files
 
 
 @pytest.mark.timeout(3600)
-def test_all_graph_tests(url, on_page):
+def test_all_graph_tests(url, report_conformance):
     title = "its own graph tests: all with a saver or a store"
-    check_suite("langgraph", graph_test_files(), url, on_page, title)
+    check_suite("langgraph", graph_test_files(), url, report_conformance, title)

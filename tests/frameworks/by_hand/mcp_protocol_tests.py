@@ -55,7 +55,7 @@ def _responds(address):
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_server_conforms_to_the_protocol(server_url, scenario, tmp_path, on_page):
+def test_server_conforms_to_the_protocol(server_url, scenario, tmp_path, report_conformance):
     npx = shutil.which("npx")
     assert npx, "npx was not found: install Node.js 22 or later"
     command = [npx, "--yes", SUITE, "server", "--url", server_url, "--scenario", scenario]
@@ -72,7 +72,9 @@ def test_server_conforms_to_the_protocol(server_url, scenario, tmp_path, on_page
         for check in json.loads(file.read_text())
     ]
     passed, failed = checks.count("SUCCESS"), checks.count("FAILURE")
-    on_page("mcp", f"{len(SCENARIOS)} scenarios of `{SUITE}`", passed=passed, failed=failed)
+    report_conformance(
+        "mcp", f"{len(SCENARIOS)} scenarios of `{SUITE}`", passed=passed, failed=failed
+    )
     assert result.returncode == 0, result.stdout
     assert passed
     assert not failed, result.stdout

@@ -38,7 +38,7 @@ def graph_test_files():
     return [file.name for file in files if any(name in file.read_text() for name in fixtures)]
 
 
-def check_suite(package, files, url, on_page, title):
+def check_suite(package, files, url, report_conformance, title):
     """Run test files of a package, or all of them, report the results, and fail on a failure."""
     source = source_of(package)
     # As in each package's own configuration.
@@ -59,6 +59,6 @@ def check_suite(package, files, url, on_page, title):
     failed, skipped = int(counts["failures"]) + int(counts["errors"]), int(counts["skipped"])
     passed = int(counts["tests"]) - failed - skipped
     lacks = [f"[{skipped} tests are excluded](#langgraphs-own-tests)"] if skipped else []
-    on_page(package, title, passed=passed, failed=failed, lacks=lacks)
+    report_conformance(package, title, passed=passed, failed=failed, lacks=lacks)
     assert result.returncode == 0
     assert passed

@@ -194,7 +194,7 @@ def test_forwarding_ends_when_the_leader_is_reached_even_if_a_forwarded_response
     endpoints = behind_a_balancer()
     endpoints.reached_leader("n2")
     endpoints.succeeded("leader via lb", as_leader=True)
-    assert endpoints.proven_leader == choose(endpoints) == "n2"
+    assert endpoints.confirmed_leader == choose(endpoints) == "n2"
 
 
 def test_redirect_from_a_release_that_cannot_forward_is_followed():

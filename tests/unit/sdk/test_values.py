@@ -107,7 +107,7 @@ CYCLE.append({"again": CYCLE})
 
 
 @pytest.mark.parametrize(
-    ("value", "path", "words"),
+    ("value", "path", "message"),
     [
         (math.nan, "$", "nan is not JSON"),
         ({"a": [1, math.inf]}, "$.a[1]", "inf is not JSON"),
@@ -137,8 +137,8 @@ CYCLE.append({"again": CYCLE})
         "complex",
     ],
 )
-def test_invalid_value_is_rejected_with_its_path(value, path, words):
-    with pytest.raises(InvalidValueError, match=words) as caught:
+def test_invalid_value_is_rejected_with_its_path(value, path, message):
+    with pytest.raises(InvalidValueError, match=message) as caught:
         values.encode(value)
     assert caught.value.path == path
     assert str(caught.value).startswith(f"{path}: ")

@@ -19,7 +19,7 @@ from statehouse.integrations.batching import batches
 # A transaction is limited to 3 MiB. Leave headroom for keys, headers and the checkpoint's record.
 COMMIT_BYTES_MAX: Final = 2_900_000
 INLINE_BYTES_MAX: Final = 1_000_000
-"""The limit for channels, and separately for transcripts. More is written in earlier commits."""
+"""Applies to channels and to transcripts separately. Any excess is committed beforehand."""
 
 Versions = dict[str, int]
 

@@ -175,15 +175,15 @@ def test_agent_is_not_verified_for_a_caller_without_read_permission(tmp_path, mo
             for call in calls:
                 call["get"]["verified"] = {}
             stream = node.channel.stream_stream(EXCHANGE.path)()
-            error = []
+            errors = []
             for batch in calls, calls[:1]:  # In a batch, then as a single call.
                 await stream.write(EXCHANGE.request(calls=batch).SerializeToString())
                 reply_count = 0
                 while reply_count < len(batch):
                     replies = EXCHANGE.response.FromString(await stream.read()).replies
                     reply_count += len(replies)
-                    error += [reply.error.message for reply in replies if reply.HasField("error")]
-            assert error == ["clerk may not read ns/secret"] * 2
+                    errors += [reply.error.message for reply in replies if reply.HasField("error")]
+            assert errors == ["clerk may not read ns/secret"] * 2
             assert checked == ["a"]
 
     run(scenario)

@@ -77,14 +77,14 @@ def test_concurrent_verified_reads_share_one_verification():
     steps = 0
 
     class View:
-        is_proven = False
+        is_confirmed = False
 
         def verify_agent(self, *_):
             nonlocal steps
-            for _ in () if self.is_proven else range(100):
+            for _ in () if self.is_confirmed else range(100):
                 steps += 1
                 yield
-            View.is_proven = True
+            View.is_confirmed = True
 
     async def scenario():
         request = state_pb2.GetRequest(namespace="ns", agent_id="a", key="k", verified={})
@@ -98,5 +98,5 @@ def test_concurrent_verified_reads_share_one_verification():
         assert not reader._verifying
 
     asyncio.run(scenario())
-    assert View.is_proven
+    assert View.is_confirmed
     assert steps < 400, "twenty proofs take 2000"

@@ -29,7 +29,7 @@ def error_from(*, json=None, raw=None, **fields):
 
 
 @pytest.mark.parametrize(
-    ("fields", "words"),
+    ("fields", "message"),
     [
         ({"json": b"1", "action": 77}, "unknown action 77"),
         ({"json": b"1", "action": state_pb2.ACTION_EXPIRE}, "unknown action"),
@@ -51,10 +51,10 @@ def error_from(*, json=None, raw=None, **fields):
         ({"mark": LABEL, "key": "", "ttl_us": 5_000_000}, "sets a mark"),
     ],
 )
-def test_invalid_operation_is_rejected(fields, words):
+def test_invalid_operation_is_rejected(fields, message):
     failure = error_from(**fields)
     assert failure.reason == Reason.INVALID_ARGUMENT
-    assert words in failure.message
+    assert message in failure.message
 
 
 @pytest.mark.parametrize("parts", ["operations", "preconditions", "ranges"])

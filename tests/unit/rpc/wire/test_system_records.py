@@ -15,7 +15,7 @@ async def commit_error(node, *operations, **fields):
     return error.value
 
 
-def marks(pages):
+def system_operations(pages):
     return [
         (operation.agent_id, operation.key, operation.version, operation.mark)
         for page in pages
@@ -35,7 +35,7 @@ def test_system_records_appear_in_events_without_a_key(tmp_path):
             await node.commit(fork("b", "a", 1))
             await node.commit(cursor("mine", 2, agent_id="a", prefix="k"))
             await node.commit(cursor("mine", deleted=True))
-            result = marks(await node.call("state", "Replay"))
+            result = system_operations(await node.call("state", "Replay"))
             assert [(agent, key, version) for agent, key, version, _ in result] == [
                 ("a", "", 1),
                 ("a", "", 1),
@@ -44,13 +44,19 @@ def test_system_records_appear_in_events_without_a_key(tmp_path):
                 ("", "", 1),
                 ("", "", 2),
             ]
-            first, _, deleted, forked, at, release = [system_record for *_, system_record in result]
+            first, _, deleted, forked, moved, dropped = [
+                system_record for *_, system_record in result
+            ]
             assert (first.label.name, first.label.commit_ts) == ("before", 1)
             assert (deleted.label.name, deleted.label.commit_ts) == ("before", 0)
             assert (forked.fork.parent_id, forked.fork.commit_ts) == ("a", 1)
-            assert (at.cursor.through, at.cursor.agent_id, at.cursor.prefix) == (2, "a", "k")
-            assert release.cursor.deleted
-            assert release.cursor.name == "mine"
+            assert (moved.cursor.through, moved.cursor.agent_id, moved.cursor.prefix) == (
+                2,
+                "a",
+                "k",
+            )
+            assert dropped.cursor.deleted
+            assert dropped.cursor.name == "mine"
 
     run(scenario)
 
@@ -124,7 +130,7 @@ def changed(system_op, **fields):
 
 
 @pytest.mark.parametrize(
-    ("system_op", "words"),
+    ("system_op", "message"),
     [
         (changed(label("a", "x", 1), key="k"), "leave it empty"),
         (changed(label("a", "x", 1), value={"json": b"1"}), "a value and a mark"),
@@ -151,13 +157,13 @@ def changed(system_op, **fields):
         (changed(cursor("mine", 1), agent_id="a"), "belongs to its namespace"),
     ],
 )
-def test_invalid_system_record_is_rejected(tmp_path, system_op, words):
+def test_invalid_system_record_is_rejected(tmp_path, system_op, message):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
             error = await commit_error(node, system_op)
             assert error.code in (Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE)
-            assert words in error.text
+            assert message in error.text
             assert len((await node.call("state", "Replay"))[0].events) == 1
 
     run(scenario)

@@ -63,9 +63,9 @@ def change(store, commit_ts=4, agent="a"):
     store.rows.write([(Table.RECORDS, key, row[:-1] + b"9")], [])
 
 
-@pytest.mark.parametrize("is_proven", [False, True])
-def test_altered_value_is_rejected_on_read(store, is_proven):
-    if is_proven:
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_altered_value_is_rejected_on_read(store, is_confirmed):
+    if is_confirmed:
         read(store)
     change(store)
     at, text = fault(store)
@@ -147,10 +147,10 @@ def test_truncated_agent_history_is_detected_by_a_client_that_saw_it(store):
     assert "not listed among the agent's commits" in fault(store, known=known)[1]
 
 
-@pytest.mark.parametrize("is_proven", [False, True])
-def test_removed_past_version_is_detected(store, is_proven):
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_removed_past_version_is_detected(store, is_confirmed):
     """Otherwise the previous version would be served instead."""
-    if is_proven:
+    if is_confirmed:
         read(store)
     store.rows.write([], [(Table.RECORDS, record_key(LATEST, 3, 3))])
     assert read(store) == {"k": b"4", "once": b"2"}
