@@ -165,7 +165,7 @@ class Download:
         self.is_complete = True
 
     def abort(self, reason: str) -> None:
-        """Abort the download permanently and remove its files, leaving the space to the log."""
+        """Abort the download permanently and remove its files, so that the log has disk space."""
         self.is_complete = False
         self.problem = "".join(c if c.isprintable() else "?" for c in reason)[:PROBLEM_LENGTH_MAX]
         handle, self._handle = self._handle, None

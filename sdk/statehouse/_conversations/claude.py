@@ -110,7 +110,7 @@ class ClaudeDecoder(SessionDecoder):
         for step in conversation.steps:
             path = f"subagents/agent-{agents[step.id]}"
             if path in paths:
-                # Without `paths`, subagents that name each other cannot cause a loop.
+                # Pass no paths, so that subagents that refer to each other cannot recurse forever.
                 step = replace(step, subgraphs=(await self.read(source, [], path, None, None),))
             steps.append(step)
         return replace(conversation, steps=tuple(steps))

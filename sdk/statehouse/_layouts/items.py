@@ -1,6 +1,6 @@
-"""JSON items, and the large ones of earlier releases, whose value is [name, count] of their parts.
+"""Decodes JSON items, including large ones in the legacy layout.
 
-Large values are now stored as `parts` describes.
+There, the value is `[name, count]` of the item's parts. See `parts` for the current layout.
 """
 
 import json

@@ -45,8 +45,8 @@ LOG: Final = logging.getLogger("statehouse.recorder")
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 BATCH_WINDOW_S: Final = 0.05
 """How long a request waits for its response, so that both share a commit."""
-CANCELLED_WITHIN_S: Final = 5.0
-VALUES_WITHIN_S: Final = 60.0
+CANCELLATION_TIMEOUT_S: Final = 5.0
+VALUE_BATCH_WINDOW_S: Final = 60.0
 """How long times and random seeds wait for the next call, to share its commit."""
 ERROR_MAX: Final = 2000
 """The maximum length of an error message in the summary rows of calls and runs."""
@@ -106,7 +106,7 @@ class Recorder:
         incomplete = [call for call in (*tape.remaining, *earlier) if "incomplete" in call.info]
         self._withheld = set(PLACEHOLDER.findall(str([call.response for call in incomplete])))
         self._conversations = Conversations()
-        self._lines: dict[tuple[int, int], int] = {}
+        self._thread_indexes: dict[tuple[int, int], int] = {}
         self._lock = threading.Lock()
         self._divergence: DivergenceError | None = None
         self._is_finished = False
@@ -180,7 +180,7 @@ class Recorder:
             info = self._begin(call_request) | {"state": DONE, "value": value}
             if self._writer:
                 rows = {row_names(self._number)[0]: info}
-                self._writer.write(rows, within_s=VALUES_WITHIN_S)
+                self._writer.write(rows, within_s=VALUE_BATCH_WINDOW_S)
             return value
 
     def ended(
@@ -194,9 +194,9 @@ class Recorder:
         if self._writer is None:
             return None
         if call_request.kind == MODEL:
-            allowed = without_tool_credentials(response, self.digests.placeholder)
-            if allowed != response:
-                response, info["incomplete"] = allowed, True
+            masked = without_tool_credentials(response, self.digests.placeholder)
+            if masked != response:
+                response, info["incomplete"] = masked, True
         response = self._redaction.of(response)
         if "error" in info:
             info["error"] = self._redaction.of(info["error"])[:ERROR_MAX]
@@ -224,7 +224,7 @@ class Recorder:
         error = (call.response or {}).get("error", {})
         if not str(error.get("type")).endswith("CancelledError"):
             return
-        await asyncio.sleep(call.info["latency_ms"] / 1000 + CANCELLED_WITHIN_S)
+        await asyncio.sleep(call.info["latency_ms"] / 1000 + CANCELLATION_TIMEOUT_S)
         message = (
             f"call {call.number}, {call.call_request}, was cancelled in the recording, but not now"
         )
@@ -328,14 +328,16 @@ class Recorder:
             task = id(asyncio.current_task())
         except RuntimeError:
             task = 0
-        line = self._lines.setdefault((threading.get_ident(), task), len(self._lines))
+        index = self._thread_indexes.setdefault(
+            (threading.get_ident(), task), len(self._thread_indexes)
+        )
         started_at = wall_clock().isoformat(timespec="microseconds")
         info: dict[str, Any] = {
             "kind": call_request.kind,
             "name": call_request.name,
             "state": ASKED,
         }
-        info |= {"asked_at": started_at, "line": line, "format": FORMAT}
+        info |= {"asked_at": started_at, "line": index, "format": FORMAT}
         return info | ({"within": tool} if (tool := within.get()) else {})
 
 

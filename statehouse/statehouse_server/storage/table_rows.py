@@ -186,12 +186,12 @@ def rows_of(rows: Rows, numbers: Iterable[int], *, newest_first: bool) -> Iterat
     """
     key = b""
     near = rows.get_many(Table.EVENTS, iter(lambda: key, None), newest_first)
-    before = -NEAR_COMMITS
+    previous = -NEAR_COMMITS
     for commit_ts in numbers:
         key = u64(commit_ts)
-        is_near = abs(commit_ts - before) <= NEAR_COMMITS
+        is_near = abs(commit_ts - previous) <= NEAR_COMMITS
         row = next(near) if is_near else rows.get(Table.EVENTS, key)
-        before = commit_ts
+        previous = commit_ts
         if row is not None and not is_compacted_range(row):
             yield row
         elif compacted_range_at(rows, commit_ts) is None:

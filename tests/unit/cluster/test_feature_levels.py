@@ -30,7 +30,7 @@ def restart(cluster: Cluster, name: str, level: int) -> Node:
     return node
 
 
-def validation_error(node: Node) -> BaseException:
+def wait_for_fault(node: Node) -> BaseException:
     return eventually(lambda: node.faults and node.faults.pop(), description=f"{node.name} stops")
 
 
@@ -72,7 +72,7 @@ def test_outdated_node_cannot_start_or_join(cluster: Cluster) -> None:
 
     # The node detects this from its own log.
     cluster.kill("n3")
-    fault = validation_error(cluster.start("n3", OLD))
+    fault = wait_for_fault(cluster.start("n3", OLD))
     assert isinstance(fault, StartupError)
     assert f"the cluster has feature level {NEW}, but n3 supports at most {OLD}" in str(fault)
     cluster.kill("n3")
@@ -102,7 +102,7 @@ def test_node_downgraded_during_level_change_is_rejected_by_peers(cluster: Clust
     leader.consensus.call(lambda raft: setattr(raft, "level_of", lambda member: NEW))
     eventually(lambda: leader.consensus.status().level == NEW, description="the level raised")
     cluster.commit("raised")
-    fault = validation_error(cluster.start("n3", OLD))
+    fault = wait_for_fault(cluster.start("n3", OLD))
     assert isinstance(fault, OutdatedNodeError)
     assert "upgrade n3 to a newer release; its data is unchanged" in str(fault)
     cluster.kill("n3")

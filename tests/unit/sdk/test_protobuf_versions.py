@@ -18,9 +18,9 @@ import google.protobuf
 from statehouse_proto.v2 import common_pb2 as common, state_pb2 as state
 from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, V1_SERVICE, methods
 import statehouse
-from statehouse._transport import status_codes as faults
+from statehouse._transport import status_codes
 from statehouse import values
-from statehouse._wire import decode as convert
+from statehouse._wire import decode
 
 assert google.protobuf.__version__.startswith(VERSION), google.protobuf.__version__
 request = state.CommitRequest(txn_id="t")
@@ -31,11 +31,11 @@ request.op_id.sequence = 7
 request.metadata.extra["x"] = "y"
 again = state.CommitRequest.FromString(request.SerializeToString())
 assert again == request
-assert convert.value_of(again.operations[0].value) == value
-assert convert.metadata_of(again.metadata).extra == {"x": "y"}
+assert decode.value_of(again.operations[0].value) == value
+assert decode.metadata_of(again.metadata).extra == {"x": "y"}
 assert again.operations[0].value.WhichOneof("kind") == "json"
-assert set(faults.REASONS) == set(common.Reason.values()) - {0}
-assert convert._enum_name(common.ErrorDetails(reason=3), "reason") == "not_leader"
+assert set(status_codes.REASONS) == set(common.Reason.values()) - {0}
+assert decode._enum_name(common.ErrorDetails(reason=3), "reason") == "not_leader"
 for service in (V1_SERVICE, STATE_SERVICE, CLUSTER_SERVICE):
     for method in methods(service).values():
         assert method.request().SerializeToString() == b""

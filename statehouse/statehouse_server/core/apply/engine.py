@@ -104,8 +104,8 @@ class Engine:
         time_us = commits.begin_group(group, self._level)
         before = commits.commit_ts
         is_trimming = group.trims and not self._erasures
-        groups = limits.TRIMMED_RECEIPT_GROUPS_MAX if is_trimming else _GROUPS_EXPIRED_MAX
-        sessions.expire(time_us, before, groups)
+        groups_max = limits.TRIMMED_RECEIPT_GROUPS_MAX if is_trimming else _GROUPS_EXPIRED_MAX
+        sessions.expire(time_us, before, groups_max)
         results = [self._submit(encoded, time_us, index) for encoded in group.submissions]
         commits.end_group(before)
         if group.erases and self._erasures:
@@ -342,15 +342,15 @@ class Engine:
             for item in items
         }
         agents = self._commits.agents
-        read: list[tuple[str, list[bytes]]] = []
+        lineages: list[tuple[str, list[bytes]]] = []
         for namespace, agent_id in sorted(scopes):
             agent = agent_key(namespace, agent_id)
-            read.append(
+            lineages.append(
                 (agent_id, [agent, *[ancestor.agent for ancestor in agents.ancestry(agent)]])
             )
         if self._level >= feature_levels.MERGED_ERASURE_LEVEL:
-            read += merged_agents(transaction, self._commits)
-        for agent_id, keys in read:
+            lineages += merged_agents(transaction, self._commits)
+        for agent_id, keys in lineages:
             for key in keys:
                 if key in self._erasing or self._view.get(Table.ERASURES, key) is not None:
                     return agent_id

@@ -48,7 +48,7 @@ def pacer_of(clock, *, busy):
 
 
 async def read(pacer, clock, turns, cpu_used_s):
-    """Run a read for this long in each turn. Returns how often its turn was late."""
+    """Run a read for this long in each turn. Returns how often waiting for a turn timed out."""
     long_read, waits = pacer.start(), 0
     for _ in range(turns):
         while not await long_read.resume():
