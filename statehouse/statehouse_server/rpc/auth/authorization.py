@@ -286,7 +286,7 @@ class KnownCaller(Caller):
         _, serial, not_before_s = self._certificates()[-1]
         return (FOR_USER, self.user), (FOR_CERTIFICATE, f"{serial} {not_before_s}")
 
-    def _denied(self, requirement: Requirement) -> RequestError:
+    def _denied(self, requirement: Requirement, action: str = "") -> RequestError:
         self._controller.denials.record(
             user=self.user,
             verb=requirement.verb,
@@ -295,7 +295,8 @@ class KnownCaller(Caller):
         )
         return RequestError(
             Reason.NOT_PERMITTED,
-            f"{self.user} may not {requirement}; an admin can change that: statehousectl role set",
+            f"{self.user} may not {action or requirement}; an admin can change that: "
+            "statehousectl role set",
             denied=Denied(self.user, requirement.verb, requirement.scope),
         )
 
@@ -391,7 +392,7 @@ class KnownCaller(Caller):
         if not (transaction.preconditions or transaction.ranges):
             if not (transaction.operations or permissions.may_write_any()):
                 # It names no agent, but would still add an event to the history.
-                raise self._denied(Requirement(access.WRITE))
+                raise self._denied(Requirement(access.WRITE), "write to any agent")
             for operation in transaction.operations:
                 agent = operation.namespace, operation.agent_id
                 if agent not in known or operation.key < "\x01" or operation.action == ADD:
