@@ -15,7 +15,6 @@ from statehouse_server import build, process
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
 from statehouse_server.embedded import checks
 from statehouse_server.embedded.report import EmbeddedOpenError, Reporter
-from statehouse_server.node import expiry
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.node.node import Node, bounds
 from statehouse_server.rpc.api import Api
@@ -113,8 +112,9 @@ async def _catch_up(node: Node, files: NodeFiles, clock: process.Clock, reporter
     opened_at_us = clock()
     while True:
         with files.store.view() as view:
-            if not expiry.expired(view, min(opened_at_us, clock())):
-                return
+            first = next(view.timers.expiries(), None)
+        if first is None or first.number > min(opened_at_us, clock()):
+            return
         await asyncio.sleep(_STARTUP_POLL_S)
 
 

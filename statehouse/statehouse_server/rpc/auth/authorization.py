@@ -67,6 +67,10 @@ class Caller:
     def require_within(self, limit: UserLimit, actual: int) -> None:
         """Raise RequestError if the user may not hold this amount."""
 
+    def require_unsent_within(self, size_bytes: int) -> None:
+        """`require_within` for the response budget, which cannot import this package."""
+        self.require_within(UserLimit.UNSENT_BYTES, size_bytes)
+
     @contextmanager
     def calling(self) -> Iterator[None]:
         """Count a call or stream in flight; raises RequestError if the user has too many."""

@@ -9,14 +9,12 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import grpc
 
 from statehouse_server.core import limits
 from statehouse_server.logs import Log
-from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
-from statehouse_server.rpc.auth.quotas import UserLimit
 
 _log = Log("rpc")
 
@@ -43,7 +41,16 @@ class Account:
         self.rejects_until_s = 0.0
 
 
-_reader: ContextVar[tuple[Caller, str]] = ContextVar("reader", default=(UNRESTRICTED, ""))
+class Reader(Protocol):
+    """The part of a call's `Caller` that the budget uses."""
+
+    @property
+    def tenant(self) -> str: ...
+
+    def require_unsent_within(self, size_bytes: int) -> None: ...
+
+
+_reader: ContextVar[tuple[Reader | None, str]] = ContextVar("reader", default=(None, ""))
 """The caller of the current task's call, and its `tenant` when the call began."""
 
 
@@ -68,7 +75,7 @@ class ResponseBudget:
         self._writes: dict[asyncio.Timeout, _Write] = {}
         self._check_again_at_s = 0.0
 
-    def charge_to(self, caller: Caller) -> None:
+    def charge_to(self, caller: Reader) -> None:
         """Charge the responses of the current task, and of those it starts, to this caller."""
         _reader.set((caller, caller.tenant))
 
@@ -142,7 +149,8 @@ class ResponseBudget:
 
     def require_share(self) -> None:
         """Raise RequestError if the current call's user is over its share."""
-        _reader.get()[0].require_within(UserLimit.UNSENT_BYTES, self.account().unsent_bytes)
+        if (reader := _reader.get()[0]) is not None:
+            reader.require_unsent_within(self.account().unsent_bytes)
 
     def sweep(self) -> None:
         """Cancel the calls of clients that have stopped reading."""
