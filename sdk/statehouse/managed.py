@@ -84,7 +84,7 @@ MANAGED_KEYS: Final = (
         allowed=_WHOLE_AGENT,
         alternative="fork or roll back the whole agent, or use the SDK's fork_session",
     ),
-    # Its agent may have any name. A save that adds messages writes to a line.
+    # Its agent may have any name. A save that adds messages writes keys under `line/`.
     ManagedKeys(
         owner="a Pydantic AI conversation",
         keys=rf"line/{_UUID}/\d{{12}}|entry/{_UUID}|part/[0-9a-f]{{64}}/\d{{5}}",
@@ -105,7 +105,7 @@ MANAGED_KEYS: Final = (
         allowed=_WHOLE_AGENT,
         alternative="fork or roll back the whole agent, or copy values with mget and mset",
     ),
-    # It erases what is older than its own commit, so a copy would erase newer values.
+    # A job erases what is older than its own commit, so a copy would erase newer values.
     ManagedKeys(
         owner="a pending erasure job",
         keys=r"(pending-erasure|deleted/[^/]*)/[0-9a-f]{32}",

@@ -57,7 +57,7 @@ async def impact(
         responses: list[wire.ImpactResponse] = await session.collect(request)
         readers += _readers(responses, key)
         last = responses[-1]
-        # Stop at the commit that was the latest at first, however fast others commit.
+        # Stop at the first response's head, so that concurrent commits cannot prolong the scan.
         request.after, trimmed, end = last.through, trimmed or last.trimmed, end or last.served_at
         if progress is not None:
             progress(min(last.through, end) - start, end - start)
@@ -106,7 +106,7 @@ class _Origin(NamedTuple):
     first: int
     """The version that wrote the value. Those after it, up to `requested`, are refreshes."""
     commit_ts: int
-    """That of `first`; 0 if it was trimmed."""
+    """The commit_ts of `first`; 0 if it was trimmed."""
     is_trimmed: bool
     """Whether retention removed the write. Then `first` may be its oldest remaining refresh."""
 
@@ -140,9 +140,9 @@ async def _last_refresh(session: Session, key: Key, version: int, stale: bool) -
 async def _refreshes(
     session: Session, key: Key, after: int, *, newest_first: bool, stale: bool
 ) -> list[KeyVersion]:
-    """Return the versions after one, through the first that is not a refresh.
+    """Return the versions after `after`, up to and including the first that is not a refresh.
 
-    Of a long series of refreshes it keeps only the first and the last.
+    Only the first and the last of consecutive refreshes are kept.
     """
     fields: dict[str, Any] = {
         "after_version": after,

@@ -56,9 +56,9 @@ def merge_steps(
         chunks = _chunks(written, capacity - len(parts), overhead_bytes, embeddings or {})
     steps = []
     before: dict[str, Part] = {}
-    for chunk, next_key in zip_longest(chunks, chunks[1:]):
-        if next_key:
-            end = _separator(chunk[-1].key, next_key[0].key)
+    for chunk, next_chunk in zip_longest(chunks, chunks[1:]):
+        if next_chunk:
+            end = _separator(chunk[-1].key, next_chunk[0].key)
             after = _within(parts.values(), KeyRange(keys.start, end))
             obsolete = [name for name in before if name not in after]
         else:

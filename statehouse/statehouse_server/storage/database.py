@@ -45,7 +45,7 @@ from statehouse_server.storage.table_rows import (
     StoreOpenError,
 )
 
-# An event may take megabytes, so batches are small, and a single row after a large one.
+# An event may take megabytes, so batches are small. After a large row, the batch size is 1.
 _BATCH_ROWS = 6
 _SMALL_ROWS = 64
 _LARGE_TABLES = (Table.EVENTS, Table.RECORDS)
@@ -107,8 +107,8 @@ class Database:
             raise StoreOpenError(
                 f"the database in {path} cannot be opened: {error}; {_opening_advice(path, error)}"
             ) from error
-        self._users = 1
-        self._users_lock = Lock()
+        self._references = 1
+        self._references_lock = Lock()
         self._on_close: Callable[[], None] | None = None
         self._on_failure: Callable[[StoreFailedError], None] | None = None
 
@@ -116,16 +116,16 @@ class Database:
 
     def retain(self) -> None:
         """Adds a reference; pair it with `release`."""
-        with self._users_lock:
-            if self._users == 0:
+        with self._references_lock:
+            if self._references == 0:
                 raise StoreFailedError(f"the database in {self.path} is closed")
-            self._users += 1
+            self._references += 1
 
     def release(self) -> None:
         """Drops a reference. The last one closes the database; open iterators keep its files."""
-        with self._users_lock:
-            self._users -= 1
-            if self._users:
+        with self._references_lock:
+            self._references -= 1
+            if self._references:
                 return
         self._tables.clear()
         self._handles.clear()

@@ -62,8 +62,8 @@ def stream_of(events):
 def stored(content, content_type):
     response = {"content_type": content_type} | _stored(content, content_type)
     assert "base64" not in response
-    allowed = without_tool_credentials(response, HIDE)
-    return json.dumps(allowed)
+    masked = without_tool_credentials(response, HIDE)
+    return json.dumps(masked)
 
 
 def holds_secret(text):

@@ -37,7 +37,7 @@ def test_resuming_takes_over_from_a_live_recorder(statehouse, monkeypatch, tmp_p
     def lookup(city):
         lookups.append(city)
 
-    def find_while_it_goes_on(*names):
+    def find_during_a_concurrent_call(*names):
         result = find(*names)
         if lookups == ["Rome"]:
             other_context.run(lookup, "Paris")
@@ -46,7 +46,7 @@ def test_resuming_takes_over_from_a_live_recorder(statehouse, monkeypatch, tmp_p
     first = record("scout", "trip", client=statehouse)
     other_context.run(first.__enter__)
     other_context.run(lookup, "Rome")
-    monkeypatch.setattr(Run, "find", find_while_it_goes_on)
+    monkeypatch.setattr(Run, "find", find_during_a_concurrent_call)
     with record("scout", "trip", client=statehouse):
         for city in ("Rome", "Paris", "Oslo"):
             lookup(city)
@@ -60,7 +60,7 @@ def test_recording_continues_after_a_permanently_unknown_outcome(statehouse, mon
     expired, commit = [], Transaction.commit
     lookup = tool(lambda city: city)
 
-    def commit_in_vain(tx):
+    def commit_with_unknown_outcome(tx):
         if not expired:
             commit(tx)
             expired.append(tx)
@@ -69,7 +69,7 @@ def test_recording_continues_after_a_permanently_unknown_outcome(statehouse, mon
         return commit(tx)
 
     with record("scout", "trip", client=statehouse):
-        monkeypatch.setattr(Transaction, "commit", commit_in_vain)
+        monkeypatch.setattr(Transaction, "commit", commit_with_unknown_outcome)
         monkeypatch.setattr(writer, "END_TIMEOUT_S", 5)
         for city in ("Rome", "Oslo"):
             lookup(city)

@@ -14,7 +14,7 @@ from statehouse_server.core.codec import STORE_FORMAT, Origin
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
 from statehouse_server.core.keys import Table, latest_key, record_key
 from statehouse_server.node.disk import NodeFiles
-from statehouse_server.recovery import restore as restoring
+from statehouse_server.recovery import restore as restore_module
 from statehouse_server.recovery.force_new_cluster import RecoveryError, make_cluster
 from statehouse_server.recovery.restore import PastErasure, read_list, restore
 from statehouse_server.storage.state_store import StateStore
@@ -143,7 +143,7 @@ def test_killed_restore_cannot_be_started_and_can_be_rerun(backup, tmp_path, mon
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
-        patched.setattr(restoring, "take_over", kill)
+        patched.setattr(restore_module, "take_over", kill)
         with pytest.raises(KeyboardInterrupt):
             restore(backup, new, **NODE_OPTIONS)
     assert not new.exists()
@@ -173,7 +173,7 @@ def test_failed_restore_removes_only_the_files_it_created(backup, tmp_path, monk
         (new / "mine").write_text("precious")
         raise OSError("No space left on device")
 
-    monkeypatch.setattr(restoring, "take_over", fail)
+    monkeypatch.setattr(restore_module, "take_over", fail)
     with pytest.raises(OSError, match="No space left"):
         restore(backup, new, **NODE_OPTIONS)
     assert [path.name for path in new.iterdir()] == ["mine"]

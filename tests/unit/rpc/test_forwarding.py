@@ -1,4 +1,4 @@
-"""A follower relays v2 calls to the leader, once, and never overstates what it knows."""
+"""A follower relays v2 calls to the leader, once, and reports uncertain outcomes as unknown."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -136,12 +136,12 @@ def test_nodes_that_take_each_other_for_the_leader_do_not_loop(tmp_path):
 
 def test_commit_is_not_sent_to_another_node_at_the_address_of_the_leader(tmp_path):
     async def scenario():
-        async with pair(tmp_path) as (stranger, follower):
-            follow(follower, stranger.address, uuid="the-real-leader")
+        async with pair(tmp_path) as (other_node, follower):
+            follow(follower, other_node.address, uuid="the-real-leader")
             error = await follower.expect_error("state", "Commit", **COMMIT)
             assert error.reason == "REASON_NOT_READY"
             assert "another node responds there" in error.text
-            assert stranger.consensus.proposed == 0
+            assert other_node.consensus.proposed == 0
 
     run(scenario)
 

@@ -19,7 +19,7 @@ from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenErro
 def database(tmp_path):
     database = Database(tmp_path / "db", create=True)
     yield database
-    if database._users:
+    if database._references:
         database.release()
 
 

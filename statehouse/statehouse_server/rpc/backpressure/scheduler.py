@@ -26,7 +26,7 @@ THROTTLE_AFTER_S: Final = 0.2
 """CPU time after which a read is throttled."""
 THROTTLE_FACTOR: Final = 9.0
 THROTTLE_S_MAX: Final = 1.0
-QUIET_S: Final = 0.5
+KEEPALIVE_INTERVAL_S: Final = 0.5
 """The longest interval between messages to a client, which times out after 5 s."""
 _COMMITS_SHARE: Final = 0.5
 _COMMIT_WAIT_S: Final = 0.001
@@ -81,7 +81,7 @@ class Pacer:
             # A read that waits again keeps its position, so the second number breaks ties.
             heapq.heappush(self._waiting, (position, self.position(), future))
             try:
-                await asyncio.wait((future,), timeout=QUIET_S)
+                await asyncio.wait((future,), timeout=KEEPALIVE_INTERVAL_S)
             except asyncio.CancelledError:
                 if not future.cancel():
                     self.release()
@@ -151,12 +151,12 @@ class LongRead:
     async def resume(self) -> bool:
         """Wait for the next turn.
 
-        Returns False after QUIET_S without one: send the client a keepalive and call again.
+        Returns False after KEEPALIVE_INTERVAL_S without one: send a keepalive and call again.
         """
         delay_s = self._throttle_until_s - self._pacer.now_s()
         if delay_s > 0:
-            await asyncio.sleep(min(delay_s, QUIET_S))
-            if delay_s > QUIET_S:
+            await asyncio.sleep(min(delay_s, KEEPALIVE_INTERVAL_S))
+            if delay_s > KEEPALIVE_INTERVAL_S:
                 return False
         if not await self._pacer.acquire(self._position):
             return False

@@ -7,7 +7,7 @@ from typing import TypeVar
 from google.protobuf.message import Message
 
 from statehouse_server.core import limits
-from statehouse_server.rpc.backpressure.scheduler import QUIET_S, Pacer
+from statehouse_server.rpc.backpressure.scheduler import KEEPALIVE_INTERVAL_S, Pacer
 
 Row = TypeVar("Row")
 
@@ -36,7 +36,7 @@ async def messages(
     try:
         while not await read.resume():
             yield build([]).SerializeToString()
-        keepalive_at_s = now_s() + QUIET_S
+        keepalive_at_s = now_s() + KEEPALIVE_INTERVAL_S
         for row in rows:
             if row is not None:
                 chunk.append(row)
@@ -51,7 +51,7 @@ async def messages(
                 chunk, size_bytes, row = [], 0, None
                 read.pause()
                 yield message
-                is_started, keepalive_at_s = True, now_s() + QUIET_S
+                is_started, keepalive_at_s = True, now_s() + KEEPALIVE_INTERVAL_S
                 del message
             read.pause()
             while not await read.resume():
@@ -69,7 +69,7 @@ async def _encoded(
 ) -> bytes:
     if size_bytes < limits.CHUNK_BYTES_MAX or len(rows) > _LARGE_ROWS_MAX:
         return build(rows).SerializeToString()
-    # One row may hold the origins of 100,000 fields, which take half a second to convert.
+    # One row may hold the blame of 100,000 fields, which take half a second to convert.
     return await asyncio.to_thread(lambda: build(rows).SerializeToString())
 
 

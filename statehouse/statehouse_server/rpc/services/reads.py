@@ -14,7 +14,7 @@ from statehouse_proto.v2 import common_pb2
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.backend import Backend, StateView
 from statehouse_server.rpc.backpressure import streaming
-from statehouse_server.rpc.backpressure.scheduler import QUIET_S, TURN_S, Pacer
+from statehouse_server.rpc.backpressure.scheduler import KEEPALIVE_INTERVAL_S, TURN_S, Pacer
 from statehouse_server.rpc.services import point_reads, point_resolution
 from statehouse_server.rpc.services.point_reads import is_stale
 
@@ -152,7 +152,7 @@ class Reads:
                             yield
                     break
                 while not in_flight.done():
-                    await asyncio.wait((in_flight,), timeout=QUIET_S)
+                    await asyncio.wait((in_flight,), timeout=KEEPALIVE_INTERVAL_S)
                     yield
 
     async def _verify_agent(

@@ -10,7 +10,7 @@ from statehouse_server.core import access, limits, validation
 from statehouse_server.core.errors import invalid_argument
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.backend import StateView
-from statehouse_server.rpc.backpressure.scheduler import QUIET_S
+from statehouse_server.rpc.backpressure.scheduler import KEEPALIVE_INTERVAL_S
 from statehouse_server.rpc.services import point_resolution
 from statehouse_server.rpc.services.events import EventReader, EventScope
 from statehouse_server.rpc.services.point_reads import is_stale
@@ -119,7 +119,7 @@ class Replays:
         try:
             while not await turns.resume():
                 yield None
-            keepalive_at_s = now_s() + QUIET_S
+            keepalive_at_s = now_s() + KEEPALIVE_INTERVAL_S
             for event in scope.events(view, start, end, batch_size, newest_first=True):
                 scanned += event is not None
                 if event is not None and scanned == count:
@@ -131,7 +131,7 @@ class Replays:
                 turns.pause()
                 if now_s() >= keepalive_at_s:
                     yield None
-                    keepalive_at_s = now_s() + QUIET_S
+                    keepalive_at_s = now_s() + KEEPALIVE_INTERVAL_S
                 while not await turns.resume():
                     yield None
         finally:

@@ -167,7 +167,7 @@ def test_short_reads_finish_in_order_and_overtake_a_long_one(clock):
 
 
 def test_repeatedly_waiting_reads_keep_their_queue_positions(monkeypatch):
-    monkeypatch.setattr(scheduler, "QUIET_S", 0.001)
+    monkeypatch.setattr(scheduler, "KEEPALIVE_INTERVAL_S", 0.001)
 
     async def scenario():
         pacer, order = Pacer(lambda: False, ResponseBudget(print)), []

@@ -89,7 +89,7 @@ def test_oversized_row_is_encoded_in_a_thread():
 
 
 def test_long_search_sends_partial_results(monkeypatch):
-    monkeypatch.setattr(streaming, "QUIET_S", 0.0)
+    monkeypatch.setattr(streaming, "KEEPALIVE_INTERVAL_S", 0.0)
     monkeypatch.setattr("statehouse_server.rpc.backpressure.scheduler.TURN_S", 0.0)
     assert sent([None, "a", None]) == [[], ["a"], []]
 

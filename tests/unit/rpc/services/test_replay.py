@@ -503,7 +503,7 @@ def test_an_agents_events_share_a_message_however_far_apart_they_are(tmp_path, m
 
 def test_scan_for_the_last_events_sends_keepalives(tmp_path, monkeypatch):
     monkeypatch.setattr(replay, "_COUNT_BATCH_SIZE", 1)
-    monkeypatch.setattr(replay, "QUIET_S", 0.0)
+    monkeypatch.setattr(replay, "KEEPALIVE_INTERVAL_S", 0.0)
     monkeypatch.setattr("statehouse_server.rpc.backpressure.scheduler.TURN_S", 0.0)
 
     async def scenario():
