@@ -17,6 +17,7 @@ from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langchain import StatehouseByteStore, StatehouseCache
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.large_values import ValueWriter
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
@@ -180,6 +181,30 @@ def test_langchain(statehouse):
     with StatehouseCache(statehouse, ttl=3600) as cache:
         cache.update("prompt", "model", [Generation(text=LARGE)])
         assert cache.lookup("prompt", "model") == [Generation(text=LARGE)]
+
+
+def test_deletes_erase_the_parts_that_a_crashed_writer_left(statehouse, monkeypatch):
+    upload = ValueWriter.upload
+
+    async def crash(*arguments):
+        await upload(*arguments)
+        raise SystemExit
+
+    with (
+        StatehouseStore(statehouse, erase_on_delete=True) as store,
+        StatehouseByteStore(statehouse, erase_on_delete=True) as byte_store,
+    ):
+        byte_store.mset([("other", b"")])
+        with monkeypatch.context() as patch:
+            patch.setattr(ValueWriter, "upload", crash)
+            with pytest.raises(SystemExit):
+                store.put(("files",), "log", {"text": LARGE})
+            with pytest.raises(SystemExit):
+                byte_store.mset([("log", LARGE.encode())])
+        assert len(live_parts(statehouse)) == 6
+        store.delete(("files",), "log")
+        byte_store.mdelete(["log"])
+    assert not any("secret" in str(op.value) for e in statehouse.replay() for op in e.operations)
 
 
 def test_anthropic_memory(statehouse):

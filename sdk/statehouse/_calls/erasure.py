@@ -49,7 +49,7 @@ class _Preview(NamedTuple):
 
 async def dry_run(session: Session, request: ErasureRequest) -> ErasureStatus:
     """Return what `erase` would do now, without writing anything."""
-    preview = _require_found(request, await _preview(session, request))
+    preview = await _preview_existing(session, request)
     forks = []
     remaining = []
     for fork in _forks_to_erase(request, preview):
@@ -70,7 +70,7 @@ async def erase(
 ) -> ErasureStatus:
     """Erase values, and wait until all members have cleared their disks."""
     try:
-        preview = _require_found(request, await _preview(session, request))
+        preview = await _preview_existing(session, request)
     except errors.PermissionDeniedError:
         if request.change.key or request.change.prefix:
             raise
@@ -82,7 +82,7 @@ async def erase(
         # Forks first: after a crash the agent is still there, and the call can be repeated.
         for fork in _forks_to_erase(request, preview):
             forks += await _erase_fork(session, request, fork)
-        commit_ts = await _commit(session, request, preview.own)
+        result = await _erase_agent(session, request, preview.own)
     except errors.StatehouseError as error:
         if forks:
             names = ", ".join(repr(fork.agent) for fork in forks[:5])
@@ -91,7 +91,7 @@ async def erase(
     finally:
         # Any index may be that of a fork, and might not be searched again.
         session.search_cache.clear()
-    result = replace(_result(request, preview.own, commit_ts), forks=tuple(forks))
+    result = replace(result, forks=tuple(forks))
     try:
         # Copies may have been made since the first preview.
         result = _with_remaining(result, await _preview(session, request))
@@ -102,7 +102,8 @@ async def erase(
         return replace(result, cleared=progress.cleared, waiting=progress.waiting)
 
     report = None if on_progress is None else lambda progress: on_progress(with_progress(progress))
-    return with_progress(await wait_until_cleared(session, commit_ts, members, wait_s, report))
+    progress = await wait_until_cleared(session, result.commit_ts, members, wait_s, report)
+    return with_progress(progress)
 
 
 async def _preview(session: Session, request: ErasureRequest) -> _Preview:
@@ -121,10 +122,12 @@ async def _preview(session: Session, request: ErasureRequest) -> _Preview:
     return _Preview(agents[-1], agents[:-1])
 
 
-def _require_found(request: ErasureRequest, preview: _Preview) -> _Preview:
+async def _preview_existing(session: Session, request: ErasureRequest) -> _Preview:
     """Reject a key or prefix that never existed, so that a typo is not reported as erased."""
     key, prefix = request.change.key, request.change.prefix
-    if (key or prefix) and not preview.own.found:
+    preview = await _preview(session, request)
+    # A writer that crashed may have stored the parts of a value, but never its key.
+    if (key or prefix) and not preview.own.found and not await _preview_parts(session, request):
         selection = f"a key {key!r}" if key else f"a key with prefix {prefix!r}"
         raise errors.NotFoundError(
             f"agent {request.agent_id!r} of namespace {request.namespace!r} never had"
@@ -154,13 +157,26 @@ async def _erase_fork(
     request = request._replace(agent_id=fork.agent_id)
     own = (await _preview(session, request)).own
     try:
-        return [_result(request, own, await _commit(session, request, own))]
+        return [await _erase_agent(session, request, own)]
     except errors.PermissionDeniedError:
         return []
 
 
+async def _erase_agent(
+    session: Session, request: ErasureRequest, own: wire.ErasureReach
+) -> ErasureStatus:
+    """Erase the selected keys of one agent, and the parts of their large values."""
+    parts = await _preview_parts(session, request)
+    # Parts first: a write that loses its parts then conflicts, and cannot commit without them.
+    for change, reach in parts:
+        if reach.key_count:
+            await _commit(session, request._replace(change=change, remove=False), reach)
+    result = _result(request, own, await _commit(session, request, own))
+    # Also those that have no values left: a backup may still have them.
+    return replace(result, parts=tuple(change for change, _ in parts))
+
+
 async def _commit(session: Session, request: ErasureRequest, own: wire.ErasureReach) -> int:
-    await _erase_parts(session, request)
     agent_id, removes = request.agent_id, request.remove and not own.removed
     tx = BaseTransaction(request.namespace, None, request.metadata)
     tx._buffer_system_change(agent_id, request.change)
@@ -176,16 +192,16 @@ async def _commit(session: Session, request: ErasureRequest, own: wire.ErasureRe
     return await _commit(session, request._replace(remove=False), own)
 
 
-async def _erase_parts(session: Session, request: ErasureRequest) -> None:
-    """Erase the parts of the large values that integrations stored under the selected keys.
-
-    This comes first: a write whose parts it erases then conflicts, and cannot commit without them.
-    """
+async def _preview_parts(
+    session: Session, request: ErasureRequest
+) -> list[tuple[ErasureChange, wire.ErasureReach]]:
+    """Return the erasures of the parts that were ever stored for the selected keys."""
+    found = []
     for change in await part_erasures(session, request.namespace, request.agent_id, request.change):
-        parts_request = request._replace(change=change)
-        own = (await _preview(session, parts_request)).own
-        if own.key_count:
-            await _commit(session, parts_request, own)
+        own = (await _preview(session, request._replace(change=change))).own
+        if own.found:
+            found.append((change, own))
+    return found
 
 
 def _result(request: ErasureRequest, own: wire.ErasureReach, commit_ts: int) -> ErasureStatus:

@@ -248,8 +248,9 @@ class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
             batch = keys[start : start + _KEY_BATCH_SIZE]
             rows, old_rows = await self._keys.read(client, batch, _legacy_keys(batch))
             if self._erase_on_delete:
-                written = [row.key for row in (*old_rows, *rows) if row.commit_ts]
-                await erase_values(client, self._agent_id, keys=written, actor=_ACTOR)
+                # A key that was never written may have parts that a crashed writer left.
+                stored = [row.key for row in old_rows if row.commit_ts] + [row.key for row in rows]
+                await erase_values(client, self._agent_id, keys=stored, actor=_ACTOR)
             elif live := [row for row in (*old_rows, *rows) if row.exists]:
                 await transact(client, partial(self._delete_rows, live), actor=_ACTOR)
 

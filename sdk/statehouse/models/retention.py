@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from statehouse.models.events import ErasureChange
 from statehouse.models.state import Model
 
 
@@ -105,6 +106,8 @@ class ErasureStatus(Model):
         remaining: The first 100 related agents that may still hold the values.
         incomplete: Whether there may be more copies than `remaining` lists, because there are too
             many or the caller may not see them.
+        parts: The erasures, committed first, of the parts in which an integration stored large
+            values of these keys. A dry run omits them.
     """
 
     commit_ts: int
@@ -124,3 +127,4 @@ class ErasureStatus(Model):
     forks: tuple[ErasureStatus, ...] = ()
     remaining: tuple[RemainingCopy, ...] = ()
     incomplete: bool = False
+    parts: tuple[ErasureChange, ...] = ()

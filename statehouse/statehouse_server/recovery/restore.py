@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 from msgspec import Struct
@@ -34,6 +35,13 @@ from statehouse_server.storage.files.point_in_time import rewind
 from statehouse_server.storage.state_store import StateStore
 
 
+class PastParts(Struct, frozen=True):
+    """The parts of large values that were erased with their keys."""
+
+    prefix: Annotated[str, msgspec.Meta(min_length=1)]
+    before: int = 0
+
+
 class PastErasure(Struct, frozen=True):
     """An erasure, as output by `ErasureStatus.to_dict()` and `statehousectl -o json erase`."""
 
@@ -47,6 +55,7 @@ class PastErasure(Struct, frozen=True):
     removed: bool = False
     dry_run: bool = False
     forks: tuple[PastErasure, ...] = ()
+    parts: tuple[PastParts, ...] = ()
 
 
 def read_list(path: Path) -> list[PastErasure]:
@@ -99,10 +108,11 @@ def reapply_erasures(store: StateStore, erasures: Sequence[PastErasure]) -> None
                 )
     missing = (entry for entry in erasures if entry.commit_ts > last)
     for erasure in sorted(missing, key=lambda entry: entry.commit_ts):
-        before = erasure.before if erasure.before <= last else 0
-        _commit(store, erasure, Erasure(erasure.key, erasure.prefix, before))
-        while store.head.erasures:
-            append(store)
+        selections = [("", parts.prefix, parts.before) for parts in erasure.parts]
+        for key, prefix, before in [*selections, (erasure.key, erasure.prefix, erasure.before)]:
+            _commit(store, erasure, Erasure(key, prefix, before if before <= last else 0))
+            while store.head.erasures:
+                append(store)
         if erasure.removed:
             _commit(store, erasure, Removal())
 

@@ -1,5 +1,7 @@
 """A value in parts behaves as one value, and leaves no parts behind."""
 
+import json
+import subprocess
 from datetime import timedelta
 
 import pytest
@@ -9,7 +11,10 @@ from statehouse.integrations import large_values
 from statehouse.integrations.clients import Clients
 from statehouse.integrations.large_values import ValueWriter, load_rows, sweep, transact
 
-from statehouse import ConflictError, ManagedKeyError, TooLargeError
+from statehouse import ConflictError, ManagedKeyError, NotFoundError, Statehouse, TooLargeError
+from tests.helpers.daemon import DAEMON
+from tests.helpers.embedded import SharedDirectory
+from tests.helpers.shell import Shell
 
 FIRST, SECOND = "first " * 500, "second " * 500
 
@@ -99,6 +104,21 @@ def test_the_parts_of_a_crashed_writer_are_deleted_once_they_are_old(statehouse,
     assert (get(statehouse), len(uploads(statehouse))) == (SECOND, 1)
 
 
+def test_an_erasure_reaches_the_parts_of_a_key_that_a_crashed_writer_never_wrote(
+    statehouse, monkeypatch
+):
+    def crash():
+        raise KeyboardInterrupt
+
+    after_upload(monkeypatch, crash)
+    with pytest.raises(KeyboardInterrupt):
+        put(statehouse, FIRST)
+    with pytest.raises(NotFoundError):
+        statehouse.erase("agent", key="ke", timeout=0)
+    statehouse.erase("agent", key="key", timeout=0)
+    assert "first" not in history(statehouse)
+
+
 @pytest.mark.parametrize("interference", ["sweep", "erasure"])
 def test_a_write_that_loses_its_parts_starts_again(statehouse, monkeypatch, interference):
     put(statehouse, "small")
@@ -135,6 +155,32 @@ def test_an_erasure_of_older_versions_spares_the_parts_of_a_newer_one(statehouse
     assert get(statehouse) == SECOND
     assert "first" not in history(statehouse)
     assert "other" not in history(statehouse)
+
+
+@pytest.mark.slow
+def test_a_restore_repeats_the_erasure_of_the_parts(tmp_path):
+    directory, restored = tmp_path / "data", tmp_path / "restored"
+    backup, erased = tmp_path / "backup", tmp_path / "erased"
+    with Statehouse(directory) as client:
+        put(client, FIRST)
+        client.fork("agent", "fork")
+        put(client, FIRST, agent_id="fork")
+        put(client, FIRST, "old")
+        before = put(client, SECOND, "old")
+        Shell(SharedDirectory(directory)).output("backup", str(backup))
+        # This leaves the next erasure no parts to erase, as retention would.
+        client.erase("agent", prefix=f"{PARTS}key", timeout=0)
+        erasures = [
+            client.erase("agent", key="key", forks=True, timeout=0),
+            client.erase("agent", prefix="ol", before=before, timeout=0),
+        ]
+    erased.write_text(json.dumps([erasure.to_dict() for erasure in erasures]))
+    restore = [*DAEMON, "restore", backup, "--erased", erased, "--data", restored]
+    subprocess.run(restore, check=True, capture_output=True)
+    with Statehouse(restored) as client:
+        assert "first" not in history(client)
+        assert get(client, "old") == SECOND
+        assert list(client.verify())[-1].ok
 
 
 def test_a_missing_part_is_a_typed_error(statehouse):
