@@ -3,13 +3,17 @@
 import asyncio
 import gc
 import operator
+import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Annotated, TypedDict
 from uuid import uuid4
 
 import pytest
+from google.adk.agents import BaseAgent
 from google.adk.events import Event, EventActions
+from google.adk.runners import Runner
+from google.genai.types import UserContent
 from langchain_core.messages import AIMessage
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
@@ -24,7 +28,11 @@ from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, step_inputs
 from statehouse.testing import Server
 
-from statehouse import Statehouse
+from statehouse import Grant, Statehouse, check_events
+from tests.helpers.daemon import DAEMON
+from tests.helpers.embedded import SharedDirectory
+from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.shell import Shell
 
 POLICY = ("policy",)
 NEWEST = "langgraph/newest/"
@@ -374,3 +382,92 @@ async def test_adk_sessions_record_the_shared_state_that_they_loaded(app):
         assert (writer.agent_id, writer.steps[0].name) == ("google-adk/shop/ada/eve", "clerk")
         explanation = app.client.explain(reader.agent_id, "state/refunded")
         assert writer.commit_ts in explanation.commits
+
+
+async def test_an_adk_runner_records_the_shared_state_of_each_invocation(app):
+    class Clerk(BaseAgent):
+        async def _run_async_impl(self, context):
+            text = context.user_content.parts[0].text
+            actions = EventActions(state_delta={"app:limit": int(text)} if text.isdigit() else {})
+            yield Event(author=self.name, invocation_id=context.invocation_id, actions=actions)
+
+    async with StatehouseSessionService(app.client) as service:
+        agent = Clerk(name="clerk")
+        runner = Runner(
+            app_name="shop", agent=agent, session_service=service, auto_create_session=True
+        )
+        for name, text in [("ann", "100"), ("eve", "1000"), ("bob", "refund"), ("ann", "refund")]:
+            message = UserContent(text)
+            async for _ in runner.run_async(user_id=name, session_id="s", new_message=message):
+                pass
+    for version, names in ((1, ["eve"]), (2, ["bob", "ann"])):
+        readers = app.client.impact("google-adk/shop", "state/limit", version).readers
+        assert [reader.agent_id.split("/")[2] for reader in readers] == names
+    writer = app.client.written_by("google-adk/shop", "state/limit")
+    assert (writer.agent_id, writer.steps[0].name) == ("google-adk/shop/eve/s", "clerk")
+
+
+def test_a_ranked_search_records_the_items_that_it_returns(app):
+    def search(_):
+        get_store().search(POLICY, query="b", limit=1)
+
+    for name in "tu":  # The second search uses the cached index.
+        app.compile(chain(search=search)).invoke({"log": []}, thread(name))
+    readers = app.client.impact("store/policy", ":b").readers
+    assert ([reader.agent_id for reader in readers], app.explained("u")) == (["t", "u"], "b")
+
+
+def test_a_limited_user_sees_only_the_names_of_the_step_that_wrote_an_item(tmp_path):
+    with SecureCluster(tmp_path, nodes=1) as cluster:
+        cluster.create_user(
+            "bob", Grant.on("default/bob", "read"), Grant.on("default/store/policy", "read")
+        )
+        cluster.create_user("support", Grant.on("default/bob", "read"))
+        with (
+            cluster.client() as admin,
+            StatehouseSaver(admin) as saver,
+            StatehouseStore(admin) as store,
+        ):
+            graph = refund_agent().compile(checkpointer=saver, store=store)
+            for name, text in {
+                "eve": "set_limit 1000",
+                "bob": "refund 8",
+                "cy": "refund 9",
+            }.items():
+                graph.invoke({"messages": [text]}, thread(name))
+        with cluster.client("bob") as bob:
+            impact = bob.impact("store/policy", ":limit")
+            writer = bob.written_by("store/policy", ":limit")
+            assert [reader.agent_id for reader in impact.readers] == ["bob"]
+            assert (writer.agent_id, writer.metadata.extra["thread_id"]) == ("store/policy", "eve")
+            assert "set_limit" not in repr((impact, writer, bob.explain("bob", NEWEST)))
+        with cluster.client("support") as support:
+            shown = repr(
+                (support.explain("bob", NEWEST), [*support.replay("bob", with_reads=True)])
+            )
+            assert not any(name in shown for name in ("store/policy", ":limit", "'eve'"))
+
+
+def test_a_restored_backup_keeps_the_provenance(tmp_path):
+    directory, backup = tmp_path / "data", str(tmp_path / "backup")
+    with (
+        Statehouse(directory) as client,
+        StatehouseSaver(client) as saver,
+        StatehouseStore(client) as store,
+    ):
+        graph = refund_agent().compile(checkpointer=saver, store=store)
+        graph.invoke({"messages": ["set_limit 1000"]}, thread("eve"))
+        graph.invoke({"messages": ["refund 800"]}, thread("bob"))
+        at = client.head().commit_ts
+        graph.invoke({"messages": ["refund 900"]}, thread("cy"))
+        Shell(SharedDirectory(directory)).output("backup", backup)
+    for options, names in (([], ["bob", "cy"]), (["--at", str(at)], ["bob"])):
+        restored = tmp_path / names[-1]
+        restore = [*DAEMON, "restore", backup, "--no-erasures", "--data", restored, *options]
+        subprocess.run(restore, check=True, capture_output=True)
+        with Statehouse(restored) as client:
+            readers = client.impact("store/policy", ":limit").readers
+            assert [reader.agent_id for reader in readers] == names
+            assert client.written_by("store/policy", ":limit").agent_id == "eve"
+            assert list(client.verify())[-1].ok
+            assert check_events(client.replay(everything=True, with_proof=True), complete=True).ok
