@@ -217,7 +217,7 @@ def test_corruption_errors_give_commands_that_work_without_a_cluster(directory, 
 
         _, *arguments = message.split("`")[1].split()
         if arguments[0] == "restore":
-            arguments.append("--no-erasures")  # It asks for this, which only the user can know.
+            arguments.append("--no-erasures")  # The suggested command omits this option.
         command = [sys.executable, "-m", "statehouse_server.daemon", *arguments]
         subprocess.run(command, cwd=tmp_path, check=True, timeout=120)
         with Statehouse(tmp_path / "NEW") as client:

@@ -85,7 +85,7 @@ class BackgroundWriters:
     async def _write_async(self):
         async with client(self.machines, kind=AsyncStatehouse) as writer:
             while not self._stopped.is_set():
-                self.written["ada"].append(await writer.put("scout", "leap", 1))
+                self.written["ada"].append(await writer.put("scout", "note", 1))
 
     def wait_for_progress(self):
         """Wait until both clients have made more writes."""
@@ -114,7 +114,7 @@ def test_certificates_and_ca_are_rotated_while_clients_write(machines):
         assert admin.cluster.status().certificate_issuer != before.certificate_issuer
     with client(machines) as reader:
         for name, written in writers.written.items():
-            keys = {"admin": "step", "ada": "leap"}
+            keys = {"admin": "step", "ada": "note"}
             events = [
                 event.commit_ts
                 for event in reader.replay("scout")
@@ -176,9 +176,9 @@ CALLERS = {
 
 def cluster_ca(machines, directory):
     """Return a test CA that signs with the cluster's CA key."""
-    secure = machines.directory / "certs"
+    certs = machines.directory / "certs"
     return CertificateAuthority(
-        directory, KeyPair((secure / "ca.crt").read_bytes(), (secure / "ca.key").read_bytes())
+        directory, KeyPair((certs / "ca.crt").read_bytes(), (certs / "ca.key").read_bytes())
     )
 
 
@@ -244,10 +244,10 @@ def test_plaintext_client_connects_through_the_proxy(machines, monkeypatch):
             return method.response.FromString(reply)
 
         txn_id = call("BeginTransaction").txn_id
-        node = {"agent_id": "old", "key": "goal"}
-        call("Write", txn_id=txn_id, **node, value={"of": "water"})
+        key = {"agent_id": "old", "key": "goal"}
+        call("Write", txn_id=txn_id, **key, value={"of": "water"})
         call("Commit", txn_id=txn_id)
-        assert call("GetState", **node).value["of"] == "water"
+        assert call("GetState", **key).value["of"] == "water"
         with pytest.raises(grpc.RpcError, match="Commit failed: "):
             call("Commit", txn_id="unknown")
     with client(machines) as reader:
@@ -255,14 +255,18 @@ def test_plaintext_client_connects_through_the_proxy(machines, monkeypatch):
 
 
 def test_handshake_flood_on_the_peer_ports_causes_no_election(machines, tmp_path):
-    context, stopped, count = CertificateAuthority(tmp_path).context(None), threading.Event(), []
+    context, stopped, handshakes = (
+        CertificateAuthority(tmp_path).context(None),
+        threading.Event(),
+        [],
+    )
 
     def handshake_in_a_loop(address):
         host, _, port = address.rpartition(":")
         while not stopped.is_set():
             with suppress(OSError), socket.create_connection((host, int(port)), 5) as connected:
                 context.wrap_socket(connected).close()
-                count.append(address)
+                handshakes.append(address)
 
     with (
         client(machines) as admin,
@@ -272,7 +276,7 @@ def test_handshake_flood_on_the_peer_ports_causes_no_election(machines, tmp_path
         for node in machines.nodes[:3]:
             pool.submit(handshake_in_a_loop, node.peer_address)
         try:
-            eventually(lambda: len(count) > 300 and admin.put("scout", "calm", 1))
+            eventually(lambda: len(handshakes) > 300 and admin.put("scout", "calm", 1))
         finally:
             stopped.set()
 

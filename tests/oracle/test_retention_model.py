@@ -47,18 +47,18 @@ class StorePair:
         return result.commit_ts
 
     def step(self):
-        choose = self.random.random
+        draw = self.random.random
         agent = self.random.choice(self.agents)
         last = len(self.times) - 1
-        if choose() < 0.15:
+        if draw() < 0.15:
             self.now_us += self.random.choice([1, 10, 50]) * MINUTE_US
-        roll = choose()
+        roll = draw()
         if roll < 0.6 or not last:
             keys = self.random.sample(KEYS, self.random.choice([1, 1, 2]))
             value = str(self.random.randrange(10**6)).encode()
             self.commit(
                 *[
-                    write(key, value, agent=agent) if choose() < 0.85 else delete(key, agent=agent)
+                    write(key, value, agent=agent) if draw() < 0.85 else delete(key, agent=agent)
                     for key in keys
                 ]
             )
@@ -67,7 +67,7 @@ class StorePair:
         elif roll < 0.74 and len(self.agents) < 6:
             self.fork(agent, last)
         elif roll < 0.78:
-            self.follow(self.random.choice(["r", "s"]), agent, self.random.randrange(last + 1))
+            self.set_cursor(self.random.choice(["r", "s"]), agent, self.random.randrange(last + 1))
         elif roll < 0.8:
             self.remove(agent)
         elif roll < 0.82:
@@ -81,7 +81,7 @@ class StorePair:
 
     def label(self, agent, name, point):
         with self.untrimmed.view() as view:
-            if not agent_generations(view, agent):
+            if not agent_exists(view, agent):
                 return
             exists = view.label("default", agent, name) is not None
         if point == 0 and not exists:
@@ -89,7 +89,7 @@ class StorePair:
         if self.is_allowed(system_operation(Label(name, point), agent=agent)):
             self.commit(system_operation(Label(name, point), agent=agent))
 
-    def follow(self, name, agent, through):
+    def set_cursor(self, name, agent, through):
         self.commit(system_operation(Cursor(name, through, agent_id=agent)))
         scope = "default", agent, through + 1
         with self.store.view() as view:
@@ -120,20 +120,20 @@ class StorePair:
         )
         target = system_record.parent_id if isinstance(system_record, Fork) else agent
         with self.store.view() as view:
-            held = (
+            values = (
                 [read(view, target, key, system_record.commit_ts) for key in KEYS]
                 if system_record.commit_ts
                 else []
             )
         if isinstance(result, Committed):
-            assert TRIMMED not in held
+            assert TRIMMED not in values
             return True
         assert result.reason == Reason.TRIMMED
         return False
 
     def remove(self, agent):
         with self.untrimmed.view() as view:
-            if not agent_generations(view, agent):
+            if not agent_exists(view, agent):
                 return
         self.commit(system_operation(Removal(), agent=agent))
 
@@ -178,25 +178,27 @@ class StorePair:
         }
         pinned |= {fork.commit_ts for fork in reference.forks("default", agent, 100)}
         for key in KEYS:
-            held = reference.get("default", agent, key)
-            assert view.get("default", agent, key) == held
+            latest = reference.get("default", agent, key)
+            assert view.get("default", agent, key) == latest
             for at in range(1, last + 1):
                 expected, actual = read(reference, agent, key, at), read(view, agent, key, at)
                 assert actual in (expected, TRIMMED), (agent, key, at)
                 if at in pinned or self.times[at] >= self.now_us - HOUR_US:
                     assert actual == expected, (agent, key, at)
-            for version in range(1, (held.version if held else 0) + 1):
+            for version in range(1, (latest.version if latest else 0) + 1):
                 expected = attempt(reference.get_version, "default", agent, key, version)
                 assert attempt(view.get_version, "default", agent, key, version) in (
                     expected,
                     TRIMMED,
                 )
             remaining = [row for row in view.versions("default", agent, key) if row]
-            all_of = [row for row in reference.versions("default", agent, key) if row]
+            all_versions = [row for row in reference.versions("default", agent, key) if row]
             assert [row for row in remaining if not row.record.trimmed] == [
-                row for row in all_of if row in remaining
+                row for row in all_versions if row in remaining
             ]
-            assert len(remaining) == len(all_of) or any(row.record.trimmed for row in remaining)
+            assert len(remaining) == len(all_versions) or any(
+                row.record.trimmed for row in remaining
+            )
         for at in range(1, last + 1):
             expected = list(reference.keys("default", agent, at=at))
             assert attempt(lambda at=at: list(view.keys("default", agent, at=at))) in (
@@ -256,7 +258,7 @@ def events(view, namespace, agent, first):
     return [event for event in view.events(namespace, agent, first, complete=True) if event]
 
 
-def agent_generations(view, agent):
+def agent_exists(view, agent):
     return any(row.agent_id == agent for row in view.agents("default"))
 
 

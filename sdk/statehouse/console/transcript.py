@@ -18,7 +18,7 @@ _HOOKS: Final = (".before_agent", ".before_model", ".after_model", ".after_agent
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Position:
-    """A place in a conversation, as a URL specifies it."""
+    """A position in a conversation, as a URL specifies it."""
 
     at: int
     path: str = ""
@@ -132,12 +132,12 @@ async def read_transcript(view: NamespaceView, agent_id: str, position: Position
         return Transcript(page, _latest(page), None)
     # The commit is bookkeeping, or it is on a branch that the conversation has since left.
     with suppress(NotFoundError):  # The conversation began later.
-        then = await view.conversation(agent_id, at, path, STEPS)
-        if selected := _with_id(then, position.step_id) or _latest(then):
-            if same := _with_id(page, selected.id):
-                return Transcript(page, same, later)
+        earlier_page = await view.conversation(agent_id, at, path, STEPS)
+        if selected := _with_id(earlier_page, position.step_id) or _latest(earlier_page):
+            if step_on_page := _with_id(page, selected.id):
+                return Transcript(page, step_on_page, later)
             if selected.status != "pending":
-                return Transcript(then, selected, following[0].commit_ts)
+                return Transcript(earlier_page, selected, following[0].commit_ts)
     return Transcript(page, next(iter(page.steps), None), later)
 
 

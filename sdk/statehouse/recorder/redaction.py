@@ -37,7 +37,7 @@ URL_NAMES: Final = ("url", "uri", "dsn")
 STREAMED: Final = frozenset({"text", "content", "arguments", "partial_json", "thinking", "delta"})
 """The fields of stream events that carry fragments of a longer text."""
 
-PARTS: Final = ("type", "index", "output_index", "content_index", "thought")
+TEXT_ID_FIELDS: Final = ("type", "index", "output_index", "content_index", "thought")
 """The fields that identify which text an event continues."""
 
 FieldPath = tuple[Any, ...]
@@ -55,7 +55,7 @@ def without_credentials(body: Any, hide: Hide, *, in_json_text: bool = True) -> 
     redacted: dict[str, Any] = {}
     for name, value in body.items():
         holds_arguments = name == "arguments" or (name == "input" and "name" in body)
-        if CREDENTIALS.search(name) and _is_plain(value):
+        if CREDENTIALS.search(name) and _may_be_secret(value):
             redacted[name] = hide(value)
         elif isinstance(value, str) and name.lower().endswith(URL_NAMES):
             redacted[name] = without_keys(value, hide)
@@ -81,16 +81,16 @@ def json_without_credentials(text: str, hide: Hide) -> str:
                 return text[: field.end()] + hide(text[field.end() :])
         return text
     redacted = without_credentials(parsed, hide)
-    # Frameworks reformat the text, so one with a placeholder is normalized like its original.
+    # Frameworks reformat JSON, so text with a placeholder is reformatted as its original was.
     if redacted == parsed and not PLACEHOLDER.search(text):
         return text
     return json.dumps(redacted, ensure_ascii=False)
 
 
-def _is_plain(value: Any) -> bool:
+def _may_be_secret(value: Any) -> bool:
     """Return whether the value may be a secret itself. An object would be a secret's schema."""
     if isinstance(value, list):
-        return any(map(_is_plain, value))
+        return any(map(_may_be_secret, value))
     return isinstance(value, str | int | float) and not isinstance(value, bool)
 
 
@@ -186,7 +186,7 @@ def _collect(node: Any, path: FieldPath, fragments: dict[FieldPath, list[tuple[A
     if isinstance(node, dict):
         fields: Any = node.items()
         # OpenAI sends the type of a tool call only in its first fragment.
-        parts = (node.get(name) for name in PARTS)
+        parts = (node.get(name) for name in TEXT_ID_FIELDS)
         path = (*path, *(None if part == "function" else part for part in parts))
     elif isinstance(node, list):
         fields = enumerate(node)

@@ -24,7 +24,7 @@ from statehouse.recorder.calls import (
 
 CHANGES_SHOWN: Final = 12
 NEIGHBORS: Final = 16
-"""How many remaining calls are compared in order to report the most similar one."""
+"""How many of the remaining calls are searched for the most similar one."""
 
 
 class DivergenceError(StatehouseError):
@@ -211,12 +211,16 @@ class Tape:
     def _changes(self, call: Call, call_request: CallRequest) -> list[FieldChange]:
         changes = json_diff(call.call_request.fields, call_request.fields)
         changed = {change.path for change in changes}
-        unseen = [
+        annotation_changes = [
             replace(change, path=f"{annotation}.{change.path}")
             for annotation, change in _annotation_changes(call.call_request, call_request)
             if change.path not in changed and not self._is_ignored(change.path)
         ]
-        return [change for change in (*changes, *unseen) if not self._is_ignored(change.path)]
+        return [
+            change
+            for change in (*changes, *annotation_changes)
+            if not self._is_ignored(change.path)
+        ]
 
     def _is_ignored(self, path: str) -> bool:
         plain = re.sub(r"\[\d+\]", "[]", path)

@@ -83,7 +83,7 @@ class CommitTicket:
     size_bytes: int
     started_s: float
     generation: _Generation
-    is_step: bool
+    is_background: bool
 
 
 class _Generation:
@@ -101,7 +101,7 @@ class CommitsInFlight:
         self._counts = counts
         self.count = 0
         self.size_bytes = 0
-        self._steps = 0
+        self._background_count = 0
         self._ended_at_s = float("-inf")
         self._generations = deque([_Generation()])
 
@@ -111,11 +111,11 @@ class CommitsInFlight:
         size_bytes: int,
         started_s: float,
         *,
-        is_step: bool = False,
+        is_background: bool = False,
     ) -> CommitTicket | None:
         """Register a commit, or return None if the queue is full.
 
-        `is_step` marks background work (retention, erasure, expiry) that no client waits for.
+        `is_background` marks background work (retention, erasure, expiry) that no client waits for.
         """
         if self.count and (
             self.count >= limits.QUEUE_TRANSACTIONS_MAX
@@ -124,15 +124,18 @@ class CommitsInFlight:
             return None
         self.count += 1
         self.size_bytes += size_bytes
-        self._steps += is_step
+        self._background_count += is_background
         generation = self._generations[-1]
         generation.count += 1
-        return CommitTicket(callback, size_bytes, started_s, generation, is_step)
+        return CommitTicket(callback, size_bytes, started_s, generation, is_background)
 
     def is_busy(self) -> bool:
         """Whether clients are committing."""
         # Clients that have just received responses are about to send more commits.
-        return self.count > self._steps or time.monotonic() < self._ended_at_s + _BUSY_GRACE_S
+        return (
+            self.count > self._background_count
+            or time.monotonic() < self._ended_at_s + _BUSY_GRACE_S
+        )
 
     def overload(self) -> RequestError:
         """Count and return the error for a commit that `add` rejected."""
@@ -153,8 +156,8 @@ class CommitsInFlight:
             self.count -= 1
             self.size_bytes -= ticket.size_bytes
             ticket.generation.count -= 1
-            if ticket.is_step:
-                self._steps -= 1
+            if ticket.is_background:
+                self._background_count -= 1
             else:
                 self._ended_at_s = now_s
             ticket.callback(outcome)

@@ -235,7 +235,7 @@ class Node:
         proposals = []
         for submission, callback in commits:
             command = encode(submission)
-            ticket = add(callback, len(command), now_s, is_step=not submission.transaction)
+            ticket = add(callback, len(command), now_s, is_background=not submission.transaction)
             if ticket is None:
                 callback(self.in_flight.overload())
             else:

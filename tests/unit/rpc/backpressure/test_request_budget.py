@@ -35,9 +35,9 @@ class SlowCall:
 
 def test_large_requests_are_read_a_few_at_a_time():
     async def scenario():
-        box, calls = RequestBudget(dict, pytest.fail), [SlowCall() for _ in range(20)]
+        budget, calls = RequestBudget(dict, pytest.fail), [SlowCall() for _ in range(20)]
         tasks = [
-            asyncio.create_task(box.large_request(f"client {number}", call))
+            asyncio.create_task(budget.large_request(f"client {number}", call))
             for number, call in enumerate(calls)
         ]
         await asyncio.sleep(0)
@@ -69,11 +69,11 @@ def test_requests_that_arrive_slowly_do_not_keep_others_waiting(monkeypatch):
     monkeypatch.setattr(request_budget, "_SLOW_S", 0.01)
 
     async def scenario():
-        box = RequestBudget(dict, pytest.fail)
-        slow = [asyncio.create_task(box.large_request(name, SlowCall())) for name in "abcd"]
+        budget = RequestBudget(dict, pytest.fail)
+        slow = [asyncio.create_task(budget.large_request(name, SlowCall())) for name in "abcd"]
         quick = SlowCall()
         quick.end()
-        assert await box.large_request("e", quick) == b"whole"
+        assert await budget.large_request("e", quick) == b"whole"
         assert not any(task.done() for task in slow)
         for task in slow:
             task.cancel()
@@ -85,13 +85,13 @@ def test_client_with_many_idle_calls_blocks_no_other_client(monkeypatch):
     monkeypatch.setattr(request_budget, "_SLOW_S", 3600)
 
     async def scenario():
-        box = RequestBudget(dict, pytest.fail)
-        idle = [asyncio.create_task(box.large_request("idle", SlowCall())) for _ in range(100)]
+        budget = RequestBudget(dict, pytest.fail)
+        idle = [asyncio.create_task(budget.large_request("idle", SlowCall())) for _ in range(100)]
         await asyncio.sleep(0)
         quick = SlowCall()
         quick.end()
         async with asyncio.timeout(30):
-            assert await box.large_request("other", quick) == b"whole"
+            assert await budget.large_request("other", quick) == b"whole"
         for task in idle:
             task.cancel()
 
@@ -102,9 +102,9 @@ def test_client_with_the_most_undelivered_bytes_is_disconnected(monkeypatch):
     monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 10_000)
     received = {"busy": 50_000, "greedy": 9_000, "modest": 3_000}
     disconnected = []
-    box = RequestBudget(lambda: received, disconnected.append)
-    box.record_delivery("busy", bytes(49_000))
-    box.sweep()
+    budget = RequestBudget(lambda: received, disconnected.append)
+    budget.record_delivery("busy", bytes(49_000))
+    budget.sweep()
     assert disconnected == ["greedy"]
 
 
@@ -112,15 +112,15 @@ def test_pings_of_long_lived_connections_do_not_exhaust_the_budget(monkeypatch):
     now_s, received, disconnected = 0.0, {"idle": 0}, []
     monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 10_000)
     monkeypatch.setattr(request_budget, "time", SimpleNamespace(monotonic=lambda: now_s))
-    box = RequestBudget(lambda: received, disconnected.append)
+    budget = RequestBudget(lambda: received, disconnected.append)
     for _ in range(1000):
         now_s += 5
         received["idle"] += 39  # the size of a ping over TLS
-        box.sweep()
+        budget.sweep()
     assert not disconnected
     received["idle"] += 11_000
     now_s += 5
-    box.sweep()
+    budget.sweep()
     assert disconnected == ["idle"]
 
 
@@ -142,7 +142,7 @@ def test_partial_exchange_message_is_not_buffered_indefinitely(monkeypatch, tmp_
 
 
 def test_large_commit_is_freed_whether_accepted_or_rejected(tmp_path):
-    def large():
+    def count_large_buffers():
         objects = gc.get_objects()
         held = (gc.get_referents(obj) for obj in objects if obj is not objects)
         return sum(
@@ -156,10 +156,10 @@ def test_large_commit_is_freed_whether_accepted_or_rejected(tmp_path):
             await node.expect_error("state", "Commit", operations=[operation("a", "k", value)])
             await asyncio.sleep(0.1)
             gc.disable()
-            before = large()
+            before = count_large_buffers()
             for _ in range(3):
                 await node.expect_error("state", "Commit", operations=[operation("a", "k", value)])
-            while large() > before:  # `run` has a timeout
+            while count_large_buffers() > before:  # `run` has a timeout
                 await asyncio.sleep(0.1)
 
     try:
@@ -173,10 +173,10 @@ def test_pending_large_commit_is_held_only_by_the_queue(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             node.consensus.hold = True
-            result = operation("a", "k", bytes(1_000_000))
+            write = operation("a", "k", bytes(1_000_000))
             before_bytes = allocated_bytes()
             sent = [
-                asyncio.create_task(node.commit(result, preconditions=[{**KEY, "version": 7}]))
+                asyncio.create_task(node.commit(write, preconditions=[{**KEY, "version": 7}]))
                 for _ in range(8)
             ]
             while len(node.consensus.held) < 8:
