@@ -268,7 +268,7 @@ class Consensus:
             parts.admission.record_progress()
         parts.install_fetched()
         parts.record_removal()
-        parts.hand_over_if_slow(Future)
+        parts.transfer_if_slow(Future)
         self._deliver_outcomes(raft.take_outcomes())
         self._publish(parts, now)
 

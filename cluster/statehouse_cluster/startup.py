@@ -83,7 +83,7 @@ class Parts:
         if is_installed:
             self.report(f"installed the snapshot at entry {fetched.position.index}")
 
-    def hand_over_if_slow(self, ticket: Callable[[], Ticket]) -> None:
+    def transfer_if_slow(self, ticket: Callable[[], Ticket]) -> None:
         """Start a leadership transfer if this leader's disk is much slower than a quorum's."""
         if successor := self.raft.take_faster_successor():
             self.report(f"this leader's disk is slow; transferring leadership to {successor}")

@@ -100,11 +100,11 @@ def as_toml(value: object) -> str:
 
 
 def secured(settings: config.NodeConfig) -> config.NodeConfig:
-    """Return the settings, after generating certificates if `secures_itself` is true.
+    """Return the settings, after generating certificates if `generates_certificates` is true.
 
     The node then acts as its own CA, with the directory layout of `statehousectl cert init`.
     """
-    if not settings.secures_itself:
+    if not settings.generates_certificates:
         return settings
     directory = settings.data_dir / force_new_cluster.OWN_CA_DIRECTORY
     address = addresses.parse(settings.advertise or settings.listen, port_zero=True)

@@ -303,12 +303,12 @@ class NodeConfig:
     )
 
     @property
-    def alone(self) -> bool:
+    def is_single_node(self) -> bool:
         """Whether this node bootstraps a single-node cluster."""
         return not self.peers and not self.join
 
     @property
-    def secures_itself(self) -> bool:
+    def generates_certificates(self) -> bool:
         """Whether this node generates its own certificates: it has no peers, and is not local."""
         has_peers = self.join or len(self.peers) > 1
         if has_peers or self.certs_dir or self.insecure or self.use_memory:
@@ -413,7 +413,7 @@ def _convert(setting: dataclasses.Field[Any], raw: object) -> object:
 
 def _validate(effective: Effective) -> None:
     config, sources = effective.config, effective.sources
-    if config.use_memory and not config.alone:
+    if config.use_memory and not config.is_single_node:
         raise ConfigError(
             f"use_memory ({sources['use_memory']}) requires a single-node cluster; "
             "omit peers and join, or use a data directory"
@@ -452,7 +452,7 @@ def _check_exposure(effective: Effective) -> None:
         raise ConfigError(
             f"insecure ({effective.sources['insecure']}) and certs_dir are mutually exclusive"
         )
-    is_safe = config.certs_dir or config.insecure or config.secures_itself
+    is_safe = config.certs_dir or config.insecure or config.generates_certificates
     listening = {"listen": config.listen, "peer_listen": config.peer_address}
     for name, address in {**listening, "http_listen": config.http_listen}.items():
         if address and not is_safe and not addresses.is_local(address):
@@ -463,7 +463,7 @@ def _check_exposure(effective: Effective) -> None:
                 "set --certs-dir (see `statehousectl cert`), or use 127.0.0.1"
             )
     listens = addresses.parse(config.listen, port_zero=True)
-    if listens.is_wildcard() and not config.advertise and not config.alone:
+    if listens.is_wildcard() and not config.advertise and not config.is_single_node:
         raise ConfigError(
             f"listen ({effective.sources['listen']}): cannot advertise the wildcard address "
             f"{config.listen}; set advertise to an address that clients can reach"

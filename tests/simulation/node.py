@@ -431,7 +431,7 @@ class SimulatedNode:
         self.snapshots.tick()
         self.parts.install_fetched()
         self.parts.record_removal()
-        self.parts.hand_over_if_slow(Unattended)
+        self.parts.transfer_if_slow(Unattended)
         self.deliver_outcomes()
 
     def _schedule_next_tick(self, raft: RaftNode) -> None:

@@ -23,7 +23,7 @@ def written(tmp_path: Path, text: str) -> Path:
 def test_default_is_a_single_node_on_loopback():
     settings = loaded()
     assert settings == NodeConfig()
-    assert settings.alone
+    assert settings.is_single_node
     assert settings.peer_address == ""
     assert settings.listen == "127.0.0.1:50051"
 
@@ -75,7 +75,7 @@ def test_peers_are_read_from_text_and_from_a_table(tmp_path):
 def test_peer_address_defaults_to_the_entry_in_peers():
     settings = loaded({"name": "n2", "peers": "n1=127.0.0.1:1,n2=127.0.0.1:2"})
     assert settings.peer_address == "127.0.0.1:2"
-    assert not settings.alone
+    assert not settings.is_single_node
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,7 @@ def test_error_names_the_environment_variable():
 
 
 @pytest.mark.parametrize(
-    ("flags", "secures_itself"),
+    ("flags", "generates_certificates"),
     [
         ({"listen": "0.0.0.0:50051"}, True),
         ({"peers": "n1=10.0.0.1:50051"}, True),
@@ -131,8 +131,10 @@ def test_error_names_the_environment_variable():
         ({"listen": "0.0.0.0:50051", "certs_dir": "certs/n1"}, False),
     ],
 )
-def test_single_node_on_a_non_loopback_address_generates_certificates(flags, secures_itself):
-    assert loaded(flags).secures_itself is secures_itself
+def test_single_node_on_a_non_loopback_address_generates_certificates(
+    flags, generates_certificates
+):
+    assert loaded(flags).generates_certificates is generates_certificates
 
 
 def test_insecure_allows_a_non_loopback_address():

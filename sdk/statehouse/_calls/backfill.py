@@ -23,7 +23,7 @@ from statehouse.models.state import StateResult
 
 _BATCH_RECORDS: Final = 64
 _BATCH_BYTES_MAX: Final = TRANSACTION_BYTES_MAX // 2
-"""A commit ends at the value that reaches this size, which is at most a third of a transaction."""
+"""A batch may exceed this by one value, which is at most a third of the transaction limit."""
 
 Write = tuple[StateResult, Any]
 """A record, and its value with vectors."""
@@ -43,7 +43,7 @@ class BackfillJob:
     async def run(
         self, session: Session, on_progress: Callable[[Backfill], object] | None
     ) -> Backfill:
-        """Embed every record that has no vectors of the model. The records are the only state."""
+        """Embed every record that has no vectors of the model, so a rerun resumes the work."""
         request = self._request(state.ListKeysRequest, prefix=self.prefix)
         keys = await reads.items(session, request, "keys")
         check_unmanaged("edit", self.agent_id, keys)

@@ -127,16 +127,16 @@ def _text(item: Any) -> str:
     return json.dumps(item, sort_keys=True)
 
 
-def _decide(side: MergeConflict, choice: Choice) -> MergedKey | None:
+def _decide(conflict: MergeConflict, choice: Choice) -> MergedKey | None:
     """Resolve a conflict, or return None if the choice does not apply."""
     if callable(choice):
-        value = choice(side.key, side.base, side.target, side.source)
-        return MergedKey(side.key, value, "resolved")
+        value = choice(conflict.key, conflict.base, conflict.target, conflict.source)
+        return MergedKey(conflict.key, value, "resolved")
     if choice in ("source", "target"):
-        return MergedKey(side.key, getattr(side, choice), f"chosen {choice}")
+        return MergedKey(conflict.key, getattr(conflict, choice), f"chosen {choice}")
     if choice == "union":
-        base = [] if side.base is ABSENT else side.base
-        lists = (base, side.target, side.source)
+        base = [] if conflict.base is ABSENT else conflict.base
+        lists = (base, conflict.target, conflict.source)
         if all(isinstance(value, list) for value in lists):
-            return MergedKey(side.key, union(*lists), "union")
+            return MergedKey(conflict.key, union(*lists), "union")
     return None

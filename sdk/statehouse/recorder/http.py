@@ -114,10 +114,10 @@ class _Transport:
         content = request.read()
         pending = _begin_call(recorder, request, content)
         if isinstance(pending, Call):
-            return _served(self._library, request, pending, recorder)
+            return _replayed_response(self._library, request, pending, recorder)
         buffer = _ResponseBuffer(pending)
         try:
-            request = _for_models(self._library, request, content, recorder.models)
+            request = _substitute_model(self._library, request, content, recorder.models)
             response = self._inner.send(request, stream=True)
         except BaseException as error:
             recorder.wait(buffer.end(error))
@@ -152,10 +152,10 @@ class _AsyncTransport:
         if isinstance(pending, Call):
             if "status" not in (pending.response or {}):
                 await recorder.await_cancellation(pending)
-            return _served(self._library, request, pending, recorder)
+            return _replayed_response(self._library, request, pending, recorder)
         buffer = _ResponseBuffer(pending)
         try:
-            request = _for_models(self._library, request, content, recorder.models)
+            request = _substitute_model(self._library, request, content, recorder.models)
             response = await self._inner.send(request, stream=True)
         except Exception as error:
             await recorder.wait_async(buffer.end(error))
@@ -243,27 +243,27 @@ class _Stream:
 
     def __init__(self, response: Any, buffer: _ResponseBuffer) -> None:
         self._response = response
-        self._reply = buffer
+        self._buffer = buffer
 
     def __iter__(self) -> Iterator[bytes]:
         try:
             for chunk in self._response.iter_bytes():
-                self._reply.add(chunk)
+                self._buffer.add(chunk)
                 yield chunk
         except GeneratorExit:
-            self._wait(self._reply.abandon())
+            self._wait(self._buffer.abandon())
             raise
         except BaseException as error:  # Including KeyboardInterrupt.
-            self._wait(self._reply.end(error))
+            self._wait(self._buffer.end(error))
             raise
-        self._wait(self._reply.end())
+        self._wait(self._buffer.end())
 
     def close(self) -> None:
         self._response.close()
-        self._wait(self._reply.abandon())
+        self._wait(self._buffer.abandon())
 
     def _wait(self, written: Future[None] | None) -> None:
-        self._reply.recorder.wait(written)
+        self._buffer.recorder.wait(written)
 
 
 class _AsyncStream:
@@ -271,29 +271,29 @@ class _AsyncStream:
 
     def __init__(self, response: Any, buffer: _ResponseBuffer) -> None:
         self._response = response
-        self._reply = buffer
+        self._buffer = buffer
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         try:
             async for chunk in self._response.aiter_bytes():
-                self._reply.add(chunk)
+                self._buffer.add(chunk)
                 yield chunk
         except GeneratorExit:
-            await self._wait(self._reply.abandon())
+            await self._wait(self._buffer.abandon())
             raise
         except BaseException as error:
-            written = self._reply.end(error)
+            written = self._buffer.end(error)
             if isinstance(error, Exception):
                 await self._wait(written)
             raise
-        await self._wait(self._reply.end())
+        await self._wait(self._buffer.end())
 
     async def aclose(self) -> None:
         await self._response.aclose()
-        await self._wait(self._reply.abandon())
+        await self._wait(self._buffer.abandon())
 
     async def _wait(self, written: Future[None] | None) -> None:
-        await self._reply.recorder.wait_async(written)
+        await self._buffer.recorder.wait_async(written)
 
 
 class _BrokenStream:
@@ -335,7 +335,7 @@ def _retry(request: Any) -> int:
     return int(count) if count.isdecimal() else 0
 
 
-def _for_models(library: Any, request: Any, content: bytes, models: Mapping[str, str]) -> Any:
+def _substitute_model(library: Any, request: Any, content: bytes, models: Mapping[str, str]) -> Any:
     """Redirect the request to another model, if the run substitutes one."""
     if not models or uploads.is_chunk(request):
         return request
@@ -383,7 +383,7 @@ def _stored(content: bytes, content_type: str) -> dict[str, Any]:
     return {"base64": base64.b64encode(content).decode()}
 
 
-def _served(library: Any, request: Any, call: Call, recorder: Recorder) -> Any:
+def _replayed_response(library: Any, request: Any, call: Call, recorder: Recorder) -> Any:
     """Rebuild a recorded response."""
     response = call.response or {}
     content = b""

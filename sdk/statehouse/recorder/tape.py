@@ -255,7 +255,7 @@ def _annotation_changes(
     """Yield where two requests differ, or may differ, although their JSON is equal."""
     for annotation in ANNOTATIONS:
         before, after = recorded.request.get(annotation, {}), actual.request.get(annotation, {})
-        # A text that needs no redaction now was served from the record, already redacted.
+        # Skip paths redacted only in the recording: replayed text arrives already redacted.
         for path in after if annotation == REDACTED else before | after:
             old, new = before.get(path, ABSENT), after.get(path, ABSENT)
             if old != new or annotation == OPAQUE:

@@ -78,26 +78,26 @@ def latest_first(
     It exceeds the limit rather than split the names of one commit. `events` holds the event rows
     before that commit, newest first.
     """
-    low, count = before, 0
+    oldest_scanned, count = before, 0
     seen: set[str] = set()
     yield_point = YieldPoint()
     for row in islice(events, EVENTS_MAX):
         body = codec.decode_event(row)
-        low = body.commit_ts
+        oldest_scanned = body.commit_ts
         for name in names.of_event(body):
             if name not in seen:
                 seen.add(name)
                 # A later commit belongs to an earlier page; 0 means that the name was removed.
                 if 0 < (yield from names.last_of(name)) < before:
                     count += 1
-                    yield ActiveName(name, low)
+                    yield ActiveName(name, oldest_scanned)
         if count >= limit:
-            yield NextPage(low)
+            yield NextPage(oldest_scanned)
             return
         if yield_point.due(len(row)):
             yield None
-    if low > 1:
-        yield from _older(names, seen, low, limit - count)
+    if oldest_scanned > 1:
+        yield from _older(names, seen, oldest_scanned, limit - count)
 
 
 def _older(

@@ -58,7 +58,7 @@ class Listing:
     rows: list[Row]
     next: dict[str, Any]
     """The query parameters of the next page, if there is one."""
-    longer: list[tuple[str, str]]
+    truncated: list[tuple[str, str]]
     """The agent and path of each conversation that has more runs than those listed."""
 
 
@@ -109,9 +109,9 @@ async def _of_namespace(context: RequestContext, view: NamespaceView) -> Listing
     listed = {run.id for page in pages for run in page.runs}
     others = await asyncio.gather(*(_tagged_row(context, view, run) for run in runs))
     rows += [row for row in others if row.status or row.title not in listed]
-    longer = [(page.agent_id, page.path) for page in pages if page.earlier]
-    longer += [address for _, unread in per_agent for address in unread]
-    return Listing(rows, {"before": end} if end else {}, longer)
+    truncated = [(page.agent_id, page.path) for page in pages if page.earlier]
+    truncated += [address for _, unread in per_agent for address in unread]
+    return Listing(rows, {"before": end} if end else {}, truncated)
 
 
 async def _conversations(

@@ -252,11 +252,11 @@ def test_reading_pauses_while_replies_are_unread(tmp_path, monkeypatch):
 
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
-            reads, response_budget = asyncio.Event(), node.server._response_budget
+            may_write, response_budget = asyncio.Event(), node.server._response_budget
             original = response_budget.write
 
             async def write(*arguments):
-                await reads.wait()
+                await may_write.wait()
                 await original(*arguments)
 
             monkeypatch.setattr(response_budget, "write", write)
@@ -269,7 +269,7 @@ def test_reading_pauses_while_replies_are_unread(tmp_path, monkeypatch):
                 await stream.send(commit(number))
             await asyncio.sleep(0.05)
             assert node.consensus.proposed <= sent + 1
-            reads.set()
+            may_write.set()
             assert set(await stream.replies(sent + 20)) == set(range(1, sent + 21))
             while response_budget.unsent_bytes:
                 await asyncio.sleep(0.001)
@@ -542,14 +542,14 @@ def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
         yield EXCHANGE.request(calls=[get(1)]).SerializeToString()
         await asyncio.sleep(60)
 
-    class Deaf:
+    class BlockedContext:
         """A context whose writes never end."""
 
         error = None
         requests = one_message()
 
         def peer(self):
-            return "deaf"
+            return "blocked"
 
         def invocation_metadata(self):
             return ()
@@ -569,7 +569,7 @@ def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
 
     async def scenario():
         async with serving(tmp_path) as node:
-            context, response_budget = Deaf(), ResponseBudget(print)
+            context, response_budget = BlockedContext(), ResponseBudget(print)
             reads = Reads(node.node, Pacer(lambda: False, response_budget), lambda: 0)
             budgets = RequestBudget(dict, print), response_budget
             exchange = Exchange(reads, *budgets, Forwarder(node.node, Channels(), *budgets))

@@ -13,11 +13,11 @@ from tests.helpers.served_node import CLIENT, drain, fork, label, operation, run
 AGENT = {"namespace": "ns", "agent_id": "a"}
 
 
-def seen(pages):
+def commit_timestamps(pages):
     return [event.commit_ts for page in pages for event in page.events]
 
 
-async def filled(node):
+async def write_history(node):
     """Six commits: of a, b, a and b, empty, a, and of another namespace."""
     await node.commit(("a", "k", "1"), metadata={"actor": "me", "extra": {"z": "1", "y": "2"}})
     await node.commit(("b", "k", "2"))
@@ -36,9 +36,9 @@ async def filled(node):
 def test_an_agents_replay_has_only_its_own_operations_in_staging_order(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            await filled(node)
+            await write_history(node)
             pages = await node.call("state", "Replay", **AGENT)
-            assert seen(pages) == [1, 3, 5]
+            assert commit_timestamps(pages) == [1, 3, 5]
             events = [event for page in pages for event in page.events]
             assert [(o.agent_id, o.key, o.version) for o in events[1].operations] == [
                 ("a", "x", 1),
@@ -57,9 +57,14 @@ def test_an_agents_replay_has_only_its_own_operations_in_staging_order(tmp_path)
 def test_a_namespace_and_everything_can_be_replayed(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            await filled(node)
-            assert seen(await node.call("state", "Replay", namespace="ns")) == [1, 2, 3, 5]
-            assert seen(await node.call("state", "Replay")) == [1, 2, 3, 4, 5, 6]
+            await write_history(node)
+            assert commit_timestamps(await node.call("state", "Replay", namespace="ns")) == [
+                1,
+                2,
+                3,
+                5,
+            ]
+            assert commit_timestamps(await node.call("state", "Replay")) == [1, 2, 3, 4, 5, 6]
 
     run(scenario)
 
@@ -77,10 +82,14 @@ def test_bounds_are_inclusive_by_commit_ts_and_by_time(tmp_path):
                 ({"time_us": times[0] + 1}, {"time_us": times[4] - 1}),
             ):
                 pages = await node.call("state", "Replay", **AGENT, start=start, end=end)
-                assert seen(pages) == [2, 3, 4]
+                assert commit_timestamps(pages) == [2, 3, 4]
                 assert pages[-1].served_at == 4
-            assert seen(await node.call("state", "Replay", start={"commit_ts": 9})) == []
-            assert seen(await node.call("state", "Replay", end={"commit_ts": 2**64 - 1})) == [
+            assert (
+                commit_timestamps(await node.call("state", "Replay", start={"commit_ts": 9})) == []
+            )
+            assert commit_timestamps(
+                await node.call("state", "Replay", end={"commit_ts": 2**64 - 1})
+            ) == [
                 1,
                 2,
                 3,
@@ -94,11 +103,15 @@ def test_bounds_are_inclusive_by_commit_ts_and_by_time(tmp_path):
 def test_replay_can_be_limited_to_the_first_or_last_events(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            await filled(node)
+            await write_history(node)
             pages = await node.call("state", "Replay", **AGENT, limit=2)
-            assert (seen(pages), pages[-1].served_at) == ([1, 3], 3)
-            assert seen(await node.call("state", "Replay", **AGENT, last=2)) == [3, 5]
-            assert seen(await node.call("state", "Replay", **AGENT, last=99)) == [1, 3, 5]
+            assert (commit_timestamps(pages), pages[-1].served_at) == ([1, 3], 3)
+            assert commit_timestamps(await node.call("state", "Replay", **AGENT, last=2)) == [3, 5]
+            assert commit_timestamps(await node.call("state", "Replay", **AGENT, last=99)) == [
+                1,
+                3,
+                5,
+            ]
 
     run(scenario)
 
@@ -111,7 +124,7 @@ def test_long_history_is_sent_in_bounded_messages_without_gaps_or_duplicates(tmp
             for _ in range(100):
                 await node.commit(("a", "k", "1"))
             pages = await node.call("state", "Replay", **AGENT)
-            assert seen(pages) == list(range(1, 101))
+            assert commit_timestamps(pages) == list(range(1, 101))
             assert max(len(page.events) for page in pages) == 16
             assert [page.served_at for page in pages[:-1]] == [
                 page.events[-1].commit_ts for page in pages[:-1]
@@ -169,7 +182,7 @@ def test_hundreds_of_watchers_do_not_starve_other_calls(tmp_path):
 def test_watcher_may_start_after_the_end_or_with_the_last_events(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            await filled(node)
+            await write_history(node)
             later = node.stream(
                 "state",
                 "Replay",
@@ -200,7 +213,7 @@ def test_watcher_may_start_after_the_end_or_with_the_last_events(tmp_path):
 def test_watcher_resumes_after_a_commit_but_not_in_the_future(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            await filled(node)
+            await write_history(node)
             options = {**AGENT, "follow": True}
             error = await node.expect_error("state", "Replay", **options, start={"commit_ts": 8})
             assert error.code is grpc.StatusCode.OUT_OF_RANGE
@@ -290,18 +303,18 @@ def test_resumed_watcher_sees_the_end_of_the_previous_generation(tmp_path):
             for _ in range(2):
                 await node.commit(removal)
                 await node.commit(("a", "new", "1"))
-            assert seen(await node.call("state", "Replay", **AGENT)) == [7]
+            assert commit_timestamps(await node.call("state", "Replay", **AGENT)) == [7]
             stream = node.stream("state", "Replay", **AGENT, follow=True, start={"commit_ts": 3})
             results = []
             while 7 not in results:
-                results += seen([await stream.read()])
+                results += commit_timestamps([await stream.read()])
             assert results == [3, 4, 5, 6, 7]
             # Both are read at once, because the watcher's node was busy.
             async with asyncio.TaskGroup() as group:
                 group.create_task(node.commit(removal))
                 group.create_task(node.commit(("a", "new", "2")))
             while 9 not in results:
-                results += seen([await stream.read()])
+                results += commit_timestamps([await stream.read()])
             assert results == [3, 4, 5, 6, 7, 8, 9]
             stream.cancel()
 
@@ -327,7 +340,7 @@ def test_linearizable_watcher_is_redirected_on_leadership_loss(tmp_path):
     run(scenario)
 
 
-async def with_runs(node):
+async def write_runs(node):
     """Five commits: three of run r1, one of r2, one of none; 3 and 4 had causes."""
     await node.commit(("a", "x/1", "1"), metadata={"run_id": "r1"})
     await node.commit(("a", "y/1", "2"), ("b", "x/1", "2"), metadata={"run_id": "r1"})
@@ -339,7 +352,7 @@ async def with_runs(node):
 def test_events_are_found_by_prefix_by_run_and_by_cause(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            await with_runs(node)
+            await write_runs(node)
             for expected, fields in (
                 ([1, 4], {**AGENT, "prefix": "x/"}),
                 ([1, 2, 3, 4], {"namespace": "ns", "prefix": "x/"}),
@@ -354,7 +367,7 @@ def test_events_are_found_by_prefix_by_run_and_by_cause(tmp_path):
                 ([2, 3], {"namespace": "ns", "run_id": "r1", "start": {"commit_ts": 2}}),
             ):
                 pages = await node.call("state", "Replay", **fields)
-                assert seen(pages) == expected, fields
+                assert commit_timestamps(pages) == expected, fields
             pages = await node.call("state", "Replay", namespace="ns", prefix="y/")
             assert [operation.key for operation in pages[0].events[0].operations] == ["y/1"]
 
@@ -388,7 +401,7 @@ def test_watcher_of_a_prefix_gets_commits_under_it(tmp_path):
         async with serving(tmp_path) as node:
             follow = node.stream("state", "Replay", namespace="ns", prefix="x/", follow=True)
             await follow.read()
-            await with_runs(node)
+            await write_runs(node)
             received = []
             while len(received) < 4:
                 received += [event.commit_ts for event in (await follow.read()).events]
@@ -401,7 +414,7 @@ def test_watcher_of_a_prefix_gets_commits_under_it(tmp_path):
 def test_proof_allows_recomputing_the_chain_and_is_sent_only_on_request(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            await filled(node)
+            await write_history(node)
             pages = await node.call("state", "Replay", with_proof=True)
             previous = bytes(32)
             events = [event for page in pages for event in page.events]
@@ -419,7 +432,7 @@ def test_proof_allows_recomputing_the_chain_and_is_sent_only_on_request(tmp_path
 def test_proof_only_covers_all_events_without_their_content(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            await filled(node)
+            await write_history(node)
             await node.commit(label("a", "then", 2))
             complete = await node.call("state", "Replay", with_proof=True)
             proof_only = await node.call("state", "Replay", proof_only=True)
@@ -449,10 +462,10 @@ def test_proof_only_covers_all_events_without_their_content(tmp_path):
 def test_a_range_may_be_bounded_by_labels(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            await filled(node)
+            await write_history(node)
             await node.commit(label("a", "from", 2), label("a", "to", 3))
             bounds = {"start": {"label": "from"}, "end": {"label": "to"}}
-            assert seen(await node.call("state", "Replay", **AGENT, **bounds)) == [3]
+            assert commit_timestamps(await node.call("state", "Replay", **AGENT, **bounds)) == [3]
             error = await node.expect_error("state", "Replay", **AGENT, start={"label": "nowhere"})
             assert error.reason == "REASON_LABEL_NOT_FOUND"
 
@@ -465,7 +478,7 @@ def test_events_with_large_metadata_respect_the_message_limit(tmp_path):
             for _ in range(400):
                 await node.commit(("a", "k", "1"), metadata={"reason": "r" * 16_000})
             pages = await node.call("state", "Replay", **AGENT)
-            assert seen(pages) == list(range(1, 401))
+            assert commit_timestamps(pages) == list(range(1, 401))
             assert max(page.ByteSize() for page in pages) < 300_000
 
     run(scenario)
@@ -482,7 +495,7 @@ def test_wide_scan_reports_progress_and_yields(tmp_path, monkeypatch):
             await node.commit(("a", "k", "1"))
             pages = await node.call("state", "Replay", **AGENT, prefix="k")
             assert [page.served_at for page in pages] == [4, 8, 11]
-            assert seen(pages) == [11]
+            assert commit_timestamps(pages) == [11]
 
     run(scenario)
 
@@ -495,7 +508,7 @@ def test_an_agents_events_share_a_message_however_far_apart_they_are(tmp_path, m
             for agent_id in "abbbbbbabbbbbba":
                 await node.commit((agent_id, "k", "1"))
             pages = await node.call("state", "Replay", **AGENT)
-            assert seen(pages) == [1, 8, 15]
+            assert commit_timestamps(pages) == [1, 8, 15]
             assert len(pages) == 1
 
     run(scenario)
@@ -512,7 +525,7 @@ def test_scan_for_the_last_events_sends_keepalives(tmp_path, monkeypatch):
                 await node.commit(("a", "k", str(number)))
             pages = await node.call("state", "Replay", **AGENT, last=3, start={"commit_ts": 2})
             assert [page.served_at for page in pages] == [1, 1, 5]
-            assert seen(pages) == [3, 4, 5]
+            assert commit_timestamps(pages) == [3, 4, 5]
 
     run(scenario)
 
