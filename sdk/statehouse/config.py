@@ -42,7 +42,7 @@ class Credentials:
         key: Its private key, in PEM.
         token: The bearer token.
         file: The file that they were read from.
-        changed: The file's inode, size and modification time, used to detect changes.
+        file_state: The file's inode, size and modification time, used to detect changes.
     """
 
     ca: str
@@ -50,12 +50,12 @@ class Credentials:
     key: str = field(default="", repr=False)
     token: str = field(default="", repr=False)
     file: Path | None = None
-    changed: tuple[int, int, int] = (0, 0, 0)
+    file_state: tuple[int, int, int] = (0, 0, 0)
 
     def renewed(self) -> Credentials:
         """Reload the file. Returns these credentials if it is unchanged or unreadable."""
         try:
-            if self.file is None or _state_of(self.file) == self.changed:
+            if self.file is None or _state_of(self.file) == self.file_state:
                 return self
             return _read(self.file)[1]
         except (OSError, InvalidRequestError):
@@ -105,7 +105,7 @@ def resolve(
         url = environment.get("STATEHOUSE_URL") or None
     directory = _directory(url)
     if directory is None:
-        default_url, from_file = _credentials(credentials, environment)
+        default_url, resolved_credentials = _credentials(credentials, environment)
         endpoints = _endpoints(default_url if url is None else url)
     elif credentials:
         raise InvalidRequestError(
@@ -113,7 +113,7 @@ def resolve(
             " everything; omit them, or connect to a server"
         )
     else:
-        endpoints, from_file = (str(directory),), None
+        endpoints, resolved_credentials = (str(directory),), None
     if namespace is not None and not (namespace and isinstance(namespace, str)):
         # Catches the port in Statehouse("localhost", 50051).
         raise InvalidRequestError(f"namespace is {namespace!r}; pass a name, or omit it")
@@ -125,7 +125,7 @@ def resolve(
         endpoints=endpoints,
         namespace=namespace or environment.get("STATEHOUSE_NAMESPACE") or DEFAULT_NAMESPACE,
         timeout_s=_timeout_s(timeout, environment.get("STATEHOUSE_TIMEOUT")),
-        credentials=from_file,
+        credentials=resolved_credentials,
         tracing=_is_on(environment.get("STATEHOUSE_TRACING")) if tracing is None else tracing,
         directory=directory,
         node_python=environment.get("STATEHOUSE_PYTHON") or None,
@@ -154,10 +154,10 @@ def _credentials(
 ) -> tuple[str, Credentials | None]:
     """Return the default URL and the credentials."""
     file = environment.get("STATEHOUSE_CREDENTIALS") if credentials is None else credentials
-    default_url, from_file = _read(file) if file else (DEFAULT_URL, None)
+    default_url, resolved_credentials = _read(file) if file else (DEFAULT_URL, None)
     if credentials is None and environment.get("STATEHOUSE_TOKEN"):
-        from_file = _with_token(from_file, environment)
-    return default_url, from_file
+        resolved_credentials = _with_token(resolved_credentials, environment)
+    return default_url, resolved_credentials
 
 
 def _is_on(setting: str | None) -> bool:
@@ -171,7 +171,7 @@ def _read(file: str | PathLike[str]) -> tuple[str, Credentials]:
     path = Path(file).absolute()
     try:
         # Stat before reading, so that a concurrent change causes another reload.
-        changed = _state_of(path)
+        file_state = _state_of(path)
         fields = tomllib.loads(path.read_text("utf-8"))
         if "token" in fields:
             fields = {"certificate": "", "key": "", **fields}
@@ -189,7 +189,7 @@ def _read(file: str | PathLike[str]) -> tuple[str, Credentials]:
     if not all(isinstance(text, str) for text in values):
         raise InvalidRequestError(f"credentials file {file}: all values must be strings")
     url, ca, certificate, key, token = values
-    return url, Credentials(ca, certificate, key, token, path, changed)
+    return url, Credentials(ca, certificate, key, token, path, file_state)
 
 
 def _state_of(file: Path) -> tuple[int, int, int]:

@@ -79,7 +79,7 @@ def test_peer_address_defaults_to_the_entry_in_peers():
 
 
 @pytest.mark.parametrize(
-    ("flags", "names"),
+    ("flags", "setting"),
     [
         ({"name": "no spaces"}, "name"),
         ({"name": ""}, "name"),
@@ -109,10 +109,10 @@ def test_peer_address_defaults_to_the_entry_in_peers():
         ),
     ],
 )
-def test_invalid_setting_is_rejected_with_its_name_and_source(flags, names):
+def test_invalid_setting_is_rejected_with_its_name_and_source(flags, setting):
     with pytest.raises(ConfigError) as error:
         loaded(flags)
-    assert str(error.value).startswith(names)
+    assert str(error.value).startswith(setting)
     assert "(" in str(error.value)
 
 

@@ -133,8 +133,10 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
         if not memory_id:
             return
         agent_id, prefix = _agent_id(app_name, user_id), _key(memory_id, "")
-        # The mark comes first, so that a concurrent add cannot follow the delete.
-        await self._client.put(agent_id, _mark(memory_id), True, actor=_ACTOR, reason="forget")
+        # The tombstone comes first, so that a concurrent add cannot follow the delete.
+        await self._client.put(
+            agent_id, _tombstone_key(memory_id), True, actor=_ACTOR, reason="forget"
+        )
         if self._erase_on_delete:
             await erase_values(self._client, agent_id, prefixes=[prefix], actor=_ACTOR)
         else:
@@ -169,7 +171,9 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
             stored: Sequence[Any] = list(new.values())
             if self._embedder is not None:
                 stored = await self._embedder.aembed_many(stored)
-            writes = zip(new, map(_mark, (e["id"] for e in new.values())), stored, strict=True)
+            writes = zip(
+                new, map(_tombstone_key, (e["id"] for e in new.values())), stored, strict=True
+            )
             for batch in batches(writes, lambda write: len(values.encode(write[2]).data)):
                 write = partial(_write, agent_id, batch, replace)
                 await self._client.transact(write, actor=_ACTOR, reason="remember")
@@ -184,10 +188,12 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
 async def _write(
     agent_id: str, writes: list[tuple[str, str, Any]], replace: bool, tx: AsyncTransaction
 ) -> None:
-    """Buffer writes of (key, mark, value), except those of deleted memories."""
-    marks = {} if replace else await tx.get_many(agent_id, [mark for _, mark, _ in writes])
-    for key, mark, value in writes:
-        if not marks.get(mark):
+    """Buffer writes of (key, tombstone, value), except those of deleted memories."""
+    tombstones = (
+        {} if replace else await tx.get_many(agent_id, [tombstone for _, tombstone, _ in writes])
+    )
+    for key, tombstone, value in writes:
+        if not tombstones.get(tombstone):
             tx.put(agent_id, key, value)
 
 
@@ -199,7 +205,7 @@ def _key(memory_id: str, session_id: str) -> str:
     return f"{_MEMORIES}{_segment(memory_id)}/{_segment(session_id)}"
 
 
-def _mark(memory_id: str) -> str:
+def _tombstone_key(memory_id: str) -> str:
     return _FORGOTTEN + _segment(memory_id)
 
 

@@ -15,8 +15,8 @@ class SearchHit:
 
     Attributes:
         record: The record. Its `served_at` is the commit that was searched.
-        score: Higher is better: a positive number for words, the cosine similarity for semantic
-            search, and from 0 to 1 for hybrid search.
+        score: Higher is better: a positive number for keyword search, the cosine similarity for
+            semantic search, and from 0 to 1 for hybrid search.
     """
 
     record: StateResult

@@ -114,8 +114,8 @@ class _Redactor:
 
     def _redact_text(self, fragments: Fragments) -> None:
         text = _joined(fragments)
-        if (allowed := json_without_credentials(text, self._hide)) != text:
-            _replace(fragments, allowed)
+        if (redacted := json_without_credentials(text, self._hide)) != text:
+            _replace(fragments, redacted)
 
     def _redact_value(self, json_path: str, fragments: Fragments) -> None:
         if not fragments:
@@ -123,15 +123,15 @@ class _Redactor:
         node, name = fragments[0]
         value = _joined(fragments) if name == "stringValue" else node[name]
         names = re.findall(r"[^$.\[\]'\"]+", re.sub(r"\[\d+\]", "", json_path))
-        allowed = value
+        redacted = value
         for field in reversed(names):
-            allowed = {field: allowed}
-        allowed = without_credentials(allowed, self._hide)
-        while isinstance(allowed, dict):
-            (allowed,) = allowed.values()
-        if allowed != value:
+            redacted = {field: redacted}
+        redacted = without_credentials(redacted, self._hide)
+        while isinstance(redacted, dict):
+            (redacted,) = redacted.values()
+        if redacted != value:
             node.pop("numberValue", None)
-            _replace([(container, "stringValue") for container, _ in fragments], allowed)
+            _replace([(container, "stringValue") for container, _ in fragments], redacted)
 
 
 def _holds_arguments(node: dict[str, Any], name: str) -> bool:

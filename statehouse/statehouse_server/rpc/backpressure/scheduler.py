@@ -1,6 +1,6 @@
 """Shares the event loop fairly between long reads and all other calls.
 
-Long reads take turns: one runs for about a millisecond, then yields to every other call. While
+Long reads take turns: one runs for about 2 ms, then yields to every other call. While
 commits are in flight, a read that has already run for 0.2 s is throttled to a tenth of the time,
 so that reading the whole history has little effect on writers.
 """
