@@ -83,10 +83,15 @@ def test_unread_responses_fail_only_their_user(cluster, connect, leads):
             admin.put("a-large", f"k{number}", bytes(1_000_000), namespace="eve")
     scan = {"namespace": "eve", "agent_id": "a-large"}
     eve = connect("eve", leads)
-    log = node_of(cluster, leads=leads).log
-    offset = len(log.read_text())
+
+    def rejections():
+        """A forwarded call may be rejected by either node."""
+        line = "user=eve quota=user_unsent_bytes_max"
+        return sum(node.log.read_text().count(line) for node in cluster.nodes)
+
+    before = rejections()
     unread = [eve.start("Scan", **scan) for _ in range(60)]
-    eventually(lambda: "user=eve quota=user_unsent_bytes_max" in log.read_text()[offset:])
+    eventually(lambda: rejections() > before)
     assert list(connect("ada", leads).start("Scan", namespace="ada", agent_id="a"))
     for call in unread:
         call.cancel()

@@ -24,6 +24,8 @@ _USER_STALLED_S = 2.0
 """The same if only its user's share is full, which delays nobody else."""
 _POLL_S = 0.05
 """The minimum interval between disconnections while responses are waiting for memory."""
+_RESUME_S = 0.002
+"""The interval at which a user's waiting calls resume. All at once, they would delay others."""
 _GIVE_UP_S = limits.CALL_TIME_MS_MAX / 1000
 """The call of a client that stalls for this long is always cancelled."""
 SWEEP_INTERVAL_S = 5.0
@@ -136,6 +138,7 @@ class ResponseBudget:
             return
         account = self.account()
         async with account.queue:
+            await asyncio.sleep(_RESUME_S)
             while self.is_share_full():
                 now_s = time.monotonic()
                 if now_s >= account.check_again_at_s:

@@ -76,6 +76,9 @@ class Pacer:
 
     async def acquire(self, position: int) -> bool:
         """Wait for a turn, which `release` ends. Returns False if a keepalive is due first."""
+        if self._response_budget.is_share_full():
+            await self.wait_for_share()
+            return False
         if self._is_locked:
             future = asyncio.get_running_loop().create_future()
             # A read that waits again keeps its position, so the second number breaks ties.
