@@ -34,7 +34,7 @@ from statehouse.recorder.calls import (
 from statehouse.recorder.digests import PLACEHOLDER, Digests, new_salt
 from statehouse.recorder.prices import Prices, billing_of, totals_with
 from statehouse.recorder.redaction import Redact, Redaction, described
-from statehouse.recorder.requests import Conversations
+from statehouse.recorder.requests import DeltaEncoder
 from statehouse.recorder.runs import row_names, rows_of
 from statehouse.recorder.tape import DivergenceError, Tape
 from statehouse.recorder.tool_calls import without_tool_credentials
@@ -105,7 +105,7 @@ class Recorder:
         self._earlier = earlier
         incomplete = [call for call in (*tape.remaining, *earlier) if "incomplete" in call.info]
         self._withheld = set(PLACEHOLDER.findall(str([call.response for call in incomplete])))
-        self._conversations = Conversations()
+        self._delta_encoder = DeltaEncoder()
         self._thread_indexes: dict[tuple[int, int], int] = {}
         self._lock = threading.Lock()
         self._divergence: DivergenceError | None = None
@@ -163,8 +163,8 @@ class Recorder:
                 info["retry"] = retry
             if self._writer:
                 call_row, request_row, _ = row_names(self._number)
-                shortened = self._conversations.shorten(self._number, call_request.request)
-                rows = {request_row: shortened, call_row: dict(info)}
+                delta = self._delta_encoder.encode(self._number, call_request.request)
+                rows = {request_row: delta, call_row: dict(info)}
                 self._writer.write(
                     rows, f"asked {_name_in_reason(call_request)}", within_s=BATCH_WINDOW_S
                 )
@@ -260,8 +260,8 @@ class Recorder:
         """Record calls from another run."""
         for call in calls:
             if self._writer:
-                shortened = self._conversations.shorten(call.number, call.request)
-                self._writer.write(rows_of(replace(call, request=shortened)))
+                delta = self._delta_encoder.encode(call.number, call.request)
+                self._writer.write(rows_of(replace(call, request=delta)))
 
     def _unrepeated_calls(self) -> list[int]:
         """Return the calls of earlier attempts that this one did not repeat, even within a tool."""

@@ -11,13 +11,13 @@ TEXT_MIN: Final = 100
 """Shorter strings are not deduplicated."""
 
 
-class Conversations:
+class DeltaEncoder:
     """Keeps hashes of recent requests, so that the next ones can be stored as deltas."""
 
     def __init__(self) -> None:
         self._recent: deque[tuple[int, dict[str, Any]]] = deque(maxlen=RECENT)
 
-    def shorten(self, number: int, request: dict[str, Any]) -> dict[str, Any]:
+    def encode(self, number: int, request: dict[str, Any]) -> dict[str, Any]:
         """Return the row to store for a request. `restore` reverses this."""
         body = request.get("body")
         if not isinstance(body, dict):

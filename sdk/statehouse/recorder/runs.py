@@ -17,7 +17,7 @@ from statehouse.formatting import Printable
 from statehouse.recorder.calls import FORMAT, MODEL, Call
 from statehouse.recorder.connection import connect
 from statehouse.recorder.prices import Prices, billing_of, check, cost_of, totals_with
-from statehouse.recorder.requests import Conversations, restore
+from statehouse.recorder.requests import DeltaEncoder, restore
 from statehouse.recorder.writer import Rows, RunWriter
 
 CALL_BATCH_SIZE: Final = 500
@@ -159,11 +159,11 @@ class Run(Printable):
         Args:
             path: The file, which is overwritten.
         """
-        conversations = Conversations()
+        delta_encoder = DeltaEncoder()
         rows: Rows = {"": self.info}
         for call in self.calls:
-            shortened = conversations.shorten(call.number, call.request)
-            rows |= rows_of(replace(call, request=shortened))
+            delta = delta_encoder.encode(call.number, call.request)
+            rows |= rows_of(replace(call, request=delta))
         stored = {"agent_id": self.agent_id, "run_id": self.run_id, "rows": rows}
         Path(path).write_text(json.dumps(stored, indent=1, ensure_ascii=False) + "\n", "utf-8")
 

@@ -46,13 +46,13 @@ class PeerChain:
 class Verdict(Enum):
     """The result of one round."""
 
-    CONSISTENT = "sound"
+    CONSISTENT = "consistent"
     """Every peer that responded agrees."""
     CONFIRMED = "confirmed"
     """A peer differs, but a quorum has this node's history."""
-    INCONCLUSIVE = "doubtful"
+    INCONCLUSIVE = "inconclusive"
     """A peer differs, and the peers that did not respond could still confirm this node."""
-    DIVERGED = "wrong"
+    DIVERGED = "diverged"
     """A peer differs, and no quorum can have this node's history."""
 
 

@@ -6,7 +6,7 @@ import json
 
 from hypothesis import given
 from hypothesis import strategies as st
-from statehouse.recorder.requests import Conversations, restore
+from statehouse.recorder.requests import DeltaEncoder, restore
 
 ITEMS = st.sampled_from(
     [0, False, 0.0, 1, True, "a", {"role": "user"}, {"strict": 1}, {"strict": True}]
@@ -19,34 +19,34 @@ BODIES = st.dictionaries(
 
 @given(st.lists(BODIES, max_size=12))
 def test_every_request_round_trips(bodies):
-    conversations, restored = Conversations(), {}
+    encoder, restored = DeltaEncoder(), {}
     for number, body in enumerate(bodies, 1):
-        row = json.loads(json.dumps(conversations.shorten(number, {"target": "t", "body": body})))
+        row = json.loads(json.dumps(encoder.encode(number, {"target": "t", "body": body})))
         restored[number] = restore(row, restored)
         assert repr(restored[number]["body"]) == repr(body)
 
 
 def test_a_conversation_is_stored_once():
-    conversations, messages, sizes = Conversations(), [], []
+    encoder, messages, sizes = DeltaEncoder(), [], []
     for number in range(1, 101):
         messages = [*messages, {"role": "user", "content": f"{number} " + "word " * 40}]
         body = {"model": "m", "system": "s" * 5000, "messages": messages}
-        sizes.append(len(json.dumps(conversations.shorten(number, {"body": body}))))
+        sizes.append(len(json.dumps(encoder.encode(number, {"body": body}))))
     assert sizes[0] > 5000
     assert max(sizes[1:]) < 500
 
 
 def test_interleaved_conversations_are_each_delta_encoded():
-    conversations, rows = Conversations(), []
+    encoder, rows = DeltaEncoder(), []
     for number in range(1, 9):
         messages = [
             {"content": f"{'odd' if number % 2 else 'even'} {iteration}"}
             for iteration in range(number)
         ]
-        rows.append(conversations.shorten(number, {"body": {"messages": messages}}))
+        rows.append(encoder.encode(number, {"body": {"messages": messages}}))
     assert [row["base"]["call"] for row in rows[2:]] == [1, 2, 3, 4, 5, 6]
 
 
 def test_non_object_body_is_stored_unchanged():
     request = {"target": "t", "body": [1, 2]}
-    assert Conversations().shorten(1, request) is request
+    assert DeltaEncoder().encode(1, request) is request

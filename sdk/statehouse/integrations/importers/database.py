@@ -72,7 +72,7 @@ def open_sqlite(file: Path) -> Iterator[Database]:
         if is_unlocked:
             connection.execute("PRAGMA locking_mode = EXCLUSIVE")
         connection.execute("BEGIN")
-        yield _described(connection, _SQLITE_COLUMNS)
+        yield _load_schema(connection, _SQLITE_COLUMNS)
 
 
 @contextmanager
@@ -83,10 +83,10 @@ def open_postgres(url: str) -> Iterator[Database]:
 
     with closing(psycopg.connect(url)) as connection:
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
-        yield _described(connection, _POSTGRES_COLUMNS)
+        yield _load_schema(connection, _POSTGRES_COLUMNS)
 
 
-def _described(connection: Any, columns_query: str) -> Database:
+def _load_schema(connection: Any, columns_query: str) -> Database:
     tables: dict[str, set[str]] = {}
     for table, column in connection.execute(columns_query):
         tables.setdefault(table, set()).add(column)

@@ -17,19 +17,19 @@ def path(tmp_path):
 
 
 @pytest.fixture
-def used(path):
+def existing(path):
     directory = StoreDirectory(path)
     directory.database.mkdir()
     directory.mark_ready()
     return directory
 
 
-def test_open_rewrites_the_file_it_read(path, used):
+def test_open_rewrites_the_file_it_read(path, existing):
     # It may be only in the page cache if its last fsync failed.
     before = (path / "current.json").stat().st_ino
     reopened = StoreDirectory(path)
     assert (path / "current.json").stat().st_ino != before
-    assert (reopened.ready, reopened.database) == (used.ready, used.database)
+    assert (reopened.ready, reopened.database) == (existing.ready, existing.database)
 
 
 def test_a_new_directory_is_not_ready(path):
@@ -46,39 +46,39 @@ def test_unfinished_first_database_is_created_again(path):
     assert not directory.database.exists()
 
 
-def test_recorded_state_survives_reopening(used, path):
-    used.mark_durable(7)
-    used.mark_durable(3)
+def test_recorded_state_survives_reopening(existing, path):
+    existing.mark_durable(7)
+    existing.mark_durable(3)
     reopened = StoreDirectory(path)
     assert (reopened.ready, reopened.durable_index, reopened.database) == (True, 7, path / "db-1")
 
 
-def test_switch_uses_the_database_that_was_moved_in(used, path, tmp_path):
+def test_switch_uses_the_database_that_was_moved_in(existing, path, tmp_path):
     (tmp_path / "new").mkdir()
-    moved = used.move_in(tmp_path / "new")
-    assert used.database == path / "db-1"
-    used.switch(9)
+    moved = existing.move_in(tmp_path / "new")
+    assert existing.database == path / "db-1"
+    existing.switch(9)
     assert StoreDirectory(path).database == moved
     assert not (path / "db-1").exists()
 
 
-def test_a_database_moved_in_but_not_switched_to_is_removed(used, path, tmp_path):
+def test_a_database_moved_in_but_not_switched_to_is_removed(existing, path, tmp_path):
     (tmp_path / "new").mkdir()
-    moved = used.move_in(tmp_path / "new")
+    moved = existing.move_in(tmp_path / "new")
     assert StoreDirectory(path).database == path / "db-1"
     assert not moved.exists()
 
 
-def test_missing_current_json_is_rejected(used, path):
+def test_missing_current_json_is_rejected(existing, path):
     (path / "current.json").unlink()
     with pytest.raises(StoreOpenError, match=r"current\.json is missing"):
         StoreDirectory(path)
 
 
-def test_unknown_format_is_rejected(used, path):
+def test_unknown_format_is_rejected(existing, path):
     from msgspec import structs
 
-    current = used._current
+    current = existing._current
     later = structs.replace(current, format=3)
     fields = json.loads((path / "current.json").read_bytes())
     fields |= {"format": 3, "checksum": later.sum()}
@@ -87,8 +87,8 @@ def test_unknown_format_is_rejected(used, path):
         StoreDirectory(path)
 
 
-def test_every_flipped_bit_is_rejected(used, path):
-    used.mark_durable(12)
+def test_every_flipped_bit_is_rejected(existing, path):
+    existing.mark_durable(12)
     file = path / "current.json"
     original = file.read_bytes()
     for bit in range(len(original) * 8):
@@ -97,7 +97,7 @@ def test_every_flipped_bit_is_rejected(used, path):
         file.write_bytes(corrupt)
         with pytest.raises(StoreOpenError, match=r"current\.json"):
             StoreDirectory(path)
-        assert used.database.exists()
+        assert existing.database.exists()
 
 
 # -- Temporary directories
@@ -107,10 +107,10 @@ SCRIPT = """
 import sys, tempfile, time
 tempfile.tempdir = sys.argv[1]
 from statehouse_server.storage.files.directory import TemporaryDirectory
-home = TemporaryDirectory()
-(home.path / "file").write_text("x")
-(home.path / "subdirectory").mkdir()
-print(home.path, flush=True)
+temporary = TemporaryDirectory()
+(temporary.path / "file").write_text("x")
+(temporary.path / "subdirectory").mkdir()
+print(temporary.path, flush=True)
 time.sleep(60)
 """
 
@@ -121,13 +121,13 @@ def _temporary_files_here(monkeypatch, tmp_path):
 
 
 def test_temporary_directory_exists_until_removed():
-    home = TemporaryDirectory()
-    (home.path / "subdirectory").mkdir()
-    (home.path / "subdirectory" / "file").write_text("x")
-    (home.path / "file").write_text("x")
-    assert home.path.stat().st_mode & 0o077 == 0
-    home.remove()
-    assert not home.path.exists()
+    temporary = TemporaryDirectory()
+    (temporary.path / "subdirectory").mkdir()
+    (temporary.path / "subdirectory" / "file").write_text("x")
+    (temporary.path / "file").write_text("x")
+    assert temporary.path.stat().st_mode & 0o077 == 0
+    temporary.remove()
+    assert not temporary.path.exists()
 
 
 def test_temporary_directories_are_distinct():

@@ -103,7 +103,7 @@ class Trimming:
                 self._end()
                 break
             if watermarks.is_compacted_range(entry[1]):
-                self._join(watermarks.decode_compacted_range(*entry))
+                self._merge_range(watermarks.decode_compacted_range(*entry))
                 budget -= 1
             else:
                 event = codec.decode_event(entry[1])
@@ -173,10 +173,10 @@ class Trimming:
             for row, replacement in zip(event.operations, replacements, strict=True):
                 if replacement is not None:
                     self._remove(row, commit_ts, replacement)
-            self._extend(watermarks.EVERYTHING, commit_ts, 0)
+            self._raise_watermark(watermarks.EVERYTHING, commit_ts, 0)
             self._remove_event(event, skipped)
             self.trimmed.events += 1
-            self._join(
+            self._merge_range(
                 CompactedRange(row_hash, commit_ts, commit_ts, event.committed_at_us, self._hash)
             )
         self._hash = row_hash
@@ -195,7 +195,7 @@ class Trimming:
             if run_id:
                 self.deletes[Table.RUNS, run_key(row.namespace, run_id) + row_key] = None
 
-    def _join(self, compacted: CompactedRange) -> None:
+    def _merge_range(self, compacted: CompactedRange) -> None:
         """Merges a compacted range into the preceding one."""
         self.deletes[Table.EVENTS, u64(compacted.last)] = None
         before = self._compacted
@@ -231,7 +231,7 @@ class Trimming:
             return
         self.puts[Table.RECORDS, row_key] = watermarks.trimmed_record(record, with_digest=True)
         self.trimmed.size_bytes += len(record)
-        self._account(row, agent, key, commit_ts, replacement)
+        self._record_trim(row, agent, key, commit_ts, replacement)
 
     def _remove(self, row: EventOperationRow, commit_ts: int, replacement: Replacement) -> None:
         """Removes a version together with its event."""
@@ -244,9 +244,9 @@ class Trimming:
             self.deletes[Table.RECORDS, row_key] = None
         else:
             self.puts[Table.RECORDS, row_key] = watermarks.trimmed_record(record, with_digest=False)
-        self._account(row, agent, key, commit_ts, replacement)
+        self._record_trim(row, agent, key, commit_ts, replacement)
 
-    def _account(
+    def _record_trim(
         self,
         row: EventOperationRow,
         agent: bytes,
@@ -259,9 +259,9 @@ class Trimming:
         if replacement.is_trimmed_with_event:
             self.deletes[Table.RECORDS, replacement.record_key] = None
         for scope in (agent, namespace_key(row.namespace), watermarks.EVERYTHING):
-            self._extend(scope, commit_ts, replacement.commit_ts)
+            self._raise_watermark(scope, commit_ts, replacement.commit_ts)
 
-    def _extend(self, scope: bytes, commit_ts: int, state: int) -> None:
+    def _raise_watermark(self, scope: bytes, commit_ts: int, state: int) -> None:
         """Raises a scope's watermark to cover this event and the state before `state`."""
         self.through = commit_ts
         watermark = self._watermarks.get(scope) or watermarks.watermark_of(self._rows, scope)
