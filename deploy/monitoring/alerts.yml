@@ -91,6 +91,12 @@ groups:
         expr: statehouse_certificate_end_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations: {summary: "The certificate of {{ $labels.instance }} expires within two weeks: run statehousectl cert renew.", runbook: "docs/runbook.md#statehousecertificateexpiring"}
+      # Looks back, because the node that recorded the last backup may have restarted since.
+      - alert: StatehouseBackupOverdue
+        expr: time() - max by (job) (max_over_time(statehouse_last_backup_timestamp_seconds[26h])) > 26 * 3600
+        for: 1h
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.job }} has had no backup for 26 hours.", runbook: "docs/runbook.md#statehousebackupoverdue"}
       - alert: StatehouseRestarts
         expr: changes(process_start_time_seconds[1h]) > 2 and on (job, instance) statehouse_build_info
         labels: {severity: warning}

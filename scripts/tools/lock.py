@@ -20,7 +20,12 @@ COMPILE = (
     *("--universal", "--python-version=3.11", "--no-annotate"),
     *("--no-emit-package=statehouse-client", "--custom-compile-command=scripts/tools/lock.py"),
 )
-DEPLOYMENT = ("--group=build", "--generate-hashes", "--output-file=deploy/requirements.lock")
+DEPLOYMENT = (
+    "--group=build",
+    "--group=image",
+    "--generate-hashes",
+    "--output-file=deploy/requirements.lock",
+)
 # The constraint makes the tests run against the versions that are deployed.
 DEVELOPMENT = (
     "--group=dev",

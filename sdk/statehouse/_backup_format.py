@@ -21,6 +21,8 @@ from typing import IO, Any, Final
 
 from statehouse_platform.files import disk_free_bytes, is_seekable, sync
 
+from statehouse._object_store import ObjectPath
+
 FORMAT: Final = 1
 STORE_FORMAT: Final = 4
 FEATURE_LEVEL: Final = 7
@@ -31,15 +33,16 @@ STALE: Final = (
 )
 """The warning that commands print for a backup labelled as stale."""
 _KIND: Final = "statehouse backup"
-_MANIFEST: Final = "backup.json"
-_SUMS: Final = "SHA256SUMS"
+MANIFEST_ENTRY: Final = "backup.json"
+SUMS_ENTRY: Final = "SHA256SUMS"
 _TABLES: Final = "tables/"
 _STATE: Final = "state/"
-_BLOCK_BYTES: Final = 512
+BLOCK_BYTES: Final = 512
 FINGERPRINTED_BYTES: Final = 16 * 1024
 """A table's fingerprint is the SHA-256 of this many trailing bytes. Nodes compute it too."""
-_READ_BYTES: Final = 1024 * 1024
-_ADVICE: Final = "copy it again, or use another one"
+READ_BYTES: Final = 8 * 1024 * 1024
+"""Large, because each read from an object store is a request."""
+ADVICE: Final = "copy it again, or use another one"
 
 
 class BackupError(Exception):
@@ -143,7 +146,7 @@ class Writer:
     def abandon(self) -> None:
         """Discard an incomplete entry, if any: truncate a file, or pad a pipe with zeros."""
         if self.remaining_bytes and self._is_seekable:
-            self._file.seek(self._extents.pop(self._entry)[0] - _BLOCK_BYTES)
+            self._file.seek(self._extents.pop(self._entry)[0] - BLOCK_BYTES)
             self._file.truncate()
         elif self.remaining_bytes:
             _write_zeros(self._file, self.remaining_bytes)
@@ -160,11 +163,11 @@ class Writer:
             # Earlier releases reject unknown fields, so they can read all but stale backups.
             del document["stale"]
         text = json.dumps(document, indent=1).encode()
-        self._write_entry(_MANIFEST, text)
-        self._sums[_MANIFEST] = sha256(text).hexdigest()
+        self._write_entry(MANIFEST_ENTRY, text)
+        self._sums[MANIFEST_ENTRY] = sha256(text).hexdigest()
         lines = [_sum_line(entry, digest) for entry, digest in self._sums.items()]
-        self._write_entry(_SUMS, "\n".join([*lines, ""]).encode())
-        _write_all(self._file, bytes(2 * _BLOCK_BYTES))
+        self._write_entry(SUMS_ENTRY, "\n".join([*lines, ""]).encode())
+        _write_all(self._file, bytes(2 * BLOCK_BYTES))
 
     def _zero_entries(self, entries: Iterable[str]) -> None:
         """Overwrite unneeded entries with zeros: they may hold values that were erased since."""
@@ -206,7 +209,7 @@ def resume(file: IO[bytes]) -> tuple[Writer, list[StoredFile]]:
 class Reader:
     """Reads a backup and the earlier backups it depends on, which are in the same directory."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path | ObjectPath) -> None:
         """Open the backup and read its manifest. Raises BackupError or OSError."""
         self.path = path
         self._archives = {"": _Archive(path)}
@@ -222,19 +225,6 @@ class Reader:
     def __exit__(self, *exception: object) -> None:
         for archive in self._archives.values():
             archive.file.close()
-
-    def check_supported(self) -> None:
-        """Raise BackupError if the backup is too new for this release."""
-        manifest = self.manifest
-        for name, actual, supported in (
-            ("store format", manifest.store_format, STORE_FORMAT),
-            ("feature level", manifest.level, FEATURE_LEVEL),
-        ):
-            if actual > supported:
-                raise BackupError(
-                    f"{self.path} has {name} {actual}, but this release supports at most "
-                    f"{supported}; use the release that wrote the backup, or a later one"
-                )
 
     def find_all(self) -> None:
         """Raise BackupError if an earlier backup that this one depends on is missing."""
@@ -256,7 +246,7 @@ class Reader:
             yield data
         if digest.hexdigest() != file.sha256:
             raise BackupError(
-                f"{archive.path} is corrupt: {file.entry} does not match its checksum; {_ADVICE}"
+                f"{archive.path} is corrupt: {file.entry} does not match its checksum; {ADVICE}"
             )
 
     def _archive(self, name: str) -> _Archive:
@@ -276,7 +266,7 @@ class Reader:
 class _Archive:
     """One tar file and the index of its entries."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path | ObjectPath) -> None:
         self.path = path
         self.file = path.open("rb")
         try:
@@ -284,16 +274,11 @@ class _Archive:
                 self._entries = {member.name: member for member in archive}
         except (tarfile.TarError, EOFError) as error:
             self.file.close()
-            raise BackupError(f"{path} is not a complete backup: {error}; {_ADVICE}") from None
+            raise BackupError(f"{path} is not a complete backup: {error}; {ADVICE}") from None
 
     def manifest(self) -> Manifest:
-        sums, text = set(self._text(_SUMS).splitlines()), self._text(_MANIFEST)
-        if _sum_line(_MANIFEST, sha256(text.encode()).hexdigest()) in sums:
-            manifest = _manifest_of(self.path, json.loads(text))
-            own = [file for file in manifest.files if not file.backup]
-            if sums.issuperset(_sum_line(file.entry, file.sha256) for file in own):
-                return manifest
-        raise BackupError(f"{self.path} is corrupt: its checksums do not match; {_ADVICE}")
+        sums = self._text(SUMS_ENTRY)
+        return parse_manifest(str(self.path), self._text(MANIFEST_ENTRY), sums)
 
     def find(self, entry: str) -> tarfile.TarInfo:
         if entry not in self._entries:
@@ -303,16 +288,40 @@ class _Archive:
     def read(self, entry: str) -> Iterator[bytes]:
         return _read_chunks(self.file, self.find(entry))
 
-    def _text(self, entry: str) -> str:
+    def _text(self, entry: str) -> bytes:
         if entry not in self._entries:
             raise BackupError(
                 f"{self.path} is not a complete backup: it is truncated or in another format; "
-                f"{_ADVICE}"
+                f"{ADVICE}"
             )
-        return b"".join(self.read(entry)).decode(errors="replace")
+        return b"".join(self.read(entry))
 
 
-def _manifest_of(path: Path, document: dict[str, Any]) -> Manifest:
+def check_supported(name: str, manifest: Manifest) -> None:
+    """Raise BackupError if the backup is too new for this release."""
+    for kind, actual, supported in (
+        ("store format", manifest.store_format, STORE_FORMAT),
+        ("feature level", manifest.level, FEATURE_LEVEL),
+    ):
+        if actual > supported:
+            raise BackupError(
+                f"{name} has {kind} {actual}, but this release supports at most "
+                f"{supported}; use the release that wrote the backup, or a later one"
+            )
+
+
+def parse_manifest(name: str, text: bytes, sums: bytes) -> Manifest:
+    """Parse a backup's manifest and check it against its checksums. Raises BackupError."""
+    lines = set(sums.decode(errors="replace").splitlines())
+    if _sum_line(MANIFEST_ENTRY, sha256(text).hexdigest()) in lines:
+        manifest = _manifest_of(name, json.loads(text))
+        own = [file for file in manifest.files if not file.backup]
+        if lines.issuperset(_sum_line(file.entry, file.sha256) for file in own):
+            return manifest
+    raise BackupError(f"{name} is corrupt: its checksums do not match; {ADVICE}")
+
+
+def _manifest_of(path: str, document: dict[str, Any]) -> Manifest:
     kind, version = document.pop("kind", None), document.pop("format", None)
     if kind != _KIND or version != FORMAT:
         raise BackupError(
@@ -343,12 +352,12 @@ def _write_all(file: IO[bytes], data: bytes) -> None:
 
 
 def _write_zeros(file: IO[bytes], count: int) -> None:
-    for start in range(0, count, _READ_BYTES):
-        _write_all(file, bytes(min(_READ_BYTES, count - start)))
+    for start in range(0, count, READ_BYTES):
+        _write_all(file, bytes(min(READ_BYTES, count - start)))
 
 
 def _padding(size_bytes: int) -> bytes:
-    return bytes(-size_bytes % _BLOCK_BYTES)
+    return bytes(-size_bytes % BLOCK_BYTES)
 
 
 def _sum_line(entry: str, digest: str) -> str:
@@ -368,7 +377,7 @@ def _read_chunks(file: IO[bytes], member: tarfile.TarInfo) -> Iterator[bytes]:
     offset, end = member.offset_data, member.offset_data + member.size
     while offset < end:
         file.seek(offset)
-        data = file.read(min(_READ_BYTES, end - offset))
+        data = file.read(min(READ_BYTES, end - offset))
         if not data:
             raise EOFError(f"{member.name} is truncated")
         yield data

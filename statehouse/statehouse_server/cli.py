@@ -12,7 +12,10 @@ from typing import Any
 
 import click
 from statehouse._backup_format import BackupError
+from statehouse._backup_stream import locate
 from statehouse._ca import CAError, CertificateAuthority
+from statehouse._extras import MissingDependencyError
+from statehouse._progress import progress
 from statehouse._x509 import CA_DAYS
 from statehouse_cluster import addresses, recovery
 from statehouse_cluster.disk.identity import IdentityError
@@ -40,6 +43,7 @@ _EXPECTED_ERRORS = (
     BootstrapError,
     IdentityError,
     JournalCorruptError,
+    MissingDependencyError,
     OSError,
     StoreFailedError,
     StoreOpenError,
@@ -287,9 +291,7 @@ def _parse_point(text: str) -> int | datetime:
 
 
 @click.command()
-@click.argument(
-    "backup", metavar="FILE", type=click.Path(exists=True, dir_okay=False, path_type=Path)
-)
+@click.argument("backup", metavar="FILE")
 @click.option(
     "--at",
     type=_parse_point,
@@ -310,7 +312,7 @@ def _parse_point(text: str) -> int | datetime:
 @_after_epoch_option
 @settings
 def restore(
-    backup: Path,
+    backup: str,
     at: int | datetime | None,
     erasures: Path | None,
     no_erasures: bool,
@@ -319,6 +321,9 @@ def restore(
     **flags: object,
 ) -> None:
     """Restore a backup FILE, with its history, into a new single-node cluster.
+
+    FILE is a path, an s3://, gs:// or az:// URL, or "-" for stdin. In a pipe, the backups that an
+    incremental backup requires follow it.
 
     The settings are those of the new node: --data must be a new directory, and --peers or
     --peer-listen is required to add members later. The new cluster has its own cluster ID, so it
@@ -334,12 +339,13 @@ def restore(
     try:
         missing = read_list(erasures) if erasures else []
         cluster = restore_backup(
-            backup,
+            locate(backup),
             settings.data_dir,
             at=at,
             erasures=missing,
             after_epoch=after_epoch,
             warn=lambda line: click.echo(f"Warning: {line}", err=True),
+            progress=progress,
             **_sole_member(settings),
         )
     except _EXPECTED_ERRORS as error:

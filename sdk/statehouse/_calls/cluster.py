@@ -139,6 +139,11 @@ async def transfer_leadership(session: Session, name: str | None) -> Leader:
     return Leader(response.leader_name, response.leader_address, response.term)
 
 
+async def record_backup(session: Session) -> None:
+    """Report a stored backup. Safe to repeat, because it only sets a metric."""
+    await reads.read_one(session, cluster.RecordBackupRequest())
+
+
 async def copy_state(
     session: Session, address: str, known: Collection[bytes]
 ) -> AsyncGenerator[Iterable[StateCopy | bytes], None]:

@@ -46,7 +46,7 @@ _READS: Final = (
     "Get GetMany ListKeys Scan ReadMany ListAgents ListNamespaces ListLeases WaitForLease Replay"
     " Resolve Versions Activity RecentAgents RecentRuns Blame Explain Impact Diff ListLabels"
     " Lineage GetCursor ListCursors ListRules PreviewRule Verify ListAccess CheckAccess"
-    " ReplayAccess PreviewErasure Status CopyState"
+    " ReplayAccess PreviewErasure Status CopyState RecordBackup"
 )
 
 RULES: Final[dict[str, Rule]] = {

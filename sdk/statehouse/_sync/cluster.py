@@ -110,6 +110,17 @@ class Cluster:
         """
         return self._session.iterate(cluster.copy_state, address, known)
 
+    def record_backup(self) -> None:
+        """Report that a backup has been stored, for `statehouse_last_backup_timestamp_seconds`.
+
+        `statehousectl backup` calls this. Nothing is committed.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+            PermissionDeniedError: The caller may not take backups.
+        """
+        self._session.run(cluster.record_backup)
+
     def transfer_leadership(self, name: str | None = None) -> Leader:
         """Transfer leadership to another member.
 

@@ -1,4 +1,4 @@
-"""The `backup` commands: write a backup of a running cluster to a file or pipe, and verify one.
+"""The `backup` commands: write a backup of a running cluster to a file, pipe or URL; verify one.
 
 A backup consists of immutable tables. An interrupted backup therefore resumes with the tables it
 already has, from another node if necessary, and an incremental backup omits those of its base.
@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
+from hashlib import sha256
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final
 
@@ -29,10 +30,14 @@ from statehouse._backup_format import (
     Reader,
     StoredFile,
     Writer,
+    check_supported,
     resume,
 )
+from statehouse._backup_stream import Location, Pipe, StreamReader, locate
+from statehouse._object_store import ObjectPath
+from statehouse._progress import progress
 from statehouse.cli import output
-from statehouse.cli.settings import Settings, command, existing_file
+from statehouse.cli.settings import Settings, command
 from statehouse.errors import (
     InvalidRequestError,
     ProtocolError,
@@ -45,9 +50,7 @@ if TYPE_CHECKING:
     from statehouse._sync.client import Statehouse
 
 
-_MIB: Final = 1024 * 1024
 _RETRY_DELAY_S: Final = 0.5
-_REDRAW_S: Final = 0.2
 _CATCH_UP_S: Final = 2.0
 """How long to wait for the preferred node to apply the last commit before using another."""
 _POLL_S: Final = 0.05
@@ -74,8 +77,9 @@ def backup() -> None:
 @click.argument("target", metavar="FILE")
 @click.option(
     "--since",
-    type=existing_file,
-    help="Make an incremental backup based on this one, which must be in the same directory.",
+    metavar="FILE",
+    help="Make an incremental backup based on this one: a file or URL in the same directory, or "
+    '"-" for stdin.',
 )
 @click.option("--node", default="", help="Member to copy from. Defaults to a follower.")
 @click.option(
@@ -83,47 +87,77 @@ def backup() -> None:
     is_flag=True,
     help="Do not require a quorum. The backup may lack acknowledged commits and is labelled stale.",
 )
-def create(settings: Settings, target: str, since: Path | None, node: str, stale: bool) -> None:
-    """Write a backup to FILE, or to stdout if FILE is "-".
+def create(settings: Settings, target: str, since: str | None, node: str, stale: bool) -> None:
+    """Write a backup to FILE: a path, an s3://, gs:// or az:// URL, or "-" for stdout.
 
     The backup contains every commit acknowledged before the command started, or the command fails.
-    FILE appears only when it is complete. If interrupted, run the command again to resume.
+    FILE appears only when it is complete. If interrupted, run the command again: a local file is
+    resumed, and an upload starts over.
     """
-    if target == "-" and sys.stdout.isatty():
+    destination = None if target == "-" else _new_destination(target)
+    if destination is None and sys.stdout.isatty():
         raise click.UsageError("standard output is a terminal; redirect it or pass a file name")
-    if target != "-" and Path(target).is_dir():
-        raise click.UsageError(f"{target} is a directory; pass the name of a new file")
-    if target != "-" and Path(target).exists():
-        raise click.ClickException(
-            f"{target} exists, and later backups may need it: choose another name, or delete it"
-        )
     try:
-        base = None if since is None else _load_base(since, target)
+        base = None if since is None else _load_base(locate(since), destination)
         job = BackupJob(settings.client, settings.timeout_s, node, base, stale=stale)
-        manifest = _write_stdout(job) if target == "-" else _write_file(job, Path(target))
+        if destination is None:
+            manifest = _write_stdout(job)
+        elif isinstance(destination, Path):
+            manifest = _write_file(job, destination)
+        else:
+            manifest = _upload(job, destination)
     except BackupError as error:
         raise click.ClickException(str(error)) from None
-    if target == "-":
+    if destination is None:
         output.note(_describe(manifest))
         _warn_if_stale("the backup", manifest)
     else:
-        _show(settings, Path(target), manifest)
+        verdict = "is intact" if isinstance(destination, Path) else "is uploaded"
+        _show(settings, destination, manifest, verdict)
+    if not stale:
+        try:
+            settings.client.cluster.record_backup()
+        except StatehouseError as error:
+            output.note(f"Warning: the backup is complete, but its metric was not updated: {error}")
 
 
 @command(group=backup, namespaced=False)
-@click.argument("file", type=existing_file)
-def verify(settings: Settings, file: Path) -> None:
+@click.argument("file")
+def verify(settings: Settings, file: str) -> None:
     """Verify the checksums of FILE and of the backups it depends on.
 
+    FILE is a path, a URL, or "-" for stdin. In a pipe, the backups that it depends on follow it.
     Does not contact the cluster.
     """
+    location = locate(file)
     try:
-        with Reader(file) as reader:
-            reader.check_supported()
-            _check(reader, "checking")
+        if isinstance(location, Pipe):
+            with location.open() as stream, progress("checking", None) as advance:
+                stream_reader = StreamReader(stream, str(location), advance)
+                manifest = stream_reader.read_first()
+                check_supported(str(location), manifest)
+                stream_reader.read_bases(manifest)
+        else:
+            with Reader(location) as reader:
+                manifest = reader.manifest
+                check_supported(str(location), manifest)
+                _check(reader, "checking")
     except BackupError as error:
         raise click.ClickException(str(error)) from None
-    _show(settings, file, reader.manifest)
+    _show(settings, location, manifest, "is intact")
+
+
+def _new_destination(target: str) -> Path | ObjectPath:
+    destination = locate(target)
+    if isinstance(destination, Pipe):
+        raise click.UsageError(f'{target} is a pipe; pass "-" and redirect standard output to it')
+    if isinstance(destination, Path) and destination.is_dir():
+        raise click.UsageError(f"{target} is a directory; pass the name of a new file")
+    if destination.exists():
+        raise click.ClickException(
+            f"{target} exists, and later backups may need it: choose another name, or delete it"
+        )
+    return destination
 
 
 def _check(reader: Reader, text: str) -> None:
@@ -134,13 +168,39 @@ def _check(reader: Reader, text: str) -> None:
             advance(size_bytes)
 
 
-def _load_base(since: Path, target: str) -> tuple[Path, Manifest]:
-    if target != "-" and Path(target).resolve().parent != since.resolve().parent:
+def _load_base(since: Location, target: Path | ObjectPath | None) -> tuple[str, Manifest]:
+    """Return the name by which the new backup refers to its base, and the base's manifest."""
+    if isinstance(since, Pipe):
+        with since.open() as stream, progress(f"checking {since}", None) as advance:
+            stream_reader = StreamReader(stream, str(since), advance)
+            manifest = stream_reader.read_first()
+            stream_reader.drain()
+        # A piped backup has no name, and two backups can end at the same commit.
+        digest = sha256(repr(manifest.files).encode()).hexdigest()
+        return f"commit-{manifest.commit_ts}-{digest[:8]}.backup", manifest
+    if target is not None and _directory(target) != _directory(since):
         raise click.UsageError(f"{target} will depend on {since}; write it to the same directory")
     with Reader(since) as reader:
-        # Corruption there would be inherited by every later backup.
-        _check(reader, f"checking {since}")
-        return since, reader.manifest
+        if isinstance(since, Path):
+            # Corruption there would be inherited by every later backup.
+            _check(reader, f"checking {since}")
+        else:
+            # Object stores checksum their data, and a download would cost as much as a full backup.
+            reader.find_all()
+        return since.name, reader.manifest
+
+
+def _directory(location: Path | ObjectPath) -> Path | str:
+    return location.resolve().parent if isinstance(location, Path) else location.parent
+
+
+def _upload(job: BackupJob, target: ObjectPath) -> Manifest:
+    with target.upload() as file:
+        manifest = job.run(Writer(file), [])
+    with Reader(target) as reader:
+        if reader.manifest != manifest:
+            raise BackupError(f"another process has replaced {target}; verify it")
+    return manifest
 
 
 def _write_stdout(job: BackupJob) -> Manifest:
@@ -199,7 +259,7 @@ def _locked(file: IO[bytes], part: Path, target: Path) -> Iterator[None]:
         raise
 
 
-def _show(settings: Settings, file: Path, manifest: Manifest) -> None:
+def _show(settings: Settings, file: Location, manifest: Manifest, verdict: str) -> None:
     document = {
         "file": str(file),
         "cluster_id": manifest.cluster_id,
@@ -210,7 +270,7 @@ def _show(settings: Settings, file: Path, manifest: Manifest) -> None:
         "needs": _dependencies(manifest),
         "stale": manifest.stale,
     }
-    verdict = "is intact but stale" if manifest.stale else "is intact"
+    verdict += " but stale" if manifest.stale else ""
     settings.show(document, f"{file} {verdict}: {_describe(manifest)}")
     _warn_if_stale(str(file), manifest)
 
@@ -247,7 +307,7 @@ class BackupJob:
         client: Client of the cluster.
         timeout_s: Give up after this many seconds without receiving a new table.
         node: Member to copy from. If empty, a follower is preferred.
-        base: Path and manifest of an earlier backup whose tables are omitted.
+        base: Name and manifest of an earlier backup whose tables are omitted.
         stale: Copy the most up-to-date node that responds, without a quorum, and label the backup.
     """
 
@@ -256,7 +316,7 @@ class BackupJob:
         client: Statehouse,
         timeout_s: float,
         node: str,
-        base: tuple[Path, Manifest] | None,
+        base: tuple[str, Manifest] | None,
         *,
         stale: bool = False,
     ) -> None:
@@ -272,11 +332,9 @@ class BackupJob:
         self._tables: dict[bytes, StoredFile] = {}
         """The tables we already have, by fingerprint."""
         if base is not None:
-            path, manifest = base
+            name, manifest = base
             self._base, self._node_uuid = manifest, manifest.node_uuid
-            self._add_tables(
-                replace(file, backup=file.backup or path.name) for file in manifest.files
-            )
+            self._add_tables(replace(file, backup=file.backup or name) for file in manifest.files)
 
     def run(self, writer: Writer, tables: Iterable[StoredFile]) -> Manifest:
         """Write a complete backup. `tables` are those that the file already contains."""
@@ -429,21 +487,3 @@ class BackupJob:
             f"{name} has only {commit_ts} of the {self._required_ts} commits that were "
             "acknowledged before the backup began; copy a node that is up to date"
         )
-
-
-@contextmanager
-def progress(text: str, total_bytes: int) -> Iterator[Callable[[int], None]]:
-    """Yield a function that adds completed bytes to a progress display on stderr."""
-    if not sys.stderr.isatty():
-        output.note(f"{text}: {total_bytes / _MIB:.1f} MiB")
-    done_bytes, drawn_at_s = 0, 0.0
-    with output.live_line() as show:
-
-        def advance(size_bytes: int) -> None:
-            nonlocal done_bytes, drawn_at_s
-            done_bytes += size_bytes
-            if time.monotonic() > drawn_at_s + _REDRAW_S or done_bytes == total_bytes:
-                drawn_at_s = time.monotonic()
-                show(f"{text}: {done_bytes / _MIB:.1f} of {total_bytes / _MIB:.1f} MiB")
-
-        yield advance

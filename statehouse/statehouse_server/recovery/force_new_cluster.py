@@ -358,6 +358,8 @@ def _check_free(target: Path) -> None:
         )
     was_killed = (target / "journal" / _UNFINISHED).exists()
     for path in target.iterdir():
+        if path.name == "lost+found":  # At the root of every ext4 volume.
+            continue
         if path.name not in _LEFTOVERS or (
             path.is_dir() and any(path.iterdir()) and not was_killed
         ):

@@ -5,13 +5,16 @@ from __future__ import annotations
 import json
 import uuid
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
 from msgspec import Struct
-from statehouse._backup_format import STALE, BackupError, Reader
+from statehouse._backup_format import STALE, BackupError, Manifest, Reader, check_supported
+from statehouse._backup_stream import Location, Pipe, StreamReader
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.identity import DataDirectory
 from statehouse_cluster.disk.journal import Journal
@@ -26,6 +29,7 @@ from statehouse_server.recovery.force_new_cluster import (
     NewCluster,
     RecoveryError,
     append,
+    check_free_space,
     commit_system_record,
     create_data_directory,
     take_over,
@@ -33,6 +37,9 @@ from statehouse_server.recovery.force_new_cluster import (
 from statehouse_server.storage.files.loader import read_state
 from statehouse_server.storage.files.point_in_time import rewind
 from statehouse_server.storage.state_store import StateStore
+
+Progress = Callable[[str, int | None], AbstractContextManager[Callable[[int], None]]]
+"""Takes a label and the total bytes, if known, and yields a function that adds completed bytes."""
 
 
 class PastParts(Struct, frozen=True):
@@ -133,7 +140,7 @@ def _erasure_error(erasure: PastErasure, reason: str) -> RecoveryError:
 
 
 def restore(
-    backup: Path,
+    backup: Location,
     target: Path,
     *,
     name: str,
@@ -144,6 +151,7 @@ def restore(
     erasures: Sequence[PastErasure] = (),
     after_epoch: int = 0,
     warn: Callable[[str], None] = lambda _line: None,
+    progress: Progress = lambda _text, _total_bytes: nullcontext(lambda _size_bytes: None),
 ) -> NewCluster:
     """Restore a backup into `target`, as the data directory of a single-node cluster.
 
@@ -152,21 +160,35 @@ def restore(
         erasures: Repeated if the restored history lacks them.
         after_epoch: See `take_over`.
         warn: Called if the backup is marked as stale.
+        progress: Reports the extraction of the backup.
 
     Raises:
         BackupError, RecoveryError, StoreOpenError, OSError: Nothing is left in `target`.
     """
     member = Member(name, uuid.uuid4().hex, peer_address, client_address)
 
+    def accept(manifest: Manifest) -> None:
+        check_supported(str(backup), manifest)
+        if manifest.store_format < STORE_FORMAT:
+            raise BackupError(f"{backup} cannot be restored: {TOO_OLD}")
+        if manifest.stale:
+            warn(f"{backup} is {STALE}")
+
     def fill(directory: DataDirectory) -> tuple[Head, int]:
-        database = _extract(reader, directory.incoming / "backup")
+        database = directory.incoming / "backup"
+        database.mkdir()
+        with progress(f"reading {backup}", size_bytes) as advance:
+            manifest = extract(database, advance)
+        head = read_state(database)[0].head
+        if (head.commit_ts, head.chain_hash.hex()) != (manifest.commit_ts, manifest.chain_head):
+            raise BackupError(f"{backup} does not match its manifest; use another backup")
         rules = [] if at is None else rewind(database, at)
         journal = Journal(directory.journal, RealFiles(), report=lambda _line: None)
         store = StateStore(directory.state, now_us=now_us)
         try:
             store.install(database)
             journal.reset(*store.position())
-            take_over(journal, store, member, reader.manifest.cluster_id, after_epoch)
+            take_over(journal, store, member, manifest.cluster_id, after_epoch)
             for namespace, rule in rules:
                 # `verify` accepts trimmed history only if a retention rule covers it.
                 result = commit_system_record(
@@ -183,26 +205,35 @@ def restore(
             store.close()
             journal.close()
 
-    with Reader(backup) as reader:
-        reader.check_supported()
-        if reader.manifest.store_format < STORE_FORMAT:
-            raise BackupError(f"{backup} cannot be restored: {TOO_OLD}")
-        reader.find_all()
-        if reader.manifest.stale:
-            warn(f"{backup} is {STALE}")
-        size_bytes = sum(file.size_bytes for file in reader.manifest.files)
-        return create_data_directory(target, member, size_bytes, fill)
+    with ExitStack() as stack:
+        if isinstance(backup, Pipe):
+            extract, size_bytes = partial(_extract_pipe, backup, accept), None
+        else:
+            reader = stack.enter_context(Reader(backup))
+            accept(reader.manifest)
+            reader.find_all()
+            extract = partial(_extract, reader)
+            size_bytes = sum(file.size_bytes for file in reader.manifest.files)
+        return create_data_directory(target, member, size_bytes or 0, fill)
 
 
-def _extract(reader: Reader, directory: Path) -> Path:
-    """Extract the backup's database into `directory`."""
-    manifest = reader.manifest
-    directory.mkdir()
-    for file in manifest.files:
+def _extract(reader: Reader, directory: Path, advance: Callable[[int], None]) -> Manifest:
+    for file in reader.manifest.files:
         with (directory / file.name).open("xb") as out:
             for data in reader.read(file):
                 out.write(data)
-    head = read_state(directory)[0].head
-    if (head.commit_ts, head.chain_hash.hex()) != (manifest.commit_ts, manifest.chain_head):
-        raise BackupError(f"{reader.path} does not match its manifest; use another backup")
-    return directory
+                advance(len(data))
+    return reader.manifest
+
+
+def _extract_pipe(
+    pipe: Pipe, accept: Callable[[Manifest], None], directory: Path, advance: Callable[[int], None]
+) -> Manifest:
+    """The manifest comes last, so free space is checked for one file at a time."""
+    with pipe.open() as stream:
+        reserve = partial(check_free_space, directory)
+        reader = StreamReader(stream, str(pipe), advance, directory, reserve)
+        manifest = reader.read_first()
+        accept(manifest)
+        reader.read_bases(manifest)
+    return manifest

@@ -37,6 +37,9 @@ class Counts(Protocol):
     def confirm_history(self) -> None:
         """Record that a quorum has confirmed this node's history."""
 
+    def record_backup(self) -> None:
+        """Record that a client has stored a backup."""
+
 
 class Backend(Protocol):
     """The node as its services see it.

@@ -108,6 +108,7 @@ def cluster_handlers(factory: Handlers, cluster: ClusterService) -> MethodHandle
             method["TransferLeadership"], cluster.transfer_leadership, timeout_reason=unknown
         ),
         "CopyState": factory.stream(method["CopyState"], cluster.copy_state),
+        "RecordBackup": factory.unary(method["RecordBackup"], cluster.record_backup),
     }
 
 

@@ -248,3 +248,24 @@ def test_backup_without_a_quorum_needs_the_flag_and_is_labelled(ctl, ts, faults,
         assert f"is intact but stale: commits 1 to {ts(-2)} " in result.out
         assert "STALE" in result.err
     assert json.loads(ctl("backup", "verify", file, "-o", "json").out)["stale"] is True
+
+
+def test_base_is_read_from_a_pipe(ctl, tmp_path):
+    monday, tuesday = tmp_path / "monday", tmp_path / "tuesday"
+    ctl("backup", monday)
+    result = ctl("backup", "--since", "-", tuesday, "-o", "json", stdin=monday.read_bytes())
+    (name,) = json.loads(result.out)["needs"]
+    assert f"requires {name}" in ctl("backup", "verify", "-", stdin=tuesday.read_bytes()).err
+    assert ctl("backup", "verify", "-", stdin=tuesday.read_bytes() + monday.read_bytes()).code == 0
+    monday.rename(tmp_path / name)
+    assert ctl("backup", "verify", tuesday).code == 0
+
+
+@pytest.mark.parametrize(
+    "url", ["s3://key:hunter2/x@bucket/a", "az://container/a?sig=hunter2", "https://host/hunter2"]
+)
+def test_credentials_in_a_url_are_rejected_without_being_shown(ctl, url):
+    for arguments in ([url], ["verify", url], ["--since", url, "new"]):
+        result = ctl("backup", *arguments)
+        assert (result.code, "Pass credentials in the environment" in result.err) == (1, True)
+        assert "hunter2" not in result.out + result.err

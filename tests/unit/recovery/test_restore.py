@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 from statehouse._backup_format import BackupError
+from statehouse._backup_stream import Pipe
 from statehouse_cluster.disk.identity import DataDirectory, IdentityError
 from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core import system_records
@@ -67,6 +68,16 @@ def test_new_cluster_continues_from_the_backup(backup, tmp_path):
         assert len(events) == 4
     finally:
         files.close()
+
+
+def test_restore_from_a_pipe_into_a_new_volume(backup, tmp_path):
+    volume, truncated = tmp_path / "volume", tmp_path / "truncated"
+    (volume / "lost+found").mkdir(parents=True)
+    truncated.write_bytes(backup.read_bytes()[:-5000])
+    with pytest.raises(BackupError, match="not a complete backup"):
+        restore(Pipe(truncated), volume, **NODE_OPTIONS)
+    assert [path.name for path in volume.iterdir()] == ["lost+found"]
+    assert restore(Pipe(backup), volume, **NODE_OPTIONS, at=2).head.commit_ts == 2
 
 
 @pytest.mark.parametrize("at", [2, datetime.fromtimestamp(START_US / 1e6, UTC)])

@@ -104,6 +104,8 @@ class Counts:
         self.leader_changes = 0
         self.history_confirmed_s: float | None = None
         """Monotonic time of the last successful consistency check."""
+        self.last_backup_s = 0.0
+        """Unix time at which a client last reported a backup to this node."""
 
     def of_method(self, path: str) -> MethodCounts:
         """Return the counters of the method /package.Service/Name."""
@@ -117,6 +119,10 @@ class Counts:
     def confirm_history(self) -> None:
         """Record that a quorum has just confirmed this node's history."""
         self.history_confirmed_s = time.monotonic()
+
+    def record_backup(self) -> None:
+        """Record that a client has just stored a backup."""
+        self.last_backup_s = time.time()  # noqa: TID251  # only exported as a metric
 
     def end_commits(self, all_started_s: Sequence[float], errors: Sequence[Exception]) -> None:
         """Count completed commits, given their proposal times and the errors among them."""

@@ -299,6 +299,11 @@ METRICS: Final = (
         lambda data: data.status.certificate_expires_at_us / 1_000_000 or None,
     ),
     _gauge(
+        "statehouse_last_backup_timestamp_seconds",
+        "When a completed backup was last reported to this node, in Unix time. 0 after a restart.",
+        lambda data: data.counts.last_backup_s,
+    ),
+    _gauge(
         "statehouse_disk_free_bytes",
         "Free bytes on the disk of the data directory, measured every 10 s.",
         lambda data: data.disk and data.disk.free_bytes,

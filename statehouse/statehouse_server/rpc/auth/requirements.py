@@ -140,6 +140,7 @@ _METHODS: Final[Mapping[str, Mapping[str, RequirementsOf]]] = {
         "UpdateMember": _fixed(Requirement(OPERATE)),
         "RemoveMember": _fixed(Requirement(OPERATE)),
         "TransferLeadership": _fixed(Requirement(OPERATE)),
+        "RecordBackup": _fixed(Requirement(OPERATE), Requirement(READ)),
         "CopyState": _fixed(Requirement(OPERATE), Requirement(READ)),
     },
     ACCESS_SERVICE: {

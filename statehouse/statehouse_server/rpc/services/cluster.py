@@ -76,6 +76,12 @@ class ClusterService:
                 read.pause()
                 yield message
 
+    async def record_backup(
+        self, request: cluster_pb2.RecordBackupRequest
+    ) -> cluster_pb2.RecordBackupResponse:
+        self._backend.counts.record_backup()
+        return cluster_pb2.RecordBackupResponse()
+
 
 def check_address(field: str, address: str) -> None:
     """Validate the host:port syntax. Reachability is checked later, by connecting."""

@@ -1,0 +1,140 @@
+"""Reads and writes backups in S3, Google Cloud Storage and Azure Blob Storage, through obstore.
+
+Credentials come from the environment. obstore's messages quote requests and responses, which can
+contain access keys and signed URLs, so errors keep only the HTTP status and the error code.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import IO, Any, Final, cast
+
+from statehouse._extras import requires_extra
+
+_URL: Final = re.compile(r"(?P<bucket>(?:s3|gs|az)://[\w.-]+)/(?P<key>[^@?#]*[^@?#/])")
+_PART_BYTES: Final = 32 * 1024 * 1024
+"""S3 allows 10,000 parts, so a backup can have 312 GiB."""
+_CONCURRENT_PARTS: Final = 2
+_CLIENT_OPTIONS: Final[Any] = {
+    # The default of 30 s is too short to send a part over a slow link.
+    "timeout": "10m",
+    # Takes effect only if the operator configures an http:// endpoint.
+    "allow_http": True,
+}
+_SAFE_DETAILS: Final = re.compile(
+    r"status code: (\d{3}[A-Za-z ]*)|<Code>([A-Za-z]+)</Code>|(error sending request|timed out)"
+)
+
+
+class ObjectStoreError(OSError):
+    """A request to an object store failed. The message contains no credentials."""
+
+
+class ObjectPath:
+    """An object in a bucket, with the methods of `Path` that reading a backup needs."""
+
+    def __init__(self, bucket: str, key: str, store: Any) -> None:
+        self._bucket, self._key, self._store = bucket, key, store
+        self._prefix, self.name = key[: key.rfind("/") + 1], key.rpartition("/")[2]
+        self.parent = f"{bucket}/{self._prefix}"
+
+    @classmethod
+    def from_url(cls, url: str) -> ObjectPath:
+        """Parse a URL. Raises ObjectStoreError or MissingDependencyError."""
+        match = _URL.fullmatch(url)
+        if match is None:
+            raise ObjectStoreError(
+                "a backup URL must be s3://BUCKET/NAME, gs://BUCKET/NAME or az://CONTAINER/NAME, "
+                "without @, ? or #. Pass credentials in the environment, and use a pipe for other "
+                "kinds of storage"
+            )
+        with requires_extra("object-store"):
+            from obstore.store import from_url
+        with _redacted(f"cannot open {url}"):
+            store = from_url(match["bucket"], client_options=_CLIENT_OPTIONS)
+        return cls(match["bucket"], match["key"], store)
+
+    def __str__(self) -> str:
+        return f"{self._bucket}/{self._key}"
+
+    def with_name(self, name: str) -> ObjectPath:
+        """Return the object with this name under the same prefix."""
+        return ObjectPath(self._bucket, self._prefix + name, self._store)
+
+    def exists(self) -> bool:
+        """Return whether the object exists. An incomplete upload does not."""
+        with _redacted(f"cannot look up {self}"):
+            try:
+                self._store.head(self._key)
+            except FileNotFoundError:
+                return False
+        return True
+
+    def open(self, _mode: str = "rb") -> IO[bytes]:
+        """Open the object for reading. Each read is one request for exactly that range."""
+        with _redacted(f"cannot read {self}"):
+            size_bytes = self._store.head(self._key)["size"]
+        return cast("IO[bytes]", _Download(self._store, self._key, size_bytes, str(self)))
+
+    @contextmanager
+    def upload(self) -> Iterator[IO[bytes]]:
+        """Yield a file to write to. The object appears only if the block succeeds."""
+        from obstore import open_writer
+
+        with _redacted(f"cannot upload {self}"):
+            writer = open_writer(
+                self._store, self._key, buffer_size=_PART_BYTES, max_concurrency=_CONCURRENT_PARTS
+            )
+        # Not `with writer`, which completes the upload after an exception too.
+        yield cast("IO[bytes]", _Upload(writer, str(self)))
+        if self.exists():
+            raise ObjectStoreError(f"another process has written {self}; verify it")
+        with _redacted(f"cannot complete the upload of {self}"):
+            writer.close()
+
+
+class _Download(io.RawIOBase):
+    def __init__(self, store: Any, key: str, size_bytes: int, url: str) -> None:
+        self._store, self._key, self._size_bytes, self._url = store, key, size_bytes, url
+        self._offset = 0
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._offset = offset + (0, self._offset, self._size_bytes)[whence]
+        return self._offset
+
+    def read(self, size: int = -1) -> bytes:
+        start = self._offset
+        end = self._size_bytes if size < 0 else min(start + size, self._size_bytes)
+        if start >= end:
+            return b""
+        with _redacted(f"cannot read {self._url}"):
+            data = bytes(self._store.get_range(self._key, start=start, end=end))
+        self._offset += len(data)
+        return data
+
+
+class _Upload(io.RawIOBase):
+    def __init__(self, writer: Any, url: str) -> None:
+        self._writer, self._url = writer, url
+
+    def write(self, data: Any) -> int:
+        with _redacted(f"cannot upload {self._url}"):
+            self._writer.write(bytes(data))
+        return len(data)
+
+
+@contextmanager
+def _redacted(action: str) -> Iterator[None]:
+    try:
+        yield
+    except FileNotFoundError:
+        raise ObjectStoreError(f"{action}: the object or its bucket does not exist") from None
+    except Exception as error:
+        details = dict.fromkeys("".join(parts) for parts in _SAFE_DETAILS.findall(str(error)))
+        raise ObjectStoreError(
+            f"{action}: {', '.join(details) or type(error).__name__}; check the bucket, and the "
+            "endpoint, region and credentials in the environment"
+        ) from None

@@ -1,0 +1,136 @@
+"""Backups to a real S3-compatible server and through age work as documented."""
+
+import os
+import re
+import shutil
+import subprocess
+import time
+import tracemalloc
+from urllib.request import urlopen
+
+import pytest
+from statehouse._backup_format import Manifest, Reader, Writer
+from statehouse._object_store import ObjectPath, ObjectStoreError
+
+from statehouse import Statehouse
+from tests.helpers.consensus_cluster import free_addresses
+from tests.helpers.machines import Machines
+from tests.helpers.prerequisites import skip_if
+from tests.helpers.seaweedfs import seaweedfs
+from tests.unit.sdk.test_backup_format import MANIFEST_FIELDS
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("remote backups")]
+
+MIB = 1024 * 1024
+
+
+@pytest.fixture(scope="module")
+def s3(tmp_path_factory):
+    with (
+        seaweedfs(tmp_path_factory.mktemp("s3")) as environment,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        for name in [name for name in os.environ if name.startswith("AWS_")]:
+            patch.delenv(name)
+        for name, value in environment.items():
+            patch.setenv(name, value)
+        yield environment
+
+
+@pytest.fixture(scope="module")
+def machines(s3, tmp_path_factory):
+    hosts = Machines(tmp_path_factory.mktemp("machines"))
+    (hosts.metrics_address,) = free_addresses(1)
+    address = hosts.nodes[0].client_address
+    hosts.run(f"statehoused --listen {address} --data data --http-listen {hosts.metrics_address}")
+    with hosts.client() as client:
+        client.put("scout", "goal", "water")
+    yield hosts
+    hosts.kill(*hosts.pids())
+
+
+def last_backup_s(machines):
+    with urlopen(f"http://{machines.metrics_address}/metrics") as response:
+        text = response.read().decode()
+    return float(re.search(r"^statehouse_last_backup_timestamp_seconds (.*)", text, re.M)[1])
+
+
+def restored_goal(machines, directory):
+    address = machines.nodes[1].client_address
+    machines.run(f"statehoused --listen {address} --data {directory}")
+    try:
+        with Statehouse(address, timeout=60) as client:
+            return client.get("scout", "goal")
+    finally:
+        machines.kill(machines.pids()[-1])
+
+
+def test_object_storage_guide(machines):
+    started_s = time.time()
+    machines.run_section("Backups in object storage")
+    assert last_backup_s(machines) > started_s
+    assert restored_goal(machines, "from-bucket") == "water"
+
+
+def test_encryption_guide(machines):
+    skip_if("" if shutil.which("age") else "age is not installed")
+    machines.run_section("Pipes and encrypted backups")
+    assert b"backup.json" not in (machines.directory / "full.age").read_bytes()
+    assert restored_goal(machines, "from-pipe") == "water"
+
+
+def test_rejected_credentials_are_not_shown_and_no_backup_is_recorded(machines, s3):
+    before_s = last_backup_s(machines)
+    endpoint = s3["AWS_ENDPOINT"].replace("//", "//user:hunter2@")
+    wrong = {"AWS_SECRET_ACCESS_KEY": "hunter2", "AWS_ENDPOINT": endpoint}
+    result = subprocess.run(
+        ["statehousectl", "backup", "s3://backups/denied"],
+        env=machines.environment | wrong,
+        capture_output=True,
+        text=True,
+    )
+    assert result.returncode == 1
+    assert "check the bucket, and the endpoint, region and credentials" in result.stderr
+    assert "hunter2" not in result.stderr
+    assert s3["AWS_ACCESS_KEY_ID"] not in result.stderr
+    assert last_backup_s(machines) == before_s
+
+
+def upload(path, size_mib, before_end=lambda: None):
+    with path.upload() as file:
+        writer = Writer(file)
+        writer.begin("1.sst", bytes(32), size_mib * MIB)
+        for _ in range(size_mib):
+            writer.write(os.urandom(MIB))
+        before_end()
+        writer.finish(Manifest(**MANIFEST_FIELDS, files=(writer.end(),)))
+
+
+@pytest.mark.parametrize("size_mib", [1, 70], ids=["one request", "multipart"])
+def test_interrupted_upload_leaves_no_object_and_can_be_repeated(s3, size_mib):
+    path = ObjectPath.from_url(f"s3://backups/interrupted-{size_mib}")
+
+    def interrupt():
+        assert not path.exists()
+        raise InterruptedError
+
+    with pytest.raises(InterruptedError):
+        upload(path, size_mib, interrupt)
+    with pytest.raises(ObjectStoreError, match="does not exist"):
+        Reader(path)
+    upload(path, size_mib)
+    tracemalloc.start()
+    try:
+        with Reader(path) as reader:
+            assert sum(reader.check()) == size_mib * MIB
+        assert tracemalloc.get_traced_memory()[1] < 32 * MIB
+    finally:
+        tracemalloc.stop()
+
+
+def test_upload_does_not_replace_one_that_finished_meanwhile(s3):
+    path = ObjectPath.from_url("s3://backups/contested")
+    with pytest.raises(ObjectStoreError, match="another process has written"):
+        upload(path, 2, lambda: upload(path, 1))
+    with Reader(path) as reader:
+        assert sum(reader.check()) == MIB
