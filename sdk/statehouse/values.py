@@ -131,7 +131,14 @@ def _encode_embedded(embedded: embedding.Embedded) -> Encoded:
     encoded = encode(embedded.value)
     if embedded.embedding is None or not encoded.is_json:
         return encoded
-    return _bounded(Encoded(embedding.attach(encoded.data, embedded.embedding), True))
+    size = len(encoded.data) + embedded.embedding.stored_bytes
+    if size > VALUE_BYTES_MAX:
+        description = (
+            f"the value is {size} bytes, {embedded.embedding.stored_bytes} of them for its vectors"
+        )
+        advice = "split it, or embed fewer texts per value"
+        raise TooLargeError.for_limit("value_bytes_max", VALUE_BYTES_MAX, size, description, advice)
+    return Encoded(embedding.attach(encoded.data, embedded.embedding), True)
 
 
 def decode(data: bytes, is_json: bool) -> StateValue:

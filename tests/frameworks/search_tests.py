@@ -78,6 +78,14 @@ def test_items_without_vectors_are_found_by_words_until_a_backfill(client):
     assert store.get(ADA, "pet").updated_at == before.updated_at
 
 
+def test_a_backfill_skips_an_item_whose_vectors_do_not_fit(client):
+    filled(StatehouseStore(client)).put(ADA, "long", {"notes": ["a"] * 100}, index=["notes[*]"])
+    index = INDEX | {"embed": lambda texts: [[1.0] * 1536] * len(texts), "dims": 1536}
+
+    result = StatehouseStore(client, index=index).backfill_embeddings()
+    assert (result.embedded, result.skipped) == (3, 1)
+
+
 def test_hybrid_mode_ranks_by_words_too(client):
     store = filled(StatehouseStore(client, index=INDEX | {"mode": "hybrid"}))
     store.put(ADA, "database", {"text": "PostgreSQL"}, index=False)

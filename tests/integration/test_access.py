@@ -138,6 +138,21 @@ def test_a_cached_search_ends_with_the_permission(secure, query):
         assert searcher._session.search_cache.size_bytes == 0
 
 
+def test_a_cached_search_follows_an_erasure_in_a_hidden_ancestor(secure):
+    secure.create_user("fork-searcher", Grant.on("search/fork", "read"))
+    with secure.client() as admin, secure.client("fork-searcher") as searcher:
+        for key in ("bill", "secret"):
+            admin.put("parent", key, f"overdue {key}", namespace="search")
+        admin.fork("parent", "fork", namespace="search")
+        before = searcher.search("fork", "bill", namespace="search")
+        admin.erase("parent", key="secret", namespace="search", timeout=0)
+
+        # The erased record is not a hit, so only the score shows whether it is still indexed.
+        (hit,) = searcher.search("fork", "bill", namespace="search")
+        assert hit.score == admin.search("fork", "bill", namespace="search")[0].score
+        assert hit.score != before[0].score
+
+
 def test_data_of_other_users_is_hidden(secure):
     with secure.client() as admin, secure.client("clerk") as clerk:
         with admin.begin_transaction(reason="private") as tx:

@@ -13,7 +13,7 @@ from typing import Final
 from statehouse_proto.v2 import state_pb2 as state
 from statehouse_proto.v2.history_pb2 import LineageRequest
 
-from statehouse import errors, values
+from statehouse import embedding, errors, values
 from statehouse._calls import reads, replay
 from statehouse._session.session import Session
 from statehouse._wire import commits, requests
@@ -92,7 +92,21 @@ class IdempotencyKey:
 
     def _fingerprint(self, operations: Sequence[bytes]) -> str:
         # Keyed, so that only someone who knows the key can test a guess of an erased value.
-        return hmac.digest(self._key.encode(), b"".join(operations), "sha256").hex()
+        writes = b"".join(map(_without_vectors, operations))
+        return hmac.digest(self._key.encode(), writes, "sha256").hex()
+
+
+def _without_vectors(operation: bytes) -> bytes:
+    """Strip an encoded write of its vectors, which a model may not reproduce exactly in a retry."""
+    if embedding.MARKER not in operation:
+        return operation
+    request = state.CommitRequest.FromString(operation)
+    value = request.operations[0].value
+    text, vectors = embedding.detach(value.json)
+    if vectors is None:
+        return operation
+    value.json = text
+    return request.SerializeToString(deterministic=True)
 
 
 async def _operations_at(

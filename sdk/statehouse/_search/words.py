@@ -5,10 +5,14 @@ import sqlite3
 import sys
 import weakref
 from itertools import count
+from typing import Final
 
 from statehouse._search.substrings import SubstringIndex
 from statehouse._search.text import normalize, terms_of
 from statehouse.errors import StatehouseError
+
+_CONNECTION_BYTES: Final = 60_000
+"""The measured memory of a SQLite connection with an FTS5 table, apart from its pages."""
 
 
 class WordIndex:
@@ -42,7 +46,8 @@ class WordIndex:
         self._database.commit()
         (pages,) = self._database.execute("PRAGMA page_count").fetchone()
         (page_bytes,) = self._database.execute("PRAGMA page_size").fetchone()
-        return int(pages * page_bytes) + self._text_bytes + self._substrings.size_bytes
+        database_bytes = _CONNECTION_BYTES + int(pages * page_bytes)
+        return database_bytes + self._text_bytes + self._substrings.size_bytes
 
     def add(self, key: str, text: str) -> None:
         """Add the text of a key that has none."""

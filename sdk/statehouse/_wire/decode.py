@@ -64,9 +64,9 @@ def _uncommon_value_of(message: common_pb2.Value) -> values.StateValue:
     if kind != "preview":
         return b"" if kind == "raw" else None
     preview = message.preview
-    text, marker, _ = preview.start.partition(embedding.MARKER)
-    if preview.json and marker:
-        # Only the vectors were cut off.
+    text = preview.start.rstrip()
+    if preview.json and text != preview.start:
+        # If the text is complete, only whitespace was cut off, such as vectors.
         with suppress(ProtocolError):
             return values.decode(text, True)
     return values.Preview(

@@ -95,3 +95,8 @@ def test_only_the_last_written_of_equivalent_records_is_a_hit():
 def test_the_text_of_a_value_has_its_names_strings_and_numbers():
     value = {"name": "Ada", "pets": ["dog", {"age": 3}], "none": None}
     assert text_of(value) == "name: Ada\npets: \ndog\nage: 3"
+
+
+def test_the_size_of_a_small_index_includes_its_connection():
+    """A service with one agent per user caches thousands of these, at about 85 kB each."""
+    assert index_of({"pet": "has a dog"}).size_bytes > 80_000

@@ -25,6 +25,7 @@ from statehouse.integrations.langgraph import store_reader, store_search, store_
 from statehouse.integrations.langgraph.provenance import calling_step
 from statehouse.integrations.langgraph.store_index import StoreIndex
 from statehouse.integrations.langgraph.store_items import StoredItem
+from statehouse.integrations.large_values import PART_BYTES_MAX
 
 _BACKFILL_BATCH_ITEMS: Final = 64
 
@@ -80,7 +81,7 @@ class StatehouseStore(ClientOwner, BaseStore):
             InvalidNamespaceError: A label is empty, is not a string, or contains a period.
             InvalidRequestError: A filter has an unknown operator.
             TypeError: A value is not JSON serializable.
-            TooLargeError: An item exceeds 64 MiB.
+            TooLargeError: An item exceeds 64 MiB, or its vectors exceed 1 MiB.
         """
         return self._clients.run(self._batch, list(ops), True)
 
@@ -142,7 +143,8 @@ class StatehouseStore(ClientOwner, BaseStore):
                 for item, embedding in zip(outdated, embeddings, strict=True)
                 if embedding
             ]
-            written = await store_writer.rewrite(client, embedded)
+            fitting = [item for item in embedded if _vectors_fit(item)]
+            written = await store_writer.rewrite(client, fitting)
             progress = progress.advanced(len(batch), written, len(embedded) - written)
             if on_progress is not None:
                 on_progress(progress)
@@ -199,3 +201,8 @@ class StatehouseStore(ClientOwner, BaseStore):
         if isinstance(op, ListNamespacesOp):
             return await store_reader.list_namespaces(client, op), []
         raise InvalidRequestError(f"Unknown operation type: {type(op)}; nothing was written")
+
+
+def _vectors_fit(item: StoredItem) -> bool:
+    """Return whether its vectors fit into one record. Unlike its value, they cannot be split."""
+    return item.row.embedding is None or item.row.embedding.stored_bytes <= PART_BYTES_MAX
