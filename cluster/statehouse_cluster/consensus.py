@@ -190,6 +190,13 @@ class Consensus:
         self.call(lambda raft: raft.change(change, member, future))
         future.result()
 
+    def commit_no_op(self) -> int:
+        """Commit an empty entry and return its index. Raises the errors of `propose_all`."""
+        future: Future[None] = Future()
+        index = self.call(lambda raft: raft.append_no_op(future))
+        future.result()
+        return index
+
     def transfer(self, name: str | None) -> Member:
         """Transfer leadership to a member, by default the most up-to-date one, and return it.
 

@@ -39,7 +39,7 @@ def test_member_with_a_hung_disk_is_unhealthy_and_does_not_count_for_the_quorum(
     with Statehouse(cluster.endpoints) as client:
         members.transfer_leadership(client, "n3")
         set_disk(hung, "hang")
-        client.put("scout", "step", 1)
+        # The cluster is idle, so only the command's own write can reveal the hung disk.
         result = ctl(cluster, "can-stop", "n2")
         assert (result.returncode, "only 1 would remain; n1 is" in result.stderr) == (1, True)
 
@@ -56,6 +56,17 @@ def test_member_with_a_hung_disk_is_unhealthy_and_does_not_count_for_the_quorum(
 
         set_disk(hung, "healthy")
         eventually(lambda: ctl(cluster, "can-stop", "n2").returncode == 0)
+
+
+def test_idle_leader_with_a_hung_disk_does_not_count_for_the_quorum(cluster):
+    with Statehouse(cluster.endpoints) as client:
+        members.transfer_leadership(client, "n1")
+        set_disk(cluster.node(1), "hang")
+        result = ctl(cluster, "can-stop", "n2")
+        assert (result.returncode, "do not stop n2" in result.stderr) == (1, True)
+        # n1 is asked first, and still believes that it leads.
+        eventually(lambda: ctl(cluster, "can-stop", "n1").returncode == 0)
+        set_disk(cluster.node(1), "healthy")
 
 
 def test_slow_leader_hands_over_only_to_faster_members(cluster):

@@ -104,6 +104,7 @@ from statehouse_cluster.raft.configuration import Change, Configuration, quorum_
 from statehouse_cluster.raft.log import (
     APPLICATION,
     MEMBERSHIP,
+    NO_OP,
     RaftLog,
     SafetyViolationError,
     entry_error,
@@ -896,6 +897,15 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._proposals.extend(proposals[:capacity])
         for _, ticket in proposals[capacity:]:
             self._fail(ticket, error())
+
+    def append_no_op(self, ticket: Ticket) -> int:
+        """Append an empty entry and return its index. The outcome is None, once it is applied."""
+        if not self.is_leader():
+            raise NotLeaderError
+        if not self._may_append():
+            raise OverloadedError
+        self._append(NO_OP, [ticket])
+        return self.log.last_index
 
     def take_outcomes(self) -> list[Outcome]:
         """Return the outcomes of the requests that have finished since the last call."""

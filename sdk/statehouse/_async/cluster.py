@@ -72,6 +72,19 @@ class AsyncCluster:
         """
         return await self._session.run(cluster.update_member, peer_address)
 
+    async def commit_no_op(self) -> int:
+        """Commit an empty log entry, which changes no data but makes every member use its disk.
+
+        Returns:
+            The entry's log index. A member has stored it once its `applied_index` reaches that.
+
+        Raises:
+            UnavailableError: No quorum stored it within the client's timeout.
+            ProtocolError: The node runs a release that lacks this call.
+            PermissionDeniedError: The caller lacks the `operate` permission.
+        """
+        return await self._session.run(cluster.commit_no_op)
+
     async def remove_member(self, name: str) -> list[Member]:
         """Remove a member from the cluster.
 

@@ -144,6 +144,12 @@ async def record_backup(session: Session) -> None:
     await reads.read_one(session, cluster.RecordBackupRequest())
 
 
+async def commit_no_op(session: Session) -> int:
+    """Commit an empty log entry and return its index."""
+    index: int = (await reads.read_one(session, cluster.CommitNoOpRequest())).index
+    return index
+
+
 async def copy_state(
     session: Session, address: str, known: Collection[bytes]
 ) -> AsyncGenerator[Iterable[StateCopy | bytes], None]:

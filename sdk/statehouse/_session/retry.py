@@ -52,6 +52,8 @@ _READS: Final = (
 RULES: Final[dict[str, Rule]] = {
     **dict.fromkeys(_READS.split(), Rule.READ),
     "Commit": Rule.OP_ID,
+    # It changes no data.
+    "CommitNoOp": Rule.READ,
     # It carries other calls, and each follows its own rule.
     "Exchange": Rule.NEVER,
     # Progress of a second attempt would be mistaken for the first's.

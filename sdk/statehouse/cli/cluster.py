@@ -15,6 +15,7 @@ from statehouse.cli.settings import Settings, command
 from statehouse.errors import (
     HistoryReplacedError,
     MembershipError,
+    ProtocolError,
     StatehouseError,
     UnavailableError,
 )
@@ -254,18 +255,20 @@ def _row(name: str, addresses: dict[str, str], node: NodeStatus | None) -> tuple
 def can_stop(settings: Settings, name: str) -> None:
     """Check that the cluster keeps its quorum without the member NAME.
 
-    Exits with code 1 unless a majority of all members, not counting NAME, are ready and have every
-    commit. Changes nothing.
+    Exits with code 1 unless a majority of all members, not counting NAME, are ready and store a new,
+    empty log entry. Changes no data.
     """
     first = settings.client.cluster.status()
     if name not in {member.name for member in first.members}:
         raise click.ClickException(f"there is no member named {name}")
-    leader = _status_at(settings, first.leader_address, {}) if first.leader_address else None
-    if leader is None or leader.role != "leader" or leader.problem:
+    written_index = _test_write(settings, name)
+    leader = _working_leader(settings, first.members)
+    if leader is None:
         raise click.ClickException(f"do not stop {name}: the cluster has no working leader")
     voters = [member for member in leader.members if member.voter]
+    index = max(written_index, leader.commit_index)
     others = {
-        member.name: _why_not_counted(settings, member, leader)
+        member.name: _why_not_counted(settings, member, index)
         for member in voters
         if member.name != name
     }
@@ -283,7 +286,26 @@ def can_stop(settings: Settings, name: str) -> None:
     )
 
 
-def _why_not_counted(settings: Settings, member: Member, leader: NodeStatus) -> str:
+def _test_write(settings: Settings, name: str) -> int:
+    """Return the index of a new log entry. On an idle cluster, nothing else reveals a hung disk."""
+    try:
+        return settings.client.cluster.commit_no_op()
+    except ProtocolError:
+        # As in a rolling upgrade, which replaces the leader last.
+        click.echo("warning: a node runs an older release, so no disk was tested", err=True)
+        return 0
+    except UnavailableError as error:
+        raise click.ClickException(f"do not stop {name}: a test write failed: {error}") from None
+
+
+def _working_leader(settings: Settings, members: Sequence[Member]) -> NodeStatus | None:
+    """Ask every member, because a leader with a hung disk never learns that it was replaced."""
+    nodes = (_status_at(settings, member.client_address, {}) for member in members)
+    leaders = [node for node in nodes if node and node.role == "leader" and not node.problem]
+    return max(leaders, key=lambda node: node.term, default=None)
+
+
+def _why_not_counted(settings: Settings, member: Member, index: int) -> str:
     """Return why a member, as the leader reported it, cannot be relied on for a quorum."""
     if not member.connected:
         return "is not connected to the leader"
@@ -294,7 +316,7 @@ def _why_not_counted(settings: Settings, member: Member, leader: NodeStatus) -> 
             return "is unreachable"
         if node.lifecycle != "serving" or node.problem:
             return f"is not ready: {node.problem or node.lifecycle}"
-        if node.applied_index >= leader.commit_index and not member.lagging:
+        if node.applied_index >= index and not member.lagging:
             return ""
         if member.lagging or time.monotonic() > deadline_s:
             return "is lagging behind the leader"

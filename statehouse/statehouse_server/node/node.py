@@ -398,6 +398,11 @@ class Node:
         members = self._consensus.status().members
         return tuple(member for member in members if member.name != name)
 
+    async def commit_no_op(self) -> int:
+        self.require_leading()
+        index: int = await self._change(self._consensus.commit_no_op)
+        return index
+
     async def transfer(self, name: str) -> LeaderHint:
         if name == self._settings.name:
             # The caller may have expected an older leader. Succeed only if this node is the leader.

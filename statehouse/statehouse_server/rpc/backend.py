@@ -136,6 +136,9 @@ class Backend(Protocol):
     async def update_member(self, peer_address: str) -> MemberStatus:
         """Record the new addresses of the member at this address."""
 
+    async def commit_no_op(self) -> int:
+        """Commit an empty log entry, and return its index."""
+
     async def remove_member(self, name: str) -> tuple[MemberStatus, ...]:
         """Remove a member; returns those that remain."""
 

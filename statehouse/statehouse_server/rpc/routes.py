@@ -104,6 +104,7 @@ def cluster_handlers(factory: Handlers, cluster: ClusterService) -> MethodHandle
         "RemoveMember": factory.unary(
             method["RemoveMember"], cluster.remove_member, timeout_reason=unknown
         ),
+        "CommitNoOp": factory.unary(method["CommitNoOp"], cluster.commit_no_op),
         "TransferLeadership": factory.unary(
             method["TransferLeadership"], cluster.transfer_leadership, timeout_reason=unknown
         ),

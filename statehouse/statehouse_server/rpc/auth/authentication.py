@@ -47,6 +47,7 @@ LEADER_ONLY: Final = _COMMITS | {
         (CLUSTER_SERVICE, "UpdateMember"),
         (CLUSTER_SERVICE, "RemoveMember"),
         (CLUSTER_SERVICE, "TransferLeadership"),
+        (CLUSTER_SERVICE, "CommitNoOp"),
     )
 }
 """Methods that only the leader serves, in addition to linearizable reads."""

@@ -141,6 +141,7 @@ _METHODS: Final[Mapping[str, Mapping[str, RequirementsOf]]] = {
         "RemoveMember": _fixed(Requirement(OPERATE)),
         "TransferLeadership": _fixed(Requirement(OPERATE)),
         "RecordBackup": _fixed(Requirement(OPERATE), Requirement(READ)),
+        "CommitNoOp": _fixed(Requirement(OPERATE)),
         "CopyState": _fixed(Requirement(OPERATE), Requirement(READ)),
     },
     ACCESS_SERVICE: {

@@ -44,6 +44,11 @@ class ClusterService:
         member = await self._backend.update_member(request.peer_address)
         return cluster_pb2.UpdateMemberResponse(member=cluster.member_to_wire(member))
 
+    async def commit_no_op(
+        self, request: cluster_pb2.CommitNoOpRequest
+    ) -> cluster_pb2.CommitNoOpResponse:
+        return cluster_pb2.CommitNoOpResponse(index=await self._backend.commit_no_op())
+
     async def remove_member(
         self, request: cluster_pb2.RemoveMemberRequest
     ) -> cluster_pb2.RemoveMemberResponse:
