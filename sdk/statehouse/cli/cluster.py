@@ -255,8 +255,8 @@ def _row(name: str, addresses: dict[str, str], node: NodeStatus | None) -> tuple
 def can_stop(settings: Settings, name: str) -> None:
     """Check that the cluster keeps its quorum without the member NAME.
 
-    Exits with code 1 unless a majority of all members, not counting NAME, are ready and store a new,
-    empty log entry. Changes no data.
+    Exits with code 1 unless a majority of all members, not counting NAME, are ready and store a
+    new, empty log entry. Changes no data.
     """
     first = settings.client.cluster.status()
     if name not in {member.name for member in first.members}:

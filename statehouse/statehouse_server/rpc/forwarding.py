@@ -199,7 +199,8 @@ class Forwarder:
         budget = self._response_budget
         try:
             await budget.wait_for_capacity()
-            message = await hop.call.read()
+            # Not read(): after a failed write it drops responses that have already arrived.
+            message = await anext(aiter(hop.call), _EOF)
             # Any number of calls may have passed the check above before their messages arrived.
             is_large = message is not _EOF and len(message) > _SMALL_BYTES
             if is_large and budget.account().unsent_bytes > 2 * limits.USER_UNSENT_BYTES_MAX:

@@ -12,6 +12,7 @@ from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, methods
 from statehouse_proto.v2 import cluster_pb2, common_pb2, state_pb2
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.channels import addresses_of
+from statehouse_server.rpc.forwarding import Forwarder
 from statehouse_server.rpc.handlers import abort_call
 
 from tests.helpers.served_node import CLIENT, CallError, drain, operation, run, serving
@@ -205,6 +206,39 @@ def test_replies_that_precede_an_error_are_relayed_to_a_slow_client(tmp_path):
             with pytest.raises(grpc.aio.AioRpcError) as error:
                 await exchange.read()
             assert CallError(error.value).reason == "REASON_NOT_AUTHENTICATED"
+
+    run(scenario)
+
+
+def test_replies_are_relayed_although_a_later_call_could_not_be_sent(tmp_path, monkeypatch):
+    reply = state_pb2.ExchangeResponse(replies=[{"get": {"record": {"key": "k" * 10_000}}}])
+
+    async def scenario():
+        has_send_failed = asyncio.Event()
+        send_calls = Forwarder._send_calls
+
+        async def send_until_failure(*arguments):
+            await send_calls(*arguments)
+            has_send_failed.set()
+
+        monkeypatch.setattr(Forwarder, "_send_calls", send_until_failure)
+
+        async def handle(_requests, context):
+            for _ in range(3):
+                await context.write(reply.SerializeToString())
+            await abort_call(context, RequestError(Reason.SHUTTING_DOWN, "stopping"))
+
+        async with scripted_leader(tmp_path, "Exchange", handle) as follower:
+            follower.server._response_budget.wait_for_capacity = has_send_failed.wait
+            exchange = open_exchange(follower)
+            request = state_pb2.ExchangeRequest(calls=[{"get": KEY}])
+            while not has_send_failed.is_set():
+                await exchange.write(request)
+                await asyncio.sleep(0.01)
+            assert [await exchange.read() for _ in range(3)] == [reply] * 3
+            with pytest.raises(grpc.aio.AioRpcError) as error:
+                await exchange.read()
+            assert error.value.code() == Code.UNAVAILABLE
 
     run(scenario)
 
