@@ -1,6 +1,7 @@
 # Three nodes on one machine: docker compose -f deploy/compose.yaml up --build
 # `certs` creates certificates in a volume, and renews them on every `up`. To add an agent,
-# give its service that volume and STATEHOUSE_CREDENTIALS as below.
+# give its service that volume and STATEHOUSE_CREDENTIALS as below. Clients on the host use the
+# published ports; see docs/operations.md#containers.
 x-image: &image
   build: {context: .., dockerfile: deploy/Dockerfile}
 x-node: &node
@@ -21,7 +22,7 @@ services:
       - |
         cd /etc/statehouse
         if test -d certs; then exec statehousectl cert renew; fi
-        statehousectl cert init n1=n1 n2=n2 n3=n3
+        statehousectl cert init n1=n1,localhost n2=n2,localhost n3=n3,localhost
     volumes: ["certs:/etc/statehouse"]
   n1:
     <<: *node
@@ -30,6 +31,7 @@ services:
       STATEHOUSE_NAME: n1
       STATEHOUSE_ADVERTISE: n1:50051
       STATEHOUSE_CERTS_DIR: /etc/statehouse/certs/n1
+    ports: ["127.0.0.1:50051:50051"]
     volumes: ["n1:/var/lib/statehouse", "certs:/etc/statehouse:ro"]
   n2:
     <<: *node
@@ -38,6 +40,7 @@ services:
       STATEHOUSE_NAME: n2
       STATEHOUSE_ADVERTISE: n2:50051
       STATEHOUSE_CERTS_DIR: /etc/statehouse/certs/n2
+    ports: ["127.0.0.1:50052:50051"]
     volumes: ["n2:/var/lib/statehouse", "certs:/etc/statehouse:ro"]
   n3:
     <<: *node
@@ -46,6 +49,7 @@ services:
       STATEHOUSE_NAME: n3
       STATEHOUSE_ADVERTISE: n3:50051
       STATEHOUSE_CERTS_DIR: /etc/statehouse/certs/n3
+    ports: ["127.0.0.1:50053:50051"]
     volumes: ["n3:/var/lib/statehouse", "certs:/etc/statehouse:ro"]
 
 volumes: {n1: , n2: , n3: , certs: }

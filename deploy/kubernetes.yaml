@@ -1,12 +1,5 @@
-# A three-node cluster. Create the certificates first, and keep the directory `certs`:
-#   statehousectl cert init statehouse-0=statehouse-0.statehouse \
-#     statehouse-1=statehouse-1.statehouse statehouse-2=statehouse-2.statehouse
-#   for node in 0 1 2; do
-#     kubectl create secret generic statehouse-$node --from-file=certs/statehouse-$node; done
-#   kubectl create secret generic statehouse-admin --from-file=certs/admin.toml
-# Then set your image below, and: kubectl apply -f deploy/kubernetes.yaml
-# Agents in the same namespace mount a secret with a user's credentials file, and set
-# STATEHOUSE_CREDENTIALS to its path.
+# A three-node cluster. docs/operations.md#kubernetes creates the secrets and the ConfigMap that it
+# needs, and covers backups, lost volumes and restores. Set your image and volume size below.
 apiVersion: v1
 kind: Service
 metadata: {name: statehouse}
@@ -16,6 +9,14 @@ spec:
   publishNotReadyAddresses: true
   selector: {app: statehouse}
   ports: [{name: clients, port: 50051}, {name: peers, port: 51051}, {name: metrics, port: 9464}]
+---
+# One address for clients and port-forwards. It leads only to nodes that are ready.
+apiVersion: v1
+kind: Service
+metadata: {name: statehouse-client}
+spec:
+  selector: {app: statehouse}
+  ports: [{name: clients, port: 50051}]
 ---
 # Defense in depth: peers use mutual TLS, but only other nodes need to reach the peer port.
 apiVersion: networking.k8s.io/v1
@@ -49,6 +50,9 @@ spec:
   template:
     metadata: {labels: {app: statehouse}}
     spec:
+      automountServiceAccountToken: false
+      # Kubernetes would add STATEHOUSE_* variables for the Services, which look like settings.
+      enableServiceLinks: false
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -63,17 +67,18 @@ spec:
       containers:
         - name: statehoused
           image: statehouse
+          # STATEHOUSE_PEERS to bootstrap the cluster, and STATEHOUSE_JOIN from then on. It is not
+          # part of this file, so that applying the file again never allows a second bootstrap.
+          envFrom: [{configMapRef: {name: statehouse}}]
           env:
+            - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: STATEHOUSE_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            - {name: STATEHOUSE_ADVERTISE, value: "$(STATEHOUSE_NAME).statehouse:50051"}
-            - name: STATEHOUSE_PEERS
-              value: "statehouse-0=statehouse-0.statehouse:51051,\
-                statehouse-1=statehouse-1.statehouse:51051,\
-                statehouse-2=statehouse-2.statehouse:51051"
+            - name: STATEHOUSE_ADVERTISE
+              value: "$(STATEHOUSE_NAME).statehouse.$(NAMESPACE).svc.cluster.local:50051"
             - {name: STATEHOUSE_HTTP_LISTEN, value: "0.0.0.0:9464"}
             - {name: STATEHOUSE_CERTS_DIR, value: "/etc/statehouse/$(STATEHOUSE_NAME)"}
-            # For `kubectl exec`.
-            - {name: STATEHOUSE_CREDENTIALS, value: /etc/statehouse/admin.toml}
+          # No CPU limit: a throttled leader misses heartbeats.
+          resources: {requests: {cpu: 500m, memory: 1Gi}}
           # No livenessProbe: a node exits by itself on a fatal error, and one that is waiting
           # for a quorum must keep running until the others are back.
           readinessProbe: {httpGet: {path: /readyz, port: 9464, scheme: HTTPS}}
@@ -104,7 +109,6 @@ spec:
                     - {key: ca.crt, path: statehouse-2/ca.crt}
                     - {key: node.crt, path: statehouse-2/node.crt}
                     - {key: node.key, path: statehouse-2/node.key}
-              - secret: {name: statehouse-admin}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -4,9 +4,9 @@ import json
 import secrets
 import shutil
 import subprocess
+import sys
 from contextlib import contextmanager
 
-import psutil
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
 from statehouse.testing.processes import free_base_port
@@ -15,6 +15,12 @@ from tests.helpers.prerequisites import skip_if
 from tests.helpers.waiting import eventually
 
 BUCKET = "backups"
+
+
+def _bound_hosts(pid):
+    """Asks another process, because importing pysyncobj breaks `socket.inet_ntop` in this one."""
+    code = f"import psutil; print(*(s.laddr.ip for s in psutil.Process({pid}).net_connections()))"
+    return set(subprocess.check_output([sys.executable, "-c", code], text=True).split())
 
 
 @contextmanager
@@ -64,8 +70,7 @@ def seaweedfs(directory):
     ):
         try:
             eventually(is_writable, description="SeaweedFS to accept writes")
-            sockets = psutil.Process(server.pid).net_connections()
-            assert {socket.laddr.ip for socket in sockets} <= {"127.0.0.1", "::ffff:127.0.0.1"}
+            assert _bound_hosts(server.pid) <= {"127.0.0.1", "::ffff:127.0.0.1"}
             yield environment
         finally:
             server.kill()

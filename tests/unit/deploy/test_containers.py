@@ -2,9 +2,11 @@
 
 import re
 import shlex
+import subprocess
 from dataclasses import fields, replace
 from pathlib import Path
 
+import psutil
 import pytest
 import yaml
 from click.testing import CliRunner
@@ -12,8 +14,38 @@ from statehouse.cli.main import cli
 from statehouse_server import cli as commands
 from statehouse_server import config
 
+from tests.helpers.consensus_cluster import free_addresses
+from tests.helpers.machines import Machines, section
+
 DEPLOY = Path(__file__).parents[3] / "deploy"
-CLIENT_VARIABLES = {"STATEHOUSE_CREDENTIALS"}
+CLIENT_VARIABLES = {"STATEHOUSE_CREDENTIALS", "NAMESPACE"}
+DOMAIN = "statehouse.default.svc.cluster.local"
+
+
+def manifest(file: str, kind: str):
+    documents = yaml.safe_load_all((DEPLOY / file).read_text())
+    return next(document for document in documents if document["kind"] == kind)["spec"]
+
+
+def environment_of(container, pod: str) -> dict[str, str]:
+    """Resolve the references in a container's variables as the kubelet does."""
+    pod_fields = {"metadata.name": pod, "metadata.namespace": "default"}
+    environment: dict[str, str] = {}
+    for variable in container["env"]:
+        value = variable.get("value") or pod_fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+        for name, known in environment.items():
+            value = value.replace(f"$({name})", known)
+        environment[variable["name"]] = value
+    return environment
+
+
+@pytest.fixture(scope="module")
+def installation() -> tuple[str, str]:
+    """The arguments of `statehousectl` and the list of peers in the Kubernetes guide."""
+    script = section("Kubernetes")[0].code.partition("\n\n")[0]
+    script = f'statehousectl() {{ echo "$@"; }}\n{script}\necho "$peers"'
+    command, peers = subprocess.check_output(["bash", "-ec", script], text=True).splitlines()
+    return command, peers
 
 
 @pytest.fixture(scope="module")
@@ -35,18 +67,17 @@ def compose() -> list[dict[str, str]]:
 
 @pytest.fixture(scope="module")
 def stateful_set():
-    documents = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
-    return {document["kind"]: document for document in documents}["StatefulSet"]["spec"]
+    return manifest("kubernetes.yaml", "StatefulSet")
 
 
 @pytest.fixture
-def create_certs(tmp_path, monkeypatch):
+def create_certs(tmp_path, monkeypatch, installation):
     """A function that runs the certificate command found in a file, and returns its output path."""
     monkeypatch.chdir(tmp_path)
 
     def create_certs(file: str) -> Path:
-        text = (DEPLOY / file).read_text().replace("\\\n#", "")
-        command = re.search(r"statehousectl (cert init .*)", text)[1]
+        found = re.search(r"statehousectl (cert init .*)", (DEPLOY / file).read_text())
+        command = found[1] if found else installation[0]
         assert CliRunner().invoke(cli, shlex.split(command)).exit_code == 0
         return tmp_path / "certs"
 
@@ -54,19 +85,13 @@ def create_certs(tmp_path, monkeypatch):
 
 
 @pytest.fixture(scope="module")
-def kubernetes(stateful_set) -> list[dict[str, str]]:
-    """The environment of each pod, with the references resolved as the kubelet does."""
-    variables = stateful_set["template"]["spec"]["containers"][0]["env"]
-    pods = []
-    for number in range(stateful_set["replicas"]):
-        environment: dict[str, str] = {}
-        for variable in variables:
-            value = variable.get("value", f"statehouse-{number}")
-            for name, earlier_value in environment.items():
-                value = value.replace(f"$({name})", earlier_value)
-            environment[variable["name"]] = value
-        pods.append(environment)
-    return pods
+def kubernetes(stateful_set, installation) -> list[dict[str, str]]:
+    """The environment of each pod while the cluster is bootstrapped."""
+    container = stateful_set["template"]["spec"]["containers"][0]
+    return [
+        {"STATEHOUSE_PEERS": installation[1]} | environment_of(container, f"statehouse-{number}")
+        for number in range(stateful_set["replicas"])
+    ]
 
 
 @pytest.mark.parametrize("platform", ["compose", "kubernetes"])
@@ -90,12 +115,15 @@ def test_documented_command_creates_the_node_certificates(
     for node in request.getfixturevalue(platform):
         settings = config.load({}, image | node, None).config
         assert Path(settings.certs_dir).name == settings.name
-        commands.certificates(replace(settings, certs_dir=str(directory / settings.name)))
+        settings = replace(settings, certs_dir=str(directory / settings.name))
+        commands.certificates(settings)
+        # Published ports and port-forwards.
+        commands.certificates(replace(settings, advertise="localhost:50051"))
     volumes = {volume["name"]: volume for volume in stateful_set["template"]["spec"]["volumes"]}
     mounted = {
         entry["path"]
         for source in volumes["certs"]["projected"]["sources"]
-        for entry in source["secret"].get("items", ())
+        for entry in source["secret"]["items"]
     }
     files = ("ca.crt", "node.crt", "node.key")
     assert mounted == {f"statehouse-{number}/{file}" for number in range(3) for file in files}
@@ -107,3 +135,87 @@ def test_probes_do_not_restart_a_node_waiting_for_quorum(stateful_set, kubernete
     probe = container["readinessProbe"]["httpGet"]
     assert (probe["path"], probe["scheme"]) == ("/readyz", "HTTPS")
     assert kubernetes[0]["STATEHOUSE_HTTP_LISTEN"] == f"0.0.0.0:{probe['port']}"
+
+
+@pytest.fixture(scope="module")
+def restore_job():
+    return manifest("kubernetes-restore.yaml", "Job")["template"]["spec"]["containers"][0]
+
+
+def test_restored_and_joining_pods_advertise_their_full_names(image, kubernetes, restore_job):
+    joining = kubernetes[0] | {"STATEHOUSE_JOIN": "1"}
+    del joining["STATEHOUSE_PEERS"]
+    for environment in (joining, environment_of(restore_job, "statehouse-restore")):
+        settings = config.load({}, image | environment, None).config
+        assert settings.advertise == f"statehouse-0.{DOMAIN}:50051"
+        assert settings.advertised_peer_address == f"statehouse-0.{DOMAIN}:51051"
+
+
+@pytest.mark.slow
+def test_replace_a_volume_back_up_and_restore(tmp_path, create_certs, kubernetes, restore_job):
+    """Each pod is a process on localhost, with its own ports in place of its own host name."""
+    certs, machines = create_certs("kubernetes.yaml"), Machines(tmp_path)
+    ports = iter(free_addresses(6))
+    local = {
+        f"statehouse-{number}.{DOMAIN}:{port}": next(ports).replace("127.0.0.1", "localhost")
+        for number in range(3)
+        for port in (50051, 51051)
+    }
+
+    def localized(text):
+        return re.sub(r"statehouse-\d\.[\w.]+:\d+", lambda match: local[match[0]], text)
+
+    def variables(pod, volume):
+        name = pod["STATEHOUSE_NAME"]
+        pod = pod | {
+            "STATEHOUSE_ADDR": pod["STATEHOUSE_ADVERTISE"],
+            "STATEHOUSE_PEER_LISTEN": f"{name}.{DOMAIN}:51051",
+            "STATEHOUSE_DATA_DIR": f"{volume}-{name}",
+            "STATEHOUSE_CERTS_DIR": certs / name,
+        }
+        pod.pop("STATEHOUSE_HTTP_LISTEN", None)
+        return localized(" ".join(f"{name}={value}" for name, value in pod.items()))
+
+    def start(pods, volume):
+        starts = [f"{variables(pod, volume)} statehoused --log-level=info & " for pod in pods]
+        machines.run("".join(starts) + "wait")
+
+    def ctl(command):
+        machines.run(localized(f"statehousectl {command}"))
+
+    machines.environment |= {
+        "STATEHOUSE_URL": localized(f"statehouse-0.{DOMAIN}:50051"),
+        "STATEHOUSE_CREDENTIALS": str(certs / "admin.toml"),
+        "BACKUP_PREFIX": str(tmp_path),
+    }
+    joining = [pod | {"STATEHOUSE_JOIN": "1"} for pod in kubernetes]
+    for pod in joining:
+        del pod["STATEHOUSE_PEERS"]
+    try:
+        start(kubernetes, "first")
+        ctl("put scout goal 42")
+        lost = (pid for pid in machines.pids() if pod_name(pid) == "statehouse-2")
+        machines.kill(*lost)
+        ctl("cluster remove statehouse-2")
+        start(joining[2:], "replaced")
+        ctl(f"cluster add statehouse-2.{DOMAIN}:51051")
+
+        job = manifest("kubernetes-backup.yaml", "CronJob")["jobTemplate"]["spec"]
+        machines.run(shlex.join(job["template"]["spec"]["containers"][0]["command"]))
+        machines.kill(*machines.pids())
+
+        (backup,) = tmp_path.glob("*.backup")
+        restore = " ".join(restore_job["command"]).replace("$(BACKUP_PREFIX)/NAME", backup.stem)
+        pod = environment_of(restore_job, "statehouse-restore")
+        machines.run(f"{variables(pod, 'restored')} {restore} --no-erasures")
+        start(joining, "restored")
+        for number in (1, 2):
+            ctl(f"cluster add statehouse-{number}.{DOMAIN}:51051")
+        ctl("verify")
+        ctl("get scout goal | grep 42")
+    finally:
+        machines.kill(*machines.pids())
+
+
+def pod_name(pid: int) -> str:
+    return psutil.Process(pid).environ()["STATEHOUSE_NAME"]
