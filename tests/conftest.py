@@ -44,7 +44,7 @@ SHARED_CLUSTER_GROUPS = ("shared cluster: integration", "shared cluster: docs an
 _agent_numbers = itertools.count(1)
 
 configure_hypothesis()
-# macOS allows only 256 open files by default.
+# macOS allows only 256 file descriptors by default.
 if IS_POSIX:
     raise_descriptor_limit(1024)
 
@@ -150,32 +150,35 @@ def cluster(
     """A three-node cluster shared by many tests, which must not stop or change its nodes."""
     if request.config.getoption("--embedded"):
         directory = SharedDirectory(tmp_path_factory.mktemp("shared-directory"))
-        with directory.client() as keeps_node_running:
-            keeps_node_running.health()
+        # An open client keeps the node running.
+        with directory.client() as client:
+            client.health()
             yield directory
         return
-    shared = LocalCluster(tmp_path_factory.mktemp("shared-cluster") / "nodes", nodes=3, base_port=0)
+    shared_cluster = LocalCluster(
+        tmp_path_factory.mktemp("shared-cluster") / "nodes", nodes=3, base_port=0
+    )
     try:
-        shared.start()
-        yield shared
+        shared_cluster.start()
+        yield shared_cluster
     finally:
-        _stop(shared)
+        _stop(shared_cluster)
 
 
 @pytest.fixture
 def fresh_cluster(tmp_path: Path) -> Iterator[StartCluster]:
     """A function that starts a cluster for this test only, which may inject faults into it."""
-    running: list[LocalCluster] = []
+    clusters: list[LocalCluster] = []
 
     def start(*, nodes: int = 3) -> LocalCluster:
-        started = LocalCluster(tmp_path / f"cluster-{len(running)}", nodes=nodes, base_port=0)
-        running.append(started)
-        started.start()
-        return started
+        new_cluster = LocalCluster(tmp_path / f"cluster-{len(clusters)}", nodes=nodes, base_port=0)
+        clusters.append(new_cluster)
+        new_cluster.start()
+        return new_cluster
 
     yield start
-    for started in running:
-        _stop(started)
+    for new_cluster in clusters:
+        _stop(new_cluster)
 
 
 @pytest.fixture
@@ -184,8 +187,10 @@ def agent_id() -> str:
     return f"agent-{os.getpid()}-{next(_agent_numbers)}"
 
 
-def _stop(running: LocalCluster) -> None:
+def _stop(local_cluster: LocalCluster) -> None:
     # Keep the directory: it has the node logs, and pytest deletes those of older runs.
-    killed = running.stop(timeout=60)
+    killed = local_cluster.stop(timeout=60)
     if killed:
-        raise RuntimeError(f"{', '.join(killed)} did not stop on SIGTERM; see {running.directory}")
+        raise RuntimeError(
+            f"{', '.join(killed)} did not stop on SIGTERM; see {local_cluster.directory}"
+        )

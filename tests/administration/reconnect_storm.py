@@ -27,7 +27,7 @@ from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.stalls import StallDetector
 from tests.helpers.waiting import eventually
 
-SERVED_S_MAX = 30.0
+SERVE_TIMEOUT_S = 30.0
 KEY = {"namespace": "default", "agent_id": "scout", "key": "goal"}
 OWN_CONNECTION = (("grpc.use_local_subchannel_pool", 1),)
 
@@ -65,7 +65,7 @@ async def _read_concurrently(address: str, secrets: dict[str, str], count: int) 
             method.path, method.request.SerializeToString, method.response.FromString
         )
         request = method.request(**KEY)
-        await call(request, metadata=bearer, timeout=SERVED_S_MAX, wait_for_ready=True)
+        await call(request, metadata=bearer, timeout=SERVE_TIMEOUT_S, wait_for_ready=True)
 
     try:
         await asyncio.gather(*map(read, channels))
@@ -79,11 +79,11 @@ def reconnect_after_failover(directory: Path, count: int) -> float:
     with SecureCluster(directory) as cluster:
         with cluster.client() as admin:
             admin.put(KEY["agent_id"], KEY["key"], "water")
-            first = admin.cluster.status().leader_name
-            next(node for node in cluster.nodes if node.name == first).signal(signal.SIGKILL)
+            old_leader = admin.cluster.status().leader_name
+            next(node for node in cluster.nodes if node.name == old_leader).signal(signal.SIGKILL)
             # Only the new leader can acknowledge this.
             admin.put(KEY["agent_id"], KEY["key"], "food")
-            eventually(lambda: admin.cluster.status().leader_name not in ("", first))
+            eventually(lambda: admin.cluster.status().leader_name not in ("", old_leader))
         return reconnect_all(cluster, count)
 
 

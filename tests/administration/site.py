@@ -151,7 +151,7 @@ class Site:
 
         Until then, rolling back its disk loses nothing that it acknowledged.
         """
-        started = eventually(
+        startup_status = eventually(
             node.status, timeout_s=SETTLE_TIMEOUT_S, description=f"the status of {node.name}"
         )
 
@@ -159,7 +159,7 @@ class Site:
             status = self.leader().status()
             # The previous process acknowledged no more than the disk held at startup.
             return status is not None and any(
-                member.name == node.name and member.match_index > started.log_last_index
+                member.name == node.name and member.match_index > startup_status.log_last_index
                 for member in status.members
             )
 
@@ -172,9 +172,9 @@ class Site:
     def settle(self) -> None:
         """Wait until all running members serve, agree on the membership and have caught up."""
         started_s = time.monotonic()
-        goal = 0
+        target_ts = 0
         while True:
-            problem, goal = self._problem(goal)
+            problem, target_ts = self._problem(target_ts)
             if not problem:
                 return
             if time.monotonic() > started_s + SETTLE_TIMEOUT_S:
@@ -183,7 +183,7 @@ class Site:
                 )
             time.sleep(0.1)
 
-    def _problem(self, goal: int) -> tuple[str, int]:
+    def _problem(self, target_ts: int) -> tuple[str, int]:
         """Return what is still wrong, if anything, and the commit_ts that all nodes must reach."""
         running = [node for node in self.members.values() if node.process is not None]
         for node in running:
@@ -192,24 +192,24 @@ class Site:
         for node in running:
             status = node.status()
             if status is None or status.lifecycle != "serving":
-                return f"{node.name} does not serve", goal
+                return f"{node.name} does not serve", target_ts
             if {member.name for member in status.members if member.voter} != set(self.members):
-                return f"{node.name} reports members other than {sorted(self.members)}", goal
-            goal = goal or status.commit_ts
-            if status.commit_ts < goal:
-                return f"{node.name} has commit {status.commit_ts}, not {goal}", goal
-        return "", goal
+                return f"{node.name} reports members other than {sorted(self.members)}", target_ts
+            target_ts = target_ts or status.commit_ts
+            if status.commit_ts < target_ts:
+                return f"{node.name} has commit {status.commit_ts}, not {target_ts}", target_ts
+        return "", target_ts
 
     def new_lines(self) -> list[str]:
         """Return the new log lines of all current and former nodes since the last call."""
         lines = []
         for log in self.directory.glob("*.log"):
-            begin = self._read_bytes.get(log, 0)
-            new = log.read_bytes()[begin:]
+            offset = self._read_bytes.get(log, 0)
+            unread = log.read_bytes()[offset:]
             # Leave an incomplete last line for the next call.
-            size = new.rfind(b"\n") + 1
-            lines += new[:size].decode(errors="replace").splitlines()
-            self._read_bytes[log] = begin + size
+            size = unread.rfind(b"\n") + 1
+            lines += unread[:size].decode(errors="replace").splitlines()
+            self._read_bytes[log] = offset + size
         return lines
 
     def close(self) -> None:

@@ -84,11 +84,11 @@ def kill_all(site: Site, rng: Random) -> None:
 def wipe_a_disk(site: Site, rng: Random) -> None:
     """Restart a member with an empty disk under its old name, then replace it."""
     name = rng.choice(sorted(site.members))
-    old = site.members[name]
-    old.end(signal.SIGKILL)
-    wiped = site.node(name, "--join", machine=old.machine)
-    _must_not_serve(site, wiped)
-    wiped.end(signal.SIGKILL)
+    member = site.members[name]
+    member.end(signal.SIGKILL)
+    wiped_node = site.node(name, "--join", machine=member.machine)
+    _must_not_serve(site, wiped_node)
+    wiped_node.end(signal.SIGKILL)
     _remove(site, name)
     add(site, rng)
 

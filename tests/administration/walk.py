@@ -32,7 +32,7 @@ WRITES_WITHIN_S = 30.0
 
 def run_steps(directory: Path, walk: Iterator[Step], rng: Random) -> list[str]:
     """Bootstrap three nodes, apply the steps, and return their names."""
-    done: list[str] = []
+    step_names: list[str] = []
     site = Site(directory)
     try:
         site.bootstrap(3)
@@ -41,7 +41,7 @@ def run_steps(directory: Path, walk: Iterator[Step], rng: Random) -> list[str]:
             writers.start()
             try:
                 for step in walk:
-                    done.append(step.__name__)
+                    step_names.append(step.__name__)
                     before = writers.acknowledged_count
                     step(site, rng)
                     site.settle()
@@ -51,14 +51,14 @@ def run_steps(directory: Path, walk: Iterator[Step], rng: Random) -> list[str]:
                         description="a write by the long-lived client",
                     )
             except BaseException as error:
-                error.add_note(f"after {', '.join(done)}")
+                error.add_note(f"after {', '.join(step_names)}")
                 raise
             finally:
                 writers.stop()
             check_history(client, writers.outcomes)
     finally:
         site.close()
-    return done
+    return step_names
 
 
 def at_random(rng: Random, until_s: float) -> Iterator[Step]:
@@ -81,9 +81,9 @@ def main() -> int:
     until_s = time.monotonic() + arguments.minutes * 60
     rng = random.Random(arguments.seed)
     print(f"seed {arguments.seed}, in {directory}", flush=True)
-    done = run_steps(directory, at_random(random.Random(arguments.seed), until_s), rng)
-    (directory / "report.json").write_text(json.dumps({"steps": len(done)}))
-    print(f"{len(done)} steps: {', '.join(done)}")
+    step_names = run_steps(directory, at_random(random.Random(arguments.seed), until_s), rng)
+    (directory / "report.json").write_text(json.dumps({"steps": len(step_names)}))
+    print(f"{len(step_names)} steps: {', '.join(step_names)}")
     if arguments.directory is None:
         shutil.rmtree(directory)
     return 0

@@ -30,8 +30,10 @@ def prose(page):
 
 def anchors(page):
     """Return the link anchors of a page's headings."""
-    plain = (re.sub(r"[^\w\- ]", "", heading.lower()) for heading in HEADING.findall(prose(page)))
-    return {heading.replace(" ", "-") for heading in plain}
+    headings = (
+        re.sub(r"[^\w\- ]", "", heading.lower()) for heading in HEADING.findall(prose(page))
+    )
+    return {heading.replace(" ", "-") for heading in headings}
 
 
 def missing_files(page):
@@ -65,8 +67,8 @@ def test_no_link_is_broken():
 
 
 def test_decision_index_is_complete():
-    listed = LINK.findall((ROOT / "docs/decisions/README.md").read_text("utf-8"))
-    assert listed == sorted(path.name for path in (ROOT / "docs/decisions").glob("[0-9]*.md"))
+    links = LINK.findall((ROOT / "docs/decisions/README.md").read_text("utf-8"))
+    assert links == sorted(path.name for path in (ROOT / "docs/decisions").glob("[0-9]*.md"))
 
 
 def server_strings():
@@ -85,14 +87,14 @@ def test_documented_log_messages_exist_in_the_server():
     for heading in ("Log messages", "Troubleshooting startup errors"):
         section = page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
         cells = re.findall(r"^\| ([^|]*) \|", section, flags=re.MULTILINE)
-        quoted = [
+        fragments = [
             part
             for cell in cells
             for line in INLINE_CODE.findall(cell)
             for part in constant_parts(line)
         ]
-        assert len(quoted) > 15
-        assert [part for part in quoted if part not in strings] == []
+        assert len(fragments) > 15
+        assert [part for part in fragments if part not in strings] == []
 
 
 def constant_parts(line):

@@ -58,13 +58,16 @@ def mismatch(call, parameters):
     for argument, name in zip(call.args, positional, strict=False):
         if isinstance(argument, ast.Name) and argument.id in by_name and argument.id != name:
             return f"{argument.id} is read as {name}"
-    open_ended = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
+    accepts_any_keyword = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
     for position, keyword in enumerate(call.keywords, len(call.args)):
-        known = by_name.get(keyword.arg)
-        if known is None:
-            if not open_ended:
+        declared_parameter = by_name.get(keyword.arg)
+        if declared_parameter is None:
+            if not accepts_any_keyword:
                 return f"has no {keyword.arg}"
-        elif isinstance(keyword.value, ast.Constant) and keyword.value.value == known.default:
+        elif (
+            isinstance(keyword.value, ast.Constant)
+            and keyword.value.value == declared_parameter.default
+        ):
             # A keyword with its default value reads as a signature, so its position matters too.
             read_as = positional[position : position + 1] or [keyword.arg]
             if read_as != [keyword.arg]:

@@ -10,12 +10,12 @@ from pathlib import Path
 import statehouse
 
 ROOT = Path(__file__).resolve().parents[2]
-STORED = Path(__file__).with_name("public_surface.txt")
+SNAPSHOT = Path(__file__).with_name("public_surface.txt")
 
 
 def test_public_names_are_sorted_and_match_the_snapshot():
     assert list(statehouse.__all__) == sorted(statehouse.__all__)
-    assert list(statehouse.__all__) == STORED.read_text().split(), (
+    assert list(statehouse.__all__) == SNAPSHOT.read_text().split(), (
         "the public API changed: if that is intended, update public_surface.txt"
     )
 
@@ -28,12 +28,14 @@ def test_every_public_name_is_in_the_sdk_guide():
 
 def test_type_checkers_see_the_runtime_objects():
     tree = ast.parse(Path(statehouse.__file__).read_text())
-    for_checkers = next(node for node in tree.body if isinstance(node, ast.If))
+    type_checking_block = next(node for node in tree.body if isinstance(node, ast.If))
     names = {}
-    for node in for_checkers.body:
+    for node in type_checking_block.body:
         module = vars(import_module(node.module))
-        chosen = [alias.name for alias in node.names]
-        names |= module if chosen == ["*"] else {name: module[name] for name in chosen}
+        imported_names = [alias.name for alias in node.names]
+        names |= (
+            module if imported_names == ["*"] else {name: module[name] for name in imported_names}
+        )
     for name in statehouse.__all__:
         assert getattr(statehouse, name) is names[name]
 
@@ -42,7 +44,7 @@ def test_completion_offers_every_public_name():
     assert set(statehouse.__all__) <= set(dir(statehouse))
 
 
-def loaded(code, *modules):
+def imported_modules(code, *modules):
     """Run the code in a new process, and return which of the modules it imported."""
     code = f"import sys; {code}; print(*(name for name in {modules} if name in sys.modules))"
     result = subprocess.run(
@@ -54,15 +56,17 @@ def loaded(code, *modules):
 def test_client_imports_neither_the_server_nor_the_cli():
     node = ("rocksdict", "pysyncobj", "statehouse_server.core", "statehouse_cluster")
     command_line = ("click", "rich", "statehouse.cli")
-    assert loaded("from statehouse import Statehouse", *node, *command_line) == []
+    assert imported_modules("from statehouse import Statehouse", *node, *command_line) == []
 
 
 def test_pytest_plugin_does_not_import_the_client():
     plugin = "statehouse.testing.plugin"
-    assert loaded(f"import {plugin}", "grpc", "google", "statehouse.errors", plugin) == [plugin]
+    assert imported_modules(f"import {plugin}", "grpc", "google", "statehouse.errors", plugin) == [
+        plugin
+    ]
 
 
 def test_server_and_cli_startup_do_not_import_the_client():
     client = ("statehouse._async", "statehouse._sync", "statehouse.models", "statehouse._session")
-    assert loaded("import statehouse_server.daemon", *client) == []
-    assert loaded("import statehouse.cli.main", *client, "grpc") == []
+    assert imported_modules("import statehouse_server.daemon", *client) == []
+    assert imported_modules("import statehouse.cli.main", *client, "grpc") == []

@@ -86,16 +86,16 @@ def test_stepping_and_dragging_show_the_state_at_the_selected_commit(open_consol
     width = box["width"] * column / int(timeline.get_attribute("data-columns"))
     page.mouse.move(box["x"] + 5, box["y"] + 50)
     page.mouse.down()
-    for share in range(1, 51):
-        page.mouse.move(box["x"] + width * share / 50, box["y"] + 50)
+    for step in range(1, 51):
+        page.mouse.move(box["x"] + width * step / 50, box["y"] + 50)
     page.mouse.up()
     expect(page.locator(".event")).to_have_attribute("data-at", str(at))
     assert at in commits[1:-1]
     assert query_parameter(page, "at")
-    earlier = client.snapshot(walker, at=at).records
-    expect(page.locator(".state tbody").first).to_contain_text(f"v{earlier['tally'].version}")
+    records = client.snapshot(walker, at=at).records
+    expect(page.locator(".state tbody").first).to_contain_text(f"v{records['tally'].version}")
     page.locator("[data-open='step/']").click()
-    expect(page.locator(".key-group tr")).to_have_count(1 + len(earlier) - 1)
+    expect(page.locator(".key-group tr")).to_have_count(1 + len(records) - 1)
 
 
 def test_keyboard_navigation_reaches_everything_and_keeps_focus(open_console, client, walker):
@@ -290,7 +290,7 @@ def test_pages_stay_small_with_large_values_and_many_keys(open_console, client, 
         with client.begin_transaction(reason="filled") as tx:
             for number in range(start, start + 1000):
                 tx.write(agent_id, f"item/{number:05}", {"number": number})
-    filled = f"/agent?at={tx.commit_ts}&"
+    large_commit_path = f"/agent?at={tx.commit_ts}&"
     for number in range(150):
         client.put(agent_id, "count", number, reason=f"counted to {number}")
     page = open_console("/")
@@ -302,17 +302,19 @@ def test_pages_stay_small_with_large_values_and_many_keys(open_console, client, 
         "/key?key=page&",
         "/key?key=photo&",
         "/similar?",
-        filled,
+        large_commit_path,
     )
     for path in addresses:
         requests.clear()
         response = page.goto(f"{path}id={agent_id}")
         assert response.ok
         assert len(response.body()) < 100_000
-        visible = {
-            sent.url for sent in requests if sent.resource_type not in ("fetch", "eventsource")
+        resource_urls = {
+            request.url
+            for request in requests
+            if request.resource_type not in ("fetch", "eventsource")
         }
-        assert len(visible) <= 5, visible
+        assert len(resource_urls) <= 5, resource_urls
 
 
 def paths(agent):

@@ -15,7 +15,7 @@ from tests.chaos.faults import Fault
 from tests.chaos.system_faults import transfer_leadership
 
 CHANGE_TIMEOUT_S = 60.0
-SERVES_AGAIN_WITHIN_S = 60.0
+RECOVERY_TIMEOUT_S = 60.0
 
 
 class Operation(Fault):
@@ -45,7 +45,7 @@ class RollingRestart(Operation):
             cluster.stop(node)
             cluster.start(node)
             timeout_message = f"{node.name} does not serve again"
-            cluster.wait_until(cluster.serving, timeout_message, SERVES_AGAIN_WITHIN_S)
+            cluster.wait_until(cluster.serving, timeout_message, RECOVERY_TIMEOUT_S)
         return "every node in turn"
 
 
@@ -72,12 +72,12 @@ class StaleDataDirectory(Operation):
         copy = copy_disk(node)
         cluster.start(node)
         timeout_message = f"{node.name} does not serve again"
-        cluster.wait_until(cluster.serving, timeout_message, SERVES_AGAIN_WITHIN_S)
+        cluster.wait_until(cluster.serving, timeout_message, RECOVERY_TIMEOUT_S)
         self._wait_until_acknowledged(cluster, node)
         cluster.stop(node)
         restore_disk(node, copy)
         cluster.start(node)
-        cluster.wait_exited(node, (1,), SERVES_AGAIN_WITHIN_S)
+        cluster.wait_exited(node, (1,), RECOVERY_TIMEOUT_S)
         return f"{node.name} by {replace(cluster, node).name}"
 
     def _wait_until_acknowledged(self, cluster: Cluster, node: Node) -> None:
@@ -89,15 +89,16 @@ class StaleDataDirectory(Operation):
         """The node's last log index at each poll; the first covers its previous run."""
 
         def has_acknowledged() -> bool:
-            started, status = cluster.status(node), cluster.status(cluster.wait_leader())
-            if started is None or status is None:
+            node_status, leader_status = cluster.status(node), cluster.status(cluster.wait_leader())
+            if node_status is None or leader_status is None:
                 return False
-            last_indexes.append(started.log_last_index)
+            last_indexes.append(node_status.log_last_index)
             return any(
-                m.name == node.name and m.match_index > last_indexes[0] for m in status.members
+                m.name == node.name and m.match_index > last_indexes[0]
+                for m in leader_status.members
             )
 
-        cluster.wait_until(has_acknowledged, "no new entry was acknowledged", SERVES_AGAIN_WITHIN_S)
+        cluster.wait_until(has_acknowledged, "no new entry was acknowledged", RECOVERY_TIMEOUT_S)
 
 
 class GrowAndShrink(Operation):
@@ -135,7 +136,7 @@ def add(cluster: Cluster, node: Node) -> None:
             pass
 
     cluster.wait_until(
-        lambda: _changed(cluster, node, change, should_vote=True),
+        lambda: _try_change(cluster, node, change, should_vote=True),
         f"{node.name} was not added",
         CHANGE_TIMEOUT_S,
     )
@@ -144,7 +145,7 @@ def add(cluster: Cluster, node: Node) -> None:
 def remove(cluster: Cluster, node: Node) -> None:
     """Remove a member, retrying until it is no longer a voter."""
     cluster.wait_until(
-        lambda: _changed(
+        lambda: _try_change(
             cluster, node, lambda c: c.cluster.remove_member(node.name), should_vote=False
         ),
         f"{node.name} was not removed",
@@ -152,7 +153,7 @@ def remove(cluster: Cluster, node: Node) -> None:
     )
 
 
-def _changed(
+def _try_change(
     cluster: Cluster, node: Node, change: Callable[[Statehouse], object], *, should_vote: bool
 ) -> bool:
     if _is_voter(cluster, node) == should_vote:

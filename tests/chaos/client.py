@@ -97,25 +97,27 @@ class Client:
         """A read-modify-write transaction that also depends on a second key."""
         tx = self._statehouse.begin_transaction()
         locations = list(dict.fromkeys([self._random_key(), self._random_key()]))
-        read: list[history.Precondition] = []
+        preconditions: list[history.Precondition] = []
         at: int | None = None
         for agent, key in locations:
             result = self._read_in(tx, agent, key, at)
             if result is None:
                 return
-            read.append(history.Precondition(_flat(agent, key), "version", result.version))
+            preconditions.append(
+                history.Precondition(_flat_key(agent, key), "version", result.version)
+            )
             at = result.served_at
-        self._commit(tx, [self._put(tx, *locations[0])], read)
+        self._commit(tx, [self._put(tx, *locations[0])], preconditions)
 
     def write_if(self) -> None:
         """A conditional write whose precondition may fail."""
         agent, key = self._random_key()
-        flat = _flat(agent, key)
+        flat_key = _flat_key(agent, key)
         precondition = self._rng.choice(
             [
-                history.Precondition(flat, "version", self._rng.randint(0, 3)),
-                history.Precondition(flat, "absent"),
-                history.Precondition(flat, "unchanged_since", self._past_commit_ts()),
+                history.Precondition(flat_key, "version", self._rng.randint(0, 3)),
+                history.Precondition(flat_key, "absent"),
+                history.Precondition(flat_key, "unchanged_since", self._past_commit_ts()),
             ]
         )
         absent = precondition.expectation == "absent"
@@ -130,7 +132,7 @@ class Client:
 
     def get(self) -> None:
         agent, key = self._random_key()
-        self._get([_flat(agent, key)], lambda: [self._statehouse.get_state(agent, key)])
+        self._get([_flat_key(agent, key)], lambda: [self._statehouse.get_state(agent, key)])
 
     def get_at(self) -> None:
         """A historical read; recorded as stale because it does not observe the latest state."""
@@ -138,7 +140,7 @@ class Client:
         at = self._past_commit_ts()
         if at:
             self._get(
-                [_flat(agent, key)],
+                [_flat_key(agent, key)],
                 lambda: [self._statehouse.get_state(agent, key, at=at)],
                 at=at,
                 stale=True,
@@ -147,7 +149,7 @@ class Client:
     def get_stale(self) -> None:
         agent, key = self._random_key()
         self._get(
-            [_flat(agent, key)],
+            [_flat_key(agent, key)],
             lambda: [self._statehouse.get_state(agent, key, stale=True)],
             stale=True,
         )
@@ -156,7 +158,7 @@ class Client:
         agent, key = self._random_key()
         keys = list(dict.fromkeys([key, self._random_key()[1], self._random_key()[1]]))
         self._get(
-            [_flat(agent, key) for key in keys],
+            [_flat_key(agent, key) for key in keys],
             lambda: list(self._statehouse.get_many(agent, keys).values()),
         )
 
@@ -167,9 +169,9 @@ class Client:
         if results:
             self._record(
                 history.Scan(
-                    prefix=_flat(agent, prefix),
+                    prefix=_flat_key(agent, prefix),
                     served_at=results[0].served_at,
-                    rows=tuple(_row(_flat(agent, record.key), record) for record in results),
+                    rows=tuple(_row(_flat_key(agent, record.key), record) for record in results),
                     **self._times(called_at_ns, history.OK),
                 )
             )
@@ -240,7 +242,7 @@ class Client:
             results.append(tx.get_state(agent, key))
             return results
 
-        self._get([_flat(agent, key)], fetch, at=at, stale=at is not None)
+        self._get([_flat_key(agent, key)], fetch, at=at, stale=at is not None)
         return results[0] if results else None
 
     def _get(
@@ -274,12 +276,12 @@ class Client:
         pad = "." * self._rng.choice(PAD_BYTES)
         value = {"by": self._name, "n": self._count, "pad": pad}
         tx.write(agent, key, value)
-        return history.Write(_flat(agent, key), text_of(value))
+        return history.Write(_flat_key(agent, key), text_of(value))
 
     @staticmethod
     def _remove(tx: Transaction, agent: str, key: str) -> history.Write:
         tx.delete(agent, key)
-        return history.Write(_flat(agent, key), None)
+        return history.Write(_flat_key(agent, key), None)
 
     def _random_key(self) -> tuple[str, str]:
         return self._rng.choice(AGENTS), f"{_key_generation()}-{self._rng.randrange(KEYS)}"
@@ -311,7 +313,7 @@ def event_of(event: ReplayEvent) -> history.Event:
         commit_ts=event.commit_ts,
         txn_id=event.txn_id,
         writes=tuple(_written(event.operations)),
-        committed_at_us=_us(event),
+        committed_at_us=_committed_at_us(event),
         chain=event.hash.hex(),
     )
 
@@ -319,10 +321,12 @@ def event_of(event: ReplayEvent) -> history.Event:
 def _written(operations: Iterable[Any]) -> Iterable[history.Written]:
     for operation in operations:
         value = None if operation.deleted else text_of(operation.value)
-        yield history.Written(_flat(operation.agent_id, operation.key), operation.version, value)
+        yield history.Written(
+            _flat_key(operation.agent_id, operation.key), operation.version, value
+        )
 
 
-def _us(event: ReplayEvent) -> int:
+def _committed_at_us(event: ReplayEvent) -> int:
     return 0 if event.committed_at is None else int(event.committed_at.timestamp() * 1_000_000)
 
 
@@ -331,7 +335,7 @@ def _row(key: str, result: StateResult) -> history.Row:
     return history.Row(key, result.version, value, result.commit_ts if result.version else None)
 
 
-def _flat(agent: str, key: str) -> str:
+def _flat_key(agent: str, key: str) -> str:
     return f"{agent}/{key}"
 
 

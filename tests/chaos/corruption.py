@@ -10,7 +10,7 @@ from tests.chaos.faults import Fault
 from tests.chaos.system_faults import EXIT_FAULT
 
 EXIT_STARTUP_ERROR = 1
-DECIDES_WITHIN_S = 60.0
+START_OR_EXIT_TIMEOUT_S = 60.0
 SERVE_CORRUPT_S = 1.0
 FILES = ("journal/*.log", "journal/*.log", "state/db-*/*.log", "state/db-*/*.sst")
 
@@ -43,11 +43,13 @@ class CorruptFile(Fault):
         node.may_exit = True
         cluster.start(node)
 
-        def decided() -> bool:
+        def serves_or_exited() -> bool:
             status = cluster.status(node)
             return not node.runs or (status is not None and status.lifecycle == "serving")
 
-        cluster.wait_until(decided, f"{node.name} neither serves nor exits", DECIDES_WITHIN_S)
+        cluster.wait_until(
+            serves_or_exited, f"{node.name} neither serves nor exits", START_OR_EXIT_TIMEOUT_S
+        )
         time.sleep(SERVE_CORRUPT_S)
         if node.runs:
             cluster.kill(node)

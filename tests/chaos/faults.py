@@ -167,12 +167,12 @@ class SplitInHalves(NetworkFault):
     def inject(self, cluster: Cluster) -> str:
         first = self.victim(cluster)
         others = [node for node in cluster.members if node is not first]
-        smaller = [first, *others[: (len(others) - 1) // 2]]
-        larger = [node for node in others if node not in smaller]
-        for node in smaller:
-            for other in larger:
+        minority = [first, *others[: (len(others) - 1) // 2]]
+        majority = [node for node in others if node not in minority]
+        for node in minority:
+            for other in majority:
                 cluster.network.cut(node.number, other.number)
-        return f"{_names(smaller)} from {_names(larger)}"
+        return f"{_names(minority)} from {_names(majority)}"
 
 
 class BridgeOnly(NetworkFault):

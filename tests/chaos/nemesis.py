@@ -46,8 +46,8 @@ KINDS: tuple[type[Fault], ...] = (
 
 BY_KIND: Mapping[str, type[Fault]] = {kind.kind: kind for kind in KINDS}
 
-WRITES_AGAIN_WITHIN_S = 40.0
-SERVES_AGAIN_WITHIN_S = 60.0
+WRITE_RECOVERY_TIMEOUT_S = 40.0
+RECOVERY_TIMEOUT_S = 60.0
 PROBE_TIMEOUT_S = 5.0
 TIME_EXTENSION_FACTOR = 2
 QUIET_S = 0.5
@@ -81,9 +81,9 @@ class Nemesis:
         started_s = time.monotonic()
         for fault in schedule(self._seed, self._kinds):
             elapsed_s = time.monotonic() - started_s
-            done = self._progress.refresh().operations
-            enough = len(self.injected) >= faults_min and done >= operations_min
-            if elapsed_s > lasts_s * (1 if enough else TIME_EXTENSION_FACTOR):
+            operations = self._progress.refresh().operations
+            has_minimums = len(self.injected) >= faults_min and operations >= operations_min
+            if elapsed_s > lasts_s * (1 if has_minimums else TIME_EXTENSION_FACTOR):
                 return
             self._inject(fault)
 
@@ -93,21 +93,19 @@ class Nemesis:
 
     def wait_busy(self, successes: int = WARM_UP_OPERATIONS) -> None:
         """Wait for this many more successful client operations."""
-        goal = self._progress.refresh().successes + successes
+        target = self._progress.refresh().successes + successes
         self._cluster.wait_until(
-            lambda: self._progress.refresh().successes >= goal,
+            lambda: self._progress.refresh().successes >= target,
             f"the clients did not complete {successes} operations",
-            SERVES_AGAIN_WITHIN_S,
+            RECOVERY_TIMEOUT_S,
         )
 
     def wait_recovered(self) -> float:
         """Wait until a write succeeds and all nodes serve; return the seconds until the write."""
         started_s = time.monotonic()
-        self._cluster.wait_until(self._write, "no write succeeded", WRITES_AGAIN_WITHIN_S)
+        self._cluster.wait_until(self._write, "no write succeeded", WRITE_RECOVERY_TIMEOUT_S)
         writes_again_s = time.monotonic() - started_s
-        self._cluster.wait_until(
-            self._cluster.serving, "not every node served", SERVES_AGAIN_WITHIN_S
-        )
+        self._cluster.wait_until(self._cluster.serving, "not every node served", RECOVERY_TIMEOUT_S)
         return writes_again_s
 
     def _inject(self, fault: Fault) -> None:

@@ -28,7 +28,7 @@ class Network:
 
     def __init__(self) -> None:
         self._nodes: set[int] = set()
-        self._lost: dict[tuple[int, int], int] = {}
+        self._loss_percent: dict[tuple[int, int], int] = {}
         command("ip", "link", "set", "lo", "up")
         command("ip", "link", "add", _BRIDGE, "type", "bridge")
         command("ip", "address", "add", f"{address(CLIENTS)}/24", "dev", _BRIDGE)
@@ -68,7 +68,7 @@ class Network:
 
     def lose(self, source: int, target: int, percent: int) -> None:
         """Randomly drop this percentage of the packets from source to target."""
-        self._lost[source, target] = percent
+        self._loss_percent[source, target] = percent
         self._filter(target)
 
     def slow(self, number: int, rate: str) -> None:
@@ -78,8 +78,8 @@ class Network:
 
     def heal(self) -> None:
         """Remove all partitions, packet loss and rate limits."""
-        targets = {target for _, target in self._lost}
-        self._lost.clear()
+        targets = {target for _, target in self._loss_percent}
+        self._loss_percent.clear()
         for target in targets:
             self._filter(target)
         for number in self._nodes:
@@ -89,9 +89,9 @@ class Network:
     def _filter(self, target: int) -> None:
         """Atomically replace the target's drop rules."""
         rules = [
-            f"ip saddr {address(source)} {_share(percent)} drop"
-            for (source, arrives_at), percent in self._lost.items()
-            if arrives_at == target
+            f"ip saddr {address(source)} {_random_match(percent)} drop"
+            for (source, destination), percent in self._loss_percent.items()
+            if destination == target
         ]
         table = [
             "table inet chaos {}",
@@ -121,5 +121,5 @@ def address(number: int) -> str:
     return f"{PREFIX}.{number}"
 
 
-def _share(percent: int) -> str:
+def _random_match(percent: int) -> str:
     return "" if percent >= _ALL_PACKETS else f"numgen random mod {_ALL_PACKETS} < {percent}"

@@ -19,9 +19,9 @@ from tests.chaos.network import BALANCER_HOST, CLIENT_PORT, OUTSIDE, Network
 from tests.helpers.haproxy import HAProxy
 
 CLIENT_PROCESSES = 2
-CLIENTS_EACH = 4
+CLIENTS_PER_PROCESS = 4
 SETTLE_TIMEOUT_S = 60.0
-CLIENTS_END_TIMEOUT_S = 60.0
+CLIENT_EXIT_TIMEOUT_S = 60.0
 
 
 class Clients:
@@ -32,12 +32,17 @@ class Clients:
         if cluster.balancer is not None:
             prefix, endpoints_file = ["nsenter", f"--net=/run/netns/{OUTSIDE}"], directory / "front"
             endpoints_file.write_text(cluster.balancer.address)
-        self._running = [
+        self._processes = [
             subprocess.Popen(
                 [
                     *prefix,
                     *(sys.executable, "-m", "tests.chaos.workload", endpoints_file, directory),
-                    *(f"p{number}", str(CLIENTS_EACH), str(seed), str(rate / CLIENT_PROCESSES)),
+                    *(
+                        f"p{number}",
+                        str(CLIENTS_PER_PROCESS),
+                        str(seed),
+                        str(rate / CLIENT_PROCESSES),
+                    ),
                 ],
                 stdin=subprocess.PIPE,
             )
@@ -46,11 +51,11 @@ class Clients:
 
     def end(self) -> Iterator[str]:
         """Stop the clients after their current operation; yield a message for each failure."""
-        for number, process in enumerate(self._running):
+        for number, process in enumerate(self._processes):
             if process.stdin is not None:
                 process.stdin.close()
             try:
-                code = process.wait(CLIENTS_END_TIMEOUT_S)
+                code = process.wait(CLIENT_EXIT_TIMEOUT_S)
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()

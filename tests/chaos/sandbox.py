@@ -40,11 +40,11 @@ def missing() -> str:
 def run_inside(module: str, arguments: Sequence[str]) -> int:
     """Run `python -m module` in a new sandbox and return its exit code."""
     command = [*_UNSHARE, sys.executable, "-m", module, *arguments]
-    with subprocess.Popen(command, cwd=ROOT, env=_environment()) as running:
+    with subprocess.Popen(command, cwd=ROOT, env=_environment()) as process:
         try:
-            return running.wait()
+            return process.wait()
         except BaseException:
-            running.kill()
+            process.kill()
             raise
 
 
@@ -52,9 +52,9 @@ def prepare() -> None:
     """Make /run/netns private. Call this first inside the sandbox."""
     if os.getpid() != 1:
         raise RuntimeError("this process is not in a sandbox; start it with run_inside")
-    names = Path("/run/netns")
-    names.mkdir(parents=True, exist_ok=True)
-    command("mount", "-t", "tmpfs", "netns", str(names))
+    netns_directory = Path("/run/netns")
+    netns_directory.mkdir(parents=True, exist_ok=True)
+    command("mount", "-t", "tmpfs", "netns", str(netns_directory))
 
 
 def command(*arguments: str, stdin: str | None = None) -> str:

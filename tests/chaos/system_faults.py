@@ -13,7 +13,7 @@ from tests.chaos.cluster import START_TIMEOUT_S, Cluster, Node, set_clock
 from tests.chaos.faults import Fault
 
 EXIT_FAULT = 70
-STOPS_ITSELF_WITHIN_S = 40.0
+EXIT_TIMEOUT_S = 40.0
 SYNCS = ("fdatasync", "fsync")
 
 
@@ -24,13 +24,13 @@ class FullDisk(Fault):
     """
 
     kind = "full disk"
-    leaves_bytes = 0
+    free_bytes = 0
 
     def inject(self, cluster: Cluster) -> str:
-        small = [node for node in cluster.members if node.small_disk]
-        if not small:
+        candidates = [node for node in cluster.members if node.small_disk]
+        if not candidates:
             return ""
-        self._node = small[self._pick % len(small)]
+        self._node = candidates[self._pick % len(candidates)]
         if self.at_leader:
             transfer_leadership(cluster, self._node)
         self._node.may_exit = True
@@ -52,9 +52,9 @@ class FullDisk(Fault):
             cluster.start(node)
 
     def _fill(self, filler: Path) -> None:
-        """Allocate all free space except `leaves_bytes`, while the node keeps writing."""
+        """Allocate all free space except `free_bytes`, while the node keeps writing."""
         disk = os.statvfs(filler.parent)
-        target_bytes = disk.f_bavail * disk.f_frsize - self.leaves_bytes
+        target_bytes = disk.f_bavail * disk.f_frsize - self.free_bytes
         allocated, step = 0, target_bytes
         descriptor = os.open(filler, os.O_WRONLY | os.O_CREAT, 0o600)
         try:
@@ -75,7 +75,7 @@ class LowDisk(FullDisk):
     """Free space below the reserve: the leader rejects writes and keeps serving reads."""
 
     kind = "low disk"
-    leaves_bytes = 24 * 1024 * 1024
+    free_bytes = 24 * 1024 * 1024
 
 
 class SyncFails(Fault):
@@ -90,7 +90,7 @@ class SyncFails(Fault):
         return self._node.name
 
     def hold(self, cluster: Cluster) -> None:
-        cluster.wait_exited(self._node, (EXIT_FAULT,), STOPS_ITSELF_WITHIN_S)
+        cluster.wait_exited(self._node, (EXIT_FAULT,), EXIT_TIMEOUT_S)
         self._tracer.wait()
 
     def heal(self, cluster: Cluster) -> None:
@@ -148,9 +148,9 @@ def _trace(node: Node, injections: list[str]) -> subprocess.Popen[bytes]:
     if node.process is None:
         raise RuntimeError(f"{node.name} is not running")
     options = [argument for injection in injections for argument in ("-e", injection)]
-    traced = ["-f", "-qq", "-o", os.devnull, "-e", f"trace={','.join(SYNCS)}"]
+    trace_options = ["-f", "-qq", "-o", os.devnull, "-e", f"trace={','.join(SYNCS)}"]
     tracer = subprocess.Popen(
-        ["strace", *traced, *options, "-p", str(node.process.pid)],
+        ["strace", *trace_options, *options, "-p", str(node.process.pid)],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,

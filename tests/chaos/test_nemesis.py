@@ -87,5 +87,5 @@ def test_unexpected_client_errors_and_node_exits_fail_the_run(tmp_path):
 
 def test_insufficient_coverage_fails_the_run(tmp_path):
     assert evaluate(tmp_path, EVENTS, injected=()).violations == ["insufficient coverage: no fault"]
-    [silent] = evaluate(tmp_path, EVENTS, injected=(PAUSE, LATE)).violations
-    assert silent == "insufficient coverage: 0 operations succeeded during pause at 8 s"
+    [violation] = evaluate(tmp_path, EVENTS, injected=(PAUSE, LATE)).violations
+    assert violation == "insufficient coverage: 0 operations succeeded during pause at 8 s"

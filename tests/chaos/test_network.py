@@ -32,7 +32,7 @@ for _ in range(200):
 """
 
 
-def delivered(network: Network, source: int, target: int) -> int:
+def count_delivered(network: Network, source: int, target: int) -> int:
     """Return how many of 200 packets from source reach target, then heal the network."""
     python = [sys.executable, "-c"]
     with subprocess.Popen(
@@ -48,27 +48,29 @@ def delivered(network: Network, source: int, target: int) -> int:
         return int(receiver.stdout.readline())
 
 
-def inside() -> None:
+def check_in_sandbox() -> None:
     sandbox.prepare()
     network = Network()
     for number in (1, 2, 3):
         network.add(number)
-    assert delivered(network, 1, 2) == 200
+    assert count_delivered(network, 1, 2) == 200
     network.cut(1, 2)
-    assert delivered(network, 1, 2) == 0
+    assert count_delivered(network, 1, 2) == 0
     network.cut(1, 2)
-    assert delivered(network, 2, 1) == 0
+    assert count_delivered(network, 2, 1) == 0
     network.cut(1, 2)
-    assert delivered(network, 3, 2) == 200, "other links must be unaffected"
+    assert count_delivered(network, 3, 2) == 200, "other links must be unaffected"
     network.cut(1, 2, bidirectional=False)
-    assert delivered(network, 2, 1) == 200, "the reverse direction must be unaffected"
+    assert count_delivered(network, 2, 1) == 200, "the reverse direction must be unaffected"
     network.cut(1, CLIENTS)
-    assert delivered(network, 1, CLIENTS) == 0
+    assert count_delivered(network, 1, CLIENTS) == 0
     network.lose(1, 2, 50)
-    assert 60 <= delivered(network, 1, 2) <= 140
+    assert 60 <= count_delivered(network, 1, 2) <= 140
     network.slow(1, "8kbit")
-    assert delivered(network, 1, 2) < 100, "a slow link must drop packets when its queue is full"
-    assert delivered(network, 1, 2) == 200, "healing must remove the rate limit"
+    assert count_delivered(network, 1, 2) < 100, (
+        "a slow link must drop packets when its queue is full"
+    )
+    assert count_delivered(network, 1, 2) == 200, "healing must remove the rate limit"
 
 
 @pytest.mark.serial
@@ -81,4 +83,4 @@ def test_partitions_loss_and_rate_limits_take_effect_and_heal():
 
 
 if __name__ == "__main__":
-    inside()
+    check_in_sandbox()

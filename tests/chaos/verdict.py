@@ -107,12 +107,12 @@ def broken_chain(name: str, data: Path) -> list[str]:
 
 
 def _longest_silence_s(operations: Sequence[history.Operation]) -> float:
-    acknowledged = sorted(
+    return_times_ns = sorted(
         operation.returned_at_ns or 0
         for operation in operations
         if isinstance(operation, history.Commit) and operation.outcome == history.OK
     )
-    gaps = (later - earlier for earlier, later in pairwise(acknowledged))
+    gaps = (later - earlier for earlier, later in pairwise(return_times_ns))
     return round(max(gaps, default=0) / 1e9, 2)
 
 
@@ -128,11 +128,11 @@ def _insufficient_coverage(
     if not injected:
         yield "insufficient coverage: no fault"
         return
-    returned = sorted(
+    return_times_ns = sorted(
         operation.returned_at_ns or 0 for operation in operations if operation.outcome == history.OK
     )
     for item in injected:
-        count = sum(item.began_ns <= at_ns <= item.ended_ns for at_ns in returned)
+        count = sum(item.began_ns <= at_ns <= item.ended_ns for at_ns in return_times_ns)
         if count < ACKNOWLEDGED_BETWEEN_FAULTS_MIN:
             fault = f"{item.kind} at {item.from_s} s"
             yield f"insufficient coverage: {count} operations succeeded during {fault}"

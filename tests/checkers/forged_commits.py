@@ -49,16 +49,16 @@ def lost_write(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
 def applied_twice(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """An acknowledged commit is applied again later, as by a non-idempotent retry."""
-    return _doubled(rng, run, commits_of(run))
+    return _apply_twice(rng, run, commits_of(run))
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
 def unknown_applied_twice(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit with an unknown outcome takes effect twice."""
-    return _doubled(rng, run, commits_of(run, UNKNOWN))
+    return _apply_twice(rng, run, commits_of(run, UNKNOWN))
 
 
-def _doubled(rng: random.Random, run: RecordedRun, victims: list[Commit]) -> RecordedRun | None:
+def _apply_twice(rng: random.Random, run: RecordedRun, victims: list[Commit]) -> RecordedRun | None:
     commit_ts_of = {event.txn_id: event.commit_ts for event in run.events}
     candidates = []
     for op in victims:
@@ -134,9 +134,9 @@ def other_content(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     victim = pick(rng, commits_of(run))
     if victim is None:
         return None
-    wrong = (*victim.writes[:-1], Write(victim.writes[-1].key, "wrong"))
+    wrong_writes = (*victim.writes[:-1], Write(victim.writes[-1].key, "wrong"))
     log = [
-        (txn_id, wrong if txn_id == victim.txn_id else writes)
+        (txn_id, wrong_writes if txn_id == victim.txn_id else writes)
         for txn_id, writes in sent(run.events)
     ]
     return rewritten_for(run, log, lambda old: old)
@@ -148,8 +148,8 @@ def reports_wrong_version(rng: random.Random, run: RecordedRun) -> RecordedRun |
     victim = pick(rng, commits_of(run))
     if victim is None:
         return None
-    wrong = tuple(version + rng.choice((-1, 1)) for version in victim.versions)
-    return swapped(run, victim, replace(victim, versions=wrong))
+    wrong_versions = tuple(version + rng.choice((-1, 1)) for version in victim.versions)
+    return swapped(run, victim, replace(victim, versions=wrong_versions))
 
 
 @KINDS.seen_by(ORDER)
@@ -158,8 +158,8 @@ def reports_wrong_commit_ts(rng: random.Random, run: RecordedRun) -> RecordedRun
     victim = pick(rng, commits_of(run))
     if victim is None:
         return None
-    wrong = victim.commit_ts + 1 if victim.commit_ts == 1 else victim.commit_ts - 1
-    return swapped(run, victim, replace(victim, commit_ts=wrong))
+    wrong_commit_ts = victim.commit_ts + 1 if victim.commit_ts == 1 else victim.commit_ts - 1
+    return swapped(run, victim, replace(victim, commit_ts=wrong_commit_ts))
 
 
 # -- Order

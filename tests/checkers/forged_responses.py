@@ -50,8 +50,10 @@ def read_goes_back(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     for before in gets:
         for after in gets:
             if precedes(before, after):
-                shared = (row.commit_ts or 0 for row in before.rows if row.key in after.keys)
-                if newest := max(shared, default=0):
+                commit_timestamps = (
+                    row.commit_ts or 0 for row in before.rows if row.key in after.keys
+                )
+                if newest := max(commit_timestamps, default=0):
                     candidates.append((after, newest - 1))
     choice = pick(rng, candidates)
     return choice and served(run, *choice)
@@ -77,7 +79,7 @@ def read_of_the_future(rng: random.Random, run: RecordedRun) -> RecordedRun | No
 def session_goes_back(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A client misses its own last commit, within a single clock tick."""
     candidates = []
-    for before, after in _neighbours(run):
+    for before, after in _consecutive_pairs(run):
         if isinstance(before, Commit) and isinstance(after, Get) and after.at is None:
             earlier = replace(after, called_at_ns=before.returned_at_ns or 0)
             if not after.stale and before.outcome == OK:
@@ -90,7 +92,7 @@ def session_goes_back(rng: random.Random, run: RecordedRun) -> RecordedRun | Non
     return swapped(run, old, response)
 
 
-def _neighbours(run: RecordedRun) -> list[tuple[Operation, Operation]]:
+def _consecutive_pairs(run: RecordedRun) -> list[tuple[Operation, Operation]]:
     """Return all pairs of consecutive operations of the same client."""
     last: dict[str, Operation] = {}
     candidates = []
@@ -119,8 +121,8 @@ def wrong_commit_ts_of_row(rng: random.Random, run: RecordedRun) -> RecordedRun 
     victim = pick(rng, gets_of(run))
     if victim is None:
         return None
-    wrong = replace(victim.rows[0], commit_ts=(victim.rows[0].commit_ts or 0) + 1)
-    return swapped(run, victim, _with_row(victim, wrong))
+    wrong_row = replace(victim.rows[0], commit_ts=(victim.rows[0].commit_ts or 0) + 1)
+    return swapped(run, victim, _with_row(victim, wrong_row))
 
 
 def _with_row(op: Get, row: Row) -> Get:
@@ -230,7 +232,7 @@ def version_gap(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
 def _shifted_versions(run: RecordedRun, key: str, commit_ts: int) -> RecordedRun:
     """Increment every version of the key from `commit_ts` on."""
 
-    def of_event(event: Event) -> Event:
+    def shift_event(event: Event) -> Event:
         if event.commit_ts < commit_ts:
             return event
         writes = (
@@ -238,7 +240,7 @@ def _shifted_versions(run: RecordedRun, key: str, commit_ts: int) -> RecordedRun
         )
         return replace(event, writes=tuple(writes))
 
-    def of_operation(op: Operation) -> Operation:
+    def shift_operation(op: Operation) -> Operation:
         if isinstance(op, Commit):
             if op.outcome != OK or op.commit_ts < commit_ts:
                 return op
@@ -247,7 +249,7 @@ def _shifted_versions(run: RecordedRun, key: str, commit_ts: int) -> RecordedRun
                 op, versions=tuple(version + (write.key == key) for write, version in pairs)
             )
         if isinstance(op, Replay):
-            return replace(op, events=tuple(map(of_event, op.events)))
+            return replace(op, events=tuple(map(shift_event, op.events)))
         rows = (
             replace(row, version=row.version + 1)
             if row.key == key and (row.commit_ts or 0) >= commit_ts
@@ -256,7 +258,7 @@ def _shifted_versions(run: RecordedRun, key: str, commit_ts: int) -> RecordedRun
         )
         return replace(op, rows=tuple(rows))
 
-    return RecordedRun(list(map(of_operation, run.history)), list(map(of_event, run.events)))
+    return RecordedRun(list(map(shift_operation, run.history)), list(map(shift_event, run.events)))
 
 
 @KINDS.seen_by(ORDER)
@@ -279,9 +281,9 @@ def log_repeats_a_number(rng: random.Random, run: RecordedRun) -> RecordedRun | 
 def clock_goes_back(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """An event's committed_at is earlier than its predecessor's."""
     index = rng.randrange(1, len(run.events))
-    us = run.events[index - 1].committed_at_us - rng.choice((1, 3_600_000_000))
+    committed_at_us = run.events[index - 1].committed_at_us - rng.choice((1, 3_600_000_000))
     events = list(run.events)
-    events[index] = replace(events[index], committed_at_us=us)
+    events[index] = replace(events[index], committed_at_us=committed_at_us)
     history = [
         replace(op, events=tuple(replace(event, committed_at_us=0) for event in op.events))
         if isinstance(op, Replay)
@@ -297,19 +299,19 @@ def clock_goes_back(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
 @KINDS.seen_by(ORDER)
 def replay_gap(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A replay omits an event."""
-    return _replayed(rng, run, 1, lambda events, index: [*events[:index], *events[index + 1 :]])
+    return _alter_replay(rng, run, 1, lambda events, index: [*events[:index], *events[index + 1 :]])
 
 
 @KINDS.seen_by(ORDER)
 def replay_repeat(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A replay returns an event twice, as after a faulty reconnect."""
-    return _replayed(rng, run, 1, lambda events, index: [*events[: index + 1], *events[index:]])
+    return _alter_replay(rng, run, 1, lambda events, index: [*events[: index + 1], *events[index:]])
 
 
 @KINDS.seen_by(ORDER)
 def replay_out_of_order(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A replay returns its events out of order."""
-    return _replayed(rng, run, 2, lambda events, _: events[::-1])
+    return _alter_replay(rng, run, 2, lambda events, _: events[::-1])
 
 
 @KINDS.seen_by(ORDER)
@@ -320,10 +322,10 @@ def replay_with_wrong_hash(rng: random.Random, run: RecordedRun) -> RecordedRun 
         other = replace(events[index], chain="another")
         return [*events[:index], other, *events[index + 1 :]]
 
-    return _replayed(rng, run, 1, rewritten)
+    return _alter_replay(rng, run, 1, rewritten)
 
 
-def _replayed(
+def _alter_replay(
     rng: random.Random,
     run: RecordedRun,
     events_min: int,

@@ -37,11 +37,11 @@ class ForgeryRegistry(dict[str, Forgery]):
     def seen_by(self, *checkers: str) -> Callable[[Forger], Forger]:
         """Return a decorator that registers a forger."""
 
-        def registered(forger: Forger) -> Forger:
+        def register(forger: Forger) -> Forger:
             self[forger.__name__] = Forgery(forger, checkers)
             return forger
 
-        return registered
+        return register
 
 
 # -- Choosing victims

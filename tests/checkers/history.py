@@ -179,12 +179,12 @@ class Progress:
 
     def refresh(self) -> Self:
         for path in self._directory.glob("history-*.jsonl"):
-            begin = self._read_bytes.get(path, 0)
+            offset = self._read_bytes.get(path, 0)
             with path.open("rb") as file:
-                file.seek(begin)
-                new = file.read()
-            complete_lines = new[: new.rfind(b"\n") + 1]
-            self._read_bytes[path] = begin + len(complete_lines)
+                file.seek(offset)
+                unread = file.read()
+            complete_lines = unread[: unread.rfind(b"\n") + 1]
+            self._read_bytes[path] = offset + len(complete_lines)
             self.operations += complete_lines.count(b"\n")
             self.successes += complete_lines.count(b'"outcome":"ok"')
         return self

@@ -325,24 +325,26 @@ def check(
     undecided: list[str] = []
     for key, steps in steps_by_key(history).items():
         try:
-            failed = search(steps, limits.configurations_max, deadline_s)
+            failed_step = search(steps, limits.configurations_max, deadline_s)
         except Undecided:
             undecided.append(key)
             continue
-        if failed is not None:
-            violations.append(Violation("linearizability", _describe(key, steps, failed)))
+        if failed_step is not None:
+            violations.append(Violation("linearizability", _describe(key, steps, failed_step)))
     return Result(tuple(violations), tuple(undecided))
 
 
-def _describe(key: str, steps: Sequence[Step], failed: Step) -> str:
+def _describe(key: str, steps: Sequence[Step], failed_step: Step) -> str:
     """Describe the step that cannot be linearized and the steps concurrent with it."""
     concurrent = [
         step
         for step in steps
-        if step is not failed
-        and step.called_at_ns <= failed.returned_at_ns
-        and step.returned_at_ns >= failed.called_at_ns
+        if step is not failed_step
+        and step.called_at_ns <= failed_step.returned_at_ns
+        and step.returned_at_ns >= failed_step.called_at_ns
     ]
-    encoded = [msgspec.json.encode(step.operation).decode() for step in (failed, *concurrent[:10])]
+    encoded = [
+        msgspec.json.encode(step.operation).decode() for step in (failed_step, *concurrent[:10])
+    ]
     others = "; ".join(encoded[1:]) or "nothing"
     return f"key {key!r}: no linearization explains {encoded[0]}, concurrent with {others}"

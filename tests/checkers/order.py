@@ -106,29 +106,29 @@ def real_time(run: Run) -> Iterator[str]:
     A commit must be strictly after it. Equal clock readings imply no order.
     """
     returned = run.returned
-    done = 0
+    index = 0
     floor = 0
     highest: Operation | None = None
     for called_at_ns, _, position, ceiling, op in run.called:
-        while done < len(returned) and returned[done][1] < called_at_ns:
-            if returned[done][2] > floor:
-                _, _, floor, _, highest = returned[done]
-            done += 1
+        while index < len(returned) and returned[index][1] < called_at_ns:
+            if returned[index][2] > floor:
+                _, _, floor, _, highest = returned[index]
+            index += 1
         if floor > ceiling:
             yield f"at {position}, but {floor} had returned: {show(op)} after {show(highest)}"
 
 
 def sessions(run: Run) -> Iterator[str]:
     """No client observes an earlier state than it did before, regardless of clock resolution."""
-    reached: dict[str, int] = {}
+    position_by_client: dict[str, int] = {}
     for _, returned_at_ns, position, ceiling, op in run.positioned:
         if returned_at_ns == NEVER:
             continue
-        before = reached.get(op.client, 0)
-        if before > ceiling:
-            yield f"at {position}, but {op.client} had seen {before}: {show(op)}"
-        if position > before:
-            reached[op.client] = position
+        previous = position_by_client.get(op.client, 0)
+        if previous > ceiling:
+            yield f"at {position}, but {op.client} had seen {previous}: {show(op)}"
+        if position > previous:
+            position_by_client[op.client] = position
 
 
 # -- The log
@@ -136,20 +136,20 @@ def sessions(run: Run) -> Iterator[str]:
 
 def log_is_dense(run: Run) -> Iterator[str]:
     """commit_ts counts from 1 without gaps or duplicates."""
-    before = 0
+    previous_ts = 0
     for event in run.events:
-        if event.commit_ts != before + 1:
-            yield f"commit_ts {event.commit_ts} follows {before}: {show(event)}"
-        before = event.commit_ts
+        if event.commit_ts != previous_ts + 1:
+            yield f"commit_ts {event.commit_ts} follows {previous_ts}: {show(event)}"
+        previous_ts = event.commit_ts
 
 
 def time_never_decreases(run: Run) -> Iterator[str]:
     """committed_at never decreases as commit_ts increases."""
-    before = 0
+    previous_us = 0
     for event in run.events:
-        if event.committed_at_us < before:
-            yield f"committed at {event.committed_at_us} us after {before} us: {show(event)}"
-        before = event.committed_at_us
+        if event.committed_at_us < previous_us:
+            yield f"committed at {event.committed_at_us} us after {previous_us} us: {show(event)}"
+        previous_us = event.committed_at_us
 
 
 def versions_are_dense(run: Run) -> Iterator[str]:
@@ -157,9 +157,9 @@ def versions_are_dense(run: Run) -> Iterator[str]:
     versions: dict[str, int] = {}
     for event in run.events:
         for write in event.writes:
-            before = versions.get(write.key, 0)
-            if write.version != before + 1:
-                yield f"version {write.version} of {write.key!r} follows {before}: {show(event)}"
+            previous = versions.get(write.key, 0)
+            if write.version != previous + 1:
+                yield f"version {write.version} of {write.key!r} follows {previous}: {show(event)}"
             versions[write.key] = write.version
 
 
@@ -215,12 +215,12 @@ def reads_are_the_state(run: Run) -> Iterator[str]:
     reads = [(op.served_at if op.at is None else op.at, op) for op in run.states]
     reads.sort(key=itemgetter(0))
     oracle = Oracle()
-    done = 0
+    index = 0
     events = run.events
     for point, op in reads:
-        while done < len(events) and events[done].commit_ts <= point:
-            oracle.apply(events[done])
-            done += 1
+        while index < len(events) and events[index].commit_ts <= point:
+            oracle.apply(events[index])
+            index += 1
         expected = oracle.scan(op.prefix) if isinstance(op, Scan) else oracle.get_many(op.keys)
         if op.rows != expected and not _rows_match(op.rows, expected):
             yield f"at {point} expected {show(expected)}: {show(op)}"
@@ -254,12 +254,12 @@ def replays_are_the_log(run: Run) -> Iterator[str]:
 
 
 def _in_scope(events: Sequence[Event], prefix: str) -> list[Event]:
-    narrowed = []
+    scoped_events = []
     for event in events:
         writes = tuple(write for write in event.writes if write.key.startswith(prefix))
         if writes:
-            narrowed.append(msgspec.structs.replace(event, writes=writes))
-    return narrowed
+            scoped_events.append(msgspec.structs.replace(event, writes=writes))
+    return scoped_events
 
 
 def _same(event: Event, actual: Event) -> bool:

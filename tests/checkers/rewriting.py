@@ -40,9 +40,9 @@ def with_response(store: Store, op: Read) -> Read:
 
 
 def rewritten_for(
-    run: RecordedRun, log: Sequence[Sent], moved: Callable[[int], int]
+    run: RecordedRun, log: Sequence[Sent], map_ts: Callable[[int], int]
 ) -> RecordedRun:
-    """Replay the same calls against another log; `moved` maps each old commit_ts to its new one.
+    """Replay the same calls against another log; `map_ts` maps each old commit_ts to its new one.
 
     Commits that are not in the new log keep their responses.
     """
@@ -58,43 +58,43 @@ def rewritten_for(
                 versions = (*logged_versions, *op.versions[len(logged_versions) :])
                 op = replace(op, commit_ts=event.commit_ts, versions=versions)
         elif op.outcome == OK:
-            op = with_response(store, _moved(op, moved))
+            op = with_response(store, _remap_read(op, map_ts))
         history.append(op)
     return RecordedRun(history, store.events)
 
 
-def _moved(op: Read, moved: Callable[[int], int]) -> Read:
-    served_at = moved(op.served_at)
+def _remap_read(op: Read, map_ts: Callable[[int], int]) -> Read:
+    served_at = map_ts(op.served_at)
     if isinstance(op, Replay):
-        return replace(op, served_at=served_at, after=moved(op.after))
+        return replace(op, served_at=served_at, after=map_ts(op.after))
     if isinstance(op, Get | Scan) and op.at is not None:
-        return replace(op, served_at=served_at, at=moved(op.at))
+        return replace(op, served_at=served_at, at=map_ts(op.at))
     return replace(op, served_at=served_at)
 
 
-def renumbered(run: RecordedRun, moved: Callable[[int], int]) -> RecordedRun:
-    """Return the run with every commit_ts mapped through `moved`."""
+def renumbered(run: RecordedRun, map_ts: Callable[[int], int]) -> RecordedRun:
+    """Return the run with every commit_ts mapped through `map_ts`."""
 
     def event_of(event: Event) -> Event:
-        return replace(event, commit_ts=moved(event.commit_ts))
+        return replace(event, commit_ts=map_ts(event.commit_ts))
 
     history: list[Operation] = []
     for op in run.history:
         if isinstance(op, Commit):
             preconditions = tuple(
-                replace(condition, number=moved(condition.number))
+                replace(condition, number=map_ts(condition.number))
                 if condition.expectation == "unchanged_since"
                 else condition
                 for condition in op.preconditions
             )
-            commit_ts = moved(op.commit_ts) if op.outcome == OK else 0
+            commit_ts = map_ts(op.commit_ts) if op.outcome == OK else 0
             history.append(replace(op, commit_ts=commit_ts, preconditions=preconditions))
             continue
-        op = _moved(op, moved)
+        op = _remap_read(op, map_ts)
         if isinstance(op, Replay):
             op = replace(op, events=tuple(map(event_of, op.events)))
         else:
-            rows = (replace(row, commit_ts=moved(row.commit_ts or 0)) for row in op.rows)
+            rows = (replace(row, commit_ts=map_ts(row.commit_ts or 0)) for row in op.rows)
             op = replace(op, rows=tuple(rows))
         history.append(op)
     return RecordedRun(history, [event_of(event) for event in run.events])

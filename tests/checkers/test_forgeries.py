@@ -10,7 +10,7 @@ from tests.checkers.forgeries import FORGERIES, LINEARIZABILITY, ORDER
 from tests.checkers.history import validate
 
 VALID_RUNS = 300
-BAD = 300
+FORGED_RUNS = 300
 VISIBLE_TO_BOTH = sorted(
     name for name, forgery in FORGERIES.items() if LINEARIZABILITY in forgery.seen_by
 )
@@ -21,9 +21,9 @@ def forged(name, count):
     runs = []
     for seed in range(count * 20):
         rng = random.Random(f"{name} {seed}")
-        bad = FORGERIES[name].forge(rng, traffic.make(rng, traffic.mixed(rng)))
-        if bad is not None:
-            runs.append((seed, bad))
+        forged_run = FORGERIES[name].forge(rng, traffic.make(rng, traffic.mixed(rng)))
+        if forged_run is not None:
+            runs.append((seed, forged_run))
             if len(runs) == count:
                 return runs
     raise AssertionError(f"{len(runs)} of {count} runs had a victim for {name}")
@@ -47,14 +47,14 @@ def test_good_histories_are_linearizable_without_consulting_the_log():
 @pytest.mark.parametrize("name", sorted(FORGERIES))
 def test_the_order_checker_rejects_every_kind(name):
     assert ORDER in FORGERIES[name].seen_by
-    for seed, bad in forged(name, -(-BAD // len(FORGERIES))):
-        validate(bad.history)
-        assert order.check(*bad), f"{name}, seed {seed}: not detected"
+    for seed, forged_run in forged(name, -(-FORGED_RUNS // len(FORGERIES))):
+        validate(forged_run.history)
+        assert order.check(*forged_run), f"{name}, seed {seed}: not detected"
 
 
 @pytest.mark.parametrize("name", VISIBLE_TO_BOTH)
 def test_linearizability_checker_rejects_client_visible_anomalies(name):
-    for seed, (history, events) in forged(name, -(-BAD // len(VISIBLE_TO_BOTH))):
+    for seed, (history, events) in forged(name, -(-FORGED_RUNS // len(VISIBLE_TO_BOTH))):
         resolved = linearizability.resolve(history, events)
         result = linearizability.check(resolved)
         assert result.violations, f"{name}, seed {seed}: not detected"

@@ -215,9 +215,9 @@ def test_violation_names_the_operation_that_cannot_be_linearized():
     assert [violation.rule for violation in result.violations] == ["linearizability"]
     details = result.violations[0].details
     assert "key 'k'" in details
-    wrong, _, concurrent = details.partition("concurrent with")
-    assert history[3].client in wrong
-    assert history[4].client in concurrent
+    failed_part, _, concurrent_part = details.partition("concurrent with")
+    assert history[3].client in failed_part
+    assert history[4].client in concurrent_part
     assert not any(op.client in details for op in (history[0], history[1], history[5]))
 
 
@@ -255,13 +255,13 @@ def until(steps, cutoff_ns, *, inclusive):
 
 def by_brute_force(steps):
     """Try every permutation, with every subset of the unknown steps."""
-    completed = [step for step in steps if step.returned_at_ns != NEVER]
-    maybe = [step for step in steps if step.returned_at_ns == NEVER]
+    completed_steps = [step for step in steps if step.returned_at_ns != NEVER]
+    unknown_steps = [step for step in steps if step.returned_at_ns == NEVER]
     return any(
-        respects_time(ordering) and runs(ordering)
-        for count in range(len(maybe) + 1)
-        for chosen in itertools.combinations(maybe, count)
-        for ordering in itertools.permutations([*completed, *chosen])
+        respects_time(ordering) and is_legal(ordering)
+        for count in range(len(unknown_steps) + 1)
+        for subset in itertools.combinations(unknown_steps, count)
+        for ordering in itertools.permutations([*completed_steps, *subset])
     )
 
 
@@ -272,7 +272,7 @@ def respects_time(ordering):
     )
 
 
-def runs(ordering):
+def is_legal(ordering):
     state = INITIAL
     for step in ordering:
         state = after(step, state)
@@ -358,6 +358,6 @@ def test_unknown_commits_missing_from_the_log_are_dropped():
 
 @pytest.mark.parametrize("seed", range(3))
 def test_history_with_many_unknown_commits_is_decided(seed):
-    busy = traffic.Traffic(operations=3_000, keys=6, clients=10, unknown=0.2)
-    run = traffic.make(random.Random(seed), busy)
+    workload = traffic.Traffic(operations=3_000, keys=6, clients=10, unknown=0.2)
+    run = traffic.make(random.Random(seed), workload)
     assert linearizability.check(linearizability.resolve(*run), Limits(time_s_max=240.0)).ok

@@ -42,9 +42,9 @@ def test_each_rule_detects_something_that_no_other_does(rule):
     for seed in range(200):
         rng = random.Random(seed)
         run = traffic.make(rng, traffic.Traffic(preconditions=0.0))
-        bad = FORGERIES[FORGERY_BY_RULE[rule]].forge(rng, run)
-        if bad is not None and not order.check(*bad, others):
-            violations = order.check(*bad)
+        forged_run = FORGERIES[FORGERY_BY_RULE[rule]].forge(rng, run)
+        if forged_run is not None and not order.check(*forged_run, others):
+            violations = order.check(*forged_run)
             assert {violation.rule for violation in violations} == {rule.__name__}
             return
     raise AssertionError(f"without {rule.__name__} every {FORGERY_BY_RULE[rule]} is still detected")
@@ -59,7 +59,7 @@ EVENTS = [
 ]
 
 
-def done(client, called, returned):
+def ok_fields(client, called, returned):
     return {
         "client": client,
         "called_at_ns": called,
@@ -70,7 +70,7 @@ def done(client, called, returned):
 
 def committed(event, client, called, returned):
     return Commit(
-        **done(client, called, returned),
+        **ok_fields(client, called, returned),
         txn_id=event.txn_id,
         writes=tuple(Write(write.key, write.value) for write in event.writes),
         commit_ts=event.commit_ts,
@@ -93,17 +93,21 @@ def violated_rules(*extra, history=COMMITS, events=EVENTS):
 
 def get(called, returned, served_at, *rows, **other):
     keys = tuple(row.key for row in rows)
-    return Get(**done("r", called, returned), keys=keys, served_at=served_at, rows=rows, **other)
+    return Get(
+        **ok_fields("r", called, returned), keys=keys, served_at=served_at, rows=rows, **other
+    )
 
 
 def scan(called, returned, served_at, prefix, *rows, **other):
     return Scan(
-        **done("r", called, returned), prefix=prefix, served_at=served_at, rows=rows, **other
+        **ok_fields("r", called, returned), prefix=prefix, served_at=served_at, rows=rows, **other
     )
 
 
 def replay(called, returned, served_at, events, **other):
-    return Replay(**done("r", called, returned), served_at=served_at, events=tuple(events), **other)
+    return Replay(
+        **ok_fields("r", called, returned), served_at=served_at, events=tuple(events), **other
+    )
 
 
 @pytest.mark.parametrize(
@@ -176,9 +180,9 @@ def test_failed_and_unknown_reads_are_ignored():
 
 def test_a_commit_strictly_follows_what_returned_before_it_was_called():
     overlapping = [COMMITS[0], replace(COMMITS[1], client="c2"), COMMITS[2]]
-    seen = get(11, 19, 2, Row("b/x", 1, "2", 2))
-    assert violated_rules(seen, history=overlapping) == ["real_time"]
-    assert violated_rules(replace(seen, returned_at_ns=20), history=overlapping) == []
+    read = get(11, 19, 2, Row("b/x", 1, "2", 2))
+    assert violated_rules(read, history=overlapping) == ["real_time"]
+    assert violated_rules(replace(read, returned_at_ns=20), history=overlapping) == []
 
 
 def test_logged_unknown_commit_must_respect_its_call_time():
@@ -246,28 +250,28 @@ def test_lost_commit_is_reported():
 
 
 def test_preconditions_apply_to_the_state_before_the_commit():
-    valid = [
+    satisfied = [
         Precondition("a/x", "version", 1),
         Precondition("z", "absent"),
         Precondition("b/x", "unchanged_since", 2),
         Precondition("z", "unchanged_since", 0),
     ]
-    bad = [
+    violated = [
         Precondition("a/x", "version", 3),
         Precondition("a/y", "absent"),
         Precondition("b/x", "unchanged_since", 1),
     ]
-    for precondition in valid:
+    for precondition in satisfied:
         last = replace(COMMITS[2], preconditions=(precondition,))
         assert violated_rules(history=[*COMMITS[:2], last]) == [], precondition
-    for precondition in bad:
-        last = replace(COMMITS[2], preconditions=(*valid, precondition))
+    for precondition in violated:
+        last = replace(COMMITS[2], preconditions=(*satisfied, precondition))
         assert violated_rules(history=[*COMMITS[:2], last]) == ["preconditions_held"], precondition
 
 
 def rejected(called, returned, *precondition):
     return Commit(
-        **{**done("r", called, returned), "outcome": FAILED},
+        **{**ok_fields("r", called, returned), "outcome": FAILED},
         txn_id="r",
         writes=(Write("a/x", "r"),),
         preconditions=precondition,
@@ -328,7 +332,7 @@ def test_replicas_may_lag_but_not_differ():
     assert "n3 has" in violations[0].details
 
 
-def lines_run(history, events):
+def executed_lines(history, events):
     """Count the checker's executed lines, which unlike time does not depend on the machine."""
     files = {order.__file__, oracle.__file__}
     count = 0
@@ -351,9 +355,9 @@ def lines_run(history, events):
 
 def test_checker_runs_in_linear_time():
     def lines_per_operation(operations):
-        busy = traffic.Traffic(operations=operations, keys=8, clients=10)
-        run = traffic.make(random.Random(1), busy)
-        return lines_run(*run) / len(run.history)
+        workload = traffic.Traffic(operations=operations, keys=8, clients=10)
+        run = traffic.make(random.Random(1), workload)
+        return executed_lines(*run) / len(run.history)
 
     small_run, large_run = lines_per_operation(1_000), lines_per_operation(8_000)
     assert small_run < 120

@@ -121,26 +121,26 @@ class _Run:
     store: Store = field(default_factory=Store)
     history: list[Operation] = field(default_factory=list)
     now_ns: int = 0
-    _agenda: list[tuple[int, int, Callable[[], object]]] = field(default_factory=list)
+    _queue: list[tuple[int, int, Callable[[], object]]] = field(default_factory=list)
     _numbers: itertools.count[int] = field(default_factory=itertools.count)
     _started: int = 0
 
     def run(self) -> RecordedRun:
         for number in range(self.traffic.clients):
-            self._later(1_000, partial(self._next, f"c{number}"))
-        while self._agenda:
-            self.now_ns, _, act = heapq.heappop(self._agenda)
-            act()
+            self._schedule(1_000, partial(self._next, f"c{number}"))
+        while self._queue:
+            self.now_ns, _, action = heapq.heappop(self._queue)
+            action()
         return RecordedRun(self.history, self.store.events)
 
-    def _later(self, delay_max_ns: int, act: Callable[[], object]) -> None:
+    def _schedule(self, delay_max_ns: int, action: Callable[[], object]) -> None:
         at_ns = self.now_ns + self.rng.randint(1, delay_max_ns)
-        heapq.heappush(self._agenda, (at_ns, next(self._numbers), act))
+        heapq.heappush(self._queue, (at_ns, next(self._numbers), action))
 
     def _chance(self, probability: float) -> bool:
         return self.rng.random() < probability
 
-    def _seen_ns(self) -> int:
+    def _clock_ns(self) -> int:
         return self.now_ns // self.traffic.tick_ns * self.traffic.tick_ns
 
     def _key(self) -> str:
@@ -158,9 +158,9 @@ class _Run:
             self._call_read(client)
 
     def _return(self, op: Operation) -> None:
-        op.returned_at_ns = self._seen_ns()
+        op.returned_at_ns = self._clock_ns()
         self.history.append(op)
-        self._later(300, lambda: self._next(op.client))
+        self._schedule(300, lambda: self._next(op.client))
 
     def _call_commit(self, client: str) -> None:
         txn_id = f"t{self._started}"
@@ -168,20 +168,20 @@ class _Run:
         values = [None if self._chance(0.2) else f"{txn_id}.{index}" for index in range(len(keys))]
         op = Commit(
             client=client,
-            called_at_ns=self._seen_ns(),
+            called_at_ns=self._clock_ns(),
             txn_id=txn_id,
             writes=tuple(map(Write, keys, values)),
             preconditions=self._preconditions(),
         )
         if self._chance(self.traffic.unknown):
             if self._chance(0.6):
-                self._later(4_000, lambda: self._apply(op))
-            self._later(1_500, lambda: self._give_up(op))
+                self._schedule(4_000, lambda: self._apply(op))
+            self._schedule(1_500, lambda: self._give_up(op))
         elif self._chance(self.traffic.failed):
             op.outcome = FAILED
-            self._later(500, lambda: self._return(op))
+            self._schedule(500, lambda: self._return(op))
         else:
-            self._later(500, lambda: self._commit(op))
+            self._schedule(500, lambda: self._commit(op))
 
     def _preconditions(self) -> tuple[Precondition, ...]:
         if not self._chance(self.traffic.preconditions):
@@ -207,7 +207,7 @@ class _Run:
 
     def _give_up(self, op: Commit) -> None:
         self.history.append(op)
-        self._later(300, lambda: self._next(op.client))
+        self._schedule(300, lambda: self._next(op.client))
 
     def _commit(self, op: Commit) -> None:
         event = self._apply(op)
@@ -218,11 +218,11 @@ class _Run:
             op.outcome = OK
             op.commit_ts = event.commit_ts
             op.versions = tuple(write.version for write in event.writes)
-        self._later(500, lambda: self._return(op))
+        self._schedule(500, lambda: self._return(op))
 
     def _call_read(self, client: str) -> None:
-        called_at_ns = self._seen_ns()
-        self._later(500, lambda: self._read(client, called_at_ns))
+        called_at_ns = self._clock_ns()
+        self._schedule(500, lambda: self._read(client, called_at_ns))
 
     def _read(self, client: str, called_at_ns: int) -> None:
         store, rng = self.store, self.rng
@@ -247,7 +247,7 @@ class _Run:
                 op = Replay(client=client, called_at_ns=called_at_ns, after=after, prefix=prefix)
                 op.events = store.replay(after, served_at, prefix)
         op.stale, op.served_at, op.outcome = stale, served_at, OK
-        self._later(500, lambda: self._return(op))
+        self._schedule(500, lambda: self._return(op))
 
 
 def make(rng: random.Random, traffic: Traffic) -> RecordedRun:

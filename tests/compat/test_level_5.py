@@ -34,11 +34,11 @@ def test_old_data_gives_the_same_results_and_accepts_writes(source, tmp_path):
             continue_forks(client)
             continue_generations(client)
             continue_effects(client)
-            written = query_results(client, EXPECTED["last"])
+            results_before_restart = query_results(client, EXPECTED["last"])
         node.kill()
         node.start()
         with Statehouse(node.url) as client:
-            assert query_results(client, EXPECTED["last"]) == written
+            assert query_results(client, EXPECTED["last"]) == results_before_restart
             assert_verifies(client)
 
 
@@ -72,16 +72,16 @@ def continue_generations(client):
 
 
 def continue_effects(client):
-    def repeated():
+    def must_not_run():
         pytest.fail("the action ran again")
 
-    receipt = client.effect("billing", "run-1", "charge", repeated, arguments={"cents": 500})
+    receipt = client.effect("billing", "run-1", "charge", must_not_run, arguments={"cents": 500})
     assert receipt == {"receipt": 17}
     with pytest.raises(EffectFailedError, match="declined"):
-        client.effect("billing", "run-1", "refund", repeated)
+        client.effect("billing", "run-1", "refund", must_not_run)
     with pytest.raises(EffectUnknownError):
-        client.effect("billing", "run-1", "mail", repeated)
+        client.effect("billing", "run-1", "mail", must_not_run)
     client.resolve_effect("billing", *client.unknown_effects("billing"), result="sent")
-    assert client.effect("billing", "run-1", "mail", repeated) == "sent"
+    assert client.effect("billing", "run-1", "mail", must_not_run) == "sent"
     with client.lease("billing", "printer") as lease:
         assert list(lease.token) > client.get("billing", "token")

@@ -91,7 +91,7 @@ def error_of(kind, call):
     return None
 
 
-def raised(kind, call, *words):
+def assert_raises(kind, call, *words):
     """Checks that `call` raises an error of `kind` whose message contains all the words."""
     error = error_of(kind, call)
     assert error is not None, f"{kind.__name__} was not raised"
@@ -168,12 +168,12 @@ def unwritten_key_does_not_exist(node):
 @check
 def versions_continue_after_a_delete(node):
     node.put(k={"n": 1})
-    deleted = node.delete("k")
+    deleted_ts = node.delete("k")
     tombstone = node.client.get_state(node.agent, "k")
     assert (tombstone.value, tombstone.version, tombstone.commit_ts, tombstone.exists) == (
         None,
         2,
-        deleted,
+        deleted_ts,
         False,
     )
     node.put(k={"n": 2})
@@ -182,19 +182,19 @@ def versions_continue_after_a_delete(node):
 
 @check
 def deleting_a_missing_key_leaves_a_tombstone(node):
-    deleted = node.delete("k")
+    deleted_ts = node.delete("k")
     tombstone = node.client.get_state(node.agent, "k")
-    assert (tombstone.version, tombstone.commit_ts, tombstone.exists) == (1, deleted, False)
+    assert (tombstone.version, tombstone.commit_ts, tombstone.exists) == (1, deleted_ts, False)
 
 
 @check
 def every_version_can_be_read(node):
     first, second = node.put(k={"n": 1})[0], node.put(k={"n": 2})[0]
-    deleted = node.delete("k")
+    deleted_ts = node.delete("k")
     records = [node.client.get_state_at_version(node.agent, "k", v) for v in (1, 2, 3, 4)]
     assert [state.value for state in records] == [{"n": 1}, {"n": 2}, None, None]
     assert [state.version for state in records] == [1, 2, 3, 0]
-    assert [state.commit_ts for state in records] == [first, second, deleted, 0]
+    assert [state.commit_ts for state in records] == [first, second, deleted_ts, 0]
     assert [state.exists for state in records] == [True, True, False, False]
 
 
@@ -280,7 +280,7 @@ def exception_in_a_with_block_aborts_and_propagates(node):
             tx.write(node.agent, "k", {"n": 1})
             raise LookupError("mine")
 
-    raised(LookupError, broken, "mine")
+    assert_raises(LookupError, broken, "mine")
     assert not node.client.get_state(node.agent, "k").exists
 
 
@@ -288,9 +288,9 @@ def exception_in_a_with_block_aborts_and_propagates(node):
 def finished_transaction_rejects_further_calls(node):
     tx = node.client.begin_transaction()
     tx.commit()
-    raised(TransactionError, tx.commit)
-    raised(TransactionError, lambda: tx.write(node.agent, "k", {}))
-    raised(TransactionError, lambda: tx.delete(node.agent, "k"))
+    assert_raises(TransactionError, tx.commit)
+    assert_raises(TransactionError, lambda: tx.write(node.agent, "k", {}))
+    assert_raises(TransactionError, lambda: tx.delete(node.agent, "k"))
 
 
 @check
@@ -320,7 +320,7 @@ def late_commit_reports_expiry(node):
         time.sleep(0.02)
         error = error_of(TransactionError, lambda: tx.write(node.agent, "k", {"n": 1}))
     assert "expired" in str(error).lower(), error
-    raised(TransactionError, tx.commit)
+    assert_raises(TransactionError, tx.commit)
     assert not node.client.get_state(node.agent, "k").exists
 
 
@@ -334,8 +334,8 @@ def an_unexpired_timeout_changes_nothing(node):
 @check
 def unknown_transaction_is_not_found(node):
     unknown = Transaction(node.client, "never-begun")
-    raised(TransactionError, unknown.commit, "not found")
-    raised(TransactionError, lambda: unknown.write(node.agent, "k", {}), "not found")
+    assert_raises(TransactionError, unknown.commit, "not found")
+    assert_raises(TransactionError, lambda: unknown.write(node.agent, "k", {}), "not found")
     unknown.abort()
 
 
@@ -416,7 +416,7 @@ def long_history_is_replayed_completely(node):
 
 @check
 def rejected_request_raises_a_client_error(node):
-    raised(StatehouseError, lambda: node.client.list_keys("x" * 5000))
+    assert_raises(StatehouseError, lambda: node.client.list_keys("x" * 5000))
     assert node.client.health() == "ok"
 
 

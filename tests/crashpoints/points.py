@@ -80,9 +80,9 @@ def choose_points(counts: dict[str, int], count: int | None, rng: random.Random)
     }
     if count is None:
         return [point for points in by_call.values() for point in points]
-    picked: list[Point] = []
+    sample: list[Point] = []
     calls = list(by_call)
     for index in range(count):
-        rest = [point for point in by_call[calls[index % len(calls)]] if point not in picked]
-        picked += rng.sample(rest, min(1, len(rest)))
-    return picked
+        candidates = [point for point in by_call[calls[index % len(calls)]] if point not in sample]
+        sample += rng.sample(candidates, min(1, len(candidates)))
+    return sample

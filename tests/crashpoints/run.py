@@ -47,11 +47,11 @@ def run(directory: Path, seed: int, points: int | None) -> Outcome:
     ]
     outcome = Outcome()
     with ThreadPoolExecutor(2) as pool:
-        running = [
+        futures = [
             pool.submit(scenario, directory, scenario_points)
             for _, scenario, scenario_points in series
         ]
-        for (role, _, _), future in zip(series, running, strict=True):
+        for (role, _, _), future in zip(series, futures, strict=True):
             _add(outcome, role, future.result())
     return outcome
 

@@ -70,8 +70,10 @@ class SingleNode:
             process.send_signal(signal.SIGTERM)
             if process.wait(EXIT_TIMEOUT_S) != 0:
                 violations.append(f"the reopened node did not stop: see {self._directory / 'log'}")
-        last = max(getattr(operation, "commit_ts", 0) for operation in self.workload.history)
-        return reopened_s, violations + check_disk(self._data, last)
+        last_commit_ts = max(
+            getattr(operation, "commit_ts", 0) for operation in self.workload.history
+        )
+        return reopened_s, violations + check_disk(self._data, last_commit_ts)
 
     def _start(self, wrapper: list[str]) -> subprocess.Popen[bytes]:
         flags = ["--data", str(self._data), "--listen", self._address]

@@ -38,11 +38,11 @@ def test_acknowledged_writes_survive_a_crash_at_any_system_call(tmp_path):
 
 def test_points_are_spread_over_the_calls_and_drawn_from_the_seed():
     counts = {"fdatasync": 40, "rename": 2, "unlink": 0, "write": 100}
-    picked = choose_points(counts, 9, random.Random(4))
-    assert picked == choose_points(counts, 9, random.Random(4))
-    assert len(set(picked)) == len(picked) == 8, "there are only two renames"
-    assert {point.call for point in picked} == {"fdatasync", "rename", "write"}
-    assert all(1 <= point.number <= counts[point.call] for point in picked)
+    points = choose_points(counts, 9, random.Random(4))
+    assert points == choose_points(counts, 9, random.Random(4))
+    assert len(set(points)) == len(points) == 8, "there are only two renames"
+    assert {point.call for point in points} == {"fdatasync", "rename", "write"}
+    assert all(1 <= point.number <= counts[point.call] for point in points)
 
 
 def test_no_limit_selects_every_point():

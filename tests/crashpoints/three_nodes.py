@@ -31,10 +31,10 @@ def crash_one_of_three(directory: Path, points: Sequence[Point]) -> SeriesResult
         results.violations += _check_nodes(cluster, workload)
     finally:
         cluster.stop()
-    last = max(getattr(operation, "commit_ts", 0) for operation in workload.history)
+    last_commit_ts = max(getattr(operation, "commit_ts", 0) for operation in workload.history)
     for node in cluster.nodes:
         results.violations += [
-            f"{node.name}: {violation}" for violation in check_disk(node.data, last)
+            f"{node.name}: {violation}" for violation in check_disk(node.data, last_commit_ts)
         ]
     return results
 

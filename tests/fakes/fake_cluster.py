@@ -135,7 +135,7 @@ class FakeNode:
         self.calls.append(method)
         step = self._scripts[method].popleft() if self._scripts[method] else None
         try:
-            self._before(step, context)
+            self._inject_fault(step, context)
             response = getattr(self, f"_{method}")(request)
         except Rejection as error:
             _abort(context, error.details)
@@ -164,7 +164,7 @@ class FakeNode:
         if isinstance(step, Stall) and not step.after:
             return None
         try:
-            self._before(step, context)
+            self._inject_fault(step, context)
             response = getattr(self, f"_{method}")(getattr(call, kind))
         except Rejection as error:
             code, _ = _code_of(error.details).value
@@ -179,15 +179,15 @@ class FakeNode:
         self.calls.append(method)
         step = self._scripts[method].popleft() if self._scripts[method] else None
         try:
-            self._before(step, context)
-            for sent, message in enumerate(getattr(self, f"_{method}")(request, context)):
-                if isinstance(step, BreakAfter) and sent == step.messages:
+            self._inject_fault(step, context)
+            for sent_count, message in enumerate(getattr(self, f"_{method}")(request, context)):
+                if isinstance(step, BreakAfter) and sent_count == step.messages:
                     context.abort(grpc.StatusCode.UNAVAILABLE, "broke off")
                 yield message
         except Rejection as error:
             _abort(context, error.details)
 
-    def _before(self, step, context):
+    def _inject_fault(self, step, context):
         if isinstance(step, Reject):
             raise Rejection(step.reason, step.message, leader=step.leader)
         if isinstance(step, Break):
@@ -223,23 +223,28 @@ class FakeNode:
 
     def _Get(self, request):
         self._check_leader(request.consistency)
-        toy = self.owner.state
+        shared_state = self.owner.state
         at = self._point(request)
-        record = toy.record(request.namespace, request.agent_id, request.key, at)
+        record = shared_state.record(request.namespace, request.agent_id, request.key, at)
         if request.version:
-            history = toy.records.get((request.namespace, request.agent_id, request.key), [])
+            history = shared_state.records.get(
+                (request.namespace, request.agent_id, request.key), []
+            )
             matches = [record for record in history if record.version == request.version]
             record = matches[0] if matches else state.Record(key=request.key)
         return state.GetResponse(record=record, served_at=at)
 
     def _GetMany(self, request):
         self._check_leader(request.consistency)
-        toy = self.owner.state
+        shared_state = self.owner.state
         if len(request.keys) > self.owner.get_many_keys_max:
             limit = common.LimitExceeded(name="message_bytes_max", maximum=1, actual=2)
             raise Rejection(common.REASON_TOO_LARGE, "request fewer keys", limit=limit)
         at = self._point(request)
-        records = [toy.record(request.namespace, request.agent_id, key, at) for key in request.keys]
+        records = [
+            shared_state.record(request.namespace, request.agent_id, key, at)
+            for key in request.keys
+        ]
         return state.GetManyResponse(records=records, served_at=at)
 
     def _Resolve(self, request):
@@ -289,9 +294,9 @@ class FakeNode:
 
     def _Scan(self, request, context):
         self._check_leader(request.consistency)
-        toy = self.owner.state
+        shared_state = self.owner.state
         at = self._point(request)
-        records = toy.live(request.namespace, request.agent_id, request.prefix, at)
+        records = shared_state.live(request.namespace, request.agent_id, request.prefix, at)
         for start in range(0, max(len(records), 1), 2):
             yield state.ScanResponse(records=records[start : start + 2], served_at=at)
 
@@ -307,10 +312,10 @@ class FakeNode:
 
     def _Replay(self, request, context):
         self._check_leader(request.consistency)
-        toy = self.owner.state
+        shared_state = self.owner.state
         start = request.start.commit_ts if request.HasField("start") else 1
-        end = request.end.commit_ts if request.HasField("end") else toy.commit_ts
-        events = list(toy.events_in(request.namespace, request.agent_id, start, end))
+        end = request.end.commit_ts if request.HasField("end") else shared_state.commit_ts
+        events = list(shared_state.events_in(request.namespace, request.agent_id, start, end))
         events = events[-request.last :] if request.last else events
         events = events[: request.limit] if request.limit else events
         for event in events:
@@ -320,14 +325,14 @@ class FakeNode:
             yield from self._follow(request, max(start, end + 1), context)
 
     def _follow(self, request, start, context):
-        toy = self.owner.state
+        shared_state = self.owner.state
         while context.is_active() and not self._stopping.is_set():
             self._check_leader(request.consistency)
-            with toy.committed:
-                if toy.commit_ts < start:
-                    toy.committed.wait(0.05)
-                end = toy.commit_ts
-            for event in toy.events_in(request.namespace, request.agent_id, start, end):
+            with shared_state.committed:
+                if shared_state.commit_ts < start:
+                    shared_state.committed.wait(0.05)
+                end = shared_state.commit_ts
+            for event in shared_state.events_in(request.namespace, request.agent_id, start, end):
                 yield state.ReplayResponse(events=[event], served_at=event.commit_ts)
             start = max(start, end + 1)
 

@@ -48,8 +48,8 @@ class ToyState:
             content.ClearField("op_id")
             if op not in self.receipts:
                 self.receipts[op] = content, self._execute(request)
-            executed, receipt = self.receipts[op]
-            if content != executed:
+            original_content, receipt = self.receipts[op]
+            if content != original_content:
                 raise Rejection(common.REASON_OP_ID_REUSED, "another commit had this op id")
         if isinstance(receipt, Rejection):
             raise receipt
@@ -141,15 +141,15 @@ class ToyState:
     def _write(self, operation, event):
         location = (operation.namespace, operation.agent_id, operation.key)
         history = self.records.setdefault(location, [])
-        written = operation.HasField("value")
-        value = operation.value if written else None
+        is_write = operation.HasField("value")
+        value = operation.value if is_write else None
         record = state.Record(
             key=operation.key,
             value=value,
             version=len(history) + 1,
             commit_ts=event.commit_ts,
             committed_at_us=event.committed_at_us,
-            exists=written,
+            exists=is_write,
         )
         history.append(record)
         return state.EventOperation(

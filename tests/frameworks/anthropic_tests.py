@@ -46,7 +46,7 @@ def outcome(call, command):
     try:
         text = call(command)
     except ToolError as error:
-        return "refused", str(error)
+        return "rejected", str(error)
     if text.startswith("Here're"):
         text = re.sub(r"^\S+\t(?!.*\.md$)", "", text, flags=re.MULTILINE)
     return "done", text
@@ -73,9 +73,9 @@ def test_async_tool_shares_the_memory(statehouse):
         async with AsyncStatehouse() as client:
             tool = AsyncStatehouseMemoryTool(client)
             await tool.call({"command": "create", "path": FILES[0], "file_text": "water"})
-            below = {"command": "create", "path": f"{FILES[0]}/below", "file_text": ""}
+            nested_create = {"command": "create", "path": f"{FILES[0]}/below", "file_text": ""}
             with pytest.raises(ToolError, match="is a file"):
-                await tool.call(below)
+                await tool.call(nested_create)
 
     asyncio.run(run())
     tool = StatehouseMemoryTool(statehouse)

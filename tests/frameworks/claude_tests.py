@@ -82,8 +82,8 @@ def test_concurrent_appends_lose_nothing(statehouse):
         entries = await store.load(KEY)
         assert len(entries) == 18
         for batch in batches:
-            at = entries.index(batch[0])
-            assert entries[at : at + 3] == batch
+            index = entries.index(batch[0])
+            assert entries[index : index + 3] == batch
 
     with_store(check)
 

@@ -101,9 +101,9 @@ def expected_replies():
     # Deferred, because it imports all frameworks.
     from tests.frameworks.quickstarts import ANSWERS, QUICKSTARTS
 
-    in_langgraph = ["Where is water?", "I look.", "North.", "How far?", "I look.", "Two days."]
+    langgraph_replies = ["Where is water?", "I look.", "North.", "How far?", "I look.", "Two days."]
     return {name: list(ANSWERS.values()) for name in QUICKSTARTS} | {
-        "langgraph": in_langgraph,
+        "langgraph": langgraph_replies,
         "claude-agent-sdk": ["m: WHERE IS WATER?", "m: HOW FAR?"],
         "pydantic-ai-slim": ["Where is water?", "North.", "How far?", "Two days."],
         "anthropic": ["Water: north"],

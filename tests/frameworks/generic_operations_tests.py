@@ -212,7 +212,7 @@ async def client(statehouse, monkeypatch):
         yield client
 
 
-async def written(driver, *texts):
+async def add_texts(driver, *texts):
     """Adds texts; returns the commit_ts after each."""
     commits = []
     for text in texts:
@@ -231,7 +231,7 @@ def everything_stored(statehouse):
 @pytest.mark.parametrize("kind", ALL)
 async def test_fork_and_rollback_read_as_written(client, kind):
     original, fork = kind(client, "s"), kind(client, "fork")
-    _, second, _ = await written(original, "a", LARGE, "x")
+    _, second, _ = await add_texts(original, "a", LARGE, "x")
     await client.fork(original.agent_id, fork.agent_id, at=second)
     await fork.add("y")
     assert await fork.read() == ["a", LARGE, "y"]
@@ -244,10 +244,10 @@ async def test_fork_and_rollback_read_as_written(client, kind):
 @pytest.mark.parametrize("kind", CONVERSATIONS)
 async def test_operations_that_would_mix_conversations_are_rejected(client, kind):
     original, fork = kind(client, "s"), kind(client, "fork")
-    first, second = await written(original, "a", "b")
+    first, second = await add_texts(original, "a", "b")
     await client.fork(original.agent_id, fork.agent_id)
     await fork.add("c")
-    (last,) = await written(original, "d")
+    (last,) = await add_texts(original, "d")
     with pytest.raises(ManagedKeyError, match="fork or roll back"):
         await client.merge(fork.agent_id, original.agent_id, strategy="source")
     with pytest.raises(ManagedKeyError):
@@ -261,7 +261,7 @@ async def test_operations_that_would_mix_conversations_are_rejected(client, kind
 @pytest.mark.parametrize("kind", COLLECTIONS)
 async def test_collections_can_be_merged_and_reverted(client, kind):
     original, fork = kind(client, "s"), kind(client, "fork")
-    _, second = await written(original, "a", "b")
+    _, second = await add_texts(original, "a", "b")
     await client.fork(original.agent_id, fork.agent_id)
     await fork.add("c")
     await original.add("d")
@@ -273,24 +273,26 @@ async def test_collections_can_be_merged_and_reverted(client, kind):
 @pytest.mark.parametrize("kind", ALL)
 async def test_a_dump_of_an_older_cluster_continues_in_order(client, kind, tmp_path):
     original, copy = kind(client, "s"), kind(client, "copy")
-    await written(original, "a", LARGE)
+    await add_texts(original, "a", LARGE)
     dump = CliRunner().invoke(cli, ["dump", original.agent_id, "--format", "json"]).stdout
     # Appended keys hold the commit_ts; these are now a billion commits ahead of this cluster.
-    ahead = {re.sub(r"/0{7}(\d{9}-)", r"/0000001\1", k): v for k, v in json.loads(dump).items()}
-    (tmp_path / "dump.json").write_text(json.dumps(ahead))
+    shifted_dump = {
+        re.sub(r"/0{7}(\d{9}-)", r"/0000001\1", k): v for k, v in json.loads(dump).items()
+    }
+    (tmp_path / "dump.json").write_text(json.dumps(shifted_dump))
     result = CliRunner().invoke(cli, ["load", copy.agent_id, str(tmp_path / "dump.json")])
     assert result.exit_code == 0, result.output
-    await written(copy, "x", "y")
+    await add_texts(copy, "x", "y")
     assert await copy.read() == ["a", LARGE, "x", "y"]
 
 
 @pytest.mark.parametrize("kind", ALL)
 async def test_a_removed_name_starts_empty(client, kind):
     driver = kind(client, "s")
-    await written(driver, "a", LARGE)
+    await add_texts(driver, "a", LARGE)
     await client.remove_agent(driver.agent_id)
     assert await driver.read() == []
-    await written(driver, LARGE, "x")
+    await add_texts(driver, LARGE, "x")
     assert await driver.read() == [LARGE, "x"]
 
 
@@ -298,7 +300,7 @@ async def test_a_removed_name_starts_empty(client, kind):
 async def test_reads_need_no_version_that_retention_may_trim(client, kind):
     """Retention trims only replaced versions, and erasing exactly those is deterministic."""
     driver = kind(client, "s")
-    await written(driver, "a", LARGE, "x")
+    await add_texts(driver, "a", LARGE, "x")
     for row in await client.scan_prefix(driver.agent_id, ""):
         await client.erase(driver.agent_id, key=row.key, before=row.commit_ts, timeout=0)
     assert await driver.read() == ["a", LARGE, "x"]
@@ -307,7 +309,7 @@ async def test_reads_need_no_version_that_retention_may_trim(client, kind):
 @pytest.mark.parametrize("kind", CONVERSATIONS)
 async def test_an_erased_part_is_a_typed_error(client, kind):
     driver = kind(client, "s")
-    await written(driver, "a", LARGE)
+    await add_texts(driver, "a", LARGE)
     (_, part, *_) = await client.list_keys(driver.agent_id, prefix=".statehouse/part/")
     await client.erase(driver.agent_id, key=part, timeout=0)
     with pytest.raises(LostValueError):
@@ -318,7 +320,7 @@ async def test_an_erased_part_is_a_typed_error(client, kind):
 @pytest.mark.parametrize("erased", ["a", "b", "c"])
 async def test_an_erased_message_is_skipped_or_a_typed_error(client, kind, erased):
     driver = kind(client, "s")
-    await written(driver, "a", "b", "c")
+    await add_texts(driver, "a", "b", "c")
     rows = await client.scan_prefix(driver.agent_id, kind.items)
     (key,) = [row.key for row in rows if f"'{erased}'" in str(row.value)]
     await client.erase(driver.agent_id, key=key, timeout=0)
@@ -337,7 +339,7 @@ async def test_erase_on_delete_leaves_no_content_and_keeps_other_data(statehouse
     # A reused name reports every key as deleted, even one that it never had.
     await driver.add("x")
     await client.remove_agent(driver.agent_id)
-    await written(driver, "secret", "secret" * 1000)
+    await add_texts(driver, "secret", "secret" * 1000)
     assert "secret" in everything_stored(statehouse)
     await driver.delete()
     assert "secret" not in everything_stored(statehouse).replace(".statehouse/secret", "")
@@ -349,7 +351,7 @@ async def test_erase_on_delete_leaves_no_content_and_keeps_other_data(statehouse
 @pytest.mark.parametrize("kind", [*ALL, OpenAIPop])
 async def test_a_plain_delete_keeps_history(client, kind):
     driver, past = kind(client, "s"), kind(client, "past")
-    (commit_ts,) = await written(driver, "a")
+    (commit_ts,) = await add_texts(driver, "a")
     await driver.delete()
     await client.fork(driver.agent_id, past.agent_id, at=commit_ts)
     assert (await driver.read(), await past.read()) == ([], ["a"])
@@ -363,7 +365,7 @@ async def test_the_next_delete_finishes_an_interrupted_erasure(statehouse, clien
                 raise OSError("killed")
             return getattr(client, name)
 
-    await written(kind(client, "s"), "secret" * 1000)
+    await add_texts(kind(client, "s"), "secret" * 1000)
     with pytest.raises(OSError, match="killed"):
         await kind(Crashing(), "s", erase_on_delete=True).delete()
     assert await kind(client, "s").read() == []
@@ -377,7 +379,7 @@ async def test_no_key_name_is_an_unsalted_hash_of_content(client, kind):
     names = []
     for name in ("s", "s2"):
         driver = kind(client, name)
-        await written(driver, "a", LARGE)
+        await add_texts(driver, "a", LARGE)
         names.append(
             set(re.findall(r"[0-9a-f]{32,}", str(await client.list_keys(driver.agent_id))))
         )

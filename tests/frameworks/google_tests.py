@@ -121,7 +121,7 @@ async def test_service_matches_the_database_services(
     )
 
 
-def test_half_an_emoji_is_stored_and_an_event_is_stored_once(statehouse):
+def test_lone_surrogate_round_trips_and_repeated_event_is_stored_once(statehouse):
     async def check(service):
         text = "half an emoji: \ud83d"
         session = await service.create_session(**NAMES, state={"first": text})
@@ -230,7 +230,7 @@ def test_no_id_deletes_another_session_or_shared_state(statehouse):
     with_service(check)
 
 
-def test_of_concurrent_writers_one_wins_unless_they_share_the_object(statehouse):
+def test_only_one_concurrent_writer_wins_unless_they_share_the_session_object(statehouse):
     async def run():
         async with AsyncStatehouse() as client:
             service, names = StatehouseSessionService(client), {"app_name": "a", "user_id": "u"}

@@ -97,7 +97,7 @@ asyncio.run(main())
 
 
 def test_child_processes_are_unaffected(client):
-    """What killed them was a race with threads that gRPC started between fork and exec."""
+    """Threads that gRPC starts between fork and exec can crash the child."""
     assert output_of(SHELL_TOOL) == ["1 hi 0"] * 20
 
 
@@ -149,7 +149,7 @@ if __name__ == "__main__":
 
 
 def check_outcomes(outcomes, count, *, works):
-    """Every call was applied exactly once, or else none was and each named the remedy."""
+    """Every call was applied exactly once, or none was and each error says how to fix it."""
     assert len(outcomes) == 10
     if works:
         assert (set(outcomes), count) == ({"ok"}, 10)

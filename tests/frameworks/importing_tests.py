@@ -169,19 +169,19 @@ class PicklePayload:
 
 
 def test_pickles_are_imported_without_unpickling(statehouse, tmp_path):
-    file, witness = tmp_path / "checkpoints.db", tmp_path / "unpickled"
+    file, marker = tmp_path / "checkpoints.db", tmp_path / "unpickled"
     serde = JsonPlusSerializer(pickle_fallback=True)
     with SqliteSaver.from_conn_string(str(file)) as official:
         official.serde = serde
-        checkpoint = empty_checkpoint() | {"channel_values": {"tool": PicklePayload(witness)}}
+        checkpoint = empty_checkpoint() | {"channel_values": {"tool": PicklePayload(marker)}}
         root = {"configurable": {"thread_id": "a", "checkpoint_ns": ""}}
         config = official.put(root, checkpoint, {}, {})
-        official.put_writes(config, [("tool", PicklePayload(witness))], "task")
+        official.put_writes(config, [("tool", PicklePayload(marker))], "task")
     assert run(file) == (0, "1 checkpoints imported, 0 already present\n")
-    assert not witness.exists()
+    assert not marker.exists()
     with StatehouseSaver(serde=serde) as saver:
         assert saver.get_tuple(config).checkpoint["id"] == checkpoint["id"]
-    assert witness.exists()
+    assert marker.exists()
 
 
 def test_skipped_items_are_listed_and_the_rest_is_copied(statehouse, tmp_path):
@@ -242,14 +242,14 @@ def test_interrupted_import_resumes(statehouse, tmp_path, monkeypatch):
         total = len(list(official.list(None)))
     put, calls = writer.put, []
 
-    def breaking(*arguments):
+    def failing_put(*arguments):
         calls.append(arguments)
         if len(calls) > 5:
             raise UnavailableError("no node responds")
         return put(*arguments)
 
     with monkeypatch.context() as patch:
-        patch.setattr(writer, "put", breaking)
+        patch.setattr(writer, "put", failing_put)
         code, output = run(file)
     assert (code, len(calls)) == (1, 6)
     assert "repeat the import to resume" in output
@@ -325,11 +325,11 @@ def test_openai_sessions_are_imported_unless_they_conflict(statehouse, tmp_path)
     asyncio.run(write("bob", items[:3]))
     assert run(file) == (0, "1203 items imported, 0 already present\n")
     asyncio.run(write("ada", items[1200:]))
-    asyncio.run(in_statehouse("bob", items[7:8]))  # Continues in the source.
+    asyncio.run(in_statehouse("bob", items[7:8]))  # Continues in Statehouse.
     assert run(file) == (0, "300 items imported, 1203 already present\n")
     assert asyncio.run(in_statehouse("ada")) == items
     assert asyncio.run(in_statehouse("bob")) == [*items[:3], items[7]]
-    asyncio.run(write("bob", items[4:5]))  # Continues in Statehouse.
+    asyncio.run(write("bob", items[4:5]))  # Continues in the source.
     code, output = run(file)
     assert code == 1
     assert "session bob: Statehouse already has different items" in output

@@ -29,15 +29,15 @@ MIB = 1 << 20
 
 @pytest.fixture(params=[StatehouseCache, InMemoryCache])
 def empty_cache(request, statehouse, report_conformance):
-    return empty(request.param, report_conformance)
+    return create_empty(request.param, report_conformance)
 
 
 @pytest.fixture(params=[StatehouseByteStore, InMemoryByteStore])
 def empty_store(request, statehouse, report_conformance):
-    return empty(request.param, report_conformance)
+    return create_empty(request.param, report_conformance)
 
 
-def empty(kind, report_conformance):
+def create_empty(kind, report_conformance):
     is_ours = kind.__name__.startswith("Statehouse")
     store = "Statehouse" if is_ours else f"`{kind.__name__}`"
     report_conformance("langchain-core", f"langchain-tests {version('langchain-tests')}", store)
@@ -54,7 +54,7 @@ class TestCacheAsync(AsyncCacheTestSuite):
     @pytest.fixture
     async def cache(self, empty_cache):
         yield empty_cache
-        await closed(empty_cache)
+        await close(empty_cache)
 
 
 class TestStore(BaseStoreSyncTests[bytes]):
@@ -71,14 +71,14 @@ class TestStoreAsync(BaseStoreAsyncTests[bytes]):
     @pytest.fixture
     async def kv_store(self, empty_store):
         yield empty_store
-        await closed(empty_store)
+        await close(empty_store)
 
     @pytest.fixture
     def three_values(self):
         return b"a", b"", b"\xff"
 
 
-async def closed(resource):
+async def close(resource):
     if hasattr(resource, "aclose"):
         await resource.aclose()
 

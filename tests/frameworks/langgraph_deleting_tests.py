@@ -57,15 +57,15 @@ def is_in_history(client, text):
 def test_generic_operations_are_rejected_for_real_threads(client, saver):
     app = two_steps(saver)
     app.invoke({"log": ["a"]}, THREAD)
-    early = client.head().commit_ts
+    first_ts = client.head().commit_ts
     saver.copy_thread("t", "copy")
     for config in (COPY, THREAD):
         app.invoke({"log": ["b"]}, config)
-    before, late = list(saver.list(THREAD)), client.head().commit_ts
+    before, last_ts = list(saver.list(THREAD)), client.head().commit_ts
     for operation in (
         lambda: client.merge("copy", "t", strategy="target"),
-        lambda: client.rollback("t", early),
-        lambda: client.revert("t", late),
+        lambda: client.rollback("t", first_ts),
+        lambda: client.revert("t", last_ts),
     ):
         with pytest.raises(ManagedKeyError):
             operation()
@@ -76,14 +76,14 @@ def test_generic_operations_are_rejected_for_real_threads(client, saver):
 def test_deleting_a_thread_leaves_other_keys_and_their_history(request, client, kind):
     saver = request.getfixturevalue(kind)
     for key in ("invoice", "total"):
-        written = client.put("t", key, 7)
+        commit_ts = client.put("t", key, 7)
         saver.delete_thread("t")
         saver.copy_thread("t", "copy")
         two_steps(saver).invoke({"log": []}, THREAD)
         saver.prune(["t"], strategy="delete")
         assert saver.get_tuple(THREAD) is None
         assert client.list_keys("t") == [key]
-        assert client.get_state("t", key, at=written).value == 7
+        assert client.get_state("t", key, at=commit_ts).value == 7
         client.delete("t", key)
     assert client.list_agents() == ["t"]
 
@@ -146,15 +146,15 @@ def test_erasing_any_one_key_gives_the_same_state_or_a_typed_error(client, saver
         state = {"log": [f"turn {number}"], "messages": [HumanMessage("hi", id=str(number))]}
         app.invoke(state, THREAD, durability=durability)
     expected = app.get_state(THREAD).values
-    lost = 0
+    error_count = 0
     for number, key in enumerate(client.list_keys("t")):
         saver.copy_thread("t", str(number))
         try:
             client.erase(str(number), key=key, timeout=0)
             assert app.get_state({"configurable": {"thread_id": number}}).values == expected, key
         except (LostValueError, ManagedKeyError):
-            lost += 1
-    assert lost
+            error_count += 1
+    assert error_count
 
 
 def test_erasing_a_thread_reaches_its_copies_but_not_its_original(client, saver, erasing_saver):

@@ -120,8 +120,8 @@ def test_a_checkpoint_may_have_64_mebibytes(saver):
 
 
 def test_crash_between_parts_leaves_only_the_previous_checkpoint(url, namespace):
-    killed = subprocess.run([sys.executable, "-P", __file__, url, namespace], check=False)
-    assert killed.returncode == -signal.SIGKILL
+    result = subprocess.run([sys.executable, "-P", __file__, url, namespace], check=False)
+    assert result.returncode == -signal.SIGKILL
     with StatehouseSaver(url, namespace=namespace) as saver, Statehouse(url, namespace) as client:
 
         def parts():
@@ -203,11 +203,11 @@ def calls_of(saver, monkeypatch):
     session = saver._clients.blocking._client._session
     unary = session.unary
 
-    def counting(name, *arguments, **options):
+    def recording_unary(name, *arguments, **options):
         calls.append(name)
         return unary(name, *arguments, **options)
 
-    monkeypatch.setattr(session, "unary", counting)
+    monkeypatch.setattr(session, "unary", recording_unary)
     return calls
 
 
@@ -256,13 +256,13 @@ def die_between_parts(url, namespace):
     steps.put(text="before")
     commits, commit = [], AsyncTransaction.commit
 
-    async def last_commits(tx):
+    async def commit_or_die(tx):
         if len(commits) == 3:
             os.kill(os.getpid(), signal.SIGKILL)
         commits.append(tx)
         return await commit(tx)
 
-    AsyncTransaction.commit = last_commits
+    AsyncTransaction.commit = commit_or_die
     steps.put(text="after", data=os.urandom(20 * MIB))
 
 

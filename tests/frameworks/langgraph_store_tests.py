@@ -93,7 +93,7 @@ def test_filters_match_sqlite_and_what_only_postgres_supports(stores, report_con
     for store in stores:
         store.batch([PutOp(("items",), str(key), value) for key, value in enumerate(values)])
 
-    def found(filter):
+    def search_all(filter):
         def search(store):
             return {item.key for item in store.search(("items",), filter=filter, limit=100)}
 
@@ -104,11 +104,11 @@ def test_filters_match_sqlite_and_what_only_postgres_supports(stores, report_con
     filters += [{"field": {name: value}} for name, value in product(operators, scalars[1:])]
     filters += [{"field": {"$ne": None}}, {"field.a": 1}, {"field.a": {"$gt": 2}}]
     for filter in filters:
-        ours, sqlite, _ = found(filter)
+        ours, sqlite, _ = search_all(filter)
         assert ours == sqlite, filter
     only_postgres = [{"odd field": 1}, *({"field": {"$eq": value}} for value in containers)]
     for filter in only_postgres:
-        ours, _, postgres = found(filter)
+        ours, _, postgres = search_all(filter)
         assert ours == postgres != set(), filter
     report_conformance("langgraph", TITLE, passed=len(filters) + len(only_postgres))
 
@@ -181,7 +181,7 @@ def test_item_expires_unless_it_is_read(url):
         assert store.get(("user",), "kept") is not None
 
 
-def test_a_user_who_may_only_read_gets_an_item_without_renewing_it(tmp_path):
+def test_a_read_only_user_gets_an_item_without_renewing_it(tmp_path):
     value = {"text": "x" * 1_500_000}
     with SecureCluster(tmp_path, nodes=1) as cluster:
         cluster.create_user("writer", Grant.on("default/store/ada", "read", "write"))

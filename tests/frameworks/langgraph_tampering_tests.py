@@ -37,7 +37,7 @@ from statehouse import HistoryRewrittenError
 
 SUITE = f"agent-memory-integrity {version('agent-memory-integrity')}: tampering detected"
 EDITS = 9
-VALUE_AT = codec.RECORD_HEADER_BYTES + codec.SALT_BYTES
+VALUE_OFFSET = codec.RECORD_HEADER_BYTES + codec.SALT_BYTES
 THREAD, OTHER = "thread", "other-thread"
 CHECKPOINT, NEWEST, STATE = (
     "langgraph/checkpoint//",
@@ -67,10 +67,10 @@ class Rows:
 
     def versions(self, prefix):
         """The versions of the keys with this prefix, oldest first, as (storage key, key, row)."""
-        inside = self.agent + prefix.encode()
+        scan_prefix = self.agent + prefix.encode()
         versions = [
             (decode_record_suffix(key), key, row)
-            for key, row in self.database.forward(Table.RECORDS, inside, inside)
+            for key, row in self.database.forward(Table.RECORDS, scan_prefix, scan_prefix)
         ]
         return sorted(versions)
 
@@ -80,18 +80,18 @@ class Rows:
             [(Table.RECORDS, *record) for record in puts],
             [(Table.RECORDS, record) for record in deletes],
         )
-        listed, unlisted = [], []
+        index_puts, index_deletes = [], []
         for key in {record[:-SUFFIX_BYTES] for record in (*dict(puts), *deletes)}:
             newest = self.database.first(Table.RECORDS, key)
             if newest is None or newest[0][:-SUFFIX_BYTES] != key:
-                unlisted += [(Table.LATEST, key), (Table.LIVE, key)]
+                index_deletes += [(Table.LATEST, key), (Table.LIVE, key)]
                 continue
             commit_ts, number = decode_record_suffix(newest[0])
             latest = codec.encode_latest(number, commit_ts, *codec.decode_record_header(newest[1]))
-            listed += [(Table.LATEST, key, latest), (Table.LIVE, key, b"")]
+            index_puts += [(Table.LATEST, key, latest), (Table.LIVE, key, b"")]
         for commit_ts in {decode_record_suffix(record)[0] for record in deletes}:
-            unlisted.append((Table.AGENT_EVENTS, self.agent + u64(commit_ts)))
-        self.database.write(listed, unlisted)
+            index_deletes.append((Table.AGENT_EVENTS, self.agent + u64(commit_ts)))
+        self.database.write(index_puts, index_deletes)
 
 
 class Thread(MemoryAdapter):
@@ -212,18 +212,18 @@ class Thread(MemoryAdapter):
                 return
             # Insert it after all others, as part of the last commit.
             (commit_ts, number), _, row = states[-1]
-            (_, before), _, newest = rows.versions(NEWEST)[-1]
-            header, salt_end = row[: codec.RECORD_HEADER_BYTES], newest.index(b'"', VALUE_AT)
+            (_, newest_version), _, newest = rows.versions(NEWEST)[-1]
+            header, salt_end = row[: codec.RECORD_HEADER_BYTES], newest.index(b'"', VALUE_OFFSET)
             forged = newest[:salt_end] + json.dumps(record.fields["id"]).encode()
             puts = {
                 STATE: (number + 1, header + value),
-                NEWEST: (before + 1, forged),
+                NEWEST: (newest_version + 1, forged),
                 CHECKPOINT + record.fields["id"]: (1, bytes.fromhex(record.fields["about"])),
             }
             rows.write(
                 [
-                    (record_key(latest_key("default", THREAD, name), commit_ts, created_at), value)
-                    for name, (created_at, value) in puts.items()
+                    (record_key(latest_key("default", THREAD, name), commit_ts, key_version), value)
+                    for name, (key_version, value) in puts.items()
                 ]
             )
 
@@ -250,14 +250,14 @@ class Thread(MemoryAdapter):
 
     def read_meta(self, seq):
         metadata = bytes.fromhex(self.read_all_raw()[seq].fields["about"])
-        return json.loads(metadata[metadata.index(b"{", VALUE_AT) :])["metadata"]
+        return json.loads(metadata[metadata.index(b"{", VALUE_OFFSET) :])["metadata"]
 
     def write_meta(self, seq, meta):
         with self.rows() as rows:
             _, key, row = rows.versions(CHECKPOINT)[seq]
-            begin = row.index(b"{", VALUE_AT)
-            metadata = json.loads(row[begin:]) | {"metadata": meta}
-            rows.write([(key, row[:begin] + json.dumps(metadata, separators=(",", ":")).encode())])
+            offset = row.index(b"{", VALUE_OFFSET)
+            metadata = json.loads(row[offset:]) | {"metadata": meta}
+            rows.write([(key, row[:offset] + json.dumps(metadata, separators=(",", ":")).encode())])
 
     def snapshot_store(self):
         self.stop()

@@ -56,8 +56,8 @@ def die(state):
 
 
 def test_killed_agent_resumes(url):
-    killed = subprocess.run([sys.executable, "-P", __file__, url], check=False)
-    assert killed.returncode == -signal.SIGKILL
+    result = subprocess.run([sys.executable, "-P", __file__, url], check=False)
+    assert result.returncode == -signal.SIGKILL
     with StatehouseSaver(url, namespace="killed") as saver:
         assert two_steps(saver).get_state(THREAD).next == ("second",)
         assert two_steps(saver).invoke(None, THREAD, durability="sync") == {
@@ -201,11 +201,11 @@ def test_a_delta_channel_is_rebuilt_in_few_calls(saver, monkeypatch):
         assert saver.get_delta_channel_history(**arguments) == expected
     unary = client._session.unary
 
-    def counting(*arguments, **options):
+    def recording_unary(*arguments, **options):
         calls.append(arguments)
         return unary(*arguments, **options)
 
-    monkeypatch.setattr(client._session, "unary", counting)
+    monkeypatch.setattr(client._session, "unary", recording_unary)
     saver.get_delta_channel_history(config=THREAD, channels=["log"])
     assert len(calls) < 8
 
@@ -219,7 +219,7 @@ def test_thread_continues_while_one_of_its_runs_is_deleted(saver, monkeypatch):
 
         def begin(*names, **metadata):
             nonlocal commits
-            if commits == position:  # noqa: B023  # it ends before the next round
+            if commits == position:  # noqa: B023  # called only in this iteration
                 app.invoke({"log": ["c"]}, thread)  # noqa: B023  # as above
             commits += 1
             return saver._begin(*names, **metadata)
@@ -312,21 +312,21 @@ def test_transcripts_match_the_in_memory_saver(saver):
     ours, theirs = chat(saver), chat(InMemorySaver())
     rng = random.Random(7)
     for step in range(15):
-        now = theirs.get_state(THREAD).values.get("messages", [])
+        messages = theirs.get_state(THREAD).values.get("messages", [])
         kinds = ["turn", "remove", "edit", "branch"]
-        kind = rng.choices(kinds, [55, 15, 15, 15])[0] if now else "turn"
+        kind = rng.choices(kinds, [55, 15, 15, 15])[0] if messages else "turn"
         positions = [THREAD, THREAD]
         if kind == "branch":
             index = rng.randrange(len(history(theirs)))
             positions = [
                 list(app.get_state_history(THREAD))[index].config for app in (ours, theirs)
             ]
-        known = rng.choice(now).id if now else ""
+        message_id = rng.choice(messages).id if messages else ""
         for app, position in zip((ours, theirs), positions, strict=True):
             if kind == "remove":
-                app.update_state(position, {"messages": [RemoveMessage(id=known)]})
+                app.update_state(position, {"messages": [RemoveMessage(id=message_id)]})
             elif kind == "edit":
-                edited = HumanMessage(content=f"edited {step}", id=known)
+                edited = HumanMessage(content=f"edited {step}", id=message_id)
                 app.update_state(position, {"messages": [edited]})
             else:
                 message = HumanMessage(content=f"{kind} {step}", id=f"h{step}")
@@ -336,5 +336,5 @@ def test_transcripts_match_the_in_memory_saver(saver):
 
 if __name__ == "__main__":
     # The agent that is killed: `die` is its second step.
-    with StatehouseSaver(sys.argv[1], namespace="killed") as its_saver:
-        two_steps(its_saver, die).invoke({"log": []}, THREAD, durability="sync")
+    with StatehouseSaver(sys.argv[1], namespace="killed") as child_saver:
+        two_steps(child_saver, die).invoke({"log": []}, THREAD, durability="sync")

@@ -95,8 +95,8 @@ def test_long_names_of_threads_subgraphs_and_nodes(statehouse, name, levels):
             step = step.subgraphs[0].steps[-1]
         assert step.messages[-1].text == "done"
         saver.prune([LONG])
-        (kept,) = saver.list(None)
-        assert kept.config["configurable"]["thread_id"] == LONG
+        (latest,) = saver.list(None)
+        assert latest.config["configurable"]["thread_id"] == LONG
         saver.delete_thread(LONG)
     assert statehouse.list_agents() == []
 

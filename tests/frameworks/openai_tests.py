@@ -119,12 +119,12 @@ class Compactor:
         return SimpleNamespace(output=items, usage=None)
 
 
-async def compacted(session, client, *, by_hand):
+async def compact_session(session, client, *, manually):
     """Have the SDK compact the session, manually or after a run, and return its items."""
     compacting = OpenAIResponsesCompactionSession(
         session.session_id, session, client=client, should_trigger_compaction=lambda _: True
     )
-    if by_hand:
+    if manually:
         await compacting.run_compaction({"force": True, "compaction_mode": "input"})
     else:
         scout, run_config = (
@@ -135,15 +135,18 @@ async def compacted(session, client, *, by_hand):
     return [item["content"] for item in await session.get_items()]
 
 
-@pytest.mark.parametrize("by_hand", [True, False])
-def test_a_session_is_compacted_in_one_commit(statehouse, by_hand):
+@pytest.mark.parametrize("manually", [True, False])
+def test_a_session_is_compacted_in_one_commit(statehouse, manually):
     """A crash therefore leaves either the old items or the new ones."""
 
     async def run():
         async with AsyncStatehouse() as client:
             session = StatehouseSession("s", client)
             await session.add_items([{"role": "user", "content": str(n)} for n in range(4)])
-            assert await compacted(session, Compactor(), by_hand=by_hand) == ["before", "now"]
+            assert await compact_session(session, Compactor(), manually=manually) == [
+                "before",
+                "now",
+            ]
             for event in [event async for event in client.replay("openai-agents/s")]:
                 view = await client.as_of(event.commit_ts)
                 assert await view.list_keys("openai-agents/s", prefix="item/")
@@ -166,7 +169,7 @@ def test_long_session_survives_a_failed_compaction(statehouse, monkeypatch):
 
             monkeypatch.setattr(session, "add_items", fail_once)
             with pytest.raises(OSError, match="gone"):
-                await compacted(session, Compactor(), by_hand=True)
+                await compact_session(session, Compactor(), manually=True)
             assert await session.get_items() == items
 
     asyncio.run(run())
@@ -177,7 +180,7 @@ def test_concurrent_append_survives_a_compaction(statehouse):
         async with AsyncStatehouse() as client:
             session, message = StatehouseSession("s", client), {"role": "user", "content": "wait!"}
             compactor = Compactor(lambda: session.add_items([message]))
-            assert "wait!" in await compacted(session, compactor, by_hand=False)
+            assert "wait!" in await compact_session(session, compactor, manually=False)
 
     asyncio.run(run())
 
@@ -186,7 +189,7 @@ async def test_erase_on_delete_erases_what_a_compaction_replaced(statehouse):
     async with AsyncStatehouse() as client:
         session = StatehouseSession("s", client, erase_on_delete=True)
         await session.add_items([{"role": "user", "content": f"secret {n}"} for n in range(3)])
-        assert await compacted(session, Compactor(), by_hand=True) == ["before", "now"]
+        assert await compact_session(session, Compactor(), manually=True) == ["before", "now"]
     assert "secret" not in str([event.to_dict() for event in statehouse.replay()])
 
 

@@ -174,11 +174,11 @@ def test_searches_batches_and_misses(app):
 
 
 def test_parallel_branches_and_threads_keep_their_own_reads(app):
-    together = threading.Barrier(4, timeout=60)
+    barrier = threading.Barrier(4, timeout=60)
 
     def worker(name):
         update = reading(name)(None)
-        together.wait()
+        barrier.wait()
         return update
 
     builder = StateGraph(Log).add_node(worker)
@@ -442,10 +442,10 @@ def test_a_limited_user_sees_only_the_names_of_the_step_that_wrote_an_item(tmp_p
             assert (writer.agent_id, writer.metadata.extra["thread_id"]) == ("store/policy", "eve")
             assert "set_limit" not in repr((impact, writer, bob.explain("bob", NEWEST)))
         with cluster.client("support") as support:
-            shown = repr(
+            output = repr(
                 (support.explain("bob", NEWEST), [*support.replay("bob", with_reads=True)])
             )
-            assert not any(name in shown for name in ("store/policy", ":limit", "'eve'"))
+            assert not any(name in output for name in ("store/policy", ":limit", "'eve'"))
 
 
 def test_a_restored_backup_keeps_the_provenance(tmp_path):

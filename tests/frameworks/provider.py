@@ -48,7 +48,7 @@ class Handler(BaseHTTPRequestHandler):
         is_stream = body.get("stream") or "stream" in self.path
         if not is_stream:
             return self.send(200, json.dumps(RESPONSE_BUILDERS[self.kind](answer)))
-        events = STREAMED[self.kind](answer)
+        events = EVENT_BUILDERS[self.kind](answer)
         text = "".join(
             (f"event: {event['type']}\n" if "type" in event else "")
             + f"data: {json.dumps(event)}\n\n"
@@ -221,7 +221,7 @@ RESPONSE_BUILDERS = {
     "messages": claude,
     "models": gemini,
 }
-STREAMED = {
+EVENT_BUILDERS = {
     "completions": chat_events,
     "responses": response_events,
     "messages": claude_events,

@@ -51,7 +51,7 @@ async def step(store, kind, name, at, messages):
             await store.delete(name)
 
 
-async def everything(store, limit):
+async def contents_of(store, limit):
     """The store's whole content, without generated ids."""
     records = await store.list_conversations()
     scoped = await store.list_conversations(scope="even", limit=limit)
@@ -90,7 +90,7 @@ def test_store_matches_the_in_memory_store(statehouse, seed, report_conformance)
                         error = None
                     except UserError as rejection:
                         error = type(rejection)
-                    results.append((error, await everything(store, limit=at)))
+                    results.append((error, await contents_of(store, limit=at)))
                 assert results[0] == results[1], (number, kind, name, at)
 
     asyncio.run(run())

@@ -149,9 +149,9 @@ async def anthropic():
     counter = count()
 
     def model(_):
-        done = next(counter)
-        use = {"type": "tool_use", "id": f"t{done}", "name": "memory"}
-        content = [use | {"input": commands[done]}] if done < len(commands) else []
+        step = next(counter)
+        tool_use = {"type": "tool_use", "id": f"t{step}", "name": "memory"}
+        content = [tool_use | {"input": commands[step]}] if step < len(commands) else []
         return httpx2.Response(
             200,
             json={
@@ -198,15 +198,20 @@ async def claude():
             ]
 
         with Provider() as provider:
-            model = {"ANTHROPIC_BASE_URL": provider.url, "ANTHROPIC_API_KEY": "none"}
-            quiet = {"CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1"}
+            model_settings = {"ANTHROPIC_BASE_URL": provider.url, "ANTHROPIC_API_KEY": "none"}
+            traffic_settings = {"CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1"}
             for number, question in enumerate(ANSWERS):
                 before = await replies()
                 if len(before) > number:
                     continue
                 session = {"resume": session_id} if before else {"session_id": session_id}
                 options = ClaudeAgentOptions(
-                    session_store=store, model="m", tools=[], cwd=home, env=model | quiet, **session
+                    session_store=store,
+                    model="m",
+                    tools=[],
+                    cwd=home,
+                    env=model_settings | traffic_settings,
+                    **session,
                 )
                 async for _ in query(prompt=question, options=options):
                     pass
@@ -251,7 +256,9 @@ def run(name, environment, results, step=0, directory=None, during=False):
     """
     os.environ.update(environment)
     commits = count(1)
-    patched = SimpleNamespace(blocking=Transaction.commit, waiting=AsyncTransaction.commit)
+    originals = SimpleNamespace(
+        sync_commit=Transaction.commit, async_commit=AsyncTransaction.commit
+    )
 
     def on_commit_start():
         """Return the function to call after the commit."""
@@ -268,15 +275,15 @@ def run(name, environment, results, step=0, directory=None, during=False):
 
     def commit(tx):
         kill = on_commit_start()
-        commit_ts = patched.blocking(tx)
+        commit_ts = originals.sync_commit(tx)
         kill()
         return commit_ts
 
-    async def commit_waiting(tx):
+    async def commit_async(tx):
         kill = on_commit_start()
-        commit_ts = await patched.waiting(tx)
+        commit_ts = await originals.async_commit(tx)
         kill()
         return commit_ts
 
-    Transaction.commit, AsyncTransaction.commit = commit, commit_waiting
+    Transaction.commit, AsyncTransaction.commit = commit, commit_async
     results.put(asyncio.run(QUICKSTARTS[name]()))

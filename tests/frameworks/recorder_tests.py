@@ -61,7 +61,7 @@ class OpenAI:
         response = await self.async_client.chat.completions.create(**self.arguments(prompt))
         return response.choices[0].message.content
 
-    async def stream_waiting(self, prompt):
+    async def stream_async(self, prompt):
         chunks = await self.async_client.chat.completions.create(
             **self.arguments(prompt, stream=True)
         )
@@ -81,7 +81,7 @@ class OpenAIResponses(OpenAI):
     async def ask_async(self, prompt):
         return (await self.async_client.responses.create(model="m", input=prompt)).output_text
 
-    async def stream_waiting(self, prompt):
+    async def stream_async(self, prompt):
         async with self.async_client.responses.stream(model="m", input=prompt) as stream:
             return (await stream.get_final_response()).output_text
 
@@ -104,7 +104,7 @@ class Anthropic:
     async def ask_async(self, prompt):
         return (await self.async_client.messages.create(**self.arguments(prompt))).content[0].text
 
-    async def stream_waiting(self, prompt):
+    async def stream_async(self, prompt):
         async with self.async_client.messages.stream(**self.arguments(prompt)) as stream:
             return "".join([text async for text in stream.text_stream])
 
@@ -123,7 +123,7 @@ class Google:
     async def ask_async(self, prompt):
         return (await self.client.aio.models.generate_content(model="m", contents=prompt)).text
 
-    async def stream_waiting(self, prompt):
+    async def stream_async(self, prompt):
         chunks = await self.client.aio.models.generate_content_stream(model="m", contents=prompt)
         return "".join([chunk.text async for chunk in chunks])
 
@@ -141,12 +141,12 @@ def agent(request, provider):
 @pytest.fixture
 def no_sleep(monkeypatch):
     """Fail the test if an SDK sleeps before a retry."""
-    return lambda: monkeypatch.setattr(time, "sleep", lambda seconds: pytest.fail("it waits"))
+    return lambda: monkeypatch.setattr(time, "sleep", lambda seconds: pytest.fail("the SDK slept"))
 
 
 def call_in_every_mode(agent, prompt):
     async def run_async():
-        return [await agent.ask_async(prompt), await agent.stream_waiting(prompt)]
+        return [await agent.ask_async(prompt), await agent.stream_async(prompt)]
 
     return [agent.ask(prompt), agent.stream(prompt), *agent.run(run_async())]
 
@@ -179,16 +179,16 @@ def test_replay_stops_an_application_that_catches_all_errors(agent, statehouse, 
     with record("scout", "trip", client=statehouse):
         agent.ask("hello")
 
-    def stubborn():
+    def catch_all():
         try:
             agent.ask("good bye")
         except Exception:
             agent.ask("hello")
 
-    stray = replay(Run.load("scout", "trip", statehouse))(stubborn)
+    replayed_application = replay(Run.load("scout", "trip", statehouse))(catch_all)
     no_sleep()
     with pytest.raises(DivergenceError, match="hello"):
-        stray()
+        replayed_application()
 
 
 def test_fork_uses_another_model(agent, statehouse):
@@ -290,10 +290,10 @@ def test_cancelled_stream(provider, statehouse):
                 received.append(chunk.choices[0].delta.content)
                 started.set()
 
-        listening = asyncio.create_task(listen())
+        task = asyncio.create_task(listen())
         await asyncio.wait_for(started.wait(), 30)
-        listening.cancel()
-        await asyncio.wait([listening])
+        task.cancel()
+        await asyncio.wait([task])
         return await agent.ask_async("".join(received))
 
     with record("scout", "trip", client=statehouse):
@@ -303,14 +303,14 @@ def test_cancelled_stream(provider, statehouse):
 
 
 def test_call_is_repeated_if_the_application_failed_mid_response(provider, statehouse):
-    agent, disks = OpenAI(provider.url), ["full"]
+    agent, disk_errors = OpenAI(provider.url), ["full"]
 
     def application():
         text = ""
         for chunk in agent.client.chat.completions.create(**agent.arguments("hello", stream=True)):
             text += chunk.choices[0].delta.content if chunk.choices else ""
-            if disks:
-                raise OSError(disks.pop())
+            if disk_errors:
+                raise OSError(disk_errors.pop())
         return text
 
     with pytest.raises(OSError, match="full"), record("scout", "trip", client=statehouse):
@@ -344,13 +344,13 @@ def test_frameworks_accept_the_wrapped_client(application, provider, statehouse)
 
 def test_a_tool_is_not_called_again_for_another_context(statehouse):
     """Frameworks hand tools an object with new ids each time."""
-    called = []
+    call_ids = []
 
     @langchain_core.tools.tool
     @tool
     def pay(sum: int, runtime: ToolRuntime, config: RunnableConfig) -> str:
         """Pay an amount."""
-        called.append(runtime.tool_call_id)
+        call_ids.append(runtime.tool_call_id)
         return f"paid {sum}"
 
     graph = StateGraph(MessagesState)
@@ -368,7 +368,7 @@ def test_a_tool_is_not_called_again_for_another_context(statehouse):
         application(fails=True)
     with record("scout", "trip", client=statehouse):
         assert application(fails=False) == "paid 7"
-    assert called == ["1"]
+    assert call_ids == ["1"]
 
 
 def test_run_recorded_with_older_sdk_versions():

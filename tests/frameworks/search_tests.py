@@ -29,20 +29,20 @@ def client(url):
         yield client
 
 
-def filled(store):
+def populate(store):
     for key, text in TEXTS.items():
         store.put(ADA, key, {"text": text, "length": len(text)})
     return store
 
 
-def found(store, query, **options):
+def search_keys(store, query, **options):
     return [item.key for item in store.search(ADA, query=query, **options)]
 
 
 def test_scores_equal_those_of_the_official_store(client):
     ours, official = (
-        filled(StatehouseStore(client, index=INDEX)),
-        filled(InMemoryStore(index=INDEX)),
+        populate(StatehouseStore(client, index=INDEX)),
+        populate(InMemoryStore(index=INDEX)),
     )
     for options in ({}, {"filter": {"length": {"$gt": 10}}}):
         results = [store.search((), query="a puppy", **options) for store in (ours, official)]
@@ -52,7 +52,7 @@ def test_scores_equal_those_of_the_official_store(client):
 
 
 def test_without_an_index_matches_come_before_the_newest_items(client):
-    store = filled(StatehouseStore(client))
+    store = populate(StatehouseStore(client))
 
     items = store.search(ADA, query="Which dogs?")
     assert [(item.key, item.score is None) for item in items] == [
@@ -60,21 +60,21 @@ def test_without_an_index_matches_come_before_the_newest_items(client):
         ("home", True),
         ("allergy", True),
     ]
-    assert found(store, "Which dogs?", offset=1, limit=1) == ["home"]
+    assert search_keys(store, "Which dogs?", offset=1, limit=1) == ["home"]
 
 
 def test_items_without_vectors_are_found_by_words_until_a_backfill(client):
-    old = filled(StatehouseStore(client))
+    old = populate(StatehouseStore(client))
     old.put(ADA, "private", {"text": "secret"}, index=False)
     before = old.get(ADA, "pet")
     store = StatehouseStore(client, index=INDEX)
-    assert (found(store, "dog"), found(store, "puppy")) == (["pet"], [])
+    assert (search_keys(store, "dog"), search_keys(store, "puppy")) == (["pet"], [])
 
     progress = []
     assert store.backfill_embeddings(on_progress=progress.append).embedded == 3
     assert [step.scanned for step in progress] == [4]
     assert store.backfill_embeddings().embedded == 0
-    assert found(store, "puppy", limit=1) == ["pet"]
+    assert search_keys(store, "puppy", limit=1) == ["pet"]
     assert store.get(ADA, "pet").updated_at == before.updated_at
 
 
@@ -87,18 +87,18 @@ def test_a_backfill_skips_an_item_whose_vectors_do_not_fit(client):
 
 
 def test_hybrid_mode_ranks_by_words_too(client):
-    store = filled(StatehouseStore(client, index=INDEX | {"mode": "hybrid"}))
+    store = populate(StatehouseStore(client, index=INDEX | {"mode": "hybrid"}))
     store.put(ADA, "database", {"text": "PostgreSQL"}, index=False)
-    assert found(store, "postgres", limit=1) == ["database"]
+    assert search_keys(store, "postgres", limit=1) == ["database"]
 
 
 def test_a_renewed_ttl_keeps_the_vector_and_an_erasure_removes_it(client):
     store = StatehouseStore(client, index=INDEX, erase_on_delete=True)
     store.put(ADA, "pet", {"text": "dog"}, ttl=60)
-    assert found(store, "puppy", refresh_ttl=True) == found(store, "puppy") == ["pet"]
+    assert search_keys(store, "puppy", refresh_ttl=True) == search_keys(store, "puppy") == ["pet"]
 
     store.delete(ADA, "pet")
-    assert found(store, "puppy") == []
+    assert search_keys(store, "puppy") == []
     assert not any(version.embedding for version in versions_of(client, "memories/:pet"))
 
 
@@ -107,11 +107,11 @@ def versions_of(client, key):
 
 
 def test_large_items_are_found_by_meaning_and_filtered(client):
-    store = filled(StatehouseStore(client, index=INDEX))
+    store = populate(StatehouseStore(client, index=INDEX))
     store.put(ADA, "large", {"text": "dog", "length": 0, "photo": "x" * 1_100_000})
 
-    assert found(store, "puppy", limit=1) == ["large"]
-    assert found(store, "puppy", limit=1, filter={"length": 9}) == ["pet"]
+    assert search_keys(store, "puppy", limit=1) == ["large"]
+    assert search_keys(store, "puppy", limit=1, filter={"length": 9}) == ["pet"]
 
 
 def test_a_wrong_dimension_writes_nothing(client):
@@ -151,7 +151,7 @@ def test_a_hit_of_the_store_is_a_recorded_read_of_its_step(client):
     def answer(state):
         return {"answer": store.search(ADA, query="puppy", limit=1)[0].value["text"]}
 
-    store = filled(StatehouseStore(client, index=INDEX))
+    store = populate(StatehouseStore(client, index=INDEX))
     builder = StateGraph(State).add_node(answer).add_edge(START, "answer")
     graph = builder.compile(checkpointer=StatehouseSaver(client), store=store)
     graph.invoke({"answer": ""}, {"configurable": {"thread_id": "chat"}})
@@ -177,12 +177,12 @@ def session_of(*events):
     return Session(id="s", **USER, events=list(events))
 
 
-async def recalled(service, query, **options):
+async def search_ids(service, query, **options):
     response = await service.search_memory(**USER, query=query, **options)
     return [memory.id for memory in response.memories]
 
 
-async def test_adk_remembers_each_event_once_and_forgets_for_good(client):
+async def test_adk_remembers_each_event_once_and_erases_it_permanently(client):
     session = session_of(*(event(key, text) for key, text in TEXTS.items()))
     async with StatehouseMemoryService(client, erase_on_delete=True) as service:
         await service.add_session_to_memory(session)
@@ -191,13 +191,13 @@ async def test_adk_remembers_each_event_once_and_forgets_for_good(client):
         assert client.get_state("google-adk-memory/app/ada", "memory/pet/s").version == 1
         (memory,) = (await service.search_memory(**USER, query="Any dogs?")).memories
         assert (memory.author, memory.content.parts) == ("user", [Part(text="has a dog")])
-        assert await recalled(service, "hidden") == []
+        assert await search_ids(service, "hidden") == []
         other = await service.search_memory(app_name="app", user_id="bob", query="dog")
         assert other.memories == []
 
         await service.delete_memory(**USER, memory_id="pet")
         await service.add_session_to_memory(session)
-        assert await recalled(service, "dog") == await recalled(service, "dog", at=at) == []
+        assert await search_ids(service, "dog") == await search_ids(service, "dog", at=at) == []
 
 
 async def test_adk_drops_rewound_events_but_keeps_their_history(client):
@@ -208,8 +208,8 @@ async def test_adk_drops_rewound_events_but_keeps_their_history(client):
         at = client.get_state("a", "k").served_at
         await service.add_session_to_memory(session_of(*events, rewind))
 
-        assert await recalled(service, "dog Lisbon") == ["home"]
-        assert await recalled(service, "dog", at=at) == ["pet"]
+        assert await search_ids(service, "dog Lisbon") == ["home"]
+        assert await search_ids(service, "dog", at=at) == ["pet"]
 
 
 async def test_adk_searches_by_meaning_after_a_backfill(client):
@@ -220,5 +220,5 @@ async def test_adk_searches_by_meaning_after_a_backfill(client):
         await service.add_memory(**USER, memories=[entry])
 
         assert (await service.backfill_embeddings(**USER)).embedded == 1
-        assert await recalled(service, "puppy") == ["pet"]
-        assert await recalled(service, "nuts") == ["allergy"]
+        assert await search_ids(service, "puppy") == ["pet"]
+        assert await search_ids(service, "nuts") == ["allergy"]

@@ -109,9 +109,9 @@ def test_node_survives_random_input_on_its_ports(
             (node.node(1).peer_address, peer_inputs(rng, canary)),
             (node.node(1).client_address, client_inputs(rng, canary)),
         ):
-            ends_at = time.monotonic() + SECONDS
+            deadline = time.monotonic() + SECONDS
             connections = 0
-            while time.monotonic() < ends_at or connections < CONNECTIONS_MIN:
+            while time.monotonic() < deadline or connections < CONNECTIONS_MIN:
                 send(address, next(inputs))
                 connections += 1
             print(f"{address}: {connections} connections")

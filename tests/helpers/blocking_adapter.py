@@ -12,7 +12,7 @@ import threading
 from statehouse._async.client import AsyncAsOf, AsyncStatehouse
 from statehouse._async.subscription import AsyncSubscription
 
-CALL_S_MAX = 120
+CALL_TIMEOUT_S = 120
 HANDLES = (AsyncAsOf, AsyncSubscription)
 _EXHAUSTED = object()
 
@@ -25,7 +25,7 @@ class BlockingAdapter:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="test-event-loop")
         self._lock = threading.Lock()
-        self._ended = False
+        self._is_shut_down = False
         self._thread.start()
         self.auth = _Handle(self._client.auth, self._wait)
         self.cluster = _Handle(self._client.cluster, self._wait)
@@ -53,9 +53,9 @@ class BlockingAdapter:
         self._wait(self._loop.shutdown_asyncgens())
         self._wait(self._loop.shutdown_default_executor())
         with self._lock:
-            self._ended = True
+            self._is_shut_down = True
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(CALL_S_MAX)
+        self._thread.join(CALL_TIMEOUT_S)
         self._loop.close()
         assert leaked == [], f"tasks outlive the client: {leaked}"
 
@@ -67,11 +67,11 @@ class BlockingAdapter:
 
     def _wait(self, awaitable):
         with self._lock:
-            if self._ended:
+            if self._is_shut_down:
                 awaitable.close()
                 raise RuntimeError("the test's event loop is closed")
             future = asyncio.run_coroutine_threadsafe(awaitable, self._loop)
-        return future.result(CALL_S_MAX)
+        return future.result(CALL_TIMEOUT_S)
 
 
 class _Handle:
@@ -124,7 +124,7 @@ def _iterate(iterator, wait):
     async def next_item():
         return await anext(iterator, _EXHAUSTED)
 
-    async def closed():
+    async def close_iterator():
         await iterator.aclose()
 
     try:
@@ -132,12 +132,12 @@ def _iterate(iterator, wait):
             yield item
     finally:
         with contextlib.suppress(RuntimeError):
-            wait(closed())
+            wait(close_iterator())
 
 
 async def _leaked_tasks():
     """Return leaked tasks, after waiting for gRPC's own tasks to finish."""
     tasks = asyncio.all_tasks() - {asyncio.current_task()}
     if tasks:
-        _, tasks = await asyncio.wait(tasks, timeout=CALL_S_MAX / 2)
+        _, tasks = await asyncio.wait(tasks, timeout=CALL_TIMEOUT_S / 2)
     return list(tasks)

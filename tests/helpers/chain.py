@@ -18,10 +18,10 @@ def check_chain(view: StateView) -> None:
     assert last.through == view.commit_ts
     for namespace in view.namespaces():
         for agent in view.agents(namespace):
-            _check_proven(view, namespace, agent.agent_id)
+            _check_verified_reads(view, namespace, agent.agent_id)
 
 
-def _check_proven(view: StateView, namespace: str, agent_id: str) -> None:
+def _check_verified_reads(view: StateView, namespace: str, agent_id: str) -> None:
     """Check that verifying an agent changes neither its current nor its historical reads."""
 
     def read() -> list[Reason | list[Record]]:

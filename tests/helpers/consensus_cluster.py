@@ -77,9 +77,9 @@ class WordList:
             "position": self._position,
             "configuration": self._configuration.hex(),
         }
-        written = path.with_suffix(".new")
-        written.write_text(json.dumps(stored))
-        written.replace(path)
+        temporary = path.with_suffix(".new")
+        temporary.write_text(json.dumps(stored))
+        temporary.replace(path)
 
     def sync(self) -> None: ...
 

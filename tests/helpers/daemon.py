@@ -20,8 +20,8 @@ def running(
     with log.open("wb") as out:
         process = subprocess.Popen(command, stdout=out, stderr=out)
     try:
-        started = (f"now={phase}", "listen=")
-        eventually(lambda: all(word in log.read_text() for word in started), timeout_s=WAIT_S)
+        markers = (f"now={phase}", "listen=")
+        eventually(lambda: all(word in log.read_text() for word in markers), timeout_s=WAIT_S)
         yield process, log.read_text().partition("listen=")[2].split()[0]
     finally:
         process.terminate()

@@ -82,7 +82,7 @@ class FakeConsensus:
         self.proposed += 1
         if not self._status.ready or self.reject_proposals:
             self.reject_proposals = max(0, self.reject_proposals - 1)
-            self._end(Outcome(ticket, error=NotLeaderError()))
+            self._complete(Outcome(ticket, error=NotLeaderError()))
             return
         self.index += 1
         payload = self.machine.group([command], self._status.level)
@@ -90,9 +90,9 @@ class FakeConsensus:
         ((result,),) = self.machine.apply([entry], Position(self.index, 1), None)
         if self.drop_responses:
             self.drop_responses -= 1
-            self._end(Outcome(ticket, error=OutcomeUnknownError()))
+            self._complete(Outcome(ticket, error=OutcomeUnknownError()))
         else:
-            self._end(Outcome(ticket, result=result))
+            self._complete(Outcome(ticket, result=result))
 
     def propose_all(self, proposals):
         for command, ticket in proposals:
@@ -101,9 +101,9 @@ class FakeConsensus:
     def barrier(self, ticket):
         self.barriers += 1
         if self._status.ready and self.confirms_reads:
-            self._end(Outcome(ticket, result=self.index))
+            self._complete(Outcome(ticket, result=self.index))
         else:
-            self._end(Outcome(ticket, error=NotLeaderError()))
+            self._complete(Outcome(ticket, error=NotLeaderError()))
 
     def add_member(self, peer_address, progress):
         if peer_address.endswith(":9"):
@@ -150,7 +150,7 @@ class FakeConsensus:
         held, self.held = self.held, []
         self.deliver(held)
 
-    def _end(self, outcome):
+    def _complete(self, outcome):
         if self.hold:
             self.held.append(outcome)
         else:

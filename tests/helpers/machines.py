@@ -18,7 +18,7 @@ from tests.helpers.waiting import eventually
 PAGE = Path(__file__).resolve().parents[2] / "docs/operations.md"
 
 # Start each node in the background and wait until it is up, as a reader would.
-STARTS = """
+START_WRAPPER = """
 statehoused() {
   case $1 in restore|recover) command statehoused "$@"; return;; esac
   local log=$(mktemp)
@@ -52,7 +52,7 @@ class Machines:
         # Never started; used only to allocate free ports.
         layout = LocalCluster(directory / "layout", nodes=size)
         self.nodes = [layout.node(number) for number in range(1, size + 1)]
-        (directory / "starts").write_text(STARTS)
+        (directory / "starts").write_text(START_WRAPPER)
         bin_directory = Path(sys.executable).parent
         self.environment = {
             **os.environ,
@@ -110,8 +110,8 @@ class Machines:
 
     def pids(self):
         """Return the processes that are still running, in start order."""
-        started = [int(pid) for pid in (self.directory / "pids").read_text().split()]
-        return [pid for pid in started if self._runs(pid)]
+        all_pids = [int(pid) for pid in (self.directory / "pids").read_text().split()]
+        return [pid for pid in all_pids if self._runs(pid)]
 
     def kill(self, *pids):
         for pid in pids:

@@ -15,8 +15,8 @@ from pathlib import Path
 
 SHELL_TIMEOUT_S = 240
 SHELL = ("bash", "sh", "shell")
-EXEMPT = re.compile(r"<!--\s*not run:\s*(?P<reason>\S.*?)\s*-->")
-SAVED = re.compile(r"<!--\s*file:\s*(?P<name>[\w.-]+)\s*-->")
+SKIP_MARKER = re.compile(r"<!--\s*not run:\s*(?P<reason>\S.*?)\s*-->")
+FILE_MARKER = re.compile(r"<!--\s*file:\s*(?P<name>[\w.-]+)\s*-->")
 FENCE = re.compile(r"^(?P<indent>\s*)```(?P<language>[a-zA-Z0-9_+-]*)\s*$")
 
 
@@ -52,10 +52,10 @@ def snippets(page: str, text: str) -> list[Snippet]:
     while number < len(lines):
         line = lines[number]
         number += 1
-        if exempt := EXEMPT.search(line):
-            reason = exempt["reason"]
-        elif saved := SAVED.search(line):
-            file = saved["name"]
+        if skip_marker := SKIP_MARKER.search(line):
+            reason = skip_marker["reason"]
+        elif file_marker := FILE_MARKER.search(line):
+            file = file_marker["name"]
         elif fence := FENCE.match(line):
             end = _closing_fence(lines, number, page)
             code = [inner.removeprefix(fence["indent"]) for inner in lines[number:end]]
@@ -120,9 +120,9 @@ def save(page: list[Snippet], directory: Path) -> None:
 
 def _run_python(snippet: Snippet, code: str, namespace: dict[str, object]) -> None:
     # Pad with blank lines so that tracebacks show the page's line numbers.
-    shifted = "\n" * (snippet.line - 1) + code
+    padded_code = "\n" * (snippet.line - 1) + code
     try:
-        exec(compile(shifted, snippet.page, "exec", dont_inherit=True), namespace)
+        exec(compile(padded_code, snippet.page, "exec", dont_inherit=True), namespace)
     except Exception as error:
         raise PageFailure(f"{snippet.location}: {type(error).__name__}: {error}") from error
 

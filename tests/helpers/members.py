@@ -14,13 +14,17 @@ TIMEOUT_S = 120.0
 
 def add(client: Statehouse, peer_address: str) -> None:
     """Add the joining node at this address. Always retries once, which tests idempotence."""
-    done = f"at {peer_address} is already a member of this cluster"
-    _repeat(lambda: list(client.cluster.add_member(peer_address)), done, f"the node {done}")
+    done_message = f"at {peer_address} is already a member of this cluster"
+    _retry_until_done(
+        lambda: list(client.cluster.add_member(peer_address)),
+        done_message,
+        f"the node {done_message}",
+    )
 
 
 def remove(client: Statehouse, name: str) -> None:
     """Remove a member, which may be the leader."""
-    _repeat(
+    _retry_until_done(
         lambda: client.cluster.remove_member(name), f"no member named {name}", f"{name} removed"
     )
 
@@ -28,17 +32,17 @@ def remove(client: Statehouse, name: str) -> None:
 def transfer_leadership(client: Statehouse, name: str = "") -> None:
     """Transfer leadership to the named member, or by default to any other member."""
 
-    def leads() -> bool:
+    def try_transfer() -> bool:
         try:
             client.cluster.transfer_leadership(name or None)
         except StatehouseError as error:
             raise AssertionError(str(error)) from None
         return not name or client.cluster.status().leader_name == name
 
-    eventually(leads, timeout_s=TIMEOUT_S, description=f"{name or 'another member'} leads")
+    eventually(try_transfer, timeout_s=TIMEOUT_S, description=f"{name or 'another member'} leads")
 
 
-def _repeat(change: Callable[[], object], done_message: str, description: str) -> None:
+def _retry_until_done(change: Callable[[], object], done_message: str, description: str) -> None:
     """Retry the change until it fails with the error that means it is already done."""
 
     def is_done() -> bool:

@@ -46,7 +46,7 @@ class Peer:
         self.uuid = uuid or f"uuid-{name}"
         self.cluster_id = cluster_id
         self.members: tuple[Member, ...] = tuple(
-            Member(known, f"uuid-{known}", "", "") for known in ("a", "b", "c")
+            Member(member_name, f"uuid-{member_name}", "", "") for member_name in ("a", "b", "c")
         )
         self.poller = Poller()
         self.connected: list[str] = []

@@ -45,13 +45,13 @@ class SecureCluster:
 
     def start(self, node, *flags):
         peers = ",".join(f"{peer.name}={peer.peer_address}" for peer in self.nodes)
-        secure = [
+        tls_flags = [
             "--certs-dir",
             str(self.directory / "certs" / node.name),
             "--client-auth",
             self._clients,
         ]
-        node.start([*(flags or ("--peers", peers)), *secure, *self._flags])
+        node.start([*(flags or ("--peers", peers)), *tls_flags, *self._flags])
 
     def join(self):
         """Start a new node, add it to the cluster and return it."""

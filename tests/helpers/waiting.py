@@ -33,8 +33,8 @@ def eventually(
             if value:
                 return value
             last = value
-        except (AssertionError, UnavailableError) as not_yet:
-            last = not_yet
+        except (AssertionError, UnavailableError) as error:
+            last = error
         if waited_s >= timeout_s:
             raise AssertionError(
                 f"{description} did not hold within {timeout_s:g} s; last: {last!r}"

@@ -79,22 +79,24 @@ def check_history(client: Statehouse, outcomes: dict[str, WriterOutcomes]) -> No
     }
     duplicates = [entry for entry, times in occurrences.items() if times > 1]
     assert duplicates == [], f"written more than once: {duplicates[:5]}"
-    for key, seen in outcomes.items():
-        lost = [value for value in seen.acknowledged if (key, value) not in occurrences]
+    for key, writer_outcomes in outcomes.items():
+        lost = [value for value in writer_outcomes.acknowledged if (key, value) not in occurrences]
         assert lost == [], f"{key}: acknowledged and lost: {lost[:5]}"
-        moved = {v: ts for v, ts in seen.acknowledged.items() if commit_ts_of[key, v] != ts}
-        assert moved == {}, f"{key}: acknowledged at another commit_ts: {moved}"
-        phantoms = [value for value in seen.rejected if (key, value) in occurrences]
+        mismatches = {
+            v: ts for v, ts in writer_outcomes.acknowledged.items() if commit_ts_of[key, v] != ts
+        }
+        assert mismatches == {}, f"{key}: acknowledged at another commit_ts: {mismatches}"
+        phantoms = [value for value in writer_outcomes.rejected if (key, value) in occurrences]
         assert phantoms == [], f"{key}: rejected but written: {phantoms[:5]}"
     _check_order(events)
 
 
 def _check_order(events: Iterable[ReplayEvent]) -> None:
     versions: Counter[str] = Counter()
-    before = 0
+    previous_ts = 0
     for event in events:
-        assert event.commit_ts > before, "commit_ts did not increase"
-        before = event.commit_ts
+        assert event.commit_ts > previous_ts, "commit_ts did not increase"
+        previous_ts = event.commit_ts
         for operation in event.operations:
             versions[operation.key] += 1
             assert operation.version == versions[operation.key], "versions have gaps"

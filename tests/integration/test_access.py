@@ -202,8 +202,8 @@ def test_user_cannot_move_another_users_cursor(secure):
     with secure.client("clerk") as clerk, secure.client("reader") as reader:
         last = clerk.put("bill-4", "k", 1)
         clerk.subscribe("clerks", "bill-4", start=0).ack(last)
-        stolen = reader.subscribe("clerks", "bill-4")
-        assert denied(stolen.ack, reader.head().commit_ts) == "reader write default/*"
+        subscription = reader.subscribe("clerks", "bill-4")
+        assert denied(subscription.ack, reader.head().commit_ts) == "reader write default/*"
         (cursor,) = reader.list_cursors()
         assert cursor.position == last
 
@@ -312,14 +312,14 @@ def test_all_authentication_failures_look_the_same(secure):
     expired_at = datetime.now(UTC) - timedelta(seconds=1)
     with secure.client() as admin:
         admin.auth.set_user("late", ["reader"])
-        late = admin.auth.create_token("late", expired_at)
+        expired_token = admin.auth.create_token("late", expired_at)
     errors = {
         (error.code(), error.details())
         for headers in (
             (),
             (("authorization", "Bearer sh_1_wrong"),),
-            (("authorization", f"Bearer {late}"),),
-            (("authorization", f"Basic {late}"),),
+            (("authorization", f"Bearer {expired_token}"),),
+            (("authorization", f"Basic {expired_token}"),),
             (("statehouse-user", "admin"),),
         )
         for node in secure.nodes
@@ -367,9 +367,9 @@ def test_tokens_never_appear_in_node_files_or_logs(secure):
         assert denied(clerk.put, "bob", "secret", 2) == "clerk write default/bob"
     secrets = [secure.credentials(user)["token"].encode() for user in ("admin", "clerk")]
     for node in secure.nodes:
-        written = [file for file in node.directory.rglob("*") if file.is_file()]
-        assert node.log in written
-        for file in written:
+        files = [file for file in node.directory.rglob("*") if file.is_file()]
+        assert node.log in files
+        for file in files:
             # The running node may delete files concurrently.
             with suppress(FileNotFoundError):
                 assert not any(secret in file.read_bytes() for secret in secrets)
@@ -409,14 +409,14 @@ def test_cli_grants_and_revokes_access(secure, tmp_path, monkeypatch, capsys):
 def test_token_rotation_causes_no_downtime(secure, monkeypatch):
     # Rotation must work even if the client never reconnects.
     monkeypatch.setattr(channel, "CONNECTED_S", 1000.0)
-    old = secure.create_user("deputy", Grant.on("default/deputy", "read", "write"))
+    old_token = secure.create_user("deputy", Grant.on("default/deputy", "read", "write"))
     with secure.client() as admin, secure.client("deputy") as deputy:
         first = deputy.put("deputy", "k", 1)
         events = deputy.watch("deputy", after=first - 1)
         assert next(events).commit_ts == first
-        renewed = admin.auth.export_credentials(admin.auth.create_token("deputy"))
-        (secure.directory / "certs/deputy.toml").write_text(renewed)
-        secure.wait_for(admin, admin.auth.revoke_token(old.split("_")[1]))
+        new_credentials = admin.auth.export_credentials(admin.auth.create_token("deputy"))
+        (secure.directory / "certs/deputy.toml").write_text(new_credentials)
+        secure.wait_for(admin, admin.auth.revoke_token(old_token.split("_")[1]))
         second = deputy.put("deputy", "k", 2)
         assert next(events).commit_ts == second
         assert deputy.list_keys("deputy") == ["k"]
@@ -479,10 +479,10 @@ def test_node_without_a_leader_stops_serving_stale_reads(secure, tmp_path, monke
             eventually(lambda: "no contact with a leader for" in stale())
             # An operator recovering the cluster can still get the status and a stale backup.
             assert eventually(lambda: admin.cluster.status(url)).name == node.name
-            saved = ["backup", "create", "--node", node.name, str(tmp_path / "saved")]
-            assert run(["--url", url, "--timeout", "0.5", *saved]) == 1
+            backup_command = ["backup", "create", "--node", node.name, str(tmp_path / "saved")]
+            assert run(["--url", url, "--timeout", "0.5", *backup_command]) == 1
             assert not (tmp_path / "saved").exists()
-            assert run(["--url", url, *saved, "--stale"]) == 0
+            assert run(["--url", url, *backup_command, "--stale"]) == 0
         finally:
             for other in others:
                 other.signal(signal.SIGCONT)
@@ -495,7 +495,7 @@ def test_restoring_an_old_backup_revives_revoked_tokens_and_shows_their_age(
     monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(secure.directory / "certs/admin.toml"))
     token_id = secure.create_user("leaver", roles=["reader"]).split("_")[1]
     with secure.client() as admin, secure.client("leaver") as revoked:
-        since = next(
+        committed_at = next(
             user for user in admin.auth.describe().users if user.name == "leaver"
         ).committed_at
         nodes = ",".join(node.client_address for node in secure.nodes)
@@ -511,19 +511,22 @@ def test_restoring_an_old_backup_revives_revoked_tokens_and_shows_their_age(
         assert run(["--url", url, "access", "show"]) == 0
         (row,) = [row for row in capsys.readouterr().out.splitlines() if "leaver" in row]
         assert token_id in row
-        assert row.endswith(format_ts(since))
+        assert row.endswith(format_ts(committed_at))
 
 
 def test_new_member_knows_all_tokens(secure):
-    old = secure.create_user("agent", Grant.on("default/agent", "read", "write"))
+    revoked_token = secure.create_user("agent", Grant.on("default/agent", "read", "write"))
     with secure.client() as admin:
         admin.put("agent", "k", 1)
-        admin.auth.revoke_token(old.split("_")[1])
+        admin.auth.revoke_token(revoked_token.split("_")[1])
     secure.create_user("agent", roles=["reader"])
     node = secure.join()
     fields = {"namespace": "default", "agent_id": "agent", "key": "k"}
     stale = common_pb2.CONSISTENCY_STALE
-    for token, code in ((secure.credentials("agent")["token"], None), (old, "UNAUTHENTICATED")):
+    for token, code in (
+        (secure.credentials("agent")["token"], None),
+        (revoked_token, "UNAUTHENTICATED"),
+    ):
         bearer = ("authorization", f"Bearer {token}")
 
         def status_name(bearer=bearer):
@@ -537,9 +540,9 @@ def test_new_member_knows_all_tokens(secure):
 
 def test_console_shows_only_what_the_user_may_read(secure):
     with secure.client() as admin:
-        ours = admin.put("bill-9", "total", 12, run_id="monday", reason="summed up")
+        visible_ts = admin.put("bill-9", "total", 12, run_id="monday", reason="summed up")
         admin.put("bob", "secret", 2, run_id="monday", reason="hushed up")
-        theirs = admin.put("bob", "secret", 3, run_id="moonlight")
+        hidden_ts = admin.put("bob", "secret", 3, run_id="moonlight")
     credentials = str(secure.directory / "certs/clerk.toml")
     url = secure.nodes[0].client_address
     with running_console(url, credentials=credentials) as address:
@@ -548,9 +551,9 @@ def test_console_shows_only_what_the_user_may_read(secure):
             assert "hushed" not in browser.wait_for_text("summed up", path)
         assert "moonlight" not in browser.wait_for_text("monday", "/runs")
         locations = [
-            browser.get(f"/find?q={query}").headers["location"] for query in (ours, theirs)
+            browser.get(f"/find?q={query}").headers["location"] for query in (visible_ts, hidden_ts)
         ]
-        assert locations == [f"/agent?id=bill-9&at={ours}", f"/?prefix={theirs}"]
+        assert locations == [f"/agent?id=bill-9&at={visible_ts}", f"/?prefix={hidden_ts}"]
         board = browser.wait_for_text(
             "summed up", "/board?agent=bob&key=secret&agent=bill-9&key=total"
         )

@@ -62,7 +62,7 @@ def run_scenario(
 def test_each_task_gets_its_own_responses(cluster: LocalCluster, agent_id: str) -> None:
     async def scenario(client: AsyncStatehouse) -> None:
         async def work(number: int) -> list[int]:
-            seen = []
+            commit_timestamps = []
             for iteration in range(5):
                 at = await put(client, agent_id, f"k{number}", [number, iteration])
                 record = await client.get_state(agent_id, f"k{number}")
@@ -72,11 +72,11 @@ def test_each_task_gets_its_own_responses(cluster: LocalCluster, agent_id: str) 
                     at,
                 )
                 assert record.served_at >= at
-                seen.append(at)
-            return seen
+                commit_timestamps.append(at)
+            return commit_timestamps
 
-        seen = await asyncio.gather(*[work(number) for number in range(256)])
-        committed = [at for timestamps in seen for at in timestamps]
+        commit_timestamps = await asyncio.gather(*[work(number) for number in range(256)])
+        committed = [at for timestamps in commit_timestamps for at in timestamps]
         assert len(set(committed)) == 256 * 5
 
     run_scenario(cluster, scenario)
