@@ -79,7 +79,7 @@ def test_items_without_vectors_are_found_by_words_until_a_backfill(client):
 
 
 def test_a_backfill_skips_an_item_whose_vectors_do_not_fit(client):
-    filled(StatehouseStore(client)).put(ADA, "long", {"notes": ["a"] * 100}, index=["notes[*]"])
+    populate(StatehouseStore(client)).put(ADA, "long", {"notes": ["a"] * 100}, index=["notes[*]"])
     index = INDEX | {"embed": lambda texts: [[1.0] * 1536] * len(texts), "dims": 1536}
 
     result = StatehouseStore(client, index=index).backfill_embeddings()
