@@ -143,15 +143,15 @@ def leaf_owner_and_not_before(file: bytes) -> tuple[str, datetime]:
 def subject_names(certificate: bytes) -> list[tuple[str, str]]:
     """Return the subject's names as (kind, name), where kind is URI, DNS or CN."""
 
-    loaded = x509.load_pem_x509_certificate(certificate)
-    common = loaded.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-    parsed = [("CN", str(name.value)) for name in common]
-    for extension in loaded.extensions:
+    parsed_certificate = x509.load_pem_x509_certificate(certificate)
+    common = parsed_certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+    names = [("CN", str(name.value)) for name in common]
+    for extension in parsed_certificate.extensions:
         if isinstance(extension.value, x509.SubjectAlternativeName):
             uris = extension.value.get_values_for_type(x509.UniformResourceIdentifier)
             hosts = extension.value.get_values_for_type(x509.DNSName)
-            parsed += [*(("URI", uri) for uri in uris), *(("DNS", host) for host in hosts)]
-    return parsed
+            names += [*(("URI", uri) for uri in uris), *(("DNS", host) for host in hosts)]
+    return names
 
 
 def _leaf(file: bytes) -> x509.Certificate:
@@ -166,8 +166,8 @@ def _leaf(file: bytes) -> x509.Certificate:
 def subject_hosts(certificate: bytes) -> list[str]:
     """Return the DNS names and IP addresses in the certificate."""
 
-    loaded = x509.load_pem_x509_certificate(certificate)
-    names = loaded.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    parsed_certificate = x509.load_pem_x509_certificate(certificate)
+    names = parsed_certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     addresses = [str(address) for address in names.get_values_for_type(x509.IPAddress)]
     return [*names.get_values_for_type(x509.DNSName), *addresses]
 

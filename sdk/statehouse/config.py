@@ -216,8 +216,8 @@ def _with_token(from_file: Credentials | None, environment: Mapping[str, str]) -
     ca = environment.get("STATEHOUSE_CA", "")
     if ca and not ca.lstrip().startswith("-----BEGIN"):
         try:
-            with open(ca, encoding="ascii") as opened:
-                ca = opened.read()
+            with open(ca, encoding="ascii") as ca_file:
+                ca = ca_file.read()
         except (OSError, UnicodeError) as error:
             reason = getattr(error, "strerror", "it is not a text file")
             raise InvalidRequestError(f"STATEHOUSE_CA: {ca!r:.80}: {reason}") from None

@@ -72,7 +72,7 @@ def attach(text: bytes, embedding: Embedding) -> bytes:
 
 
 def detach(stored: bytes) -> tuple[bytes, Embedding | None]:
-    """Reverse `attach`. Whitespace that is not an embedding of this very text is left in place."""
+    """Reverse `attach`. Whitespace that is not an embedding of this text is left in place."""
     if not stored or stored[-1] not in _DIGITS:
         return stored, None
     text, _, digits = stored.partition(MARKER)

@@ -110,16 +110,16 @@ def _quoted(text: str, width_max: int) -> str:
 
 
 def _list_preview(values: list[JsonValue]) -> str:
-    escaped = [_preview(value) for value in values[:2]]
+    previews = [_preview(value) for value in values[:2]]
     if len(values) > 2:
-        return f"[{', '.join(escaped)}, ...] len={len(values)}"
-    return f"[{', '.join(escaped)}]"
+        return f"[{', '.join(previews)}, ...] len={len(values)}"
+    return f"[{', '.join(previews)}]"
 
 
 def _dict_preview(values: dict[str, JsonValue]) -> str:
-    escaped = [f"{_quoted(name, 40)}:..." for name in list(values)[:2]]
+    previews = [f"{_quoted(name, 40)}:..." for name in list(values)[:2]]
     fields = f" n_fields={len(values)}" if len(values) > 2 else ""
-    return "{" + ", ".join(escaped) + "}" + fields
+    return "{" + ", ".join(previews) + "}" + fields
 
 
 def _preview(value: JsonValue) -> str:

@@ -11,11 +11,6 @@ from typing import Any
 from statehouse.models.conversation import Message
 
 
-def is_available() -> bool:
-    """Return whether the `prices` extra is installed."""
-    return _library() is not None
-
-
 def estimate_cost(
     model: str,
     usage: Mapping[str, int],

@@ -197,9 +197,9 @@ def create_token(settings: Settings, user: str, expires: int | None, file: Path 
             raise click.UsageError("--expires is too long; omit it for no expiry") from None
     auth = settings.client.auth
     auth.export_credentials("")  # If this cannot work, fail before creating a token.
-    with _private_file(file) as opened:
+    with _private_file(file) as stream:
         secret = auth.create_token(user, expires_at, **settings.metadata)
-        opened.write(f"# Credentials of {user}. Keep secret.\n{auth.export_credentials(secret)}")
+        stream.write(f"# Credentials of {user}. Keep secret.\n{auth.export_credentials(secret)}")
     settings.show(
         {"file": str(file), "token_id": secret.split("_")[1]},
         f"give {file} to {user}; keep it secret",
@@ -211,9 +211,9 @@ def _private_file(file: Path) -> Iterator[TextIO]:
     """Create a file that only its owner can read. Delete it if the block raises."""
     descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
-        with open(descriptor, "w", encoding="utf-8") as opened:
-            yield opened
-            opened.flush()
+        with open(descriptor, "w", encoding="utf-8") as stream:
+            yield stream
+            stream.flush()
             sync(descriptor)
         sync_directory(file.parent)
     except BaseException:

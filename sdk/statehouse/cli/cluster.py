@@ -187,9 +187,9 @@ def _voters(node: NodeStatus) -> set[str]:
 
 def _foreign_nodes(settings: Settings, first: NodeStatus) -> list[NodeStatus]:
     """Return configured endpoints of other clusters, such as an old node after a recovery."""
-    known = {first.address, *(member.client_address for member in first.members)}
-    others = [_status_at(settings, at, {}) for at in settings.endpoints if at not in known]
-    return [node for node in others if node and node.cluster_id not in ("", first.cluster_id)]
+    addresses = {first.address, *(member.client_address for member in first.members)}
+    nodes = [_status_at(settings, at, {}) for at in settings.endpoints if at not in addresses]
+    return [node for node in nodes if node and node.cluster_id not in ("", first.cluster_id)]
 
 
 def _cluster_mismatch(first: NodeStatus, other: NodeStatus) -> str:
@@ -219,12 +219,12 @@ def _days_left(node: NodeStatus | None) -> str:
 
 def _outdated_members_hint(status: NodeStatus) -> str:
     """Name the members that keep the cluster from reaching a higher feature level."""
-    known = max(member.level for member in status.members) if status.members else 0
-    outdated = [member.name for member in status.members if member.level < known]
+    highest_level = max(member.level for member in status.members) if status.members else 0
+    outdated = [member.name for member in status.members if member.level < highest_level]
     # Until a node has heard from a peer, it assumes that the peer has the lowest level.
-    if known <= status.level or not outdated or not status.leader_name:
+    if highest_level <= status.level or not outdated or not status.leader_name:
         return ""
-    return f", held back by {', '.join(outdated)}: upgrade them for level {known}"
+    return f", held back by {', '.join(outdated)}: upgrade them for level {highest_level}"
 
 
 def _status_at(settings: Settings, address: str, unreachable: dict[str, str]) -> NodeStatus | None:

@@ -55,7 +55,7 @@ def _lines(page: Impact) -> Iterator[str]:
     agents = len({(reader.namespace, reader.agent_id) for reader in page.readers})
     yield (
         one_line(f"{page.agent_id}/{page.key} v{page.version}")
-        + f" was read by {_counted(commits, 'commit')} in {_counted(agents, 'agent')}"
+        + f" was read by {_pluralize(commits, 'commit')} in {_pluralize(agents, 'agent')}"
     )
     for reader in page.readers:
         yield from _reader_lines(reader, page.namespace)
@@ -74,5 +74,5 @@ def _reader_lines(reader: AgentCommit, namespace: str) -> Iterator[str]:
         yield "  ".join([header, written, *format_metadata(reader.metadata)])
 
 
-def _counted(count: int, noun: str) -> str:
+def _pluralize(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"

@@ -67,17 +67,17 @@ def fail(text: str) -> NoReturn:
 @contextmanager
 def live_line() -> Iterator[Callable[[str], None]]:
     """Yield a function that redraws a status line on stderr, if stderr is a terminal."""
-    live = sys.stderr.isatty()
-    shown = False
+    is_terminal = sys.stderr.isatty()
+    is_drawn = False
 
     def show(text: str) -> None:
-        nonlocal shown
-        shown = live
-        if live:
+        nonlocal is_drawn
+        is_drawn = is_terminal
+        if is_terminal:
             click.echo(f"\r{text:<70}", err=True, nl=False)
 
     yield show
-    if shown:
+    if is_drawn:
         click.echo(err=True)
 
 

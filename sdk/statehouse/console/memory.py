@@ -89,11 +89,13 @@ async def accesses(view: NamespaceView, agent_id: str, steps: Sequence[Step]) ->
     recorded = {event.commit_ts: event for event in events}
     step_events = [(step, recorded[at]) for at, step in by_commit.items() if at in recorded]
     writes = await asyncio.gather(*(_writes(view, event) for _, event in step_events))
-    used: list[Access] = []
+    results: list[Access] = []
     for (step, event), written in zip(step_events, writes, strict=True):
-        used += [Access(step, read, is_write=False) for read in event.reads or () if read.observed]
-        used += [Access(step, target, is_write=True) for target in written]
-    return used
+        results += [
+            Access(step, read, is_write=False) for read in event.reads or () if read.observed
+        ]
+        results += [Access(step, target, is_write=True) for target in written]
+    return results
 
 
 async def _writes(view: NamespaceView, step: ReplayEvent) -> list[Read]:

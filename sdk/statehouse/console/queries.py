@@ -4,7 +4,6 @@ All reads are stale reads, so any node can serve them, even without a quorum.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
@@ -127,7 +126,7 @@ class NamespaceView:
     async def events(self, agent_id: str, **options: Any) -> list[ReplayEvent]:
         """Return an agent's events, with long values truncated."""
         options = {"preview_bytes": PREVIEW_BYTES, "end_ts": self.head} | options | self._scope
-        return await _all(self.client.replay(agent_id, **options))
+        return [event async for event in self.client.replay(agent_id, **options)]
 
     async def log(self, agent_id: str, at: int) -> list[ReplayEvent]:
         """Return the events around a commit, newest first, without values."""
@@ -139,7 +138,7 @@ class NamespaceView:
 
     async def selection(self, agent_id: str, at: int) -> Selection | None:
         """Select the agent's last event at or before a commit, if any."""
-        selected, old, new, older_record, now = await asyncio.gather(
+        selected, old, new, activity_until_at, total_activity = await asyncio.gather(
             self.events(agent_id, end_ts=at, last=1, with_reads=True, with_before=True),
             # Fetch the previous event without values: only its commit_ts is needed.
             self.events(agent_id, end_ts=at, last=2, preview_bytes=0),
@@ -151,7 +150,7 @@ class NamespaceView:
             return None
         older = old[0].commit_ts if len(old) > 1 else None
         newer = new[0].commit_ts if new else None
-        return Selection(selected[0], older, newer, older_record.events, now.events)
+        return Selection(selected[0], older, newer, activity_until_at.events, total_activity.events)
 
     async def inputs(self, event: ReplayEvent) -> list[Input]:
         """Return the keys that a commit read, with the commits that had set them."""
@@ -172,7 +171,7 @@ class NamespaceView:
             with_before=True,
         )
         with suppress(TrimmedError):  # The page marks this input and shows the others.
-            for event in await _all(events):
+            for event in [event async for event in events]:
                 for operation in event.operations:
                     if operation.key == read.key and operation.system_change is None:
                         return Input(read, event, operation)
@@ -361,10 +360,6 @@ def key_group_of(key: str) -> str:
     """Return `step/` for `step/0001`, or "" for a key without a slash."""
     name, slash, _ = key.partition("/")
     return name + slash if slash else ""
-
-
-async def _all(events: AsyncIterator[ReplayEvent]) -> list[ReplayEvent]:
-    return [event async for event in events]
 
 
 async def open_view(client: AsyncStatehouse, namespace: str) -> NamespaceView:

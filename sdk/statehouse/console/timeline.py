@@ -75,13 +75,13 @@ class Timeline:
         for kind, name, at in markers:
             column = self.column(at)
             groups.setdefault((kind, column), Flag(kind, [], at, "")).names.append(name)
-        flags, free = [], {kind: 0.0 for kind, _ in groups}
+        flags, next_free_column = [], {kind: 0.0 for kind, _ in groups}
         for (kind, column), flag in groups.items():
             more = len(flag.names) - 1
             text = f"{flag.names[0]} and {more} more" if more else flag.names[0]
-            fits = column >= free[kind]
+            fits = column >= next_free_column[kind]
             if fits:
-                free[kind] = column + len(text) * CHARACTER_COLUMNS
+                next_free_column[kind] = column + len(text) * CHARACTER_COLUMNS
             flags.append(Flag(kind, flag.names, flag.at, text if fits else ""))
         return flags
 
@@ -153,7 +153,7 @@ def timeline(buckets: Sequence[TimeBucket], activities: Sequence[Activity]) -> T
     bars: list[Bar] = []
     hours: list[tuple[int, datetime]] = []
     gaps: list[tuple[int, int, float]] = []
-    before: tuple[int, datetime] | None = None
+    previous: tuple[int, datetime] | None = None
     for bucket, activity in zip(buckets, activities, strict=True):
         if activity.start is None or activity.end is None:
             continue
@@ -164,10 +164,10 @@ def timeline(buckets: Sequence[TimeBucket], activities: Sequence[Activity]) -> T
         ]
         if not hours or bucket.left - hours[-1][0] >= LABEL_COLUMNS:
             hours.append((bucket.left, activity.start))
-        if before is not None:
-            gaps.append((before[0], bucket.left, (activity.start - before[1]).total_seconds()))
-        before = bucket.right, activity.end
+        if previous is not None:
+            gaps.append((previous[0], bucket.left, (activity.start - previous[1]).total_seconds()))
+        previous = bucket.right, activity.end
     columns = buckets[-1].right if buckets else 0
     hours = [hour for hour in hours if not hour[0] or columns - hour[0] >= 2 * LABEL_COLUMNS]
-    end = before[1] if before else None
+    end = previous[1] if previous else None
     return Timeline(tuple(hours), end, tuple(gaps), tuple(bars), columns)

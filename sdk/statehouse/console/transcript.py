@@ -97,14 +97,14 @@ def nested_steps(step: Step) -> list[Step]:
 
 def own_interrupts(step: Step) -> list[Interrupt]:
     """Return the interrupts of a step, except those that it passes on from its subgraphs."""
-    shown = [interrupt for inner in nested_steps(step) for interrupt in inner.interrupts]
-    return [interrupt for interrupt in step.interrupts if interrupt not in shown]
+    nested = [interrupt for inner in nested_steps(step) for interrupt in inner.interrupts]
+    return [interrupt for interrupt in step.interrupts if interrupt not in nested]
 
 
 def own_messages(step: Step) -> list[Message]:
     """Return the messages of a step, except those that it passes on from its subgraphs."""
-    shown = {message.id for inner in nested_steps(step) for message in inner.messages if message.id}
-    return [message for message in step.messages if message.id not in shown]
+    ids = {message.id for inner in nested_steps(step) for message in inner.messages if message.id}
+    return [message for message in step.messages if message.id not in ids]
 
 
 def last_text(steps: Iterable[Step], *roles: str) -> str:

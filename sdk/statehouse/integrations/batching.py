@@ -4,6 +4,8 @@ import json
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, TypeVar
 
+import msgspec
+
 Item = TypeVar("Item")
 
 # A transaction is limited to 1,024 operations and 3 MiB, and a read to 1,024 keys. These limits
@@ -47,3 +49,13 @@ def encoded(item: Any) -> tuple[Any, bytes]:
     except ValueError:
         data = json.dumps(item).encode()
         return data, data
+
+
+def to_bytes(value: Any) -> bytes:
+    """Encode a value as JSON. Bytes are returned unchanged."""
+    if isinstance(value, bytes):
+        return value
+    try:
+        return msgspec.json.encode(value)
+    except (TypeError, ValueError):  # msgspec rejects subclasses of str, and lone surrogates.
+        return json.dumps(value).encode()

@@ -243,11 +243,11 @@ def _marked(entries: list[SessionStoreEntry]) -> list[_MarkedEntry]:
     for index, entry in enumerate(entries):
         if entry.get("uuid"):
             anchor = index
-            marked.append(_MarkedEntry(entry, _quoted(entry["uuid"])))
+            marked.append(_MarkedEntry(entry, quote(entry["uuid"], safe="")))
         else:
             uuid, offset = entries[anchor]["uuid"], index - anchor
             digest = sha256(json.dumps([uuid, offset, entry], sort_keys=True).encode()).hexdigest()
-            marked.append(_MarkedEntry(entry, f"{_quoted(uuid)}/{offset}", digest))
+            marked.append(_MarkedEntry(entry, f"{quote(uuid, safe='')}/{offset}", digest))
     return marked
 
 
@@ -284,11 +284,6 @@ def _subpath(key: Mapping[str, Any]) -> str:
 def _parts(key: Mapping[str, Any]) -> str:
     """Return the key prefix of the parts that earlier releases wrote for a transcript."""
     return f"part/{_subpath(key)}/"
-
-
-def _quoted(name: str) -> str:
-    """Escape slashes, which separate key segments, and control characters."""
-    return quote(name, safe="")
 
 
 def _mtime_ms(row: StateResult) -> int:

@@ -70,7 +70,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         self._erase_on_delete = erase_on_delete
         self._locks: WeakValueDictionary[tuple[object, str], asyncio.Lock] = WeakValueDictionary()
         self._loaded: dict[int, list[tuple[str, StateResult]]] = {}
-        """By the id of a `Session`: the shared state it was read with, until its next event."""
+        """The shared state that each `Session` was read with, by `id()`, until its next event."""
 
     async def create_session(
         self,
@@ -144,10 +144,10 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         state = await self._state(session_scope, app_name, user_id, session_id)
         session = _session((app_name, user_id, session_id), head, state | shared)
         session.events = [event for event in newest_first if event.timestamp >= since][:count][::-1]
-        self._note_loaded(session, {_agent_id(app_name): apps, _agent_id(app_name, user_id): users})
+        self._track_reads(session, {_agent_id(app_name): apps, _agent_id(app_name, user_id): users})
         return session
 
-    def _note_loaded(self, session: Session, shared: dict[str, list[StateResult]]) -> None:
+    def _track_reads(self, session: Session, shared: dict[str, list[StateResult]]) -> None:
         """Remember the versions of shared state, by agent. ADK does not report which are used."""
         # Not in an attribute, because sessions are compared and serialized.
         self._loaded[id(session)] = [
@@ -336,8 +336,8 @@ async def _create(writer: ValueWriter, session: Session) -> None:
 
 def _storable(state: dict[str, Any]) -> dict[str, Any]:
     """Convert state to JSON as ADK's own services do, without its `temp:` keys."""
-    kept = {key: value for key, value in state.items() if not key.startswith(State.TEMP_PREFIX)}
-    storable: dict[str, Any] = make_json_safe_state(kept)
+    items = {key: value for key, value in state.items() if not key.startswith(State.TEMP_PREFIX)}
+    storable: dict[str, Any] = make_json_safe_state(items)
     return storable
 
 

@@ -73,9 +73,9 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
         """Remember a session's new events, and drop those that a rewind has undone."""
         agent_id, events = _agent_id(session.app_name, session.user_id), _in_effect(session.events)
         await self._add(agent_id, session.id, [_entry(event) for event in events])
-        kept = {event.id for event in events}
-        undone = [_key(event.id, session.id) for event in session.events if event.id not in kept]
-        for batch in batches(undone, len):
+        ids = {event.id for event in events}
+        rewound = [_key(event.id, session.id) for event in session.events if event.id not in ids]
+        for batch in batches(rewound, len):
             rows = await self._client.get_many(agent_id, batch, preview_bytes=0)
             await self._delete(agent_id, [key for key, row in rows.items() if row.exists])
 
@@ -216,16 +216,16 @@ def _segment(name: str) -> str:
 def _in_effect(events: Sequence[Event]) -> list[Event]:
     """Omit each rewind, and the events from the invocation that it went back to."""
     invocations = [event.invocation_id for event in events]
-    kept: list[Event] = []
+    remaining_events: list[Event] = []
     position = len(events)
     while position:
         position -= 1
         target = events[position].actions.rewind_before_invocation_id
         if not target:
-            kept.append(events[position])
+            remaining_events.append(events[position])
         elif target in invocations[:position]:
             position = invocations.index(target)
-    return kept[::-1]
+    return remaining_events[::-1]
 
 
 def _entry(event: Event, metadata: Mapping[str, object] | None = None) -> dict[str, Any]:

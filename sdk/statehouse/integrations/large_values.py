@@ -5,7 +5,6 @@ a value becomes visible atomically. Afterwards `sweep` deletes the parts that no
 decides from the stored keys alone, so it also removes what a crashed writer left.
 """
 
-import json
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -13,8 +12,6 @@ from dataclasses import replace
 from datetime import timedelta
 from secrets import token_hex
 from typing import Any, Final, NamedTuple, TypeVar
-
-import msgspec
 
 from statehouse import (
     AsyncStatehouse,
@@ -33,7 +30,7 @@ from statehouse import (
 )
 from statehouse._layouts import items, parts
 from statehouse._layouts.parts import OWNER, PARTS, REFERENCE, is_reference
-from statehouse.integrations.batching import BYTES_MAX, batches
+from statehouse.integrations.batching import BYTES_MAX, batches, to_bytes
 from statehouse.limits import TTL_US_MAX
 
 Result = TypeVar("Result")
@@ -106,7 +103,7 @@ class ValueWriter:
         Raises:
             TooLargeError: The value exceeds 64 MiB.
         """
-        data = _serialized(value)
+        data = to_bytes(value)
         vector_bytes = embedding.stored_bytes if embedding else 0
         self._remaining_bytes -= vector_bytes
         inline_bytes = max(
@@ -115,12 +112,12 @@ class ValueWriter:
         if len(data) > inline_bytes or is_reference(value):
             token, count = self._split(agent_id, key, data, ttl)
             value = {REFERENCE: [token, count, not isinstance(value, bytes)], **(header or {})}
-            data = _serialized(value)
+            data = to_bytes(value)
         self._remaining_bytes -= len(agent_id) + len(key) + len(data)
         self.tx.write(agent_id, key, Embedded(value, embedding), ttl=ttl, if_version=if_version)
 
     def release(self, agent_id: str, rows: Iterable[StateResult]) -> None:
-        """Have the parts of rows that the transaction replaces or deletes deleted after it."""
+        """Schedule a sweep if any of these replaced or deleted rows is a large value."""
         if any(is_reference(row.value) or _is_reference_preview(row.value) for row in rows):
             self.agents_to_sweep.add(agent_id)
 
@@ -143,7 +140,7 @@ class ValueWriter:
         page: dict[str, Any] = {"limit": 1, "reverse": True}
         last = await self._client.scan_prefix(agent_id, prefix, preview_bytes=0, **page)
         is_ahead = last and _position(prefix, last[0].key) > last[0].served_at
-        sizes = [len(_serialized(value)) for value in values]
+        sizes = [len(to_bytes(value)) for value in values]
         is_large = sum(sizes) > self._remaining_bytes or max(sizes, default=0) > PART_BYTES_MAX
         if not (is_ahead or is_large or any(map(is_reference, values))):
             self._remaining_bytes -= sum(sizes)
@@ -286,13 +283,13 @@ async def load_rows(
     Raises:
         LostValueError: A part of a value was erased or deleted.
     """
-    loaded = list(rows)
+    full_rows = list(rows)
     large: list[Any] = [item for item in enumerate(rows) if is_reference(item[1].value)]
     for batch in batches(large, lambda item: item[1].value[REFERENCE][1], bytes_max=READ_PARTS_MAX):
         scans = [Scan(agent_id, parts.parts_of_row(row), at=row.served_at) for _, row in batch]
         for (index, row), stored in zip(batch, await client.read(*scans), strict=True):
-            loaded[index] = replace(row, value=parts.join(agent_id, row, stored))
-    return loaded
+            full_rows[index] = replace(row, value=parts.join(agent_id, row, stored))
+    return full_rows
 
 
 async def load_items(
@@ -305,24 +302,15 @@ async def load_items(
     Raises:
         LostValueError: A part of an item was erased or deleted.
     """
-    loaded = []
+    values = []
     for row in await load_rows(client, agent_id, rows):
         if items.is_large(row):
             prefix = items.parts_prefix(old_parts, row)
             stored = await client.scan_prefix(agent_id, prefix, at=row.served_at)
-            loaded.append(items.join_parts(agent_id, row, stored))
+            values.append(items.join_parts(agent_id, row, stored))
         else:
-            loaded.append(items.decoded(row.value))
-    return loaded
-
-
-def _serialized(value: Any) -> bytes:
-    if isinstance(value, bytes):
-        return value
-    try:
-        return msgspec.json.encode(value)
-    except (TypeError, ValueError):  # msgspec rejects subclasses of str, and lone surrogates.
-        return json.dumps(value).encode()
+            values.append(items.decoded(row.value))
+    return values
 
 
 def _is_reference_preview(value: Any) -> bool:

@@ -99,7 +99,7 @@ class StatehouseSession(ClientOwner):
             rows.reverse()
         else:
             rows = []
-        return await self._load(rows)
+        return await load_items(self._client, self._agent_id, rows)
 
     async def add_items(self, items: list[TResponseInputItem]) -> None:
         """Append items atomically.
@@ -143,7 +143,7 @@ class StatehouseSession(ClientOwner):
             return None
         rows = await self._client.scan_prefix(self._agent_id, _ITEMS, limit=limit + 1, reverse=True)
         last = rows[:limit][::-1]
-        items = await self._load(last)
+        items = await load_items(self._client, self._agent_id, last)
 
         async def replace_suffix(start: int, output: list[TResponseInputItem]) -> bool:
             replace = partial(self._replace, rows=last[start:], items=output)
@@ -154,9 +154,6 @@ class StatehouseSession(ClientOwner):
     async def _atomic_replace_items(self, items: list[TResponseInputItem]) -> bool:
         snapshot = await self._get_compaction_snapshot(_REPLACED_MAX)
         return bool(snapshot and snapshot.complete and await snapshot.replace_suffix(0, items))
-
-    async def _load(self, rows: list[StateResult]) -> list[Any]:
-        return await load_items(self._client, self._agent_id, rows)
 
     async def _add(self, writer: ValueWriter, items: list[TResponseInputItem]) -> None:
         await writer.append(self._agent_id, _ITEMS, [encoded(item)[0] for item in items])
@@ -190,7 +187,7 @@ class StatehouseSession(ClientOwner):
         if not last:
             writer.tx.abort()
             return None
-        (item,) = await self._load(last)
+        (item,) = await load_items(self._client, self._agent_id, last)
         await self._delete_last(writer, last)
         return item
 

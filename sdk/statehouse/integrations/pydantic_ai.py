@@ -218,14 +218,14 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         the deleted conversation, so a message that is unused now stays unused.
         """
         jobs: list[Any] = await self._client.scan_prefix(self._agent_id, _DELETED)
-        used = await self._lines(await self.read_records()) if jobs else {}
+        live_lines = await self._lines(await self.read_records()) if jobs else {}
         for job in jobs:
             keys, prefixes = [pydantic_record_key(job.value["conversation_id"])], []
             parts: list[str] = []
             for line, last in job.value["lines"].items():
-                after = _line_key(line, used[line]) if line in used else ""
+                after = _line_key(line, live_lines[line]) if line in live_lines else ""
                 rows = await self._client.scan_prefix(self._agent_id, _line_key(line), after=after)
-                if line in used:
+                if line in live_lines:
                     rows = [row for row in rows if row.key <= _line_key(line, last)]
                     keys += [row.key for row in rows]
                 else:
@@ -335,20 +335,20 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
     ) -> None:
         tx, conversation_id = writer.tx, record.conversation_id
         stored = await self._stored(writer, conversation_id, expected_revision)
-        before, line, position = None, "", 0
+        previous_id, line, position = None, "", 0
         for entry in entries:
-            if before is not None and entry.parent_id == before:
+            if previous_id is not None and entry.parent_id == previous_id:
                 position += 1
             else:
                 line, position = await self._next_location(tx, entry, conversation_id)
             writer.put(self._agent_id, _line_key(line, position), _encoded(_ENTRY, entry))
             tx.write(self._agent_id, _entry_key(entry.id), [line, position])
-            before = entry.id
+            previous_id = entry.id
         if not is_final:
             return
-        if record.head_id is not None and record.head_id != before:
+        if record.head_id is not None and record.head_id != previous_id:
             await self._find(tx, record.head_id, conversation_id)
-            if stored is None and record.forked_from is not None and before is None:
+            if stored is None and record.forked_from is not None and previous_id is None:
                 await self._require_source(tx, record.forked_from, conversation_id)
         if stored:
             record = replace(record, title=stored.title, metadata=stored.metadata)

@@ -412,7 +412,7 @@ class Conversation(_Part):
 
 @dataclass(frozen=True, slots=True)
 class DecodedCommit(_Part):
-    """What a commit of a framework integration means.
+    """A commit of a framework integration, decoded into steps.
 
     Attributes:
         framework: The framework.

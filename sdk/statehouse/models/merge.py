@@ -78,5 +78,5 @@ class Merge(Model):
 def conflict_to_dict(conflict: MergeConflict) -> dict[str, Any]:
     """Return `key`, and `base`, `source` and `target` where the key exists."""
     sides = {"base": conflict.base, "source": conflict.source, "target": conflict.target}
-    present = {name: value_to_dict(value) for name, value in sides.items() if value is not ABSENT}
-    return {"key": conflict.key} | present
+    values = {name: value_to_dict(value) for name, value in sides.items() if value is not ABSENT}
+    return {"key": conflict.key} | values

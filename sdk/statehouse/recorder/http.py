@@ -188,7 +188,7 @@ class _ResponseBuffer:
         self._has_ended = False
 
     def begin(self, request: Any, response: Any) -> None:
-        """Note the status and the few headers that a replay needs. Others may be secret."""
+        """Record the status and the few headers that a replay needs. Others may be secret."""
         headers = response.headers
         self._response = {
             "status": response.status_code,
@@ -251,19 +251,16 @@ class _Stream:
                 self._buffer.add(chunk)
                 yield chunk
         except GeneratorExit:
-            self._wait(self._buffer.abandon())
+            self._buffer.recorder.wait(self._buffer.abandon())
             raise
         except BaseException as error:  # Including KeyboardInterrupt.
-            self._wait(self._buffer.end(error))
+            self._buffer.recorder.wait(self._buffer.end(error))
             raise
-        self._wait(self._buffer.end())
+        self._buffer.recorder.wait(self._buffer.end())
 
     def close(self) -> None:
         self._response.close()
-        self._wait(self._buffer.abandon())
-
-    def _wait(self, written: Future[None] | None) -> None:
-        self._buffer.recorder.wait(written)
+        self._buffer.recorder.wait(self._buffer.abandon())
 
 
 class _AsyncStream:
@@ -279,21 +276,18 @@ class _AsyncStream:
                 self._buffer.add(chunk)
                 yield chunk
         except GeneratorExit:
-            await self._wait(self._buffer.abandon())
+            await self._buffer.recorder.wait_async(self._buffer.abandon())
             raise
         except BaseException as error:
             written = self._buffer.end(error)
             if isinstance(error, Exception):
-                await self._wait(written)
+                await self._buffer.recorder.wait_async(written)
             raise
-        await self._wait(self._buffer.end())
+        await self._buffer.recorder.wait_async(self._buffer.end())
 
     async def aclose(self) -> None:
         await self._response.aclose()
-        await self._wait(self._buffer.abandon())
-
-    async def _wait(self, written: Future[None] | None) -> None:
-        await self._buffer.recorder.wait_async(written)
+        await self._buffer.recorder.wait_async(self._buffer.abandon())
 
 
 class _BrokenStream:
@@ -316,9 +310,9 @@ class _BrokenStream:
 
 
 @cache
-def _stream_type(ours: type, theirs: type) -> Any:
+def _stream_type(stream_class: type, base_class: type) -> Any:
     """Mix in the HTTP library's stream base class, which it checks for."""
-    return type(ours.__name__, (ours, theirs), {})
+    return type(stream_class.__name__, (stream_class, base_class), {})
 
 
 def _begin_call(recorder: Recorder, request: Any, content: bytes) -> Call | PendingCall:

@@ -71,12 +71,12 @@ def cost_of(prices: Prices, model: str, tokens: Mapping[str, int] | None) -> flo
 def totals_with(totals: dict[str, Any], info: Mapping[str, Any]) -> dict[str, Any]:
     """Return a run's totals with one more finished call."""
     counts = totals.get("calls", {})
-    added = {"calls": counts | {info["kind"]: counts.get(info["kind"], 0) + 1}}
+    updates = {"calls": counts | {info["kind"]: counts.get(info["kind"], 0) + 1}}
     if tokens := info.get("tokens"):
         sums = totals.get("tokens", {})
-        added["tokens"] = sums | {name: sums.get(name, 0) + tokens[name] for name in tokens}
+        updates["tokens"] = sums | {name: sums.get(name, 0) + tokens[name] for name in tokens}
         if info["cost"] is None:
-            added["unpriced_calls"] = totals.get("unpriced_calls", 0) + 1
+            updates["unpriced_calls"] = totals.get("unpriced_calls", 0) + 1
         else:
-            added["cost"] = round((totals.get("cost") or 0) + info["cost"], 9)
-    return totals | added
+            updates["cost"] = round((totals.get("cost") or 0) + info["cost"], 9)
+    return totals | updates

@@ -242,14 +242,14 @@ class Recorder:
                 raise self._divergence.with_traceback(None) from None
             return
         error = self._divergence or error
-        ended: dict[str, Any] = {"state": DONE, "ended_at": wall_clock().isoformat()}
+        outcome: dict[str, Any] = {"state": DONE, "ended_at": wall_clock().isoformat()}
         if error is not None and not (isinstance(error, SystemExit) and not error.code):
-            ended["state"] = FAILED
-            ended["error"] = self._redaction.of(described(error))[:ERROR_MAX]
+            outcome["state"] = FAILED
+            outcome["error"] = self._redaction.of(described(error))[:ERROR_MAX]
         if left_out := self._unrepeated_calls():
-            ended["left_out"] = left_out
+            outcome["left_out"] = left_out
         with self._lock:
-            self._writer.write({"": self._info | ended}, f"run {ended['state']}")
+            self._writer.write({"": self._info | outcome}, f"run {outcome['state']}")
         self._writer.close()
         if self.own_client is not None:
             self.own_client.close()
@@ -363,10 +363,10 @@ class PendingCall:
 
     def end(self, response: dict[str, Any], error: str = "") -> Future[None] | None:
         """Record the response. Pass the result to the recorder's `wait` or `wait_async`."""
-        ended: dict[str, Any] = {"state": DONE, "latency_ms": self.elapsed_ms()}
+        outcome: dict[str, Any] = {"state": DONE, "latency_ms": self.elapsed_ms()}
         if error:
-            ended |= {"state": FAILED, "error": error}
-        info = self._info | ended
+            outcome |= {"state": FAILED, "error": error}
+        info = self._info | outcome
         try:
             return self.recorder.ended(self._number, self.call_request, info, response)
         except Exception:

@@ -24,9 +24,9 @@ class DeltaEncoder:
             return request
         base, keep = 0, dict[str, int]()
         hashes = {name: _hashes(value) for name, value in body.items()}
-        for earlier, other in self._recent:
+        for earlier, other_hashes in self._recent:
             shared_fields = {
-                name: _common_length(value, hashes[name], other.get(name))
+                name: _common_length(value, hashes[name], other_hashes.get(name))
                 for name, value in body.items()
             }
             if sum(shared_fields.values()) >= max(sum(keep.values()), 1):

@@ -118,8 +118,8 @@ class Run(Printable):
             NotFoundError: Parts of the run were erased or trimmed.
         """
         if not isinstance(client, Statehouse):
-            with connect(client) as own:
-                return cls.find(agent_id, run_id, own)
+            with connect(client) as own_client:
+                return cls.find(agent_id, run_id, own_client)
         run_key = key_of_run(run_id)
         head, rest = client.read(
             Get(agent_id, run_key), Scan(agent_id, f"{run_key}/"), verified=True
@@ -212,8 +212,8 @@ class Run(Printable):
             with requires_extra("prices"):
                 import_module("genai_prices")
         if not isinstance(client, Statehouse):
-            with connect(client) as own:
-                return self.reprice(prices, own)
+            with connect(client) as own_client:
+                return self.reprice(prices, own_client)
         calls = _repriced(self.calls, check(prices))
         zero_totals: dict[str, Any] = {"calls": {}, "tokens": {}, "cost": None, "unpriced_calls": 0}
         info = self.info | zero_totals | {"list_prices": prices is None}

@@ -72,7 +72,7 @@ class Tape:
         self._remaining = {call.number: call for call in without_retries(calls)}
         self._ignore = ignore
         self._live = live
-        self._resuming = resuming
+        self.is_resuming = resuming
         # Concurrent calls interleave differently each time, so order applies to one thread only.
         self._in_order = in_order and all(call.info.get("line", 0) == 0 for call in self.remaining)
         self._has_begun = not live
@@ -87,11 +87,6 @@ class Tape:
         """The calls that have not been replayed yet."""
         return list(self._remaining.values())
 
-    @property
-    def is_resuming(self) -> bool:
-        """Whether any call that does not match is executed."""
-        return self._resuming
-
     def take(
         self, call_request: CallRequest, retry: int = 0, format_1: CallRequest | None = None
     ) -> Call | None:
@@ -104,7 +99,7 @@ class Tape:
             for call in self._failed:
                 if self._same(call, _for_call(call, call_request, format_1)):
                     return call
-        only_next = self._in_order and self._has_begun and not self._resuming
+        only_next = self._in_order and self._has_begun and not self.is_resuming
         for call in self._candidates(call_request, format_1, only_next):
             if self._same(call, _for_call(call, call_request, format_1)):
                 while self._in_order and (first := next(iter(self._remaining))) != call.number:

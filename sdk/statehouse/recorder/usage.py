@@ -53,7 +53,7 @@ _FIELDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """What one model was used for. A call with compaction or an advisor model has several."""
+    """The billable usage of one model. A call with compaction or an advisor model has several."""
 
     model: str
     """The model that the response names, or ""."""

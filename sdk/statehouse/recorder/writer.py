@@ -314,8 +314,8 @@ def recover(path: Path | str, client: Statehouse | str | Path | None = None) -> 
         TransactionError: A commit failed. The file is kept, so the call can be repeated.
     """
     if not isinstance(client, Statehouse):
-        with connect(client) as own:
-            return recover(path, own)
+        with connect(client) as own_client:
+            return recover(path, own_client)
     path = Path(path)
     stored = json.loads(path.read_text("utf-8"))
     writer = RunWriter(client, stored["agent_id"], stored["run_id"], stored["stem"])

@@ -65,7 +65,7 @@ async def _commits(context: RequestContext, view: NamespaceView) -> dict[str, An
 
 
 async def _selection(context: RequestContext, view: NamespaceView) -> dict[str, Any]:
-    agent_id, opened = context.text("id"), context.texts("open")
+    agent_id, open_groups = context.text("id"), context.texts("open")
     at = view.point(context.number("at"))
     selection, key_groups = await asyncio.gather(
         view.selection(agent_id, at), view.key_groups(agent_id, at, context.text("after"))
@@ -79,7 +79,7 @@ async def _selection(context: RequestContext, view: NamespaceView) -> dict[str, 
         "key_groups": key_groups,
         "inputs": await view.inputs(event) if event else [],
         "selection": selection,
-        "opened": opened,
+        "opened": open_groups,
         "run": run,
     }
 

@@ -59,7 +59,7 @@ async def show(context: RequestContext) -> Response:
 async def _branches(
     context: RequestContext, view: NamespaceView, points: list[int | str]
 ) -> list[Conversation]:
-    """Return both sides as conversations, or nothing unless both are one."""
+    """Return both sides as conversations, or an empty list if either has none."""
     agents = context.text("id"), context.text("other") or context.text("id")
     if not await view.list_conversations(agents[0]):
         return []

@@ -36,8 +36,8 @@ async def locate(
         upto=context.number("upto"),
     )
     transcript = await read_transcript(view, agent_id, position)
-    used = await accesses(view, agent_id, transcript.steps)
-    return transcript.without_idle_hooks({access.step.id for access in used}), used
+    entries = await accesses(view, agent_id, transcript.steps)
+    return transcript.without_idle_hooks({access.step.id for access in entries}), entries
 
 
 async def _default_path(view: NamespaceView, agent_id: str, at: int, paths: list[str]) -> str:
@@ -55,17 +55,17 @@ async def variables(
 ) -> dict[str, Any]:
     """Return the template variables of the transcript and of its selected step."""
     agent_id, at = context.text("id"), view.point(context.number("at"))
-    (transcript, used), selection, keys = await asyncio.gather(
+    (transcript, entries), selection, keys = await asyncio.gather(
         locate(context, view, paths), view.selection(agent_id, at), _other_keys(view, agent_id, at)
     )
     step = transcript.selected
-    reads = _reads_up_to(transcript, used)
-    writes = [access for access in used if access.is_write and access.step is step]
-    known, written, state = await asyncio.gather(
+    reads = _reads_up_to(transcript, entries)
+    writes = [access for access in entries if access.is_write and access.step is step]
+    read_memories, written_memories, state = await asyncio.gather(
         _memories(view, reads), _memories(view, writes), _state(view, transcript)
     )
     by_step: dict[str, list[Access]] = {}
-    for access in used:
+    for access in entries:
         by_step.setdefault(access.step.id, []).append(access)
     return {
         "accesses": by_step,
@@ -79,17 +79,17 @@ async def variables(
             "upto": context.number("upto"),
         },
         "paths": [] if "" in paths else paths,
-        "reads": known,
-        "reads_omitted": len(reads) - len(known),
+        "reads": read_memories,
+        "reads_omitted": len(reads) - len(read_memories),
         "selection": selection,
         "state": state,
         "transcript": transcript,
-        "writes": written,
-        "writes_omitted": len(writes) - len(written),
+        "writes": written_memories,
+        "writes_omitted": len(writes) - len(written_memories),
     }
 
 
-def _reads_up_to(transcript: Transcript, used: list[Access]) -> list[Access]:
+def _reads_up_to(transcript: Transcript, entries: list[Access]) -> list[Access]:
     """Return the versions that the page's steps read up to the selected one, latest read first.
 
     An answer rarely reads anything itself: it repeats what an earlier tool call has read.
@@ -100,20 +100,20 @@ def _reads_up_to(transcript: Transcript, used: list[Access]) -> list[Access]:
     # A step's subgraphs are listed after it, but they ran before it ended.
     last = [transcript.selected, *nested_steps(transcript.selected)][-1]
     order = [step.id for step in flatten(transcript.conversation.steps)]
-    earlier = set(order[: order.index(last.id) + 1])
-    for access in reversed(used):
+    earlier_ids = set(order[: order.index(last.id) + 1])
+    for access in reversed(entries):
         read = access.target
-        if access.step.id in earlier and not access.is_write:
+        if access.step.id in earlier_ids and not access.is_write:
             latest.setdefault((read.namespace, read.agent_id, read.key, read.version), access)
     return list(latest.values())
 
 
-async def _memories(view: NamespaceView, used: list[Access]) -> list[tuple[Access, Memory]]:
-    shown = used[:MEMORIES]
+async def _memories(view: NamespaceView, entries: list[Access]) -> list[tuple[Access, Memory]]:
+    page = entries[:MEMORIES]
     memories = await asyncio.gather(
-        *(read_memory(view, access.target, with_origin=not access.is_write) for access in shown)
+        *(read_memory(view, access.target, with_origin=not access.is_write) for access in page)
     )
-    return list(zip(shown, memories, strict=True))
+    return list(zip(page, memories, strict=True))
 
 
 async def _state(view: NamespaceView, transcript: Transcript) -> dict[str, Any]:

@@ -47,14 +47,14 @@ def blame(versions: Sequence[KeyVersion]) -> dict[str, KeyVersion]:
     """Return, for each field of the newest value, the version that last changed it."""
     if not versions or not isinstance(versions[0].value, dict):
         return {}
-    since: dict[str, KeyVersion] = {}
+    last_changes: dict[str, KeyVersion] = {}
     for name, value in versions[0].value.items():
         for version in versions:
             fields: Any = version.value if isinstance(version.value, dict) else {}
             if name not in fields or json_diff(fields[name], value):
                 break
-            since[name] = version
-    return since
+            last_changes[name] = version
+    return last_changes
 
 
 async def download(context: RequestContext) -> Response:

@@ -48,9 +48,9 @@ def _resolver(form: dict[str, str]) -> Resolver:
     """Resolve conflicts as chosen in the form, and reject those that appeared or changed since."""
 
     def resolve(key: str, base: Any, ours: Any, theirs: Any) -> Any:
-        chosen = form.get(f"choose {key}", "")
-        side = chosen.partition(" ")[0]
-        if side and chosen != _choice(side, ours, theirs):
+        choice = form.get(f"choose {key}", "")
+        side = choice.partition(" ")[0]
+        if side and choice != _choice(side, ours, theirs):
             raise InvalidRequestError(f"{key} has changed since you chose: choose again")
         match side:
             case "source":

@@ -71,7 +71,7 @@ async def show(context: RequestContext) -> Response:
     rows.reverse()
     scope = {name: context.text(name) for name in ("id", "path", "prefix")}
     return context.page(
-        "runs.html", listing=listing, rows=rows, scope=scope, wanted=status, statuses=STATUSES
+        "runs.html", listing=listing, rows=rows, scope=scope, choice=status, statuses=STATUSES
     )
 
 
@@ -106,9 +106,9 @@ async def _of_namespace(context: RequestContext, view: NamespaceView) -> Listing
         name: item.commit_ts for name, lineage in lineages for item in lineage.ancestry[:1]
     }
     rows = [row for row in rows if row.commit_ts > forked_at.get(row.agents[0], 0)]
-    listed = {run.id for page in pages for run in page.runs}
+    listed_ids = {run.id for page in pages for run in page.runs}
     others = await asyncio.gather(*(_tagged_row(context, view, run) for run in runs))
-    rows += [row for row in others if row.status or row.title not in listed]
+    rows += [row for row in others if row.status or row.title not in listed_ids]
     truncated = [(page.agent_id, page.path) for page in pages if page.earlier]
     truncated += [address for _, unread in per_agent for address in unread]
     return Listing(rows, {"before": end} if end else {}, truncated)

@@ -87,7 +87,7 @@ class Call:
 async def show(context: RequestContext) -> Response:
     """Render one run: a lane for each agent, the calls, and the log.
 
-    A recorder's fork keeps the run id. It is shown only if `id` selects it, and then alone.
+    A fork of a run has the same run id. If `id` names a fork, only that fork is shown.
     """
     run_id, view = context.text("run"), await context.view()
     events = await _events(view, run_id)
@@ -96,25 +96,27 @@ async def show(context: RequestContext) -> Response:
     runs = await _recorded_runs(view, run_id, [context.text("id"), *_lanes(events)])
     forks = [agent_id for agent_id, run in runs.items() if isinstance(run["forked_from"], dict)]
     originals = [agent_id for agent_id in runs if agent_id not in forks]
-    shown = [context.text("id")] if context.text("id") in forks else originals or forks[:1]
-    is_fork = not set(shown).isdisjoint(forks)
+    agents = [context.text("id")] if context.text("id") in forks else originals or forks[:1]
+    is_fork = not set(agents).isdisjoint(forks)
     if forks:
         others = [event for event in events if set(_lanes([event])).isdisjoint(forks)]
-        own = [] if is_fork else others
-        events = own or await view.events(shown[0], run_id=run_id, last=EVENTS, preview_bytes=0)
-    per_agent = await asyncio.gather(*(_calls(view, agent_id, run_id) for agent_id in shown))
+        unforked = [] if is_fork else others
+        events = unforked or await view.events(
+            agents[0], run_id=run_id, last=EVENTS, preview_bytes=0
+        )
+    per_agent = await asyncio.gather(*(_calls(view, agent_id, run_id) for agent_id in agents))
     calls = [call for agent_calls in per_agent for call in agent_calls]
     return context.page(
         "run.html",
-        axis=_axis([runs[agent_id] for agent_id in shown], events, calls, context.now),
+        axis=_axis([runs[agent_id] for agent_id in agents], events, calls, context.now),
         calls=calls,
         events=events[::-1],
-        forks=[agent_id for agent_id in forks if agent_id not in shown],
+        forks=[agent_id for agent_id in forks if agent_id not in agents],
         is_truncated=len(events) == EVENTS,
         lanes=list(_lanes(events).items())[:LANES_MAX],
-        origin=runs[shown[0]]["forked_from"] if is_fork else None,
+        origin=runs[agents[0]]["forked_from"] if is_fork else None,
         run_id=run_id,
-        runs=[runs[agent_id] for agent_id in shown],
+        runs=[runs[agent_id] for agent_id in agents],
     )
 
 
@@ -150,7 +152,7 @@ async def _recorded_runs(
 def _axis(
     runs: list[CallInfo], events: list[ReplayEvent], calls: list[Call], now: datetime
 ) -> Axis:
-    """Span a recorded run's start and end, which exclude copied calls and later repricing."""
+    """Return the time axis. A run's recorded times exclude copied calls and later repricing."""
     times = [event.committed_at for event in events if event.committed_at]
     times += [timestamp for call in calls for timestamp in (call.started_at, call.finished_at)]
     starts = [as_time(run["began_at"]) for run in runs]

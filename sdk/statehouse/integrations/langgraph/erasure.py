@@ -31,11 +31,11 @@ from statehouse._layouts.langgraph import (
 )
 from statehouse._layouts.names import name_or_segment
 from statehouse.errors import LostValueError
-from statehouse.integrations.batching import batches
+from statehouse.integrations.batching import batches, to_bytes
 from statehouse.integrations.deletion import erase_values
 from statehouse.integrations.langgraph import transcripts, writer
 from statehouse.integrations.langgraph.reader import load_channel, read_channels
-from statehouse.integrations.langgraph.records import Codec, RawCodec, as_json
+from statehouse.integrations.langgraph.records import Codec, RawCodec
 from statehouse.integrations.langgraph.writer import GraphState
 
 Begin = Callable[..., AsyncTransaction]
@@ -111,7 +111,7 @@ async def _rewrite_rows(
 
 
 def _size_bytes(row: Any) -> int:
-    return len(row.key) + len(row.value if isinstance(row.value, bytes) else as_json(row.value))
+    return len(row.key) + len(to_bytes(row.value))
 
 
 async def _unreachable_entries(
@@ -145,9 +145,9 @@ async def _rewrite(
         lost = tuple(name for name in stored if name not in values)
         content["channel_values"] = values
         checkpoint = writer.Checkpoint(content, metadata, parent_id, values, lost)
-        unchanged = partial(_begin_unchanged, begin, graph.thread, record)
+        begin_guarded = partial(_begin_unchanged, begin, graph.thread, record)
         try:
-            _, state = await writer.put(client, codec, unchanged, graph, state, checkpoint)
+            _, state = await writer.put(client, codec, begin_guarded, graph, state, checkpoint)
             break
         except ConflictError:
             state = None

@@ -33,8 +33,8 @@ class CallingStep:
         if self.recorder is not None:
             inputs, task = self.recorder
             # A name that was never written may be user content, and could not be erased.
-            known = [(agent_id, row) for agent_id, row in rows if row.committed_at is not None]
-            inputs.add(task, self.namespace, known)
+            reads = [(agent_id, row) for agent_id, row in rows if row.committed_at is not None]
+            inputs.add(task, self.namespace, reads)
 
     def wrote(self, commit_ts: int | None) -> None:
         """Record the commit of a store write that `link` was called for."""
@@ -78,8 +78,8 @@ def calling_step(client: AsyncStatehouse) -> CallingStep:
     inputs = getattr(settings.get("__pregel_checkpointer"), "step_inputs", None)
     cluster_id, namespace = location_of(client)
     # Versions and commit numbers mean nothing in another cluster.
-    saved_at = inputs.location if isinstance(inputs, StepInputs) else None
-    if inputs is None or saved_at is None or saved_at.cluster_id != cluster_id:
+    location = inputs.location if isinstance(inputs, StepInputs) else None
+    if inputs is None or location is None or location.cluster_id != cluster_id:
         return CallingStep(config)
     task = _task_of(settings)
     return CallingStep(config, namespace, None if task is None else (inputs, task))

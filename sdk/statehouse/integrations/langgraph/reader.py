@@ -137,10 +137,10 @@ def _decode(
     return checkpoint_of(codec, graph, record, values, ordered_writes(codec, graph, writes)[0])
 
 
-def _bytes_max(matches: Match) -> int:
+def _bytes_max(match: Match) -> int:
     """Return an upper bound on the size of a checkpoint's values."""
     counts = (
-        count for descriptor in matches[1].value["values"].values() for _, count in descriptor[2]
+        count for descriptor in match[1].value["values"].values() for _, count in descriptor[2]
     )
     return (1 + sum(counts)) * CHUNK_BYTES_MAX
 
@@ -186,7 +186,7 @@ async def ancestors(
     client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any, channels: Iterable[str]
 ) -> Ancestors:
     """Walk a checkpoint's parents until each channel has a value, or a cycle is found."""
-    matches: list[Any] = []
+    records: list[Any] = []
     seeds, prefetched, remaining = dict[str, Any](), dict[str, Any](), set(channels)
     visited = {record.value["id"]}
     while remaining and record.value["parent"] and record.value["parent"] not in visited:
@@ -200,15 +200,15 @@ async def ancestors(
             parent, others = await client.read(Get(graph.thread, key), earlier_scan)
             prefetched = {row.key: row for row in (parent, *others) if row.exists}
         if key not in prefetched:
-            return Ancestors(matches, seeds, is_broken=True)
+            return Ancestors(records, seeds, is_broken=True)
         record = prefetched[key]
-        matches.append(record)
+        records.append(record)
         stored = record.value["values"]
         if WHOLE_CHECKPOINT in stored:
             stored = await _unsplit_values(client, codec, graph, record)
         seeds |= dict.fromkeys(remaining.intersection(stored), record)
         remaining.difference_update(stored)
-    return Ancestors(matches, seeds, is_broken=False)
+    return Ancestors(records, seeds, is_broken=False)
 
 
 async def _unsplit_values(

@@ -14,7 +14,7 @@ import msgspec
 from statehouse import AsyncTransaction
 from statehouse._layouts.chunks import CHUNK_BYTES_MAX
 from statehouse._layouts.langgraph import PLAIN_JSON, SERIALIZED_LIST, Packed, Serialized
-from statehouse.integrations.batching import batches
+from statehouse.integrations.batching import batches, to_bytes
 
 # A transaction is limited to 3 MiB. Leave headroom for keys, headers and the checkpoint's record.
 COMMIT_BYTES_MAX: Final = 2_900_000
@@ -22,14 +22,6 @@ INLINE_BYTES_MAX: Final = 1_000_000
 """Applies to channels and to transcripts separately. Any excess is committed beforehand."""
 
 Versions = dict[str, int]
-
-
-def as_json(value: Any) -> bytes:
-    """Encode as JSON. msgspec is faster, but rejects subclasses of str."""
-    try:
-        return msgspec.json.encode(value)
-    except (TypeError, ValueError):
-        return json.dumps(value).encode()
 
 
 class _PassThrough:
@@ -65,7 +57,7 @@ class Codec:
     def plain(self, metadata: Any) -> dict[str, Any]:
         """Encode metadata as readable JSON, or with the serializer if JSON would change it."""
         with suppress(TypeError, ValueError, OverflowError, RecursionError):
-            if msgspec.json.decode(as_json(metadata)) == metadata:
+            if msgspec.json.decode(to_bytes(metadata)) == metadata:
                 return dict(metadata)
         kind, data = self.serde.dumps_typed(metadata)
         return {"serialized": [kind, base64.b64encode(data).decode()]}
@@ -123,5 +115,5 @@ def pack_records(values: Iterable[Packed], token: str) -> tuple[dict[str, bytes]
                 parts[key] = data[start : start + CHUNK_BYTES_MAX]
             header, data = header | {"parts": [token, len(starts)]}, b""
         remaining_bytes -= len(data)
-        records[value.key] = as_json(header) + b"\n" + data
+        records[value.key] = to_bytes(header) + b"\n" + data
     return records, parts

@@ -155,7 +155,6 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         metadata: Any,
         new_versions: Any,
     ) -> Config:
-        """The asyncio version of `put`."""
         graph = GraphKeys.of(config)
         await check_thread_id(client, graph.thread)
         full_metadata = get_checkpoint_metadata(config, metadata)
@@ -188,7 +187,6 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
     async def _put_writes(
         self, client: AsyncStatehouse, config: Config, writes: Any, task_id: str, task_path: str
     ) -> None:
-        """The asyncio version of `put_writes`."""
         graph = GraphKeys.of(config)
         await check_thread_id(client, graph.thread)
         checkpoint_id = config["configurable"]["checkpoint_id"]
@@ -221,7 +219,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
     # -- reading --------------------------------------------------------------------------------
 
     async def _get_tuple(self, client: AsyncStatehouse, config: Config) -> CheckpointTuple | None:
-        """The asyncio version of `get_tuple`, with which every run begins."""
+        """Read a checkpoint, and prepare `step_inputs`: every run begins with this call."""
         saved = await self._read_tuple(client, config)
         self.step_inputs.location = location_of(client)
         if saved is not None and saved.pending_writes:
@@ -267,7 +265,6 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
     # -- deleting and copying -------------------------------------------------------------------
 
     async def _delete_thread(self, client: AsyncStatehouse, thread_id: str) -> None:
-        """The asyncio version of `delete_thread`."""
         thread = _agent_id(thread_id)
         await check_thread_id(client, thread)
         # Removing the agent would release this saver's own claim.
@@ -279,12 +276,10 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
             await deletion.erase_thread(client, thread)
 
     async def _delete_for_runs(self, client: AsyncStatehouse, run_ids: Sequence[str]) -> None:
-        """The asyncio version of `delete_for_runs`."""
         erase = self._erase_on_delete
         await deletion.delete_for_runs(client, self.codec, self._begin, run_ids, erase)
 
     async def _copy_thread(self, client: AsyncStatehouse, source_id: str, target_id: str) -> None:
-        """The asyncio version of `copy_thread`."""
         source, target = _agent_id(source_id), _agent_id(target_id)
         for thread in (source, target):
             await check_thread_id(client, thread)
@@ -295,7 +290,6 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
     async def _prune(
         self, client: AsyncStatehouse, thread_ids: Sequence[str], strategy: str
     ) -> None:
-        """The asyncio version of `prune`."""
         if isinstance(thread_ids, str):
             # Each of its characters would be taken for a thread id.
             raise TypeError("thread_ids must be a sequence of ids, not a str; nothing was deleted")

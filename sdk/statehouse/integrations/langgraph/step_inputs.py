@@ -16,12 +16,12 @@ from statehouse._layouts.langgraph import STORE_WRITES, GraphKeys
 from statehouse.limits import PROVENANCE_ENTRIES_MAX
 
 SIZE_MAX: Final = 100_000
-"""Tasks and reads that are held in all. Only runs that were abandoned leave any behind."""
+"""The maximum total of buffered tasks and reads. Only abandoned runs leave any behind."""
 
 CHECKPOINTS_MAX: Final = 10_000
 
 WRITES_MAX: Final = 100
-"""The store writes that one commit lists."""
+"""The maximum number of store writes that one commit lists."""
 
 Reads = dict[tuple[str, str, str, int], int]
 """When each version was read, by namespace, agent, key and version."""
@@ -48,7 +48,7 @@ class Task:
     is_deferred: bool
 
     def id_in(self, ns: str) -> str:
-        """Return the task of a graph that is or runs this one; "" if LangGraph does not say."""
+        """Return the id of this task or its enclosing task in graph `ns`, or "" if unknown."""
         if ns == self.graph.ns:
             return self.id
         node = self.path.removeprefix(ns).lstrip("|").partition("|")[0]
@@ -67,11 +67,11 @@ class Inputs:
 
     @property
     def extra(self) -> dict[str, str]:
-        """The commit's `extra` metadata. Links lead from a write to its step, and this back."""
+        """The commit's `extra` metadata, which lists the store writes of its steps."""
         return {STORE_WRITES: " ".join(map(str, self.writes[-WRITES_MAX:]))} if self.writes else {}
 
     def add_to(self, tx: AsyncTransaction, thread: str) -> None:
-        """Record them in the transaction."""
+        """Record the links and reads in the transaction."""
         for prefix in self.links:
             tx.link(thread, prefix)
         for (namespace, agent_id, key, version), read_at in self.reads.items():
@@ -106,7 +106,7 @@ class StepInputs:
         """The checkpoints, by thread and id, whose tasks may have inputs."""
 
     def add(self, task: Task, namespace: str, rows: Iterable[tuple[str, StateResult]]) -> None:
-        """Note that a task used the store, and the records that it read, each with its agent."""
+        """Record that a task used the store, and the records that it read, each with its agent."""
         thread = task.graph.thread
         with self._lock:
             # Reinsert the thread, so that the least recently used one comes first.
@@ -128,13 +128,13 @@ class StepInputs:
                 self._evict()
 
     def add_write(self, task: Task, commit_ts: int) -> None:
-        """Note the commit of a store write, for a task that has been added."""
+        """Record the commit of a store write, for a task that has been added."""
         with self._lock:
             if pending := self._threads.get(task.graph.thread, {}).get(task.id):
                 pending.writes = [*pending.writes, commit_ts][-WRITES_MAX:]
 
     def resume(self, thread: str, checkpoint_id: str) -> None:
-        """Note that tasks of a checkpoint have already run, perhaps in another process."""
+        """Record that tasks of a checkpoint have already run, perhaps in another process."""
         with self._lock:
             self._mark(thread, checkpoint_id)
 

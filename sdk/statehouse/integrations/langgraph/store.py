@@ -157,22 +157,22 @@ class StatehouseStore(ClientOwner, BaseStore):
         results: list[Any] = []
         changes: list[store_writer.Change] = []
         to_refresh: list[StoredItem] = []
-        addressed = await store_reader.read_candidates(client, ops)
+        items_per_op = await store_reader.read_candidates(client, ops)
         step = calling_step(client)
-        for op, items in zip(ops, addressed, strict=True):
+        for op, items in zip(ops, items_per_op, strict=True):
             candidates = [item for item in items if item.row.exists]
             if isinstance(op, PutOp):
                 changes.append(store_writer.change_of(op, next(iter(candidates), None)))
                 results.append(None)
                 continue
-            result, returned = await self._read(client, op, candidates)
+            result, hits = await self._read(client, op, candidates)
             results.append(result)
             # Record misses too: the step may depend on an item's absence.
             step.read(
-                (item.agent_id, item.row) for item in (items if isinstance(op, GetOp) else returned)
+                (item.agent_id, item.row) for item in (items if isinstance(op, GetOp) else hits)
             )
-            if returned and op.refresh_ttl:
-                to_refresh += returned
+            if hits and op.refresh_ttl:
+                to_refresh += hits
         if self._index is not None:
             embeddings = await self._index.embed([change.record for change in changes], is_blocking)
             changes = [

@@ -36,8 +36,8 @@ def compile_filter(filter: Mapping[str, Any] | None) -> Filter:
     """
     conditions = [
         (field, name, operand if isinstance(operand, float) else to_json(operand))
-        for field, wanted in (filter or {}).items()
-        for name, operand in (wanted if isinstance(wanted, dict) else {"$eq": wanted}).items()
+        for field, clause in (filter or {}).items()
+        for name, operand in (clause if isinstance(clause, dict) else {"$eq": clause}).items()
     ]
     for field, name, _ in conditions:
         if name not in _OPERATORS:
@@ -55,7 +55,7 @@ def matches(condition: MatchCondition, namespace: Namespace) -> bool:
     extra = len(namespace) - len(condition.path)
     labels = namespace[extra:] if condition.match_type == "suffix" else namespace
     pairs = zip(condition.path, labels, strict=False)
-    return extra >= 0 and all(wanted in ("*", label) for wanted, label in pairs)
+    return extra >= 0 and all(pattern in ("*", label) for pattern, label in pairs)
 
 
 def field_at(value: Any, path: str) -> Any:

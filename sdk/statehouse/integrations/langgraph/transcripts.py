@@ -218,10 +218,10 @@ async def _refs(
     if not record.exists:
         return {}
     descriptor = record.value["values"]
-    present = [name for name in names if name in descriptor]
-    keys = [key for name in present for key in chunk_keys(graph.channel(name), descriptor[name])]
+    stored = [name for name in names if name in descriptor]
+    keys = [key for name in stored for key in chunk_keys(graph.channel(name), descriptor[name])]
     rows = await client.get_many(graph.thread, keys, at=record.commit_ts)
-    channels = read_channels(codec, graph, record, rows.values(), present)
+    channels = read_channels(codec, graph, record, rows.values(), stored)
     return {
         name: value for name, (_, value) in channels.items() if isinstance(value, _TranscriptRef)
     }

@@ -12,12 +12,12 @@ from typing import Any, Final, Self
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError
 from statehouse._layouts.chunks import Layout, split
 from statehouse._layouts.langgraph import LARGE_METADATA, WRITES, GraphKeys, Packed, delta_channels
+from statehouse.integrations.batching import to_bytes
 from statehouse.integrations.langgraph import transcripts
 from statehouse.integrations.langgraph.records import (
     INLINE_BYTES_MAX,
     Codec,
     Versions,
-    as_json,
     pack_records,
     write_parts,
 )
@@ -61,7 +61,7 @@ class Checkpoint:
 
     def with_small_metadata(self, codec: Codec) -> Self:
         """Move large metadata fields to a channel, so that unchanged ones are stored only once."""
-        if len(as_json(codec.plain(self.metadata))) <= METADATA_BYTES_MAX:
+        if len(to_bytes(codec.plain(self.metadata))) <= METADATA_BYTES_MAX:
             return self
         small = {name: field for name, field in self.metadata.items() if name in _OWN_METADATA}
         large = {name: field for name, field in self.metadata.items() if name not in small}
@@ -223,7 +223,7 @@ def _pack_writes(codec: Codec, prefix: str, writes: Sequence[Any], path: str) ->
         index.append([number, channel, kind, len(data)])
         parts.append(data)
     if index:
-        data = b"".join([as_json(index), b"\n", *parts])
+        data = b"".join([to_bytes(index), b"\n", *parts])
         packed.append(Packed(f"{prefix}+{len(index):08}", {"path": path}, data))
     return packed
 

@@ -26,7 +26,7 @@ from statehouse import (
 )
 
 _ID_PREFIX: Final = "0000"
-"""An id is this, 12 hex digits of a sequence number, and 16 random ones."""
+"""An id consists of this prefix, a 12-digit hex sequence number, and 16 random hex digits."""
 _NUMBER: Final = re.compile(rf".*/{_ID_PREFIX}([0-9a-f]{{12}})[0-9a-f]{{16}}")
 _GETS_MAX: Final = 500
 """More keys than this are read with a scan."""
