@@ -41,32 +41,32 @@ def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
         for number in range(20):
             client.put("scout", "step", number)
         machines.run_section("Backups")
-        after = client.put("scout", "step", "after the backup")
+        after_backup_ts = client.put("scout", "step", "after the backup")
     # This client keeps trying the lost nodes until it times out.
-    with machines.client(timeout=5) as old:
-        before = eventually(old.cluster.status)
+    with machines.client(timeout=5) as old_client:
+        old_status = eventually(old_client.cluster.status)
         machines.kill(*machines.pids())
         machines.write_config(1, "restored")
         machines.run_section("Disaster recovery")
 
         def read_error():
             with pytest.raises(HistoryReplacedError) as raised:
-                old.get_state("scout", "step", at=after)
+                old_client.get_state("scout", "step", at=after_backup_ts)
             return raised.value
 
         error = eventually(read_error)
-    assert error.restored_from == before.cluster_id
-    assert error.at == after - 1
+    assert error.restored_from == old_status.cluster_id
+    assert error.at == after_backup_ts - 1
     with machines.client() as client:
         assert client.get_state("scout", "step").value == 19
         assert len(list(client.history("scout", "step"))) == 20
         status = client.cluster.status()
         assert [member.name for member in status.members] == ["n1"]
-        assert status.cluster_id != before.cluster_id
-        assert status.restored_from == before.cluster_id
+        assert status.cluster_id != old_status.cluster_id
+        assert status.restored_from == old_status.cluster_id
         with client.lease("scout", "printer") as lease:
-            assert lease.token.epoch == status.epoch > before.epoch
-        assert status.restored_at == after - 1
+            assert lease.token.epoch == status.epoch > old_status.epoch
+        assert status.restored_at == after_backup_ts - 1
 
         # Two old nodes return and form a quorum, so the old cluster runs alongside the new one.
         for number, data in ((2, "n2"), (3, "n3-again")):
@@ -75,9 +75,9 @@ def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
                 f"statehoused --name n{number} --listen {node.client_address} --data {data} --join"
                 f" --peer-listen {node.peer_address}"
             )
-        with Statehouse(machines.nodes[1].client_address, timeout=60) as other:
-            assert other.get_state("scout", "step").value == "after the backup"
-            assert other.cluster.status().cluster_id == before.cluster_id
+        with Statehouse(machines.nodes[1].client_address, timeout=60) as old_cluster_client:
+            assert old_cluster_client.get_state("scout", "step").value == "after the backup"
+            assert old_cluster_client.cluster.status().cluster_id == old_status.cluster_id
         # Wait for every node's reply, even on a busy machine, whichever cluster responds first.
         monkeypatch.setattr(session, "MEMBERS_TIMEOUT_S", 60.0)
         addresses = [node.client_address for node in machines.nodes][::-1]

@@ -27,13 +27,13 @@ def test_member_with_corrupt_files_refuses_to_start(fresh_cluster, agent_id):
         values = write_values(client, agent_id)
         cluster.stop_node(3)
         for pattern in ("journal/*", "state/current.json", "state/*/MANIFEST-*", "identity.json"):
-            logged = len(member.log.read_text())
+            log_offset = len(member.log.read_text())
             victim, content = flip_a_byte(member.data, pattern)
             cluster.spawn(3)
             eventually(
                 lambda: member.pid() is None, timeout_s=WAIT_S, description=f"exit on {pattern}"
             )
-            message = member.log.read_text()[logged:].partition("statehoused: ")[2]
+            message = member.log.read_text()[log_offset:].partition("statehoused: ")[2]
             assert str(victim) in message or str(victim.parent) in message
             assert "remove this member" in message or "Replace this member" in message
             assert victim.read_bytes() == content, "the corruption was silently repaired"

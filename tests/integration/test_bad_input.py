@@ -205,12 +205,12 @@ def test_an_expired_transaction_writes_nothing(stays_healthy, client, agent_id):
 
 
 def test_invalid_and_future_points_are_rejected(stays_healthy, client, agent_id):
-    for impossible in (-1, 2**64, True, "5", datetime(1969, 1, 1, tzinfo=UTC)):
+    for invalid_point in (-1, 2**64, True, "5", datetime(1969, 1, 1, tzinfo=UTC)):
         with pytest.raises(InvalidRequestError):
-            client.get_state(agent_id, "k", at=impossible)
-    for unreached in (10**12, 2**63, datetime(9000, 1, 1, tzinfo=UTC)):
+            client.get_state(agent_id, "k", at=invalid_point)
+    for future_point in (10**12, 2**63, datetime(9000, 1, 1, tzinfo=UTC)):
         with pytest.raises(PointOutOfRangeError):
-            client.snapshot(agent_id, at=unreached)
+            client.snapshot(agent_id, at=future_point)
     with pytest.raises(InvalidRequestError):
         list(client.replay(agent_id, start_ts=-1))
     assert list(client.replay(agent_id, start_ts=9, end_ts=3)) == []
@@ -321,8 +321,8 @@ def test_v1_distinguishes_unknown_expired_and_finished_transactions(
     unknown = v1("Commit", txn_id="unknown")
     assert unknown.code() is CODE.NOT_FOUND
     assert "not found" in unknown.details()
-    short = v1("BeginTransaction", timeout_ms=0).txn_id
-    expired = v1("Write", txn_id=short, agent_id=agent_id, key="k", value={})
+    expired_txn_id = v1("BeginTransaction", timeout_ms=0).txn_id
+    expired = v1("Write", txn_id=expired_txn_id, agent_id=agent_id, key="k", value={})
     assert expired.code() is CODE.DEADLINE_EXCEEDED
     assert "expired" in expired.details()
     huge_timeout = v1("BeginTransaction", timeout_ms=2**63)

@@ -36,11 +36,11 @@ def test_written_values_can_be_read_by_commit_ts_and_version(ctl, agent_id):
 
 def test_failed_precondition_prints_a_one_line_error(ctl, agent_id):
     ctl.output("put", agent_id, "k", "1")
-    failed = ctl("put", agent_id, "k", "2", "--if-absent")
-    assert failed.returncode == 1
-    assert failed.stderr.startswith("Error: ")
-    assert "Traceback" not in failed.stderr
-    assert "\n" not in failed.stderr.strip()
+    result = ctl("put", agent_id, "k", "2", "--if-absent")
+    assert result.returncode == 1
+    assert result.stderr.startswith("Error: ")
+    assert "Traceback" not in result.stderr
+    assert "\n" not in result.stderr.strip()
 
 
 def test_replay_prints_text_and_json(ctl, agent_id):
@@ -121,24 +121,24 @@ def test_tail_survives_leader_failure(fresh_cluster, agent_id):
     ctl = Shell(cluster)
     ctl.output("put", agent_id, "k", "0")
     tail = ctl.start("tail", agent_id, "-f", "-o", "json")
-    seen: list[int] = []
+    values: list[int] = []
 
     def listen():
-        seen.extend(json.loads(line)["operations"][0]["value"] for line in tail.stdout)
+        values.extend(json.loads(line)["operations"][0]["value"] for line in tail.stdout)
 
     listener = threading.Thread(target=listen)
     listener.start()
     try:
         # tail shows only the last few entries, so it must be running before the writes begin.
-        eventually(lambda: seen == [0], description="the tail's start")
+        eventually(lambda: values == [0], description="the tail's start")
         with Statehouse(url=cluster.endpoints) as client:
             for number in range(1, 20):
                 if number == 10:
                     cluster.kill(eventually(cluster.leader, description="a leader"))
                 with client.begin_transaction() as tx:
                     tx.write(agent_id, "k", number)
-        eventually(lambda: len(seen) >= 20, description="every commit in the tail")
-        assert seen == list(range(20)), "events must arrive once and in order"
+        eventually(lambda: len(values) >= 20, description="every commit in the tail")
+        assert values == list(range(20)), "events must arrive once and in order"
     finally:
         tail.send_signal(2)
         code = tail.wait(timeout=60)

@@ -58,8 +58,8 @@ def test_history_blame_and_explain_trace_a_value_to_its_sources(ctl, agent_id, c
     assert [version["commit_ts"] for version in versions] == commit_timestamps[:2]
     newest = ctl.output("history", agent_id, "plan", "--reverse", "--limit", "1")
     assert "ben: south is dry" in newest
-    blamed = {key["key"]: key for key in _json(ctl, "blame", agent_id)}
-    fields = blamed["plan"]["fields"]
+    blame_by_key = {key["key"]: key for key in _json(ctl, "blame", agent_id)}
+    fields = blame_by_key["plan"]["fields"]
     assert (fields["find"]["commit_ts"], fields["way"]["commit_ts"]) == (
         commit_timestamps[0],
         commit_timestamps[1],
@@ -81,12 +81,12 @@ def test_point_can_be_a_commit_ts_a_timestamp_or_a_label(ctl, agent_id, commit_t
     timestamp = _json(ctl, "get", agent_id, "plan", "--version", "1")["committed_at"]
     for point in (str(commit_timestamps[0]), timestamp, "before"):
         assert _json(ctl, "get", agent_id, "plan", "--at", point)["version"] == 1
-        changed = _json(ctl, "diff", agent_id, point)["keys"]
-        assert [(key["key"], key["kind"]) for key in changed] == [
+        changes = _json(ctl, "diff", agent_id, point)["keys"]
+        assert [(key["key"], key["kind"]) for key in changes] == [
             ("plan", "changed"),
             ("step", "added"),
         ]
-    assert [field["path"] for field in changed[0]["fields"]] == ["way"]
+    assert [field["path"] for field in changes[0]["fields"]] == ["way"]
     assert ctl("diff", agent_id, "before", "--exit-code").returncode == 1
     assert ctl("diff", agent_id, str(commit_timestamps[2]), "--exit-code").returncode == 0
     ctl.output("label", "delete", agent_id, "before")

@@ -100,9 +100,9 @@ def test_unknown_agents_and_points_are_explained(browser):
 
 
 def test_unauthenticated_and_cross_origin_requests_are_rejected(browser):
-    locked = browser.get("/agent?id=a%22b", cookie="")
-    assert locked.status == 401
-    assert '<input type="hidden" name="id" value="a&#34;b">' in locked.text
+    response = browser.get("/agent?id=a%22b", cookie="")
+    assert response.status == 401
+    assert '<input type="hidden" name="id" value="a&#34;b">' in response.text
     assert browser.get("/?token=wrong", cookie="").status == 401
     assert browser.get("/", host="evil.example").status == 421
     assert browser.get("/", b"x=1", origin="http://evil.example").status == 403
@@ -185,14 +185,14 @@ def test_a_removed_agent_can_be_found_and_erased(browser, client, clerk):
     removed_at = client.remove_agent(clerk)
     browser.wait_for_text(f"do=erase-all&amp;id={clerk}", f"/removed?prefix={clerk}")
     path = f"/change?do=erase-all&id={clerk}"
-    planned = browser.get(path).text
-    assert "This erases 3 version(s) of 2 key(s)" in planned
+    preview = browser.get(path).text
+    assert "This erases 3 version(s) of 2 key(s)" in preview
     assert (
         browser.get(path.replace("-all", ""), form(reason="x"), origin=browser.base).status == 409
     )
     result = browser.get(path, form(reason="request 4711"), origin=browser.base).text
     assert "restore --erased" in result
-    assert all(f"{clerk}/copy</a> (fork" in page for page in (planned, result))
+    assert all(f"{clerk}/copy</a> (fork" in page for page in (preview, result))
     assert client.get_state(clerk, "policy", at=removed_at - 1).erased
 
 

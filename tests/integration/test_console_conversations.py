@@ -67,8 +67,10 @@ def test_every_recorded_conversation_opens_at_its_first_and_last_commit(browser,
 
 
 def test_a_pending_approval_stands_out_in_the_thread_and_in_the_lists(browser, client):
-    asked = next(step for step in client.conversation("refund-list").steps if step.interrupts)
-    client.fork("refund-list", "waiting", at=asked.commit_ts)
+    interrupted_step = next(
+        step for step in client.conversation("refund-list").steps if step.interrupts
+    )
+    client.fork("refund-list", "waiting", at=interrupted_step.commit_ts)
     assert "Waiting for approval" in get(browser, "/agent?id=waiting")
     assert "Interrupted parcel is lost" in text_of(get(browser, "/?prefix=waiting"))
     assert "Interrupted waiting parcel is lost" in text_of(get(browser, "/runs?id=waiting"))
@@ -132,17 +134,17 @@ def test_the_applications_own_keys_and_commits_stay_visible(browser, client):
 def test_fork_from_a_message_shows_the_code_and_compares_as_a_conversation(browser, client):
     question = client.conversation("refund-list").steps[0]
     page = get(browser, f"/agent?id=refund-list&at={question.commit_ts}")
-    forked = submit(browser, link_in(page, "Fork from here"), name="retry").text
-    assert 'graph.invoke(None, {"configurable": {"thread_id": "retry"}})' in text_of(forked)
+    fork_page = submit(browser, link_in(page, "Fork from here"), name="retry").text
+    assert 'graph.invoke(None, {"configurable": {"thread_id": "retry"}})' in text_of(fork_page)
     assert [message.text for message in client.conversation("retry").messages] == ["parcel is lost"]
 
     page = get(browser, f"/agent?id={SESSION}&at={client.conversation(SESSION).steps[3].commit_ts}")
-    forked = submit(browser, link_in(page, "Fork from here"), name="retry").text
-    compared = get(browser, link_in(forked, "Compare with the original"))
-    shared, _, branches = text_of(compared).partition(f"{SESSION} at commit")
+    fork_page = submit(browser, link_in(page, "Fork from here"), name="retry").text
+    comparison_page = get(browser, link_in(fork_page, "Compare with the original"))
+    shared, _, branches = text_of(comparison_page).partition(f"{SESSION} at commit")
     assert "4 shared messages" in shared
     assert re.search("another one.*openai-agents/retry.*No further messages", branches)
-    assert "keys differ" in get(browser, link_in(compared, ">Raw<"))
+    assert "keys differ" in get(browser, link_in(comparison_page, ">Raw<"))
 
 
 def test_fork_from_an_unknown_step_writes_nothing(browser, client):

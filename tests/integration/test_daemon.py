@@ -155,10 +155,12 @@ def test_health_probes_and_prometheus_metrics(tmp_path):
     with daemon(*options) as node, connect(node.address) as (channel, call):
         wait_until_serving(channel)
         write(call, 1)
-        port = node.wait_for_output(r"http=(\S+)")[1]
+        http_address = node.wait_for_output(r"http=(\S+)")[1]
 
         def page(path):
-            with urllib.request.urlopen(f"http://{port}/{path}", timeout=WAIT_S) as response:
+            with urllib.request.urlopen(
+                f"http://{http_address}/{path}", timeout=WAIT_S
+            ) as response:
                 return response.read().decode()
 
         assert page("livez") == "alive\n"
@@ -219,8 +221,8 @@ def test_in_memory_mode_is_disabled_by_zero(tmp_path):
 
 
 def test_node_waits_for_its_client_port_to_become_free(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as occupied:
-        address = f"127.0.0.1:{occupied.getsockname()[1]}"
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
         node = Daemon("--listen", address, "--data", str(tmp_path / "data"))
         node.wait_for_output(f"The port is in use; waiting for it listen={address}")
     try:
@@ -256,8 +258,8 @@ def test_node_keeps_files_private_and_raises_its_file_descriptor_limit(tmp_path)
 
 
 def test_peer_port_in_use_is_a_startup_error(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as occupied:
-        address = f"127.0.0.1:{occupied.getsockname()[1]}"
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
         output = startup_error(*on_loopback(tmp_path), "--peer-listen", address, code=75)
     assert address in output
 

@@ -32,15 +32,15 @@ def tamper(data: Path) -> int:
         row = database.get(Table.META, META_STATE)
         assert row is not None
         state = codec.decode_state(row)
-        commit_ts, wrong = state.head.commit_ts, b"\xee" * HASH_BYTES
+        commit_ts, wrong_hash = state.head.commit_ts, b"\xee" * HASH_BYTES
         event = database.get(Table.EVENTS, u64(commit_ts))
         assert event is not None
-        head = msgspec.structs.replace(state.head, chain_hash=wrong)
-        changed = codec.encode_state(msgspec.structs.replace(state, head=head))
+        head = msgspec.structs.replace(state.head, chain_hash=wrong_hash)
+        tampered_state = codec.encode_state(msgspec.structs.replace(state, head=head))
         database.write(
             [
-                (Table.EVENTS, u64(commit_ts), wrong + event[HASH_BYTES:]),
-                (Table.META, META_STATE, changed),
+                (Table.EVENTS, u64(commit_ts), wrong_hash + event[HASH_BYTES:]),
+                (Table.META, META_STATE, tampered_state),
             ],
             [],
         )

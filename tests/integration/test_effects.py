@@ -40,10 +40,10 @@ class Bank:
     def __init__(self):
         self.charges = []
 
-    def charge(self, *, callback=None):
+    def charge(self, *, error=None):
         self.charges.append(len(self.charges) + 1)
-        if callback is not None:
-            raise callback
+        if error is not None:
+            raise error
         return {"receipt": self.charges[-1]}
 
 
@@ -78,7 +78,7 @@ def test_declared_failure_is_recorded_and_not_retried(client, agent_id):
     declined = ValueError("declined")
     with pytest.raises(ValueError, match="declined"):
         client.effect(
-            agent_id, "r", "charge", lambda: bank.charge(callback=declined), failures=(ValueError,)
+            agent_id, "r", "charge", lambda: bank.charge(error=declined), failures=(ValueError,)
         )
     with pytest.raises(EffectFailedError, match="declined"):
         client.effect(agent_id, "r", "charge", bank.charge)
@@ -92,7 +92,7 @@ def test_undeclared_exception_leaves_the_outcome_unknown_until_resolved(client, 
         return client.effect(agent_id, "r", "charge", bank.charge, **policy)
 
     with pytest.raises(TimeoutError):
-        client.effect(agent_id, "r", "charge", lambda: bank.charge(callback=TimeoutError()))
+        client.effect(agent_id, "r", "charge", lambda: bank.charge(error=TimeoutError()))
     with pytest.raises(EffectUnknownError) as unknown:
         attempt()
     assert client.unknown_effects(agent_id, "r") == [unknown.value.effect]
@@ -105,7 +105,7 @@ def test_undeclared_exception_leaves_the_outcome_unknown_until_resolved(client, 
 def test_operator_can_resolve_an_unknown_outcome(client, agent_id):
     bank = Bank()
     with pytest.raises(TimeoutError):
-        client.effect(agent_id, "r", "charge", lambda: bank.charge(callback=TimeoutError()))
+        client.effect(agent_id, "r", "charge", lambda: bank.charge(error=TimeoutError()))
     (effect,) = client.unknown_effects(agent_id)
     client.resolve_effect(agent_id, effect, result="seen on the statement")
     assert client.effect(agent_id, "r", "charge", bank.charge) == "seen on the statement"
@@ -156,7 +156,7 @@ def test_claim_holder_runs_effects_through_its_claim(client, agent_id):
 
 def interrupt(client, agent_id):
     with pytest.raises(TimeoutError):
-        client.effect(agent_id, "r", "charge", lambda: Bank().charge(callback=TimeoutError()))
+        client.effect(agent_id, "r", "charge", lambda: Bank().charge(error=TimeoutError()))
 
 
 def reuse_for_fork(client, agent_id, start):
@@ -401,8 +401,8 @@ def test_parallel_threads_of_a_claim_run_the_action_once(client, agent_id, monke
 def test_action_that_blocks_the_event_loop_keeps_its_lease_and_claim(cluster, client, agent_id):
     async def block():
         # Blocks until the cluster has expired a value that outlives both leases' ttl.
-        written = client.put(f"{agent_id}-timer", "timer", True, ttl=3)
-        with closing(client.replay(f"{agent_id}-timer", written + 1, follow=True)) as events:
+        commit_ts = client.put(f"{agent_id}-timer", "timer", True, ttl=3)
+        with closing(client.replay(f"{agent_id}-timer", commit_ts + 1, follow=True)) as events:
             next(events)
         return [lease.name for lease in client.list_leases(agent_id)]
 

@@ -193,7 +193,7 @@ class TestLifetime:
         assert (tmp_path / "copy" / local_socket.LOG_FILE).read_text() == ""
 
     @pytest.mark.slow
-    def test_racing_programs_share_a_node_that_exits_after_the_last(self, directory):
+    def test_racing_processes_share_a_node_that_exits_after_the_last(self, directory):
         code = "input(); [client.increment('agent', 'n') for _ in range(50)]; print(); input()"
         with ExitStack() as stack:
             programs = [stack.enter_context(program(directory, code)) for _ in range(4)]

@@ -65,7 +65,7 @@ def test_killed_node_is_replaced_and_commits_apply_once(directory, tmp_path):
         assert not os.path.exists(socket_directory)
 
 
-def test_terminal_signals_of_the_first_program_do_not_reach_the_node(directory):
+def test_terminal_signals_of_the_first_process_do_not_reach_the_node(directory):
     code = """
         import signal
         signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -79,7 +79,7 @@ def test_terminal_signals_of_the_first_program_do_not_reach_the_node(directory):
         first.stdout.readline()
         pid = node_pid(directory)
         os.killpg(first.pid, signal.SIGSTOP)
-        # Far more than the suspended program's watch can buffer.
+        # Far more than the suspended process's watch can buffer.
         for _ in range(8):
             second.put("agent", "key", os.urandom(500_000))
         os.killpg(first.pid, signal.SIGCONT)

@@ -1,4 +1,4 @@
-"""docs/embedded.md works as written, and growing a directory keeps its history."""
+"""docs/embedded.md works as written, and history survives the move to a server and a cluster."""
 
 import os
 import signal

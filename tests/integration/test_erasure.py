@@ -37,18 +37,18 @@ def test_mistyped_name_is_not_reported_as_erased(agent_id):
 
 
 @pytest.mark.parametrize("agent", ["person", "copy"])
-@pytest.mark.parametrize("is_restore", [True, False])
+@pytest.mark.parametrize("is_rollback", [True, False])
 def test_rollback_and_revert_do_not_resurrect_a_concurrently_erased_value(
-    is_restore, agent, monkeypatch
+    is_rollback, agent, monkeypatch
 ):
     """Applies to the agent that wrote the value and to a fork that inherits it."""
     with Server() as server, server.client() as client, server.client() as other:
         client.put("person", "name", "Ada")
         client.put("person", "size", 180)
-        seen = client.fork("person", "copy").forked_at
+        fork_ts = client.fork("person", "copy").forked_at
         with client.begin_transaction() as tx:
             tx.delete(agent, "name")
-        deleted = tx.commit_ts
+        delete_ts = tx.commit_ts
         read = client.get_many
 
         def read_then_erase(*arguments, **options):
@@ -58,7 +58,7 @@ def test_rollback_and_revert_do_not_resurrect_a_concurrently_erased_value(
 
         monkeypatch.setattr(client, "get_many", read_then_erase)
         with pytest.raises(ConflictError):
-            client.rollback(agent, at=seen) if is_restore else client.revert(agent, deleted)
+            client.rollback(agent, at=fork_ts) if is_rollback else client.revert(agent, delete_ts)
         assert other.get(agent, "name") is None
 
 

@@ -74,13 +74,13 @@ def test_a_dry_run_predicts_the_result_and_writes_nothing(client):
     client.put("what-if", "phone", "555-0199, work")
     client.merge("person", "main")
     head = client.head().commit_ts
-    planned = client.erase("person", key="phone", dry_run=True)
-    assert (planned.commit_ts, planned.keys, client.head().commit_ts) == (0, ("phone",), head)
-    assert copies(planned) == [("main", "merge", ("phone",)), ("what-if", "fork", ("phone",))]
+    preview = client.erase("person", key="phone", dry_run=True)
+    assert (preview.commit_ts, preview.keys, client.head().commit_ts) == (0, ("phone",), head)
+    assert copies(preview) == [("main", "merge", ("phone",)), ("what-if", "fork", ("phone",))]
     assert copies(client.erase("main", key="phone", dry_run=True))[0][0] == "person"
-    planned = client.erase("person", key="phone", forks=True, dry_run=True)
+    preview = client.erase("person", key="phone", forks=True, dry_run=True)
     erased = client.erase("person", key="phone", forks=True, timeout=0)
-    for result in (planned, erased):
+    for result in (preview, erased):
         assert [fork.agent for fork in result.forks] == ["what-if"]
         assert (copies(result), result.incomplete) == ([("main", "merge", ("phone",))], False)
     assert not client.erase("main", key="phone", timeout=0).remaining
@@ -131,17 +131,17 @@ def test_removed_agents_are_listed_in_pages_so_that_they_can_be_erased(client):
     ("agent", "prefix"), [("ada", "memory/"), ("", "memory/"), ("fork", ""), ("fork", "memory/")]
 )
 def test_watcher_receives_the_erasure_of_a_value_it_has_seen(client, agent, prefix):
-    written = client.put("ada", "memory/phone", "555-0199")
-    forked = client.fork("ada", "fork").forked_at
+    written_at = client.put("ada", "memory/phone", "555-0199")
+    forked_at = client.fork("ada", "fork").forked_at
     watch = client.watch(agent, prefix=prefix, after=0)
     assert next(watch).operations[0].value == "555-0199"
-    erased = client.erase("ada", key="memory/phone", timeout=0).commit_ts
+    erased_at = client.erase("ada", key="memory/phone", timeout=0).commit_ts
     with client.begin_transaction() as tx:
         tx.write("ada", "memory/end", 1)
         tx.write("fork", "memory/end", 1)
-    event = next(event for event in watch if event.commit_ts > forked)
-    assert event.commit_ts == erased
-    assert event.operations[0].system_change.covers("memory/phone", written)
+    event = next(event for event in watch if event.commit_ts > forked_at)
+    assert event.commit_ts == erased_at
+    assert event.operations[0].system_change.covers("memory/phone", written_at)
 
 
 def test_cache_built_from_replay_stays_consistent(client):
@@ -181,9 +181,9 @@ def test_cli_supports_dry_runs_and_lists_removed_agents(
     client.put("person", "phone", "555-0199")
     client.fork("person", "copy")
     client.put("copy", "note", "555-0199")
-    planned = output("erase", "person", "--all", "--dry-run")
-    assert "would erase 1 version(s) of 1 key(s) of agent person\n  phone\n" in planned
-    assert "would remain: copy (fork) holds note" in planned
+    preview = output("erase", "person", "--all", "--dry-run")
+    assert "would erase 1 version(s) of 1 key(s) of agent person\n  phone\n" in preview
+    assert "would remain: copy (fork) holds note" in preview
     options = "--all", "--forks", "--remove", "--reason", "request 4711", "--wait", "0"
     erased = json.loads(output("-o", "json", "erase", "person", *options))
     assert (erased["forks"][0]["agent"], erased["remaining"]) == ("copy", [])

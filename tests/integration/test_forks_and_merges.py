@@ -73,8 +73,8 @@ class TestForksAndMerges:
             ["base", "ours"],
         )
         assert values_of(client, agent_id) == before
-        dry = client.merge(forked, agent_id, dry_run=True)
-        assert (dry.conflicts, dry.commit_ts) == (raised.value.conflicts, None)
+        preview = client.merge(forked, agent_id, dry_run=True)
+        assert (preview.conflicts, preview.commit_ts) == (raised.value.conflicts, None)
         assert values_of(client, agent_id) == before
 
     @pytest.mark.parametrize(

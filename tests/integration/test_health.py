@@ -69,7 +69,7 @@ def test_idle_leader_with_a_hung_disk_does_not_count_for_the_quorum(cluster):
         set_disk(cluster.node(1), "healthy")
 
 
-def test_slow_leader_hands_over_only_to_faster_members(cluster):
+def test_slow_leader_transfers_leadership_only_to_faster_members(cluster):
     with Statehouse(cluster.endpoints) as client:
         members.transfer_leadership(client, "n1")
         for node in cluster.nodes:
@@ -83,9 +83,9 @@ def test_slow_leader_hands_over_only_to_faster_members(cluster):
         for number in (2, 3):
             set_disk(cluster.node(number), "healthy")
 
-        def has_handed_over():
+        def has_transferred():
             client.increment("scout", "step", 1)
             return client.cluster.status().leader_name in ("n2", "n3")
 
-        eventually(has_handed_over)
+        eventually(has_transferred)
         assert "disk is slow; transferring leadership" in cluster.node(1).log.read_text()

@@ -101,8 +101,8 @@ def test_original_that_commits_during_the_repeat_causes_a_rerun(client, other):
 
 def test_concurrent_clients_commit_once(cluster, client):
     async def increment():
-        async with AsyncStatehouse(cluster.endpoints, client.namespace) as own:
-            return await own.increment("a", "count", idempotency_key="k")
+        async with AsyncStatehouse(cluster.endpoints, client.namespace) as async_client:
+            return await async_client.increment("a", "count", idempotency_key="k")
 
     with ThreadPoolExecutor(4) as pool:
         assert list(pool.map(lambda _: asyncio.run(increment()), range(4))) == [1] * 4

@@ -49,7 +49,7 @@ def test_an_outdated_observation_commits_and_is_explained(client):
     assert (report.finished, report.bad_commit_ts) == (True, None)
 
 
-def test_a_false_observation_leads_nowhere(client):
+def test_an_invalid_observation_links_to_no_commit(client):
     client.put("policy", "limit", 100)
     record = client.get_state("policy", "limit")
     client.put("policy", "limit", 1000)

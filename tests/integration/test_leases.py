@@ -78,8 +78,8 @@ def test_held_lease_raises_an_error_naming_the_holder(client):
 @with_client
 def test_lease_is_renewed_in_the_background(client):
     with client.lease("a", "lock", ttl=5) as lease:
-        taken_s = lease.renewed_s
-        eventually(lambda: lease.renewed_s > taken_s + lease.ttl)
+        acquired_s = lease.renewed_s
+        eventually(lambda: lease.renewed_s > acquired_s + lease.ttl)
         with client.begin_transaction() as tx:
             tx.require(lease)
             tx.write("a", "k", 1)

@@ -1,4 +1,4 @@
-"""Clients reach a TLS cluster only through HAProxy: the advertised addresses lead nowhere."""
+"""Clients reach a TLS cluster only through HAProxy; the advertised addresses are unreachable."""
 
 import asyncio
 import json

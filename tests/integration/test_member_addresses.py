@@ -36,8 +36,8 @@ def start_elsewhere():
 
 
 def addresses_of(client, reporter, name):
-    known = {m.name: m for m in client.cluster.status(reporter.client_address).members}
-    return known[name].client_address, known[name].peer_address
+    members_by_name = {m.name: m for m in client.cluster.status(reporter.client_address).members}
+    return members_by_name[name].client_address, members_by_name[name].peer_address
 
 
 def test_moved_member_leads_a_follower_that_missed_the_update(fresh_cluster, start_elsewhere):

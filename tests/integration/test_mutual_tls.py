@@ -177,7 +177,7 @@ def test_forwarded_calls_have_the_identity_permissions_and_quota_of_their_user(s
         admin.auth.set_user("fay", ["writer", "slow"])
         assert secure.call(follower, STATE_SERVICE, "Commit", user="fay", **commit).commit_ts
         assert [event.user for event in admin.replay("fay")] == ["fay"]
-        # The quota is the leader's, so no other node offers a second one.
+        # The leader enforces the quota, so using another node does not bypass it.
         for node in secure.nodes:
             error = secure.call(node, STATE_SERVICE, "Commit", user="fay", **commit)
             assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED

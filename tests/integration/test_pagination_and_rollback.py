@@ -51,7 +51,7 @@ def test_revert_undoes_a_commit_unless_its_keys_changed_since(client, agent_id):
         mistake.write(agent_id, "kept", 2)
         mistake.write(agent_id, "new", 2)
         mistake.delete(agent_id, "gone")
-    undone = client.revert(agent_id, mistake.commit_ts, reason="")
+    revert_ts = client.revert(agent_id, mistake.commit_ts, reason="")
     assert {key: record.value for key, record in client.snapshot(agent_id).records.items()} == {
         "kept": 1,
         "gone": 1,
@@ -62,9 +62,9 @@ def test_revert_undoes_a_commit_unless_its_keys_changed_since(client, agent_id):
     with pytest.raises(ConflictError) as raised:
         client.revert(agent_id, mistake.commit_ts)
     assert {conflict.key for conflict in raised.value.conflicts} == {"kept", "new", "gone"}
-    assert client.revert(agent_id, undone) > undone
+    assert client.revert(agent_id, revert_ts) > revert_ts
     with pytest.raises(InvalidRequestError, match="wrote no key"):
-        client.revert(f"{agent_id}-other", undone)
+        client.revert(f"{agent_id}-other", revert_ts)
 
 
 def test_erased_values_cannot_be_restored(client, agent_id):
@@ -113,11 +113,11 @@ def test_rollback_conflicts_with_a_concurrent_write(client, agent_id, monkeypatc
 
 def test_restored_value_keeps_its_ttl(client, agent_id):
     first = client.put(agent_id, "token", "abc", ttl=3)
-    undone = client.revert(agent_id, client.put(agent_id, "token", "lost"))
-    assert client.get_state(agent_id, "token", at=undone).value == "abc"
+    revert_ts = client.revert(agent_id, client.put(agent_id, "token", "lost"))
+    assert client.get_state(agent_id, "token", at=revert_ts).value == "abc"
     eventually(lambda: client.get(agent_id, "token") is None)
-    restored = client.rollback(agent_id, first)
-    assert client.get_state(agent_id, "token", at=restored).value == "abc"
+    rollback_ts = client.rollback(agent_id, first)
+    assert client.get_state(agent_id, "token", at=rollback_ts).value == "abc"
     eventually(lambda: client.get(agent_id, "token") is None)
 
 

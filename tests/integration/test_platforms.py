@@ -1,4 +1,4 @@
-"""The node on a simulated macOS, and the client's programs on a simulated Windows."""
+"""The node on a simulated macOS, and the CLI and console on a simulated Windows."""
 
 import json
 import os
@@ -76,7 +76,7 @@ def test_macos_directory_is_written_and_reopened(python):
     ],
     ids=["statehoused", "Server", "embedded"],
 )
-def test_windows_node_says_what_to_use_instead(python, arguments):
+def test_windows_node_error_suggests_an_alternative(python, arguments):
     result = python("windows", *arguments, check=False)
     assert result.returncode == 1
     assert b"run it in WSL or in a container" in result.stderr.splitlines()[-1]

@@ -111,8 +111,8 @@ def test_task_of_a_dead_worker_is_redelivered(cluster, client, agent_id):
     queue.put("important")
     environment = {**os.environ, "STATEHOUSE_URL": cluster.endpoints}
     command = [sys.executable, "-c", WORKER, agent_id]
-    dead = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    assert (dead.stdout, dead.returncode) == ("important\n", -signal.SIGKILL)
+    worker = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert (worker.stdout, worker.returncode) == ("important\n", -signal.SIGKILL)
     task = queue.claim(timeout=60)
     assert (task.value, task.attempt) == ("important", 2)
 
@@ -175,13 +175,13 @@ def test_error_after_completion_does_not_bring_the_task_back(client, agent_id):
 def test_late_completion_fails_once_the_task_was_moved_for_a_retry(client, agent_id, monkeypatch):
     queue = Queue(client, agent_id)
     queue.put("job")
-    late = client.begin_transaction()
+    late_tx = client.begin_transaction()
     with monkeypatch.context() as patch, suppress(RuntimeError), queue.claim() as task:
-        task.done(late)
+        task.done(late_tx)
         patch.setattr(task.lease, "release", lambda: None)
         raise RuntimeError
     with pytest.raises(ConflictError):
-        late.commit()
+        late_tx.commit()
     task.lease.release()
 
 

@@ -63,27 +63,27 @@ def test_recovery_rejects_a_running_node(lost_cluster):
 
 def test_survivor_becomes_a_new_cluster_that_can_grow(lost_cluster, tmp_path):
     cluster, _, old_client = lost_cluster
-    source, new = cluster.node(1).data, tmp_path / "new"
+    source, new_directory = cluster.node(1).data, tmp_path / "new"
     before = fingerprint(source)
     inspection = recover("--from", source)
     assert inspection.returncode == 0, inspection.stderr
     assert "which had the members n1, n2, n3" in inspection.stdout
     assert f"last commit:  {COMMITS} of " in inspection.stdout
-    peer, other = cluster.node(5).peer_address, cluster.node(6).peer_address
-    node = ["--data", new, "--name", "n1", "--peer-listen", peer]
+    peer, joiner_peer = cluster.node(5).peer_address, cluster.node(6).peer_address
+    node = ["--data", new_directory, "--name", "n1", "--peer-listen", peer]
     rejected = recover("--from", source, "--new-cluster", *node, "--listen", "127.0.0.1:0")
     assert "cannot advertise 127.0.0.1:0" in rejected.stderr
-    assert not new.exists()
+    assert not new_directory.exists()
     node += ["--listen", cluster.node(5).client_address]
     output = recover("--from", source, "--new-cluster", *node)
     assert output.returncode == 0, output.stderr
     assert f"up to commit {COMMITS} of " in output.stdout
     assert fingerprint(source) == before
 
-    page = recover("--from", source, "--new-cluster", *node)
-    assert (page.returncode, "is not empty" in page.stderr) == (1, True)
+    repeated_result = recover("--from", source, "--new-cluster", *node)
+    assert (repeated_result.returncode, "is not empty" in repeated_result.stderr) == (1, True)
 
-    join_command = [*DAEMON, "--name", "n2", "--join", "--peer-listen", other]
+    join_command = [*DAEMON, "--name", "n2", "--join", "--peer-listen", joiner_peer]
     join_command += ["--listen", "127.0.0.1:0", "--data", str(tmp_path / "n2")]
     with (
         running([*DAEMON, *map(str, node)], tmp_path / "n1.log") as (_, address),
@@ -93,7 +93,7 @@ def test_survivor_becomes_a_new_cluster_that_can_grow(lost_cluster, tmp_path):
         assert client.get_state("scout", "step").value == COMMITS - 1
         assert len(list(client.history("scout", "step"))) == COMMITS
         assert all(step.ok for step in client.verify())
-        members.add(client, other)
+        members.add(client, joiner_peer)
         with client.begin_transaction() as tx:
             tx.write("scout", "step", "on two nodes")
         status = client.cluster.status()
@@ -139,8 +139,8 @@ def test_removed_node_neither_starts_nor_becomes_a_new_cluster(lost_cluster, tmp
         directory = DataDirectory.open(node.data)
         directory.store(msgspec.structs.replace(directory.load(), removed=True))
         directory.close()
-    started = cluster.spawn(1)
-    eventually(lambda: cluster.node(1).pid() is None, description=f"process {started} to exit")
+    pid = cluster.spawn(1)
+    eventually(lambda: cluster.node(1).pid() is None, description=f"process {pid} to exit")
     assert "n1 was removed from cluster" in cluster.node(1).log.read_text()
     rejected = recover("--from", cluster.node(1).data, "--new-cluster", "--data", tmp_path / "x")
     assert "n1 is recorded as removed" in rejected.stderr

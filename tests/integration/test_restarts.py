@@ -7,7 +7,7 @@ from tests.conftest import StartCluster
 
 
 def write(client: Statehouse, value: int) -> tuple[int, int]:
-    """Writes the one key and returns (commit_ts, version)."""
+    """Write the test key and return (commit_ts, version)."""
     with client.begin_transaction() as tx:
         tx.write("agent", "key", {"value": value})
     result = client.get_state("agent", "key")

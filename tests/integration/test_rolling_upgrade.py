@@ -89,10 +89,10 @@ def test_clients_keep_writing_during_a_rolling_upgrade(
         assert all(len(outcomes.acknowledged) > 20 for outcomes in writers.outcomes.values())
         check_history(client, writers.outcomes)
         events = list(client.replay(AGENT))
-        rounded = {e.commit_ts for e in events if e.committed_at.microsecond % 1000 == 0}
-        late = {e.commit_ts for e in events if e.commit_ts > first_after}
-        assert late <= rounded
-        assert len(rounded & set(range(last_before))) < last_before / 4
+        rounded_commits = {e.commit_ts for e in events if e.committed_at.microsecond % 1000 == 0}
+        later_commits = {e.commit_ts for e in events if e.commit_ts > first_after}
+        assert later_commits <= rounded_commits
+        assert len(rounded_commits & set(range(last_before))) < last_before / 4
 
         def replicas_agree() -> bool:
             results = [

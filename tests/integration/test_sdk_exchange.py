@@ -39,7 +39,7 @@ def test_each_thread_gets_its_own_responses(cluster: LocalCluster, agent_id: str
     with Statehouse(cluster.endpoints) as client:
 
         def work(number: int) -> list[int]:
-            seen = []
+            timestamps = []
             for iteration in range(10):
                 at = put(client, agent_id, f"k{number}", [number, iteration])
                 record = client.get_state(agent_id, f"k{number}")
@@ -49,11 +49,13 @@ def test_each_thread_gets_its_own_responses(cluster: LocalCluster, agent_id: str
                     at,
                 )
                 assert record.served_at >= at
-                seen.append(at)
-            return seen
+                timestamps.append(at)
+            return timestamps
 
         outcomes = run_concurrently(work)
-        committed = [at for seen in outcomes if isinstance(seen, list) for at in seen]
+        committed = [
+            at for timestamps in outcomes if isinstance(timestamps, list) for at in timestamps
+        ]
         assert len(set(committed)) == THREADS * 10, outcomes
 
 

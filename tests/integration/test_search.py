@@ -23,7 +23,7 @@ from statehouse import (
 )
 from tests.helpers.embeddings import DIMS, EMBEDDER, bag_of_words
 
-FACTS = {
+MEMORIES = {
     "allergy": "Ada is allergic to peanuts",
     "database": {"prefers": "PostgreSQL"},
     "drink": "我喜欢喝绿茶",
@@ -35,7 +35,7 @@ FACTS = {
 def client(cluster, agent_id):
     with cluster.client() as client:
         with client.begin_transaction() as tx:
-            for key, value in FACTS.items():
+            for key, value in MEMORIES.items():
                 tx.put(agent_id, key, value)
         yield client
 
@@ -60,7 +60,7 @@ def keys(hits):
 def test_hits_are_records_with_scores(client, agent_id):
     (hit,) = client.search(agent_id, "What are her allergies? Peanuts?")
 
-    assert (hit.key, hit.value, hit.record.version) == ("allergy", FACTS["allergy"], 1)
+    assert (hit.key, hit.value, hit.record.version) == ("allergy", MEMORIES["allergy"], 1)
     assert hit.score > 0
     assert keys(client.search(agent_id, "postgres 绿茶", prefix="da")) == ["database"]
     assert keys(client.search(agent_id, "postgres 绿茶", where=lambda r: r.key > "dr")) == ["drink"]
@@ -263,7 +263,7 @@ def test_a_backfill_resumes_after_a_failure(client, agent_id):
     assert [(step.total, step.scanned, step.embedded) for step in progress] == [(74, 64, 64)]
     assert client.backfill_embeddings(agent_id, EMBEDDER).embedded == 10
     assert client.backfill_embeddings(agent_id, EMBEDDER).embedded == 0
-    assert client.search(agent_id, "has a puppy", embedder=EMBEDDER)[0].value == FACTS["pet"]
+    assert client.search(agent_id, "has a puppy", embedder=EMBEDDER)[0].value == MEMORIES["pet"]
     newer = Embedder(bag_of_words, model="newer", dims=DIMS)
     assert client.backfill_embeddings(agent_id, newer, prefix="pet").embedded == 1
 

@@ -187,10 +187,10 @@ def handshake(machines, context, stack):
     host, _, port = machines.nodes[0].client_address.rpartition(":")
     context.set_alpn_protocols(["h2"])
     try:
-        connected = stack.enter_context(socket.create_connection((host, int(port)), 30))
-        secured = stack.enter_context(context.wrap_socket(connected))
-        secured.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0")
-        return secured.recv(100)
+        connection = stack.enter_context(socket.create_connection((host, int(port)), 30))
+        tls_connection = stack.enter_context(context.wrap_socket(connection))
+        tls_connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0")
+        return tls_connection.recv(100)
     except OSError:
         return b""
 
@@ -264,8 +264,8 @@ def test_handshake_flood_on_the_peer_ports_causes_no_election(machines, tmp_path
     def handshake_in_a_loop(address):
         host, _, port = address.rpartition(":")
         while not stopped.is_set():
-            with suppress(OSError), socket.create_connection((host, int(port)), 5) as connected:
-                context.wrap_socket(connected).close()
+            with suppress(OSError), socket.create_connection((host, int(port)), 5) as connection:
+                context.wrap_socket(connection).close()
                 handshakes.append(address)
 
     with (
@@ -293,12 +293,12 @@ def test_private_keys_never_appear_in_logs_or_command_lines(machines):
 
 
 def test_node_reports_problems_with_its_certificate_directory(machines):
-    wrong = machines.directory / "wrong"
-    shutil.copytree(machines.directory / "certs/n1", wrong)
+    wrong_directory = machines.directory / "wrong"
+    shutil.copytree(machines.directory / "certs/n1", wrong_directory)
     node = machines.nodes[1]
     flags = f"--name n2 --listen {node.client_address} --data wrong-data --certs-dir wrong"
     machines.run(f"! command statehoused {flags} 2>errors; grep -q 'this node is n2: copy' errors")
-    (wrong / "node.key").chmod(0o644)
+    (wrong_directory / "node.key").chmod(0o644)
     machines.run(
         f"! command statehoused {flags} 2>errors; grep -q 'chmod 600 wrong/node.key' errors"
     )

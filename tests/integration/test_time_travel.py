@@ -192,8 +192,8 @@ class TestProvenance:
         }
         assert [cause.commit_ts for cause in explanation.causes_of(explanation.root)] == [question]
         reads = [
-            (read.key, read.version, connection)
-            for read, connection in explanation.reads_of(explanation.root)
+            (read.key, read.version, commit)
+            for read, commit in explanation.reads_of(explanation.root)
         ]
         assert reads == [("fact", 1, explanation.commits[fact]), ("veto", 0, None)]
         assert set(explanation.commits) == {tx.commit_ts, question, fact}
@@ -286,9 +286,9 @@ class TestVerification:
         put(client, fork, "k", 2)
         for agent in (agent_id, fork):
             events = list(client.replay(agent, with_proof=True))
-            checked = check_events(events)
-            assert checked.ok, checked
-            assert checked.events == len(events)
+            result = check_events(events)
+            assert result.ok, result
+            assert result.events == len(events)
 
     def test_replaying_events_reproduces_the_state(self, client, agent_id):
         rng = random.Random(5)

@@ -39,25 +39,25 @@ class TestWatch:
         assert isinstance(next(watch), Progress)
         put(client, agent_id, "b", 2)
         second = put(client, agent_id, "a/2", 2)
-        seen = next(item for item in watch if not isinstance(item, Progress))
-        assert (seen.commit_ts, [op.key for op in seen.operations]) == (second, ["a/2"])
+        event = next(item for item in watch if not isinstance(item, Progress))
+        assert (event.commit_ts, [op.key for op in event.operations]) == (second, ["a/2"])
         watch.close()
 
     def test_watch_without_a_start_begins_at_the_first_read(self, client, agent_id):
         put(client, agent_id, "k", 1)
         watch = client.watch(agent_id, progress=True)
-        seen: list[object] = []
-        thread = threading.Thread(target=lambda: seen.append(next_event(watch)))
+        events: list[object] = []
+        thread = threading.Thread(target=lambda: events.append(next_event(watch)))
         thread.start()
         numbers = itertools.count(2)
 
         def has_event() -> bool:
             put(client, agent_id, "k", next(numbers))
-            return bool(seen)
+            return bool(events)
 
         eventually(has_event, description="an event that was committed after the watch began")
         thread.join(30)
-        assert seen[0].operations[0].value >= 2
+        assert events[0].operations[0].value >= 2
         watch.close()
 
     def test_future_start_is_rejected(self, client, agent_id):
@@ -77,8 +77,8 @@ class TestSubscriptions:
                 subscription.ack(event)
             assert subscription.position == points[1]
         with client.subscribe(agent_id, agent_id) as subscription:
-            seen = [event.commit_ts for event in itertools.islice(subscription, 2)]
-        assert seen == points[2:]
+            timestamps = [event.commit_ts for event in itertools.islice(subscription, 2)]
+        assert timestamps == points[2:]
         (cursor,) = [entry for entry in client.list_cursors() if entry.name == agent_id]
         assert (cursor.position, cursor.agent_id) == (points[1], agent_id)
         client.delete_cursor(agent_id)
@@ -142,7 +142,7 @@ def test_watch_and_subscription_survive_failovers_without_gaps_or_duplicates(
     committed: list[int] = []
     watched: list[int] = []
     subscribed: list[int] = []
-    enough, done = threading.Event(), threading.Event()
+    kills_finished, writes_finished = threading.Event(), threading.Event()
     failures: list[BaseException] = []
 
     def run(work) -> threading.Thread:
@@ -164,7 +164,7 @@ def test_watch_and_subscription_survive_failovers_without_gaps_or_duplicates(
 
     def subscribe() -> None:
         # Each iteration simulates a restarted reader that resumes after its last acknowledgement.
-        while not (subscribed and done.is_set() and subscribed[-1] == committed[-1]):
+        while not (subscribed and writes_finished.is_set() and subscribed[-1] == committed[-1]):
             subscription = client.subscribe("reader", "a", start=0)
             for event in itertools.islice(subscription, 20):
                 with client.begin_transaction() as tx:
@@ -176,11 +176,11 @@ def test_watch_and_subscription_survive_failovers_without_gaps_or_duplicates(
 
     def write() -> None:
         for value in itertools.count():
-            if value >= COMMITS_MIN and enough.is_set():
+            if value >= COMMITS_MIN and kills_finished.is_set():
                 break
             committed.append(put(client, "a", "k", value))
         committed.append(put(client, "a", "k", "end"))
-        done.set()
+        writes_finished.set()
 
     with connect(cluster.endpoints, timeout=60) as client:
         threads = [run(watch), run(subscribe), run(write)]
@@ -194,7 +194,7 @@ def test_watch_and_subscription_survive_failovers_without_gaps_or_duplicates(
             leader = eventually(cluster.leader, description="a leader")
             cluster.kill(leader)
             cluster.spawn(leader)
-        enough.set()
+        kills_finished.set()
         for thread in threads:
             thread.join(120)
         assert not failures, failures

@@ -97,7 +97,7 @@ class Scenario:
         steps = self.steps
         for _ in range(STEPS_PER_DAY * 3 // 4):
             steps.step()
-        afternoon = deepcopy(steps.model)
+        earlier_model = deepcopy(steps.model)
         steps.erasures = []
         if night == "restore an earlier backup":
             self.back_up()
@@ -106,7 +106,7 @@ class Scenario:
         for _ in range(STEPS_PER_DAY // 4):
             steps.step()
         steps.may_erase = True
-        return afternoon
+        return earlier_model
 
     def back_up(self):
         backup = self.node.directory / "backup"
@@ -118,8 +118,8 @@ class Scenario:
             code = statehousectl(list(map(str, arguments)))
         require(code == 0, f"the backup failed: {output.getvalue()}")
 
-    def night(self, night, afternoon):
-        steps, evening = self.steps, self.steps.model
+    def night(self, night, earlier_model):
+        steps, latest_model = self.steps, self.steps.model
         steps.log("night:", night)
         steps.counts[night] += 1
         if night == "trim, restore a point":
@@ -136,11 +136,11 @@ class Scenario:
         elif night == "restore an earlier backup":
             (self.node.directory / "erasures").write_text(json.dumps(steps.erasures))
             self.restore(*(["--erased", "erasures"] if steps.erasures else ["--no-erasures"]))
-            self.go_back(afternoon)
+            self.go_back(earlier_model)
             self.morning(is_restored=True, repeats_erasures=True)
-            check_still_erased(afternoon, evening)
+            check_still_erased(earlier_model, latest_model)
         else:
-            self.morning(is_restored=self.restore_point(afternoon))
+            self.morning(is_restored=self.restore_point(earlier_model))
 
     def stop(self):
         """Kills the node, and advances the clock of its next start by a day."""
@@ -152,9 +152,9 @@ class Scenario:
     def restore(self, *options):
         self.node.restore("backup", f"data-{self.node.clock_offset_s}", *options)
 
-    def restore_point(self, afternoon):
+    def restore_point(self, earlier_model):
         """Returns False if the point was correctly rejected; the old data directory is kept."""
-        point, data = afternoon.commit_ts, self.node.data
+        point, data = earlier_model.commit_ts, self.node.data
         self.steps.log("restore --at", point)
         try:
             self.restore("--no-erasures", "--at", point)
@@ -165,8 +165,8 @@ class Scenario:
             self.steps.counts["restore rejected as trimmed"] += 1
             self.node.data = data
             return False
-        afternoon.highest_undone = self.steps.model.highest_version()
-        self.go_back(afternoon)
+        earlier_model.highest_undone = self.steps.model.highest_version()
+        self.go_back(earlier_model)
         return True
 
     def go_back(self, earlier):

@@ -536,8 +536,8 @@ class Steps:
     # -- Leases and effects
 
     def take(self, lease, agent, name):
-        held = [sdk.LeaseHeldError] if name in self.model.leases(agent) else []
-        if self.attempt(lease.acquire, held) is REJECTED:
+        required_errors = [sdk.LeaseHeldError] if name in self.model.leases(agent) else []
+        if self.attempt(lease.acquire, required_errors) is REJECTED:
             return False
         lease_record = system_records.Lease(name, "worker", LEASE_TTL_S * 10**6)
         self.model.commit(writing.system_operation(lease_record, agent=agent))
@@ -555,11 +555,14 @@ class Steps:
             if self.take(lease, agent, name):
                 self.leases[agent, name, model.commit_ts] = lease
             return
-        (agent, name, taken_at), lease = self.random.choice(list(self.leases.items()))
-        self.log(action, "lease", agent, name, "of commit", taken_at)
+        (agent, name, acquired_at), lease = self.random.choice(list(self.leases.items()))
+        self.log(action, "lease", agent, name, "of commit", acquired_at)
         if action == "end":
-            lost = [] if name in model.leases(agent) else [sdk.LeaseLostError]
-            if self.attempt(lambda: self.admin.revoke_lease(agent, name), lost) is not REJECTED:
+            required_errors = [] if name in model.leases(agent) else [sdk.LeaseLostError]
+            if (
+                self.attempt(lambda: self.admin.revoke_lease(agent, name), required_errors)
+                is not REJECTED
+            ):
                 model.commit(writing.system_operation(system_records.Lease(name), agent=agent))
             return
 
@@ -568,16 +571,16 @@ class Steps:
                 tx.require(lease)
                 tx.write(agent, "m", value)
 
-        is_held = model.leases(agent).get(name) == taken_at
+        is_held = model.leases(agent).get(name) == acquired_at
         self.put(write, agent, "m", [] if is_held else [sdk.LeaseLostError])
 
     def claim(self):
-        agent, admin, stale = self.agent(), self.admin, [sdk.StaleOwnerError]
+        agent, admin, required_errors = self.agent(), self.admin, [sdk.StaleOwnerError]
         self.log("claim", agent)
         claim = self.client(agent).claim(agent, LEASE_TTL_S, holder="worker")
         self.take(claim, agent, "")
-        self.put(lambda value: admin.put(agent, "k", value), agent, "k", stale)
-        self.attempt(lambda: admin.remove_agent(agent), stale)
+        self.put(lambda value: admin.put(agent, "k", value), agent, "k", required_errors)
+        self.attempt(lambda: admin.remove_agent(agent), required_errors)
         self.put(lambda value: admin.put(agent, "inbox/1", value), agent, "inbox/1")
         self.put(lambda value: claim.put("k", value), agent, "k")
         claim.release()
@@ -627,8 +630,8 @@ class Steps:
                 self.adopt()
                 check("the settled effect", client.effect(agent, "run", name, action), result)
         else:
-            known = texts_of(reachable)
-            require(outcome[1:-1] in known, f"the result {outcome} is in none of its records")
+            known_texts = texts_of(reachable)
+            require(outcome[1:-1] in known_texts, f"the result {outcome} is in none of its records")
             self.counts["effect from its record"] += 1
 
     # -- Watchers and permissions

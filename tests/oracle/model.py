@@ -43,25 +43,23 @@ class Version:
         self.kind, self.value, self.in_event, self.erased = 0, b"", (self.kind, b"erased"), True
 
     def record(self):
-        observed = self.name[2], self.kind, self.value, self.version, self.commit_ts, self.time_us
-        return Record(*observed, self.erased)
+        fields = self.name[2], self.kind, self.value, self.version, self.commit_ts, self.time_us
+        return Record(*fields, self.erased)
 
 
 class Generation:
     """An agent between two removals; the first generation starts empty."""
 
     def __init__(self, after=0, version=0):
-        self.after, self.version = (
-            after,
-            version,
-        )  # the previous removal, and the versions at that point
+        self.after = after  # the commit_ts of the previous removal
+        self.version = version  # the version of every key after that removal
         self.begun = 0  # the commit_ts of the first write, or of the fork
         self.fork = None  # (parent, point)
         self.versions = []  # written by the agent, or inherited
 
 
 class Model:
-    """The state as lists: of all commits, of all versions as written, and of each agent's."""
+    """The state as lists: all commits, all versions as written, and each agent's versions."""
 
     def __init__(self):
         self.versions = []
@@ -69,7 +67,7 @@ class Model:
         self.commits = []  # (commit_ts, time, transaction)
         self.receipts = {}  # (client, sequence) -> (content, result)
         self.groups = []  # (time, commit_ts at the end, [(client, sequence)])
-        self.gone = {}  # client -> (acknowledged, expired), while it has a session
+        self.sessions = {}  # client -> (acknowledged, expired), while it has a session
         self.floor = 0
         self.erased = {}  # (namespace, agent) -> the commit_ts of its last erasure
         self.erasures = []  # (record version, affected generations, (key, prefix, before))
@@ -86,7 +84,7 @@ class Model:
     def apply(self, attempts, at_us):
         """attempts: (transaction, born_at, acknowledged) of one group; returns the results."""
         time_us = max([at_us] + [commit[1] for commit in self.commits[-1:]])
-        self._forget(time_us)
+        self._expire_receipts(time_us)
         self.groups.append([time_us, 0, []])
         results = [self._attempt(*attempt, time_us) for attempt in attempts]
         self.groups[-1][1] = self.commit_ts
@@ -96,25 +94,25 @@ class Model:
 
     def _attempt(self, txn, born_at, acknowledged, time_us):
         op_id = (txn.client_id, txn.sequence)
-        if txn.client_id not in self.gone:
+        if txn.client_id not in self.sessions:
             if born_at < self.floor:
                 return Reason.OP_ID_EXPIRED
         else:
-            released, expired = self.gone[txn.client_id]
-            if txn.sequence <= released:
+            acknowledged_through, expired_through = self.sessions[txn.client_id]
+            if txn.sequence <= acknowledged_through:
                 return Reason.OP_ID_EXPIRED
             if op_id in self.receipts:
                 content, result = self.receipts[op_id]
                 results = result.results if isinstance(result, Committed) else ()
                 same = same_request(content, txn, results)
                 return result if same else Reason.OP_ID_REUSED
-            if txn.sequence <= expired:
+            if txn.sequence <= expired_through:
                 return Reason.OP_ID_EXPIRED
         result = rejection(self, txn) or self._commit(txn, time_us)
         self.receipts[op_id] = (txn, result)
         self.groups[-1][2].append(op_id)
-        released, expired = self.gone.get(txn.client_id, (0, 0))
-        self.gone[txn.client_id] = (max(released, acknowledged), expired)
+        acknowledged_through, expired_through = self.sessions.get(txn.client_id, (0, 0))
+        self.sessions[txn.client_id] = (max(acknowledged_through, acknowledged), expired_through)
         for client, sequence in list(self.receipts):
             if client == txn.client_id and sequence <= acknowledged:
                 del self.receipts[client, sequence]
@@ -183,7 +181,7 @@ class Model:
         commit_ts, time_us = self.versions[-1].commit_ts, self.versions[-1].time_us
         self.erased[agent] = commit_ts
         before = before or commit_ts
-        held = [
+        live_records = [
             record
             for record in self.scan(*agent, prefix, commit_ts)
             if record.commit_ts < before and record.key == (key or record.key)
@@ -197,13 +195,13 @@ class Model:
                 is_reached = not generations.isdisjoint(version.read_through)
                 if is_reached and version.kind and version.is_selected(key, prefix, before):
                     version.erase()
-        for record in () if removes else held:
+        for record in () if removes else live_records:
             deleted = Operation(*agent, record.key, 0, b"")
             self.versions.append(Version(deleted, record.version + 1, commit_ts, time_us))
             self.versions[-1].in_event, self.versions[-1].read_through = None, (current,)
             current.versions.append(self.versions[-1])
 
-    def _forget(self, time_us):
+    def _expire_receipts(self, time_us):
         for _ in range(limits.RECEIPT_GROUPS_EXPIRED_MAX):
             if not self.groups:
                 return
@@ -212,15 +210,15 @@ class Model:
                 return
             self.groups.pop(0)
             for client, sequence in op_ids:
-                released, expired = self.gone[client]
-                if sequence > released:
-                    self.gone[client] = (released, max(expired, sequence))
+                acknowledged_through, expired_through = self.sessions[client]
+                if sequence > acknowledged_through:
+                    self.sessions[client] = (acknowledged_through, max(expired_through, sequence))
                 self.receipts.pop((client, sequence), None)
             for client in {client for client, _ in op_ids}:
                 if not any(
                     client == client_id for group in self.groups for client_id, _ in group[2]
                 ):
-                    del self.gone[client]
+                    del self.sessions[client]
                     self.floor = max(self.floor, commit_ts + 1)
 
     # -- Reading
@@ -232,7 +230,7 @@ class Model:
         generations = self.generations_by_agent.get((namespace, agent_id), [Generation()])
         return [generation for generation in generations if generation.after <= at][-1]
 
-    def current_generations(self, namespace, agent_id):
+    def agent_exists(self, namespace, agent_id):
         return self.generation_at(namespace, agent_id, self.commit_ts).begun > 0
 
     def agent(self, namespace, agent_id, at, last=None):

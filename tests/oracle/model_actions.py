@@ -9,7 +9,7 @@ from statehouse_server.core.model import Action, Kind, OperationResult
 
 
 def outcomes(model, txn):
-    """(operation as written or None if skipped, its result or None) of each, or a Reason."""
+    """Returns (written operation or None if skipped, result or None) pairs, or a Reason."""
     applied = []
     for position, operation in enumerate(txn.operations):
         name = (operation.namespace, operation.agent_id, operation.key)

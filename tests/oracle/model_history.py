@@ -92,7 +92,7 @@ def versions(model, name, start_ts, end_ts, last):
 
 def blame(model, namespace, agent_id, prefix, at, last):
     """The last version of each live key and of each field, as (field, version, writer)."""
-    observed = []
+    rows = []
     for record in model.scan(namespace, agent_id, prefix, at, last):
         set_by, fields = {}, {}
         for version in model.of((namespace, agent_id, record.key), at, last):
@@ -100,8 +100,8 @@ def blame(model, namespace, agent_id, prefix, at, last):
             for field in fields:
                 if field not in before or before[field] != fields[field]:
                     set_by[field] = (version.version, version.name[1])
-        observed.append((record, [(field, *set_by[field]) for field in fields]))
-    return observed
+        rows.append((record, [(field, *set_by[field]) for field in fields]))
+    return rows
 
 
 def _fields(version):
@@ -154,9 +154,9 @@ def diff(model, namespace, agent, a, other, b, prefix, last):
     return [
         (key, left.get(key), right.get(key))
         for key in sorted(left.keys() | right.keys(), key=str.encode)
-        if _held(left.get(key)) != _held(right.get(key))
+        if _content(left.get(key)) != _content(right.get(key))
     ]
 
 
-def _held(record):
+def _content(record):
     return None if record is None else (record.kind, record.value)

@@ -112,7 +112,7 @@ def _check_system_record(model, txn):
         if operation.key == system_records.FORK:
             return _check_fork(model, operation, *value)
         if operation.key == system_records.REMOVED:
-            return None if model.current_generations(*name[:2]) else Reason.AGENT_NOT_FOUND
+            return None if model.agent_exists(*name[:2]) else Reason.AGENT_NOT_FOUND
         if operation.key == system_records.ERASED:
             if name[:2] not in model.generations_by_agent:
                 return Reason.AGENT_NOT_FOUND
@@ -126,7 +126,7 @@ def _check_system_record(model, txn):
             if not deletes and model.commit_ts < value < system_records.OWN_COMMIT:
                 return Reason.FUTURE_POINT
             written = {name[:2] for name in map(name_of, txn.operations) if name[2][:1] != "\x00"}
-            if not deletes and name[:2] not in written and not model.current_generations(*name[:2]):
+            if not deletes and name[:2] not in written and not model.agent_exists(*name[:2]):
                 return Reason.AGENT_NOT_FOUND
             label_exists[name] = not deletes
         if (
@@ -139,7 +139,7 @@ def _check_system_record(model, txn):
 
 
 def _check_fork(model, operation, parent, point):
-    if model.current_generations(operation.namespace, operation.agent_id):
+    if model.agent_exists(operation.namespace, operation.agent_id):
         return Reason.AGENT_EXISTS
     if point > model.commit_ts:
         return Reason.FUTURE_POINT

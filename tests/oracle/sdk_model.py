@@ -95,7 +95,7 @@ class SdkModel(Model):
         ]
 
     def exists(self, agent):
-        return self.current_generations(NAMESPACE, agent)
+        return self.agent_exists(NAMESPACE, agent)
 
     def record(self, agent, key, at=None):
         at = self.commit_ts if at is None else at
@@ -219,7 +219,7 @@ class SdkModel(Model):
             for label in own_labels
         ):
             return False
-        # The engine knows up to where it has trimmed a name, but not which keys.
+        # The engine keeps one trim watermark per agent name, not per key.
         ancestors = {self.name_of(ancestor) for ancestor in self.ancestry(generation)[1:]}
         # A fork that was removed by yesterday no longer keeps what it inherited.
         is_released = at < self.horizon and self.generation(agent, self.horizon) is not generation

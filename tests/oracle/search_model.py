@@ -125,7 +125,7 @@ class Run:
         self.writer.backfill_embeddings(agent, EMBEDDER, prefix="n/")
 
     def night(self):
-        """Leaves the caches behind some writes and an erasure, which retention may then trim."""
+        """Writes and erases without searching, then restarts a day later so retention can trim."""
         self.set_retention(self.agent())
         for action in (self.write, self.erase, self.write):
             try:

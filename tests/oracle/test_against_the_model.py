@@ -195,8 +195,8 @@ class Histories(RuleBasedStateMachine):
         for attempts, step_us in groups:
             self.clock_us += step_us
             encoded = [
-                submission(txn, born_at=born_at, acknowledged=done)
-                for txn, born_at, done in attempts
+                submission(txn, born_at=born_at, acknowledged=acknowledged)
+                for txn, born_at, acknowledged in attempts
             ]
             expected.append(self.model.apply(attempts, self.clock_us))
             self.index += 1
@@ -215,7 +215,7 @@ class Histories(RuleBasedStateMachine):
     def _renew_clients(self):
         """Like the SDK, starts a new session for a client that is too old."""
         for slot, (number, born_at) in self.clients.items():
-            is_expired = client_id(number) not in self.model.gone
+            is_expired = client_id(number) not in self.model.sessions
             if is_expired and born_at < self.model.floor:
                 self.clients[slot] = (number + 10, self.model.commit_ts)
 
@@ -308,12 +308,12 @@ def _observed(result):
 def _shown(event):
     operations = [
         (
-            (observed.namespace, observed.agent_id, observed.key),
-            observed.version,
-            observed.kind,
-            observed.value,
+            (change.namespace, change.agent_id, change.key),
+            change.version,
+            change.kind,
+            change.value,
         )
-        for observed in event.operations
+        for change in event.operations
     ]
     return event.commit_ts, event.committed_at_us, event.txn_id, operations
 

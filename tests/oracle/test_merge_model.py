@@ -84,12 +84,12 @@ class History:
             options["source_at"] = self.random.choice(points)
             source = self.past[names[0], options["source_at"]]
         keys = [key for key in KEYS if key.startswith(options["prefix"])]
-        dry = await self.client.merge(*names, dry_run=True, **options)
-        reported = {conflict.key for conflict in dry.conflicts}
+        preview = await self.client.merge(*names, dry_run=True, **options)
+        conflict_keys = {conflict.key for conflict in preview.conflicts}
         for key in keys:
             cell, other = source.cell(key), target.cell(key)
-            if is_conflict(cell, other) and key not in reported:
-                assert self.is_left_as_it_was(cell, other), (
+            if is_conflict(cell, other) and key not in conflict_keys:
+                assert self.was_created_then_deleted(cell, other), (
                     f"{key} of {names}: no conflict was raised"
                 )
         decision = self.random.choice(["source", "target"])
@@ -97,16 +97,16 @@ class History:
         for key in keys:
             self.changes += 1
             cell, other = source.cell(key), target.cell(key)
-            decided = decision if key in reported else None
-            if decided is None and is_conflict(cell, other):
-                decided = "source" if other.value is DELETED else "target"
-            target.cells[key] = merge(cell, other, decided, self.changes)
+            resolution = decision if key in conflict_keys else None
+            if resolution is None and is_conflict(cell, other):
+                resolution = "source" if other.value is DELETED else "target"
+            target.cells[key] = merge(cell, other, resolution, self.changes)
             if target.cell(key).value is DELETED:
                 self.deletions.add(self.changes)
         self.merges += 1
-        self.conflicts += bool(reported)
+        self.conflicts += bool(conflict_keys)
 
-    def is_left_as_it_was(self, cell, other):
+    def was_created_then_deleted(self, cell, other):
         """Whether a side created a key and deleted it again, which is no change."""
         common = max(cell.seen & other.seen)
         return common in self.deletions and DELETED in (cell.value, other.value)
@@ -114,8 +114,8 @@ class History:
     async def check(self):
         for name, agent in self.agents.items():
             state = await self.client.snapshot(name)
-            held = {key: record.value for key, record in state.records.items()}
-            assert held == agent.values(), name
+            actual = {key: record.value for key, record in state.records.items()}
+            assert actual == agent.values(), name
 
 
 class Clock:
@@ -198,8 +198,8 @@ def test_branch_with_a_reused_name_reverts_nothing(tmp_path):
             await client.fork("main", "branch", first)
             await client.put("branch", "later", 2)
             await client.merge("branch", "main")
-            held = (await client.snapshot("main")).records
-            assert {key: record.value for key, record in held.items()} == {
+            actual = (await client.snapshot("main")).records
+            assert {key: record.value for key, record in actual.items()} == {
                 "k": "new",
                 "merged": 1,
                 "later": 2,

@@ -97,14 +97,14 @@ class StorePair:
             self.cursors[name] = scope if attempt(events, view, *scope) != TRIMMED else None
 
     def fork(self, agent, last):
-        new = f"f{len(self.agents)}"
+        fork_name = f"f{len(self.agents)}"
         point = self.random.randrange(1, last + 1)
         with self.untrimmed.view() as view:
-            known = {row.agent_id: row.first_commit_ts for row in view.agents("default")}
-        if known.get(agent, last + 1) <= point and new not in known:
-            fork = system_operation(Fork(agent, point), agent=new)
+            first_commits = {row.agent_id: row.first_commit_ts for row in view.agents("default")}
+        if first_commits.get(agent, last + 1) <= point and fork_name not in first_commits:
+            fork = system_operation(Fork(agent, point), agent=fork_name)
             if self.is_allowed(fork) and self.commit(fork):
-                self.agents.append(new)
+                self.agents.append(fork_name)
 
     def is_allowed(self, operation):
         """Whether the store accepts a system record; it may reject only trimmed points.

@@ -139,8 +139,8 @@ class LogGenerator:
 
     def _agents(self, namespace):
         return [
-            generation
-            for agent_namespace, generation in self.model.generations_by_agent
+            agent
+            for agent_namespace, agent in self.model.generations_by_agent
             if agent_namespace == namespace
         ]
 
@@ -179,29 +179,29 @@ class LogGenerator:
 
     def _operations(self, namespace, agent):
         names = {"namespace": namespace, "agent": agent}
-        subject = self._pick(
+        kind = self._pick(
             *["write"] * 5, "label", "cursor", "raw", "remove", "erase", *["fork"] * 4
         )
-        if subject == "fork" and self.model.commit_ts:
+        if kind == "fork" and self.model.commit_ts:
             agents = [name for name in self._agents(namespace) if name != CURSORS]
             new = self._pick(*[name for name in AGENTS if name not in agents] * 4, agent)
             parent = self._pick(*agents * 3, *agents[-1:] * 12, "nobody")
             return [system_operation(Fork(parent, self._near()), namespace=namespace, agent=new)]
-        if subject == "remove":
+        if kind == "remove":
             return [system_operation(Removal(), **names)]
-        if subject == "erase":
+        if kind == "erase":
             before = self._pick(0, 0, self._near())
             scope = self._pick({"key": self._pick(*KEYS)}, {"prefix": "k"}, {})
             if not (scope or before) and self.sequence % 2:
                 return [system_operation(Erasure(), **names), system_operation(Removal(), **names)]
             return [system_operation(Erasure(**scope, before=before), **names)]
-        if subject == "label":
+        if kind == "label":
             point = self._pick(0, OWN_COMMIT, *[self._near()] * 3)
             first = system_operation(Label(self._pick(*LABELS), point), **names)
-        elif subject == "cursor":
+        elif kind == "cursor":
             cursor = Cursor(self._pick(*LABELS), self._near(), "a", "k", self._pick(False, True))
             first = system_operation(cursor, **names)
-        elif subject == "raw":
+        elif kind == "raw":
             first = write(self._pick(*KEYS), b'{"x":1}', kind=Kind.BYTES, **names)
         else:
             first = write(self._pick(*KEYS), self._pick(*VALUES), **names)
@@ -309,10 +309,10 @@ def compare_agent_history(view, model, last, namespace, agent):
             assert list(view.explain(*name, at, limit=2)) == causes[:2]
     for at, prefix in itertools.product((last, last // 2), ("", "k")):
         expected = model_history.blame(model, namespace, agent, prefix, at, last)
-        observed = list(view.blame(namespace, agent, prefix, at, fields=True))
-        assert [_blamed(row) for row in observed] == expected
-        plain = list(view.blame(namespace, agent, prefix, at))
-        assert [row.last for row in plain] == [row.last for row in observed]
+        with_fields = list(view.blame(namespace, agent, prefix, at, fields=True))
+        assert [_blamed(row) for row in with_fields] == expected
+        without_fields = list(view.blame(namespace, agent, prefix, at))
+        assert [row.last for row in without_fields] == [row.last for row in with_fields]
 
 
 def compare_events(view, model, last):
@@ -336,7 +336,7 @@ def _read(read):
 
 
 def _blamed(row):
-    fields = [(observed.field, observed.version, observed.agent_id) for observed in row.fields]
+    fields = [(entry.field, entry.version, entry.agent_id) for entry in row.fields]
     return row.last.record, fields
 
 

@@ -109,7 +109,7 @@ class _Ticket:
     def on_outcome(self, _node: object, outcome: Outcome) -> None:
         if outcome.error is not None:
             return
-        done = isinstance(outcome.result, Committed)
-        self._booker._world.count(f"booking: {'done' if done else 'rejected'}")
-        if done:
+        is_committed = isinstance(outcome.result, Committed)
+        self._booker._world.count(f"booking: {'done' if is_committed else 'rejected'}")
+        if is_committed:
             self._booker.booked.append(self._slot)

@@ -140,10 +140,12 @@ class Checker:
                 f"another node {sorted(first.names)}"
             )
 
-    def supports(self, name: str, known: int, level: int) -> None:
+    def supports(self, name: str, supported_level: int, level: int) -> None:
         """Check that a node supports the feature level in its log."""
-        if level > known:
-            raise Violation(f"{name} stores entries of level {level}, but supports only {known}")
+        if level > supported_level:
+            raise Violation(
+                f"{name} stores entries of level {level}, but supports only {supported_level}"
+            )
 
     def committed_configuration(self, encoded: bytes) -> None:
         """Record the removals in a configuration that a node applies."""
@@ -176,7 +178,7 @@ class Checker:
         self.frontier = max(self.frontier, commit_ts)
 
     def read(self, name: str, needed: int, served_at: int) -> None:
-        """Check that a linearizable read includes `needed`, which was known when it started."""
+        """Check that a linearizable read includes commit `needed`, acknowledged before it."""
         if served_at < needed:
             raise Violation(
                 f"{name} served a read at commit_ts {served_at}, but {needed} was already known"

@@ -262,9 +262,9 @@ class Convergence:
                 f"{node.label} ends with {node.machine.head}, {leader.label} with "
                 f"{leader.machine.head}"
             )
-        leader_store, theirs = leader.machine.store, node.machine.store
-        if isinstance(leader_store, MemoryStore) and isinstance(theirs, MemoryStore):
-            tables = leader_store.rows.differs_in(theirs.rows)
+        leader_store, node_store = leader.machine.store, node.machine.store
+        if isinstance(leader_store, MemoryStore) and isinstance(node_store, MemoryStore):
+            tables = leader_store.rows.differs_in(node_store.rows)
             if tables:
                 raise Violation(f"{node.name} and {leader.name} differ in {tables}")
 

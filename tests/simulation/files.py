@@ -156,9 +156,9 @@ class SimulatedFiles:
 
     def used_bytes(self, path: Path) -> int:
         """Return the total size of the files under a directory."""
-        below = f"{path}/"
+        prefix = f"{path}/"
         return sum(
-            len(file.current) for name, file in self._names.items() if str(name).startswith(below)
+            len(file.current) for name, file in self._names.items() if str(name).startswith(prefix)
         )
 
     @property
@@ -277,9 +277,9 @@ class SimulatedFiles:
     def remove_tree(self, path: Path) -> None:
         fault = self._next_fault()
         if not isinstance(fault, OSError):
-            below = f"{path}/"
+            prefix = f"{path}/"
             for name in sorted(self._names, reverse=True):
-                if f"{name}/".startswith(below):
+                if f"{name}/".startswith(prefix):
                     self._change(((name, None),))
         if fault is not None:
             raise fault

@@ -161,20 +161,22 @@ class LeaseChecker:
                 self._renewed_s[operation.agent_id, operation.key] = now_s
 
     def _check_event(self, event: EventBody, now_s: float) -> None:
-        is_expired = {action.index for action in event.actions if action.action == Action.EXPIRE}
+        expired_indexes = {
+            action.index for action in event.actions if action.action == Action.EXPIRE
+        }
         ttls_us = {action.index: action.ttl_us for action in event.actions}
         fenced = set()
-        for required in event.preconditions:
-            if required.expectation == Expectation.HELD:
-                if self._held.get((required.agent_id, required.key)) != required.number:
+        for precondition in event.preconditions:
+            if precondition.expectation == Expectation.HELD:
+                if self._held.get((precondition.agent_id, precondition.key)) != precondition.number:
                     raise Violation(f"{event.txn_id} was written without the lease it requires")
-                fenced.add((required.agent_id, required.key))
+                fenced.add((precondition.agent_id, precondition.key))
         for index, row in enumerate(event.operations):
             name = row.agent_id, row.key
             if row.key.startswith(system_records.LEASE):
-                self._check_lease(name, event, index in is_expired, row.kind, now_s)
+                self._check_lease(name, event, index in expired_indexes, row.kind, now_s)
                 continue
-            if index in is_expired:
+            if index in expired_indexes:
                 if self._due_us.pop(name, 2**63) > event.committed_at_us:
                     raise Violation(f"{name} expired too early")
                 self._world.cover("value expired")

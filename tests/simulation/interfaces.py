@@ -1,4 +1,4 @@
-"""What the parts of a simulated node (disk, links, monitor) and the network need of their owners.
+"""The protocols through which disks, links, monitors and the network use their node and world.
 
 A member is `Any` if its class is itself built on these protocols.
 """

@@ -234,17 +234,17 @@ class MemberFaults:
             node = self._world.node_of(self._random.choice(leader.raft.configuration().members))
             if node is not None and node.is_up:
                 node.kill()
-                known = node.parts.raft.configuration()
-                self._copied = node, node.disk.copy_to(node), known
+                copied_configuration = node.parts.raft.configuration()
+                self._copied = node, node.disk.copy_to(node), copied_configuration
                 self._world.restart_later(node)
             return
-        node, copy, known = self._copied
+        node, copy, copied_configuration = self._copied
         members = leader.raft.configuration().members
         if node.uuid != copy.uuid:
             self._copied = None
-        elif _needs_current_member(known, members, node) and self._all_can_detect_rollback(
-            leader.raft, node, copy
-        ):
+        elif _needs_current_member(
+            copied_configuration, members, node
+        ) and self._all_can_detect_rollback(leader.raft, node, copy):
             self._copied = None
             self._world.cover("disk rolled back")
             self._world.lost_uuids.add(node.uuid)
@@ -262,13 +262,16 @@ class MemberFaults:
         If the members that could detect the rollback were down, the cluster would have lost more
         than it can tolerate.
         """
-        known = copy.identity(node.name).boots.ids
+        copied_boot_ids = copy.identity(node.name).boots.ids
         for member in raft.configuration().members:
             other = self._world.node_of(member)
             if other is None or not other.is_up:
                 return False
-            seen = {disk.uuid: disk.boot for disk in other.parts.identity.peers}
-            if other is not node and seen.get(node.uuid, known[-1]) in known:
+            boot_by_uuid = {disk.uuid: disk.boot for disk in other.parts.identity.peers}
+            if (
+                other is not node
+                and boot_by_uuid.get(node.uuid, copied_boot_ids[-1]) in copied_boot_ids
+            ):
                 return False
         return self._can_lose_one(raft)
 
@@ -288,8 +291,10 @@ class MemberFaults:
             return
         if self._world.options.rocksdb:  # Its files are on the real disk.
             return
-        known = node.parts.raft.configuration().members
-        if len(known) < 2 or not all(self._has_state(member) for member in (*members, *known)):
+        known_members = node.parts.raft.configuration().members
+        if len(known_members) < 2 or not all(
+            self._has_state(member) for member in (*members, *known_members)
+        ):
             return
         self._copies += 1
         self._world.cover("copy started alongside its member")
@@ -328,15 +333,15 @@ class MemberFaults:
         if not others or self._lost_names(configuration):
             return
         member = self._random.choice(others)
-        lost = self._world.node_of(member)
-        if lost is None:
+        old_node = self._world.node_of(member)
+        if old_node is None:
             return
-        if lost.is_up:
-            lost.lose_power()
+        if old_node.is_up:
+            old_node.lose_power()
 
         def on_outcome(outcome: Outcome) -> None:
             # The old member restarts and must discover that it was removed.
-            self._world.restart_later(lost)
+            self._world.restart_later(old_node)
             if outcome.error is None:
                 self._world.cover("member replaced")
                 self._add(seeded=True)
@@ -406,7 +411,7 @@ class MemberFaults:
 
 
 def _needs_current_member(
-    known: Configuration, members: tuple[Member, ...], node: SimulatedNode
+    copied_configuration: Configuration, members: tuple[Member, ...], node: SimulatedNode
 ) -> bool:
     """Whether a copy of the node's disk needs a current member to form a quorum.
 
@@ -414,5 +419,5 @@ def _needs_current_member(
     copied, it can elect itself.
     """
     current = {member.uuid for member in members} - {node.uuid}
-    others = [member for member in known.members if member.uuid not in current]
-    return len(others) < quorum_size(len(known.members))
+    others = [member for member in copied_configuration.members if member.uuid not in current]
+    return len(others) < quorum_size(len(copied_configuration.members))

@@ -43,12 +43,12 @@ class NodeMonitor:
             raise Violation(f"{self._node.label} acknowledges entry {index} before it is synced")
         if raft is None or leader.raft is None or not leader.raft.is_leader():
             return
-        ours, theirs = raft.log, leader.raft.log
-        if raft.term() != leader.raft.term() or index < theirs.first_index:
+        log, leader_log = raft.log, leader.raft.log
+        if raft.term() != leader.raft.term() or index < leader_log.first_index:
             return
-        if index >= ours.first_index and not theirs.contains(index, ours.term_at(index)):
+        if index >= log.first_index and not leader_log.contains(index, log.term_at(index)):
             raise Violation(
-                f"{self._node.label} acknowledges entry {index} of term {ours.term_at(index)} to "
+                f"{self._node.label} acknowledges entry {index} of term {log.term_at(index)} to "
                 f"{leader.label}, whose log has a different entry there, or none"
             )
 

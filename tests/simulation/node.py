@@ -50,7 +50,7 @@ _REPORTS = {
     "completing the installation": "interrupted install finished",
     "installed the snapshot": "snapshot installed",
     "this node was removed": "node learned of its removal",
-    "this leader's disk is slow": "slow leader handed over",
+    "this leader's disk is slow": "slow leader transferred leadership",
 }
 """Prefixes of log messages, and the coverage counters that they increment."""
 
@@ -59,14 +59,14 @@ class ProcessStopped(Exception):
     """The process stopped while it was waiting for its disk."""
 
 
-class Unattended:
+class IgnoredTicket:
     """The ticket of a request that no client waits for."""
 
     def on_outcome(self, node: SimulatedNode, outcome: object) -> None:
         pass
 
 
-class RequestBudget:
+class SimulatedPoller:
     """Replaces the poller: delivers outcomes first, then dispatches incoming events."""
 
     def __init__(self, node: SimulatedNode) -> None:
@@ -182,7 +182,7 @@ class SimulatedNode:
         world, disk = self._world, self.disk
         identity = startup.identify(settings := replace(disk.settings(self.name), level=self.level))
         disk.uuid = identity.uuid
-        identity, journal, note = startup.open_disk(
+        identity, journal, marker = startup.open_disk(
             settings,
             identity,
             self.machine,
@@ -242,7 +242,7 @@ class SimulatedNode:
             poller=self.inbox,
             gate=None,
             wakeup=None,
-            marker=CrashingInstallMarker(note, self.maybe_crash),
+            marker=CrashingInstallMarker(marker, self.maybe_crash),
             listener=None,
             report=self.report,
         )
@@ -253,7 +253,7 @@ class SimulatedNode:
         """Reset the state that does not survive a restart."""
         world = self._world
         self.requests, self.reads = [], []
-        self.monitor, self.inbox = NodeMonitor(world, self), RequestBudget(self)
+        self.monitor, self.inbox = NodeMonitor(world, self), SimulatedPoller(self)
         self._disk_random = Random(f"disk {world.options.seed} {self.host} {self.incarnation}")
         self.awaits_disk = False
 
@@ -325,7 +325,7 @@ class SimulatedNode:
         self.start()
 
     def pause(self, until: float) -> None:
-        """Suspend the process without its knowledge."""
+        """Suspend the process, like SIGSTOP."""
         self._busy_until = max(self._busy_until, until)
 
     # -- Used by service.py
@@ -431,7 +431,7 @@ class SimulatedNode:
         self.snapshots.tick()
         self.parts.install_fetched()
         self.parts.record_removal()
-        self.parts.transfer_if_slow(Unattended)
+        self.parts.transfer_if_slow(IgnoredTicket)
         self.deliver_outcomes()
 
     def _schedule_next_tick(self, raft: RaftNode) -> None:

@@ -1,6 +1,6 @@
 """The parameters that a seed determines: cluster size, limits, network and fault rates.
 
-Every run has its own mix, so that many runs cover combinations that nobody would write by hand.
+Every run has its own mix, so that many runs cover combinations that handwritten tests would miss.
 Most runs are short and intense. Some are long, like real operation: they have hundreds of log
 compactions, and client sessions that expire because a clock jumped by hours.
 """
@@ -83,7 +83,7 @@ RETENTION_FROM = 5_000_000
 """The first seed with retention rules for those clients' data, and frequent clock jumps."""
 
 MAINTENANCE_FROM = 6_000_000
-"""The first seed in which members move to other addresses, and slow leaders hand over."""
+"""The first seed in which members move to other addresses, and slow leaders step down."""
 
 _REATTACH_DIGITS = (3, 6)
 """Seeds that end in these digits reattach the disks of removed members.
@@ -182,7 +182,7 @@ class Options:
 
     @property
     def maintenance(self) -> bool:
-        """Whether members move to other addresses, and slow leaders hand over."""
+        """Whether members move to other addresses, and slow leaders step down."""
         return self.seed >= MAINTENANCE_FROM
 
 

@@ -34,8 +34,8 @@ def check(world: World, leader: SimulatedNode) -> None:
         restored = StateStore(Path(directory, "state"), now_us=lambda: 0)
         try:
             restored.install(copy)
-            with restored.view() as now, store.view() as view:
-                _compare(now, view, at)
+            with restored.view() as restored_view, store.view() as view:
+                _compare(restored_view, view, at)
         finally:
             restored.close()
     world.count("restore: done")
@@ -47,9 +47,11 @@ def _compare(restored: StateView, view: StateView, at: int) -> None:
     for namespace in restored.namespaces():
         for agent in restored.agents(namespace):
             names = namespace, agent.agent_id
-            now, earlier = (
+            actual, expected = (
                 [record for record in records if record is not None]
                 for records in (restored.scan(*names), view.scan(*names, "", at))
             )
-            if now != earlier:
-                raise Violation(f"restored to commit {at}, {names} has {now} instead of {earlier}")
+            if actual != expected:
+                raise Violation(
+                    f"restored to commit {at}, {names} has {actual} instead of {expected}"
+                )

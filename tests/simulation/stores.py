@@ -89,8 +89,8 @@ class MemoryStore:
         *earlier, last = batches((entry, codec.decode_group(entry.payload)) for entry in entries)
         results = []
         for batch in earlier:
-            reached = batch[-1][0]
-            results += self._apply(batch, Position(reached.index, reached.term), None)
+            last_entry = batch[-1][0]
+            results += self._apply(batch, Position(last_entry.index, last_entry.term), None)
         return results + self._apply(last, position, configuration)
 
     def _apply(
@@ -187,19 +187,19 @@ class RocksStore(StateStore):
 
     def checkpoint(self, directory: Path) -> None:
         """Pack the checkpoint into one simulated file, however many files RocksDB creates."""
-        real = self._home.with_suffix(".copy")
-        super().checkpoint(real)
-        content = {path.name: path.read_bytes() for path in sorted(real.iterdir())}
-        shutil.rmtree(real)
+        real_directory = self._home.with_suffix(".copy")
+        super().checkpoint(real_directory)
+        content = {path.name: path.read_bytes() for path in sorted(real_directory.iterdir())}
+        shutil.rmtree(real_directory)
         _pack(self._files, directory, msgspec.msgpack.encode(content))
 
     def install(self, directory: Path) -> None:
         content = msgspec.msgpack.decode(_unpack(self._files, directory), type=dict[str, bytes])
-        real = self._home.with_suffix(".fetched")
-        real.mkdir()
+        real_directory = self._home.with_suffix(".fetched")
+        real_directory.mkdir()
         for name, data in content.items():
-            (real / name).write_bytes(data)
-        super().install(real)
+            (real_directory / name).write_bytes(data)
+        super().install(real_directory)
 
     def start(self) -> None:
         if not self._is_open:

@@ -15,13 +15,13 @@ A = ROOT / "a"
 
 def outcomes(prepare, observe, count: int = 300) -> set:
     """Return everything that `observe` sees after `prepare` and a crash, over many seeds."""
-    seen = set()
+    observations = set()
     for seed in range(count):
         files = SimulatedFiles(ROOT)
         prepare(files)
         files.crash(Random(seed))
-        seen.add(observe(files))
-    return seen
+        observations.add(observe(files))
+    return observations
 
 
 def names(files: SimulatedFiles) -> tuple[str, ...]:
@@ -82,14 +82,16 @@ def test_unsynced_data_is_kept_lost_or_torn_by_sector():
         write_durably(files, A, b"o" * 10)
         files.write(files.open(A), 10, new)
 
-    seen = outcomes(prepare, lambda files: files.content(A))
+    observations = outcomes(prepare, lambda files: files.content(A))
     complete = b"o" * 10 + new
-    assert b"o" * 10 in seen
-    assert complete in seen
-    assert any(len(content) < len(complete) and complete.startswith(content) for content in seen)
-    assert any(bytes(SECTOR_BYTES) in content for content in seen)
-    assert all(content.startswith(b"o" * 10) for content in seen)
-    for content in seen:
+    assert b"o" * 10 in observations
+    assert complete in observations
+    assert any(
+        len(content) < len(complete) and complete.startswith(content) for content in observations
+    )
+    assert any(bytes(SECTOR_BYTES) in content for content in observations)
+    assert all(content.startswith(b"o" * 10) for content in observations)
+    for content in observations:
         for start in range(0, len(content), SECTOR_BYTES):
             sector = content[max(start, 10) : start + SECTOR_BYTES]
             assert sector.strip(b"n") == b"" or sector.strip(b"\0") == b""

@@ -86,9 +86,9 @@ def test_memory_and_rocksdb_stores_agree(stores):
         assert apply(memory, entry) == apply(rocks, entry)
     assert memory.head == rocks.head
     assert memory.position() == rocks.position()
-    with memory.view() as ours, rocks.view() as theirs:
-        assert events_of(ours) == events_of(theirs)
-        check_chain(ours)
+    with memory.view() as memory_view, rocks.view() as rocks_view:
+        assert events_of(memory_view) == events_of(rocks_view)
+        check_chain(memory_view)
 
 
 @pytest.mark.parametrize("kind", [0, 1], ids=["memory", "rocksdb"])

@@ -88,7 +88,7 @@ def test_members_move_to_other_addresses():
 
 
 @pytest.mark.slow
-def test_slow_leaders_hand_over():
+def test_slow_leaders_transfer_leadership():
     options = draw(MAINTENANCE_FROM)
     options = replace(
         options,
@@ -105,7 +105,7 @@ def test_slow_leaders_hand_over():
     )
     report = Simulation(options).run()
     assert not report.violation
-    assert report.coverage["slow leader handed over"]
+    assert report.coverage["slow leader transferred leadership"]
 
 
 def test_no_slot_is_booked_twice():
@@ -189,11 +189,11 @@ def test_insufficient_coverage_fails_the_run():
 
 
 def test_seeds_cover_every_kind_of_cluster_and_fault():
-    drawn = [draw(seed) for seed in range(SEEDS)]
-    assert {options.nodes for options in drawn} >= {1, 3, 5}
-    assert {options.adversarial for options in drawn} == {True, False}
-    assert {options.rocksdb for options in drawn} == {True, False}
-    assert {fault for options in drawn for fault in options.rates} == set(FAULTS)
+    all_options = [draw(seed) for seed in range(SEEDS)]
+    assert {options.nodes for options in all_options} >= {1, 3, 5}
+    assert {options.adversarial for options in all_options} == {True, False}
+    assert {options.rocksdb for options in all_options} == {True, False}
+    assert {fault for options in all_options for fault in options.rates} == set(FAULTS)
 
 
 # This test uses two CPUs by itself, so it comes after the others.

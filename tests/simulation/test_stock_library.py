@@ -297,7 +297,7 @@ def test_stock_acknowledges_its_log_after_an_incomplete_snapshot(make_cluster):
 
 
 def test_ours_acknowledges_no_snapshot_that_has_not_arrived(make_cluster):
-    def lose_it(cluster):
+    def lose_snapshot(cluster):
         cluster.snapshots["A"].is_broken = True
         for _ in range(4):
             cluster.deliver("B", "A")
@@ -306,4 +306,4 @@ def test_ours_acknowledges_no_snapshot_that_has_not_arrived(make_cluster):
             cluster.wait(1)
             cluster.tick("B")
 
-    assert interrupted_snapshot(make_cluster(RaftCluster, "ABC"), lose_it) == []
+    assert interrupted_snapshot(make_cluster(RaftCluster, "ABC"), lose_snapshot) == []
