@@ -17,14 +17,14 @@ def open_descriptors() -> list[int]:
     return [int(name) for name in os.listdir("/dev/fd")]
 
 
-def raise_descriptor_limit(wanted: int) -> None:
-    """Raise the file descriptor limit to `wanted`, or as far as allowed. Not on Windows."""
+def raise_descriptor_limit(target: int) -> None:
+    """Raise the file descriptor limit to `target`, or as far as allowed. Not on Windows."""
     resource: Any = import_module("resource")
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY:
-        wanted = min(hard, wanted)
+        target = min(hard, target)
     # macOS reports no hard limit, yet may reject a value above kern.maxfilesperproc.
-    for limit in (wanted, min(wanted, _MACOS_OPEN_MAX)):
+    for limit in (target, min(target, _MACOS_OPEN_MAX)):
         if soft == resource.RLIM_INFINITY or soft >= limit:
             return
         with suppress(ValueError):

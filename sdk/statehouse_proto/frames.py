@@ -5,7 +5,7 @@ and a body. The node sends HELLO first. A call is the client's CALL, then the no
 and one END. Calls are multiplexed, each with its own flow control window, as in HTTP/2.
 
 Both sides must be the same release. Only the frame header and HELLO must stay compatible, so that
-they can find out.
+they can detect a mismatch.
 """
 
 import json
@@ -18,7 +18,7 @@ HELLO, CALL, MESSAGE, END, ACKNOWLEDGE, CANCEL, LEAVE = range(1, 8)
 CALL: the method's path, a newline, and the request.
 END: empty on success; otherwise the gRPC status code in one byte, and an ErrorDetails.
 ACKNOWLEDGE: the client has consumed another ACKNOWLEDGE_BYTES of the call's messages.
-LEAVE: the node closes the connection. If that was its last, an embedded node first shuts down.
+LEAVE: the node closes the connection. An embedded node first shuts down if it has no others.
 """
 
 ACKNOWLEDGE_BYTES: Final = 128 * 1024

@@ -103,7 +103,7 @@ def as_toml(value: object) -> str:
     return json.dumps(str(value))
 
 
-def secured(settings: config.NodeConfig) -> config.NodeConfig:
+def with_certificates(settings: config.NodeConfig) -> config.NodeConfig:
     """Return the settings, after generating certificates if `generates_certificates` is true.
 
     The node then acts as its own CA, with the directory layout of `statehousectl cert init`.
@@ -242,7 +242,8 @@ def _make_cluster(
         **_sole_member(settings),
     )
     click.echo(
-        f"{_described(settings, cluster)}\n{source} is unchanged. Never start an old member again."
+        f"{_describe_cluster(settings, cluster)}\n"
+        f"{source} is unchanged. Never start an old member again."
     )
 
 
@@ -263,7 +264,7 @@ def _sole_member(settings: config.NodeConfig) -> dict[str, Any]:
     }
 
 
-def _described(settings: config.NodeConfig, cluster: force_new_cluster.NewCluster) -> str:
+def _describe_cluster(settings: config.NodeConfig, cluster: force_new_cluster.NewCluster) -> str:
     next_step = (
         ", then add members with empty data directories."
         if settings.peer_address
@@ -337,12 +338,12 @@ def restore(
     process.prepare()
     settings = load(file, flags).config
     try:
-        missing = read_list(erasures) if erasures else []
+        past_erasures = read_list(erasures) if erasures else []
         cluster = restore_backup(
             locate(backup),
             settings.data_dir,
             at=at,
-            erasures=missing,
+            erasures=past_erasures,
             after_epoch=after_epoch,
             warn=lambda line: click.echo(f"Warning: {line}", err=True),
             progress=progress,
@@ -351,7 +352,7 @@ def restore(
     except _EXPECTED_ERRORS as error:
         raise click.ClickException(str(error)) from None
     click.echo(
-        f"{_described(settings, cluster)}\n"
+        f"{_describe_cluster(settings, cluster)}\n"
         "If nodes of the old cluster still run, stop them first: clients would write to both."
     )
 

@@ -313,10 +313,7 @@ class NodeConfig:
         has_peers = self.join or len(self.peers) > 1
         if has_peers or self.certs_dir or self.insecure or self.use_memory:
             return False
-        return not all(map(addresses.is_local, self._listening()))
-
-    def _listening(self) -> list[str]:
-        return [address for address in (self.listen, self.peer_address) if address]
+        return not all(map(addresses.is_local, filter(None, (self.listen, self.peer_address))))
 
     @property
     def peer_address(self) -> str:
@@ -430,11 +427,12 @@ def _validate(effective: Effective) -> None:
             f"peers ({sources['peers']}) does not list this node, {config.name} "
             f"({sources['name']}); list every initial member"
         )
-    listed = config.peers.get(config.name)
-    if listed and config.peer_advertise not in ("", listed):
+    listed_address = config.peers.get(config.name)
+    if listed_address and config.peer_advertise not in ("", listed_address):
         raise ConfigError(
             f"peer_advertise ({sources['peer_advertise']}) is {config.peer_advertise}, but peers "
-            f"({sources['peers']}) lists this node at {listed}; make them equal, or omit the first"
+            f"({sources['peers']}) lists this node at {listed_address}; make them equal, or omit "
+            "the first"
         )
     if config.election_timeout_s < HEARTBEATS_PER_ELECTION_MIN * config.heartbeat_interval_s:
         raise ConfigError(
@@ -462,8 +460,8 @@ def _check_exposure(effective: Effective) -> None:
                 f"{name} ({source}): {address} is not a loopback address and TLS is not enabled; "
                 "set --certs-dir (see `statehousectl cert`), or use 127.0.0.1"
             )
-    listens = addresses.parse(config.listen, port_zero=True)
-    if listens.is_wildcard() and not config.advertise and not config.is_single_node:
+    listen_address = addresses.parse(config.listen, port_zero=True)
+    if listen_address.is_wildcard() and not config.advertise and not config.is_single_node:
         raise ConfigError(
             f"listen ({effective.sources['listen']}): cannot advertise the wildcard address "
             f"{config.listen}; set advertise to an address that clients can reach"

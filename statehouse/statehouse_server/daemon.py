@@ -78,7 +78,7 @@ _STARTUP_ERRORS = (
 )
 """Startup errors that are not bugs. They are printed without a traceback."""
 
-_TEMPORARY = frozenset(
+_TRANSIENT_ERRNOS = frozenset(
     {
         errno.EADDRINUSE,
         errno.EADDRNOTAVAIL,
@@ -131,7 +131,7 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
     stop = _stop_signal(parent)
     if not addresses.is_local(settings.listen):
         check_safe_to_expose(settings.listen)
-    settings = cli.secured(settings)
+    settings = cli.with_certificates(settings)
     certificates = cli.certificates(settings)
     server = RpcServer(
         None if certificates is None else certificates.pem,
@@ -196,7 +196,7 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
 
 
 def _is_embedded(files: NodeFiles) -> bool:
-    """Whether programs have opened this directory by its path, and may go on doing so."""
+    """Whether this directory was used in embedded mode, and still can be."""
     identity = files.directory.load()
     was_opened = (files.directory.path / local_socket.SUBDIRECTORY).is_dir()
     return was_opened and identity is not None and is_standalone(identity.bound_members)
@@ -350,7 +350,7 @@ def exit_code_of(error: BaseException) -> int:
     """Choose the exit code for a startup error, by whether a retry may succeed."""
     cause: BaseException | None = error
     while cause is not None:
-        unavailable = isinstance(cause, OSError) and cause.errno in _TEMPORARY
+        unavailable = isinstance(cause, OSError) and cause.errno in _TRANSIENT_ERRNOS
         # After a power failure, DNS may come up later than the node.
         unavailable = unavailable or isinstance(cause, socket.gaierror)
         # The clock may not be set yet, or the certificate may be renewed.

@@ -51,14 +51,14 @@ def configure(level: str, log_format: str, stream: TextIO | None = None) -> None
     """Send log lines to `stream` (default: stderr), replacing any earlier configuration."""
     handler = logging.StreamHandler(stream if stream is not None else sys.stderr)
     handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter())
-    root = logging.getLogger(ROOT)
-    root.handlers[:] = [handler]
-    root.setLevel(level.upper())
-    root.propagate = False
+    own_logger = logging.getLogger(ROOT)
+    own_logger.handlers[:] = [handler]
+    own_logger.setLevel(level.upper())
+    own_logger.propagate = False
     # Warnings of grpc and asyncio belong in the same stream.
-    other = logging.getLogger()
-    other.handlers[:] = [handler]
-    other.setLevel(logging.WARNING)
+    root_logger = logging.getLogger()
+    root_logger.handlers[:] = [handler]
+    root_logger.setLevel(logging.WARNING)
 
 
 def printable(text: str) -> str:

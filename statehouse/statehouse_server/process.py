@@ -10,8 +10,8 @@ from threading import Lock
 import psutil
 from statehouse_platform.process import raise_descriptor_limit
 
-_PRIVATE = 0o077
-"""The umask: only the node's user can access the files it creates."""
+_UMASK = 0o077
+"""Only the node's user can access the files it creates."""
 _CONNECTIONS_MAX = 65_536
 _FILES_RESERVED = 1024
 _OPEN_FILES = 65_536
@@ -44,7 +44,7 @@ class Clock:
 
 def prepare() -> None:
     """Call once, before the node opens files or connections."""
-    os.umask(_PRIVATE)
+    os.umask(_UMASK)
     # Each client uses a descriptor, and the usual limit would leave none for the database.
     raise_descriptor_limit(_OPEN_FILES)
     sys.setswitchinterval(_SWITCH_S)

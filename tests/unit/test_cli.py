@@ -14,22 +14,22 @@ def test_new_cluster_reports_whether_members_can_be_added(tmp_path):
         ({"peer_listen": "127.0.0.1:51051"}, "then add members"),
     ):
         settings = config.load(flags, {}, None).config
-        assert expected in cli._described(settings, NewCluster("new", Head(), 1))
+        assert expected in cli._describe_cluster(settings, NewCluster("new", Head(), 1))
 
 
 def test_self_generated_certificates_match_cert_init_and_are_reused(tmp_path):
     flags = {"listen": "0.0.0.0:4000", "data_dir": tmp_path / "data"}
-    settings = cli.secured(config.load(flags, {}, None).config)
+    settings = cli.with_certificates(config.load(flags, {}, None).config)
     before = cli.certificates(settings)
     admin = tmp_path / "data/secure/admin.toml"
     assert sdk_config.resolve(None, None, None, {}, admin).endpoints == ("localhost:4000",)
     known = admin.read_bytes()
 
     moved = config.load(flags | {"advertise": "db1.corp:4000"}, {}, None).config
-    after = cli.certificates(cli.secured(moved))
+    after = cli.certificates(cli.with_certificates(moved))
     assert admin.read_bytes() == known
     handshake_in_memory(before.context(server_side=True), after.context(server_side=False))
 
     (tmp_path / "data/secure/ca.key").unlink()
     known = after.pem()
-    assert cli.certificates(cli.secured(moved)).pem() == known
+    assert cli.certificates(cli.with_certificates(moved)).pem() == known

@@ -169,26 +169,17 @@ def operation_of(system_record: AccessRecord) -> Operation:
     if isinstance(system_record, Revocation):
         value = _encode(system_record.issued_before_s) if system_record.owner else b"null"
         kind, value = (_TOMBSTONE, b"") if system_record.deleted else (_JSON, value)
-        return Operation(
-            NAMESPACE,
-            AGENT,
-            REVOCATIONS + (system_record.owner or system_record.serial),
-            kind,
-            value,
-        )
+        key = REVOCATIONS + (system_record.owner or system_record.serial)
+        return Operation(NAMESPACE, AGENT, key, kind, value)
     key = (USERS if isinstance(system_record, User) else ROLES) + system_record.name
     if system_record.deleted:
         return Operation(NAMESPACE, AGENT, key, _TOMBSTONE, b"")
-    value = _encode(
-        (system_record.roles, system_record.tokens)
-        if isinstance(system_record, User)
-        else _stored_value_of(system_record)
-    )
+    if isinstance(system_record, User):
+        value = _encode((system_record.roles, system_record.tokens))
+    else:
+        grants, quota = system_record.grants, system_record.quota
+        value = _encode(grants if quota == NO_QUOTA else _RoleWithQuota(grants, quota))
     return Operation(NAMESPACE, AGENT, key, _JSON, value)
-
-
-def _stored_value_of(role: Role) -> Any:
-    return role.grants if role.quota == NO_QUOTA else _RoleWithQuota(role.grants, role.quota)
 
 
 def has_quota_or_owner(operation: Operation) -> bool:

@@ -47,7 +47,7 @@ OWN_COMMIT: Final = 2**64 - 1
 NEVER_TRIMMED: Final = (FORK, REMOVED, ERASED)
 """The system records needed to interpret all other records."""
 
-_ORDINARY = "\x01"
+_FIRST_CLIENT_NAME = "\x01"
 _JSON, _TOMBSTONE = Kind.JSON.value, Kind.TOMBSTONE.value
 _encode = msgspec.json.encode
 _OWN_COMMIT = _encode(OWN_COMMIT)
@@ -215,7 +215,7 @@ def is_system_record(agent_id: str, key: str) -> bool:
 def has_system_records(transaction: Transaction) -> bool:
     """Whether a transaction may contain system records. Fast, but allows false positives."""
     for operation in transaction.operations:
-        if operation.key < _ORDINARY or operation.agent_id < _ORDINARY:
+        if operation.key < _FIRST_CLIENT_NAME or operation.agent_id < _FIRST_CLIENT_NAME:
             return True
     return False
 
@@ -260,8 +260,8 @@ def decode_system_record(agent_id: str, key: str, kind: int, value: bytes) -> Sy
             raise ValueError(f"key {key!r} of agent {agent_id!r} is not a valid system record")
         if kind == _TOMBSTONE:
             return Cursor(key, 0, deleted=True)
-        through, watched, prefix = _decoded(_decode_cursor, kind, value, f"cursor {key!r}")
-        return Cursor(key, _number(through, f"cursor {key!r}", 0), watched, prefix)
+        through, watched_agent, prefix = _decoded(_decode_cursor, kind, value, f"cursor {key!r}")
+        return Cursor(key, _number(through, f"cursor {key!r}", 0), watched_agent, prefix)
     if key == FORK:
         subject = f"the fork of agent {agent_id!r}"
         parent_id, commit_ts = _decoded(_decode_fork, kind, value, subject)

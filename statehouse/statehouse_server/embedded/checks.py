@@ -23,8 +23,8 @@ _MIB: Final = 1024 * 1024
 _OPEN_BYTES_MIN: Final = 32 * _MIB
 """Opening a database flushes its write-ahead log."""
 
-_HARMLESS: Final = {"lost+found", ".DS_Store", ".gitignore", ".gitkeep"}
-_INCOMPLETE: Final = {LOCK_FILE, IDENTITY_FILE + TEMP_SUFFIX, local_socket.SUBDIRECTORY, *LAYOUT}
+_IGNORED_FILES: Final = {"lost+found", ".DS_Store", ".gitignore", ".gitkeep"}
+_INITIAL_FILES: Final = {LOCK_FILE, IDENTITY_FILE + TEMP_SUFFIX, local_socket.SUBDIRECTORY, *LAYOUT}
 """What a node creates before its identity."""
 
 _NETWORK_FILE_SYSTEMS: Final = {"nfs", "nfs4", "cifs", "smb3", "smbfs", "afpfs", "fuse.sshfs"}
@@ -32,26 +32,26 @@ _NETWORK_FILE_SYSTEMS: Final = {"nfs", "nfs4", "cifs", "smb3", "smbfs", "afpfs",
 
 def check(path: Path, reserve_bytes: int) -> None:
     """Raise EmbeddedOpenError, IdentityError or OSError if the directory cannot be used."""
-    existing = next(parent for parent in (path, *path.parents) if os.path.exists(parent))
-    if not existing.is_dir():
+    nearest_path = next(parent for parent in (path, *path.parents) if os.path.exists(parent))
+    if not nearest_path.is_dir():
         raise EmbeddedOpenError(
-            f"{existing} is a file; Statehouse stores its data in a directory. To convert a SQLite"
-            " database, see `statehouse-import --help`"
+            f"{nearest_path} is a file; Statehouse stores its data in a directory. To convert a"
+            " SQLite database, see `statehouse-import --help`"
         )
-    if not os.access(existing, os.R_OK | os.W_OK | os.X_OK):
+    if not os.access(nearest_path, os.R_OK | os.W_OK | os.X_OK):
         raise EmbeddedOpenError(
-            f"{existing} is read-only or belongs to another user, and even reading needs write"
+            f"{nearest_path} is read-only or belongs to another user, and even reading needs write"
             " access; change its permissions, or open a copy"
         )
-    if (file_system := _file_system(existing)) in _NETWORK_FILE_SYSTEMS:
+    if (file_system := _file_system(nearest_path)) in _NETWORK_FILE_SYSTEMS:
         raise EmbeddedOpenError(
             f"it is on a network file system ({file_system}), whose locks cannot be trusted; use a"
             " local disk, or run statehoused to share data between machines"
         )
-    identity = _identity(path) if existing == path else None
+    identity = _identity(path) if nearest_path == path else None
     if identity is not None:
         check_standalone(identity)
-    free_bytes = shutil.disk_usage(existing).free
+    free_bytes = shutil.disk_usage(nearest_path).free
     needed_bytes = max(_OPEN_BYTES_MIN, reserve_bytes if identity is None else 0)
     if free_bytes < needed_bytes:
         raise EmbeddedOpenError(
@@ -70,13 +70,13 @@ def check_standalone(identity: Identity) -> None:
 
 
 def _identity(path: Path) -> Identity | None:
-    names = set(os.listdir(path)) - _HARMLESS
+    names = set(os.listdir(path)) - _IGNORED_FILES
     if IDENTITY_FILE in names:
         if (path / IDENTITY_FILE).stat().st_uid != os.geteuid():
             # Even for root, whose new files would lock the owner out.
             raise EmbeddedOpenError("it belongs to another user; run this program as that user")
         return DataDirectory(path, -1, RealFiles()).load()
-    if names and not (LOCK_FILE in names and names <= _INCOMPLETE):
+    if names and not (LOCK_FILE in names and names <= _INITIAL_FILES):
         raise EmbeddedOpenError(
             f"it is not a Statehouse data directory, and contains {min(names)!r}; choose a new or"
             " empty directory"

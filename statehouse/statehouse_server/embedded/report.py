@@ -24,7 +24,7 @@ class EmbeddedOpenError(Exception):
 
 
 class Reporter:
-    """At first, standard output and standard error are a socket to the client."""
+    """Reports startup to the client, whose socket is initially stdout and stderr."""
 
     def __init__(self) -> None:
         self._client: int | None = os.dup(1)
@@ -42,7 +42,9 @@ class Reporter:
 
     def ready(self) -> None:
         self._send(local_socket.READY)
-        self._disconnect()
+        client, self._client = self._client, None
+        if client is not None:
+            os.close(client)
 
     def waiting(self, reason: str) -> None:
         """Say why starting takes long, in case the client's timeout ends first."""
@@ -65,11 +67,6 @@ class Reporter:
             # The client may have exited.
             with suppress(OSError):
                 os.write(self._client, line + b"\n")
-
-    def _disconnect(self) -> None:
-        client, self._client = self._client, None
-        if client is not None:
-            os.close(client)
 
 
 _WRITE_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS)

@@ -37,14 +37,14 @@ def main(
             )
         reserve_bytes = _reserve_bytes(environment)
         checks.check(path, reserve_bytes)
-        locked = _lock(path, time.monotonic() + wait_s, reporter)
-        if locked is None:
+        data_directory = _lock(path, time.monotonic() + wait_s, reporter)
+        if data_directory is None:
             reporter.ready()
         else:
             reporter.log_to(path)
             from statehouse_server.embedded.node import run
 
-            run(locked, reserve_bytes, reporter)
+            run(data_directory, reserve_bytes, reporter)
     except Exception as error:
         reporter.fail(error)
     # A client is waiting for this process to exit, and everything is closed.

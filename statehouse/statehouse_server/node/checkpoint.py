@@ -29,7 +29,7 @@ from statehouse_server.storage.state_store import StateStore
 _log = Log("backup")
 
 _PREFIX: Final = "copy-"
-_QUIET_S: Final = 0.5
+_KEEPALIVE_S: Final = 0.5
 _STALLED_S: Final = 60.0
 _FINGERPRINTED_BYTES: Final = 16 * 1024
 """An SST file ends with its properties, which identify its database and file number."""
@@ -51,7 +51,7 @@ async def copy_state(
     _active_at_s[directory] = time.monotonic()
     create_task = asyncio.ensure_future(call_in_thread(lambda: _create(store, directory), "copy"))
     try:
-        while not (await asyncio.wait((create_task,), timeout=_QUIET_S))[0]:
+        while not (await asyncio.wait((create_task,), timeout=_KEEPALIVE_S))[0]:
             _active_at_s[directory] = time.monotonic()
             yield None
         try:
@@ -84,18 +84,18 @@ def list_checkpoints(settings: ClusterSettings) -> set[Path]:
     }
 
 
-def remove_checkpoints(settings: ClusterSettings, copies: Collection[Path]) -> None:
+def remove_checkpoints(settings: ClusterSettings, checkpoints: Collection[Path]) -> None:
     """Abort the backups among these checkpoints, except those still being created."""
     for directory in settings.directory.outgoing.glob(f"{_PREFIX}*"):
-        if directory in copies:
+        if directory in checkpoints:
             _remove_tree(directory)
 
 
-def remove_stalled_checkpoints(settings: ClusterSettings, copies: Collection[Path]) -> None:
+def remove_stalled_checkpoints(settings: ClusterSettings, checkpoints: Collection[Path]) -> None:
     """Abort the backups among these checkpoints that have not been read recently."""
     since_s = time.monotonic() - _STALLED_S
     remove_checkpoints(
-        settings, [copy for copy in copies if _active_at_s.get(copy, since_s) <= since_s]
+        settings, [copy for copy in checkpoints if _active_at_s.get(copy, since_s) <= since_s]
     )
 
 
@@ -109,12 +109,12 @@ def remove_checkpoints_using_space(settings: ClusterSettings) -> None:
 
 def _create(store: StateStore, directory: Path) -> StateCopy:
     # Use a temporary name, so that it is not removed while RocksDB writes to it.
-    unfinished = directory.with_suffix(".new")
+    temporary = directory.with_suffix(".new")
     try:
-        copy = _describe(unfinished, store.copy(unfinished))
-        unfinished.rename(directory)
+        copy = _describe(temporary, store.copy(temporary))
+        temporary.rename(directory)
     except BaseException:
-        _remove_tree(unfinished)
+        _remove_tree(temporary)
         raise
     return copy
 

@@ -149,7 +149,7 @@ class ExpiryWorker:
         self._leases = LeaseClock()
         self._is_loading = True
         """Whether `_leases` is about to be replaced, so that renewals must stay queued."""
-        self._has_counted = False
+        self._has_loaded = False
         self._backlog = ExpiryBacklog()
         self._task: asyncio.Task[None] | None = None
         self._waiters: dict[bytes, set[asyncio.Future[None]]] = {}
@@ -161,7 +161,7 @@ class ExpiryWorker:
         """Start on gaining leadership, and stop on losing it."""
         if is_leader and self._task is None:
             self._renewals.clear()
-            self._is_loading, self._has_counted = True, False
+            self._is_loading, self._has_loaded = True, False
             self._backlog = ExpiryBacklog()
             self._task = start_work(self._run(), self._node.fail)
         elif not is_leader and self._task is not None:
@@ -175,7 +175,7 @@ class ExpiryWorker:
 
         Raises RequestError until a new leader has counted them.
         """
-        if not self._has_counted:
+        if not self._has_loaded:
             raise RequestError(
                 Reason.OVERLOADED,
                 "the new leader is loading the leases; nothing was written: try again",
@@ -270,7 +270,7 @@ class ExpiryWorker:
                 leases.renew(key, lease, now_s)
                 if number % _LOAD_BATCH == 0:
                     await asyncio.sleep(0)
-        self._leases, self._is_loading, self._has_counted = leases, False, True
+        self._leases, self._is_loading, self._has_loaded = leases, False, True
 
     async def _propose(self, expirations: list[Expiration]) -> bool:
         try:

@@ -9,7 +9,7 @@ from statehouse_server.core import limits
 from statehouse_server.core.model import Expiration
 from statehouse_server.storage.mvcc.timers import StoredTimers
 
-_PROMPT_MAX: Final = 64
+_PRIORITY_MAX: Final = 64
 """How many of a user's newly due values may overtake the backlog in each round."""
 _THROTTLED_BATCH_MAX: Final = 16
 """The batch size for a user over the limit. Other users' commits wait behind each batch."""
@@ -35,7 +35,7 @@ class ExpiryBacklog:
         """Return the values to expire next, up to the limit for one command."""
         due = takewhile(lambda row: row[0].number <= now_us, timers.expiries_with_users())
         oldest = list(islice(due, limits.EXPIRATIONS_MAX))
-        self._forget_before(oldest[0][0] if oldest else None)
+        self._drop_scans_before(oldest[0][0] if oldest else None)
         if len(oldest) < limits.EXPIRATIONS_MAX:
             return [expiration for expiration, _ in oldest]
         batch = dict.fromkeys(await self._scan(timers, now_us))
@@ -46,27 +46,30 @@ class ExpiryBacklog:
 
     async def _scan(self, timers: StoredTimers, now_us: int) -> list[Expiration]:
         """Examine the values that became due, and return those that overtake the backlog."""
-        prompt: list[Expiration] = []
-        taken: Counter[str] = Counter()
-        added: Counter[str] = Counter()
+        priority_values: list[Expiration] = []
+        priority_counts: Counter[str] = Counter()
+        backlog_counts: Counter[str] = Counter()
         rows = islice(timers.expiries_with_users(self._scanned), _SCAN_ROWS_MAX)
         for number, (expiration, user) in enumerate(rows, 1):
             if expiration.number > now_us:
                 break
             self._scanned = expiration
-            if taken[user] < _PROMPT_MAX and self.counts[user] <= limits.USER_EXPIRY_BACKLOG_MAX:
-                taken[user] += 1
-                prompt.append(expiration)
+            if (
+                priority_counts[user] < _PRIORITY_MAX
+                and self.counts[user] <= limits.USER_EXPIRY_BACKLOG_MAX
+            ):
+                priority_counts[user] += 1
+                priority_values.append(expiration)
             else:
-                added[user] += 1
+                backlog_counts[user] += 1
             if number % _YIELD_ROWS == 0:
                 await asyncio.sleep(0)
-        if added and self._scanned is not None:
-            self._scans.append((self._scanned, added))
-            self.counts += added
-        return prompt
+        if backlog_counts and self._scanned is not None:
+            self._scans.append((self._scanned, backlog_counts))
+            self.counts += backlog_counts
+        return priority_values
 
-    def _forget_before(self, oldest: Expiration | None) -> None:
+    def _drop_scans_before(self, oldest: Expiration | None) -> None:
         while self._scans and (oldest is None or _order(self._scans[0][0]) < _order(oldest)):
             self.counts -= self._scans.popleft()[1]
 

@@ -45,9 +45,9 @@ def is_due(sweep: Sweep, reachable: int, now_us: int, *, is_low_on_space: bool =
     """
     if sweep.through:
         return True
-    new = reachable - sweep.ended_through
+    new_events = reachable - sweep.ended_through
     interval_us = _LOW_SPACE_INTERVAL_US if is_low_on_space else _DAY_US
-    return new > sweep.kept // 2 or now_us - sweep.ended_at_us > interval_us
+    return new_events > sweep.kept // 2 or now_us - sweep.ended_at_us > interval_us
 
 
 class RetentionWorker:

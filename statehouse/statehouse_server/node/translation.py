@@ -72,8 +72,12 @@ def hint_of(leader: Member | None, term: int) -> LeaderHint | None:
 
 def upgrade_needed(status: Status, level: int) -> RequestError:
     """The error for a call that needs a higher feature level. It names the outdated members."""
-    behind = ", ".join(member.name for member in status.members if member.level < level)
-    remedy = f"run a newer release on {behind}" if behind else "it is being raised; try again"
+    outdated_names = ", ".join(member.name for member in status.members if member.level < level)
+    remedy = (
+        f"run a newer release on {outdated_names}"
+        if outdated_names
+        else "it is being raised; try again"
+    )
     return RequestError(
         Reason.UPGRADE_NEEDED,
         f"this needs feature level {level}, and the cluster has {status.level}; nothing was "

@@ -125,7 +125,7 @@ def check_lost(survivor: Survivor, certificates: Certificates | None) -> str:
     An address that accepts connections without a readable response counts as a possible member.
     Returns a warning if another cluster now uses the members' addresses, otherwise "".
     """
-    me = survivor.identity
+    identity = survivor.identity
     hello = Hello("probe", "recovery", "", "", "", "")
     alive, unidentified, in_other_cluster = [], [], []
     for member in survivor.members:
@@ -137,24 +137,24 @@ def check_lost(survivor: Survivor, certificates: Certificates | None) -> str:
             continue
         if reply.uuid == member.uuid and reply.state == "member":
             alive.append(member.name)
-        elif reply.state == "member" and reply.cluster_id != me.cluster_id:
+        elif reply.state == "member" and reply.cluster_id != identity.cluster_id:
             in_other_cluster.append(f"{member.name} runs in cluster {reply.cluster_id}")
     if len(alive) >= quorum_size(len(survivor.members)):
         raise RecoveryError(
-            f"cluster {me.cluster_id} is not lost: {', '.join(alive)} respond, a quorum of "
-            f"{len(survivor.members)}; start {me.name} again, or replace it"
+            f"cluster {identity.cluster_id} is not lost: {', '.join(alive)} respond, a quorum of "
+            f"{len(survivor.members)}; start {identity.name} again, or replace it"
         )
     if len(alive) + len(unidentified) >= quorum_size(len(survivor.members)):
         raise RecoveryError(
-            f"cluster {me.cluster_id} may be alive: a process is listening for "
+            f"cluster {identity.cluster_id} may be alive: a process is listening for "
             f"{'; '.join(unidentified)}. If the nodes use TLS, pass --certs-dir; otherwise stop it"
         )
     if not in_other_cluster:
         return ""
     return (
         f"{', '.join(in_other_cluster)} already. If that cluster was recovered from "
-        f"{me.cluster_id}, do not create a second one, because clients would write to both (split "
-        "brain). Start this node with --join and an empty data directory, and add it there."
+        f"{identity.cluster_id}, do not create a second one, because clients would write to both "
+        "(split brain). Start this node with --join and an empty data directory, and add it there."
     )
 
 
@@ -197,10 +197,10 @@ def create_data_directory(
     """
     existed = target.exists()
     if existed:
-        _check_free(target)
+        _check_empty(target)
     with closing(DataDirectory.open(target)) as directory:
         # Check again under the lock: its previous holder may have filled the directory.
-        _check_free(target)
+        _check_empty(target)
         unfinished = directory.journal / _UNFINISHED
         try:
             unfinished.touch()
@@ -349,7 +349,7 @@ def _check_target(source: Path, target: Path) -> None:
         raise RecoveryError(f"{target} and {source} overlap; choose another --data directory")
 
 
-def _check_free(target: Path) -> None:
+def _check_empty(target: Path) -> None:
     """Raise RecoveryError unless `target` is empty, apart from an interrupted run's leftovers."""
     if (target / IDENTITY_FILE).exists():
         raise RecoveryError(
@@ -379,12 +379,12 @@ def check_free_space(target: Path, size_bytes: int) -> None:
     """Raise RecoveryError unless the disk of `target` has space for this plus the reserve."""
     resolved = target.resolve()
     parent = next(directory for directory in (resolved, *resolved.parents) if directory.exists())
-    needed = size_bytes + reserve_bytes_of(parent)
-    free = shutil.disk_usage(parent).free
-    if free < needed:
+    needed_bytes = size_bytes + reserve_bytes_of(parent)
+    free_bytes = shutil.disk_usage(parent).free
+    if free_bytes < needed_bytes:
         raise RecoveryError(
-            f"the copy needs {needed} bytes, and the disk of {target} has {free} free; free some, "
-            "or choose another disk"
+            f"the copy needs {needed_bytes} bytes, and the disk of {target} has {free_bytes} free; "
+            "free some, or choose another disk"
         )
 
 

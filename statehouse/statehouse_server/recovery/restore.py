@@ -74,7 +74,9 @@ def read_list(path: Path) -> list[PastErasure]:
         try:
             document, end = decode(text)
             entries = document if isinstance(document, list) else [document]
-            erasures.extend(_checked(msgspec.convert(entry, PastErasure)) for entry in entries)
+            erasures.extend(
+                _reject_dry_run(msgspec.convert(entry, PastErasure)) for entry in entries
+            )
         except (ValueError, msgspec.ValidationError) as error:
             raise RecoveryError(
                 f"{path} is not a valid list of erasures: entry {len(erasures) + 1} is invalid: "
@@ -85,7 +87,7 @@ def read_list(path: Path) -> list[PastErasure]:
     return [past_erasure for erasure in erasures for past_erasure in (*erasure.forks, erasure)]
 
 
-def _checked(erasure: PastErasure) -> PastErasure:
+def _reject_dry_run(erasure: PastErasure) -> PastErasure:
     if erasure.dry_run:
         raise ValueError("it is a dry run, which erased nothing")
     return erasure

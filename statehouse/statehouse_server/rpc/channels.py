@@ -64,14 +64,14 @@ def server_credentials(
     ) -> grpc.ServerCertificateConfiguration:
         return grpc.ssl_server_certificate_configuration([(key, certificate)], ca_bundle)
 
-    used = certificates()
+    pem = certificates()
 
     def renewed() -> grpc.ServerCertificateConfiguration | None:
-        nonlocal used
-        before, used = used, certificates()
-        return None if used is before else configuration(*used)
+        nonlocal pem
+        previous, pem = pem, certificates()
+        return None if pem is previous else configuration(*pem)
 
-    return grpc.dynamic_ssl_server_credentials(configuration(*used), renewed, require_client_cert)  # type: ignore[arg-type]  # None: as before
+    return grpc.dynamic_ssl_server_credentials(configuration(*pem), renewed, require_client_cert)  # type: ignore[arg-type]  # None: as before
 
 
 @dataclass(slots=True, eq=False)
@@ -257,8 +257,8 @@ def leader_of(backend: Backend) -> MemberStatus:
     status = backend.status()
     if status.leader is None or status.leader.name == status.name:
         raise RequestError(Reason.NO_LEADER, "this node knows no leader; try again")
-    known = (member for member in status.members if member.member == status.leader)
-    return next(known, MemberStatus(status.leader, voter=True, connected=True, match_index=0))
+    matches = (member for member in status.members if member.member == status.leader)
+    return next(matches, MemberStatus(status.leader, voter=True, connected=True, match_index=0))
 
 
 def addresses_of(member: MemberStatus) -> list[str]:

@@ -118,7 +118,7 @@ class DivergenceCheck:
         others = [member for member in voters if member.name != status.name]
         if status.phase is not Phase.SERVING or len(others) == len(voters):
             return False
-        peers = await self._ask_all(others, status.cluster_id)
+        peers = await self._query_all(others, status.cluster_id)
         self._log_changes(peers)
         verdict = evaluate(len(voters), peers)
         self._inconclusive_rounds = (
@@ -131,18 +131,18 @@ class DivergenceCheck:
             self._backend.counts.confirm_history()
         return is_conclusive
 
-    async def _ask_all(self, others: list[MemberStatus], cluster_id: str) -> list[PeerChain]:
+    async def _query_all(self, others: list[MemberStatus], cluster_id: str) -> list[PeerChain]:
         try:
             view = await self._backend.view(stale=True)
         except RequestError:
             return []
         try:
-            requests = [self._ask(member, cluster_id, view) for member in others]
+            requests = [self._query(member, cluster_id, view) for member in others]
             return [peer for peer in await asyncio.gather(*requests) if peer is not None]
         finally:
             view.close()
 
-    async def _ask(
+    async def _query(
         self, member: MemberStatus, cluster_id: str, view: StateView
     ) -> PeerChain | None:
         """Fetch a member's chain hash. None if it is down, or another node has its address."""

@@ -89,7 +89,7 @@ class Handlers:
         """Create a handler for one request and one small response.
 
         Args:
-            late: The error reason for a timeout.
+            timeout_reason: The error reason for a timeout.
             prefix: Prepended to every error message.
             pass_connection: Pass the client's connection to `respond` as a second argument.
             pass_caller: Pass the caller, as the last argument.
@@ -129,7 +129,7 @@ class Handlers:
                 pending, payload = handle(payload, context, caller), b""
                 return await pending
 
-        take = handle_alone if expands else handle
+        process = handle_alone if expands else handle
 
         async def serve(requests: AsyncIterable[bytes], context: Context) -> bytes:
             return await self._admit(context, method, prefix, partial(receive, requests, context))
@@ -139,9 +139,9 @@ class Handlers:
         ) -> bytes:
             # No variable here may hold the request: see above.
             if not is_large or self._request_budget is None:
-                return await take(await only_request(context), context, caller)
+                return await process(await only_request(context), context, caller)
             request_reader = self._request_budget.large_request(context.peer(), requests)
-            return await take(await request_reader, context, caller)
+            return await process(await request_reader, context, caller)
 
         # To the client a stream of one message is the same as a single request.
         counts = self._counts.of_method(method.path)
@@ -189,9 +189,10 @@ class Handlers:
                 request, payload = decoded(method.request, payload), b""
                 self._authorize(caller, method, request)
                 extra_args = (caller,) if pass_caller else ()
-                count = caller.watching() if _is_endless(request) else nullcontext()
+                is_watch = getattr(request, "follow", False)
+                watch_quota = caller.watching() if is_watch else nullcontext()
                 async with deadline, aclosing(respond(request, *extra_args)) as messages:
-                    with count:
+                    with watch_quota:
                         async for message in messages:
                             caller.recheck()
                             encoded = _encoded(method, message)
@@ -256,10 +257,6 @@ class Handlers:
     def _authorize(self, caller: Caller, method: Method, request: Any) -> None:
         if self._controller is not None:
             self._controller.authorize(caller, method.path, request)
-
-
-def _is_endless(request: Any) -> bool:
-    return bool(getattr(request, "follow", False))
 
 
 def with_metrics(

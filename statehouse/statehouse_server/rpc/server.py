@@ -38,10 +38,7 @@ from statehouse_server.rpc.divergence import DivergenceCheck
 from statehouse_server.rpc.handlers import Handlers
 from statehouse_server.rpc.health import Health
 from statehouse_server.rpc.local.server import LocalServer
-from statehouse_server.rpc.routes import (
-    service_of,
-    v1_handlers,
-)
+from statehouse_server.rpc.routes import service_of, v1_handlers
 from statehouse_server.rpc.services.exchange import Exchange
 from statehouse_server.rpc.services.point_resolution import NowUs
 from statehouse_server.rpc.v1.gateway import SWEEP_INTERVAL_S, V1Gateway
@@ -220,9 +217,8 @@ class RpcServer:
         self._start_job("file descriptors", partial(_guard_file_descriptors, self._port))
         self._start_job("forwarding", partial(every, forwarding.SWEEP_INTERVAL_S, forwarder.sweep))
         self._start_job("sweep", partial(every, SWEEP_INTERVAL_S, gateway.sweep))
-        self._start_job(
-            "inbox", partial(every, request_budget.SWEEP_INTERVAL_S, self._request_budget.sweep)
-        )
+        sweep_requests = partial(every, request_budget.SWEEP_INTERVAL_S, self._request_budget.sweep)
+        self._start_job("request budget", sweep_requests)
         if certs_dir is not None and self._clients == TOKENS:
             bootstrap = BootstrapAdmin(backend, certs_dir / FILE, lambda: os.urandom(16))
             self._start_job("bootstrap admin", bootstrap.run)

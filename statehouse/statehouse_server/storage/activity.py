@@ -364,11 +364,9 @@ class Activity:
         is_live = yield from self._is_live(namespace, agent_id)
         generation = self._lineage.generation_at(agent_key(namespace, agent_id), self._last)
         (events,) = self.counts(namespace, agent_id, [self._last])
-        first, parent_id = (
-            (0, "")
-            if generation is None
-            else (generation.first_commit_ts, generation.parent_id or "")
-        )
+        first, parent_id = 0, ""
+        if generation is not None:
+            first, parent_id = generation.first_commit_ts, generation.parent_id or ""
         return ActiveAgent(agent_id, last, 0, is_live, events, first, parent_id)
 
     def _is_live(self, namespace: str, agent_id: str) -> Generator[None, None, bool]:
@@ -390,9 +388,9 @@ class Activity:
             )
             if len(agents) >= _RUN_AGENTS_SHOWN:
                 break
-        shown = tuple(islice(agents, _RUN_AGENTS_SHOWN))
+        agent_ids = tuple(islice(agents, _RUN_AGENTS_SHOWN))
         return ActiveRun(
-            run_id, self._without_operations(first), self._without_operations(last), shown
+            run_id, self._without_operations(first), self._without_operations(last), agent_ids
         )
 
     def _without_operations(self, commit_ts: int) -> Event:

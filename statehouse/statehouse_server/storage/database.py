@@ -307,7 +307,7 @@ class Database:
     def batches(self, table: Table, start: bytes, prefix: bytes) -> Iterator[list[Row]]:
         try:
             # This iterator hides errors: the raw one continues after it and reports them.
-            rest = self._tables[table].iter()
+            raw_iterator = self._tables[table].iter()
             rows: Any = self._tables[table].items(from_key=start)
             count = 1
             batch_rows = _BATCH_ROWS if table in _LARGE_TABLES else _SMALL_ROWS
@@ -320,8 +320,8 @@ class Database:
                 count = 1 if len(batch[-1][1]) > _LARGE_ROW_BYTES else batch_rows
                 yield batch
                 del batch
-            rest.seek(start)
-            for row in self._steps(rest, rest.next, prefix):
+            raw_iterator.seek(start)
+            for row in self._steps(raw_iterator, raw_iterator.next, prefix):
                 yield [row]
         except Exception as error:
             raise self._failed("read", error) from error

@@ -71,32 +71,32 @@ def with_values(
 
     Yields None periodically, so that other calls can run.
     """
-    ahead = _ReadAhead(rows, read_ahead)
-    run: list[Match] = []
+    reader = _ReadAhead(rows, read_ahead)
+    matches: list[Match] = []
     size_bytes, values_count, yield_at = 0, 0, YIELD_AFTER_ROWS
-    capacity, value_bytes = ahead.capacity, ahead.value_bytes
+    capacity, value_bytes = reader.capacity, reader.value_bytes
     for match in walk:
         if match is not None:
-            run.append(match)
+            matches.append(match)
             count = len(match[2])
             values_count += count
             size_bytes += len(match[0]) + count * value_bytes
-            if len(run) < capacity and size_bytes < _BYTES_MAX and values_count < _VALUES_MAX:
+            if len(matches) < capacity and size_bytes < _BYTES_MAX and values_count < _VALUES_MAX:
                 if values_count >= yield_at:
                     yield None
                     yield_at = values_count + YIELD_AFTER_ROWS
                 continue
-        if run:
-            values = yield from ahead.values(run, values_count)
-            yield run, values
-            run = []
+        if matches:
+            values = yield from reader.values(matches, values_count)
+            yield matches, values
+            matches = []
             size_bytes, values_count, yield_at = 0, 0, YIELD_AFTER_ROWS
-            capacity, value_bytes = ahead.capacity, ahead.value_bytes
+            capacity, value_bytes = reader.capacity, reader.value_bytes
         if match is None:
             yield None
-    if run:
-        values = yield from ahead.values(run, values_count)
-        yield run, values
+    if matches:
+        values = yield from reader.values(matches, values_count)
+        yield matches, values
 
 
 class _ReadAhead:
@@ -129,11 +129,11 @@ class _ReadAhead:
                 for _, body, operations in matches[start : start + chunk_size]
                 for row in operations
             ]
-        ordered = sorted(keys)
+        sorted_keys = sorted(keys)
         values: dict[bytes, bytes] = {}
         size_bytes, value_of_row = 0, codec.record_value
         rows_left = YIELD_AFTER_ROWS
-        for key, row in zip(ordered, self._lookup(ordered), strict=True):
+        for key, row in zip(sorted_keys, self._lookup(sorted_keys), strict=True):
             if row is not None:
                 values[key] = value_of_row(row)
                 size_bytes += len(row)

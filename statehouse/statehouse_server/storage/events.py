@@ -206,16 +206,16 @@ class Events:
         otherwise trimmed events are skipped.
         """
         matches = self._matches(walk, scope)
-        for run in with_values(self._rows, matches, read_ahead):
-            if run is None:
+        for batch in with_values(self._rows, matches, read_ahead):
+            if batch is None:
                 yield None
                 continue
-            ready = self._events(*run, with_proof)
+            batch_events = self._events(*batch, with_proof)
             if complete:
-                ready = iter(events := list(ready))
+                batch_events = iter(events := list(batch_events))
                 # Check after reading, because trimming runs concurrently.
                 self._require_complete(scope, *complete, events)
-            yield from ready
+            yield from batch_events
             if read_ahead > 1:
                 yield None
         if complete:
@@ -236,11 +236,8 @@ class Events:
 
     def _matches(self, walk: Iterable[bytes], scope: Scope) -> Iterator[Match | None]:
         yield_point = YieldPoint()
-        decode, operations_of, is_unrestricted = (
-            codec.decode_event,
-            scope.operation_filter(),
-            scope.is_unrestricted,
-        )
+        decode, operations_of = codec.decode_event, scope.operation_filter()
+        is_unrestricted = scope.is_unrestricted
         for row in walk:
             body = decode(row)
             operations = operations_of(body)
@@ -379,13 +376,13 @@ class Events:
             yield commit_ts
 
     def _events(
-        self, matches: Sequence[Match], ahead: Sequence[bytes | None], with_proof: bool
+        self, matches: Sequence[Match], prefetched: Sequence[bytes | None], with_proof: bool
     ) -> Iterator[Event]:
         end, before, previous = 0, 0, GENESIS
-        read_all = None not in ahead
+        read_all = None not in prefetched
         for row, body, operations in matches:
             begin, end = end, end + len(operations)
-            values: Sequence[bytes] = ahead[begin:end]  # type: ignore[assignment]  # see below
+            values: Sequence[bytes] = prefetched[begin:end]  # type: ignore[assignment]  # see below
             commit_ts, chain_hash = body.commit_ts, row[:HASH_BYTES]
             if not read_all:
                 values = [

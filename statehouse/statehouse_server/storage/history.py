@@ -210,7 +210,7 @@ class History:
         follow merge metadata into another agent, since any client may write such metadata.
         """
         start = ref[1][1]
-        shown = self._writers(namespace, agent_id, key, at)
+        writers = self._writers(namespace, agent_id, key, at)
         segments = self._lineage.event_segments(namespace, agent_id, at)
         search = CauseSearch(start, key, limit)
         while (cause := search.next()) is not None:
@@ -228,9 +228,9 @@ class History:
             for commit_ts in (*event.metadata.caused_by, *linked):
                 search.add(commit_ts)
             source = merge_source(event.metadata)
-            if source is not None and _is_shown(event, shown):
-                shown |= self._writers(namespace, source.agent_id, key, source.commit_ts)
-            event = masked_event(self._with_values(event, shown, cause), segments)
+            if source is not None and _writes_explained_key(event, writers):
+                writers |= self._writers(namespace, source.agent_id, key, source.commit_ts)
+            event = masked_event(self._with_values(event, writers, cause), segments)
             yield ExplainedCommit(event, tuple(reads), cause.distance, tuple(sorted(linked)))
 
     def _resolve_links(
@@ -293,12 +293,8 @@ class History:
 
     def _read_within(self, key_range: KeyRange) -> Iterator[ReadRow]:
         """Yields the versions that a range read returned."""
-        if (
-            self._lineage.generation_at(
-                agent_key(key_range.namespace, key_range.agent_id), key_range.commit_ts
-            )
-            is None
-        ):
+        agent = agent_key(key_range.namespace, key_range.agent_id)
+        if self._lineage.generation_at(agent, key_range.commit_ts) is None:
             return  # The name may since have been reused for a fork.
         scan = PrefixScan(key_range.prefix, key_range.after, key_range.reverse)
         for entry in self._records.live(
@@ -333,13 +329,13 @@ class History:
                 version, commit_ts, _, _ = ref[1]
                 yield ReadRow(*names, version, commit_ts)
 
-    def _with_values(self, event: Event, shown: dict[_Names, int], cause: Cause) -> Event:
+    def _with_values(self, event: Event, writers: dict[_Names, int], cause: Cause) -> Event:
         """Adds the values of system records, the explained key, and keys that were read later."""
         shown_keys = cause.keys or {row.key for row in event.rows[:_VALUES_MAX]}
         values = [
             self._value(row, event.commit_ts)
             if row.key in shown_keys
-            or event.commit_ts <= shown.get(_names(row), 0)
+            or event.commit_ts <= writers.get(_names(row), 0)
             or system_records.is_system_record(row.agent_id, row.key)
             else OMITTED
             for row in event.rows
@@ -440,8 +436,8 @@ def _written_record(event: Event, index: int) -> Record:
     return record
 
 
-def _is_shown(event: Event, shown: dict[_Names, int]) -> bool:
-    return any(event.commit_ts <= shown.get(_names(row), 0) for row in event.rows)
+def _writes_explained_key(event: Event, writers: dict[_Names, int]) -> bool:
+    return any(event.commit_ts <= writers.get(_names(row), 0) for row in event.rows)
 
 
 def _setter(record: Record, writer: str) -> _Setter:

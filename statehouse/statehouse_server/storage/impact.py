@@ -111,9 +111,10 @@ class ImpactSearch:
 
     def _lookups(self, body: EventBody) -> Iterator[_Lookup]:
         key = self._target.key
-        for seen in observations_of(body):
-            if seen.key == key:
-                yield _Lookup(seen.namespace, seen.agent_id, seen.read_at, seen.version, True)
+        for observation in observations_of(body):
+            if observation.key == key:
+                agent = observation.namespace, observation.agent_id
+                yield _Lookup(*agent, observation.read_at, observation.version, observed=True)
         for read in body.preconditions:
             if read.key == key and read.expectation == Expectation.VERSION:
                 yield _Lookup(read.namespace, read.agent_id, body.commit_ts - 1, read.number)

@@ -96,7 +96,7 @@ class CauseSearch:
             return None
         if not self._frontier:
             # Within one distance the latest commits come first; drop those beyond the limit.
-            self._prune(self._remaining)
+            self._prune()
             self._frontier = [
                 (ts, frozenset(keys or ())) for ts, keys in sorted(self._next_frontier.items())
             ]
@@ -120,10 +120,10 @@ class CauseSearch:
             else:
                 keys.add(key)
         if len(self._next_frontier) > 2 * self._remaining:
-            self._prune(self._remaining)
+            self._prune()
 
-    def _prune(self, count: int) -> None:
-        newest = sorted(self._next_frontier)[-count:] if count else []
+    def _prune(self) -> None:
+        newest = sorted(self._next_frontier)[-self._remaining :] if self._remaining else []
         self._next_frontier = {commit_ts: self._next_frontier[commit_ts] for commit_ts in newest}
 
 

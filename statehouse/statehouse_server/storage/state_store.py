@@ -333,7 +333,10 @@ class StateStore:
         views keep their state.
         """
         # Sync before opening: RocksDB then adds and removes files, and syncs those itself.
-        _sync_copy(directory)
+        try:
+            sync_tree(directory)
+        except OSError as error:
+            raise StoreFailedError(f"cannot sync the copy in {directory}: {error}") from error
         moved = self._directory.move_in(directory)
         try:
             database, state, configuration = open_database(
@@ -369,10 +372,3 @@ def _remove_database(path: Path, on_failure: Callable[[StoreFailedError], None])
     except OSError as error:
         # It may hold erased values. The next start removes it.
         on_failure(StoreFailedError(f"cannot remove {path}: {error}; this node stops"))
-
-
-def _sync_copy(directory: Path) -> None:
-    try:
-        sync_tree(directory)
-    except OSError as error:
-        raise StoreFailedError(f"cannot sync the copy in {directory}: {error}") from error

@@ -623,13 +623,13 @@ class StateView:
             raise ValueError("give both a namespace and an agent, or neither")
         if not 0 <= after <= self.commit_ts:
             raise ValueError(f"commit_ts {after} is not between 0 and {self.commit_ts}")
-        checks = Verification(self._events, self._rows)
+        verification = Verification(self._events, self._rows)
         if namespace is None or agent_id is None:
-            return checks.all_events(after, self.commit_ts, self.chain_head)
+            return verification.all_events(after, self.commit_ts, self.chain_head)
         if after:
             raise ValueError("`after` cannot be combined with an agent")
         names = namespace, agent_id
-        return checks.agent(self._lineage, names, self.commit_ts, self.chain_head)
+        return verification.agent(self._lineage, names, self.commit_ts, self.chain_head)
 
     def verify_agent(
         self,

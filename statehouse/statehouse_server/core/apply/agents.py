@@ -111,9 +111,11 @@ class Agents:
         self._puts.append((Table.FORKS, parent + u64(commit_ts), agent_id.encode()))
 
     def _begin(self, agent: bytes, generation: AgentGeneration) -> None:
-        before = self.last_generation(agent)
-        if before is not None:
-            generation = generation._replace(removed_at=before.removed_at, version=before.version)
+        previous = self.last_generation(agent)
+        if previous is not None:
+            generation = generation._replace(
+                removed_at=previous.removed_at, version=previous.version
+            )
         self._set(agent, generation)
 
     def end(self, agent: bytes, commit_ts: int, version: int) -> None:

@@ -180,10 +180,10 @@ class Engine:
         if receipt is not None:
             return self._repeat_result(receipt, submission, transaction)
         if self._erasures:
-            erased = self._erased_agent(transaction)
-            if erased:
+            erasing_agent = self._erased_agent(transaction)
+            if erasing_agent:
                 # No receipt is stored, so the client can retry with the same op id.
-                return preconditions.erasing(erased)
+                return preconditions.erasing(erasing_agent)
         result: CommitResult | None = self._check(
             transaction, submission.read_at, index, has_system=has_system
         )

@@ -129,10 +129,10 @@ def _conflict(conflicts: tuple[Conflict, ...]) -> Rejected:
         subject = system_records.display_name(first.agent_id, first.key)
         if first.agent_id[:1] != system_records.PREFIX:
             subject += f" of agent {first.agent_id!r}"
-    more = f" and {len(conflicts) - 1} more" if len(conflicts) > 1 else ""
+    suffix = f" and {len(conflicts) - 1} more" if len(conflicts) > 1 else ""
     return Rejected(
         Reason.CONFLICT.value,
-        f"{subject}{more} changed since it was read; nothing was written: read again and retry",
+        f"{subject}{suffix} changed since it was read; nothing was written: read again and retry",
         conflicts,
     )
 
@@ -154,12 +154,12 @@ def lease_lost(lease: Operation | Precondition, commits: Commits) -> Rejected:
         f"the {system_records.display_name(lease.agent_id, lease.key)} of agent {lease.agent_id!r}"
     )
     holder = holder_of(lease.namespace, lease.agent_id, lease.key, commits)
-    now = f"{holder} holds it now" if holder else "it is free now"
+    current_state = f"{holder} holds it now" if holder else "it is free now"
     reason = Reason.STALE_OWNER if lease.key == system_records.LEASE else Reason.LEASE_LOST
     return Rejected(
         reason.value,
-        f"{subject} has expired or was released, and {now}; nothing was written: acquire it again, "
-        "and read what changed",
+        f"{subject} has expired or was released, and {current_state}; nothing was written: "
+        "acquire it again, and read what changed",
     )
 
 

@@ -31,7 +31,7 @@ _Write = tuple[int, "EventOperationRow"]
 """An operation and its commit_ts."""
 
 _UNCHANGED = Expectation.UNCHANGED_SINCE.value
-_ORDINARY = "\x01"
+_FIRST_CLIENT_KEY = "\x01"
 """Client keys sort at or after this, system records before it."""
 
 
@@ -69,7 +69,9 @@ class _Writes:
             else (key_range.after, key_range.last)
         )
         keys = self._keys
-        for index in range(bisect_left(keys, max(low, key_range.prefix, _ORDINARY)), len(keys)):
+        for index in range(
+            bisect_left(keys, max(low, key_range.prefix, _FIRST_CLIENT_KEY)), len(keys)
+        ):
             key = keys[index]
             if not key.startswith(key_range.prefix) or (high and key > high):
                 return None
@@ -110,7 +112,7 @@ class Ranges:
                 subject = f"a range of agent {key_range.agent_id!r} was read at commit_ts"
                 return preconditions.future(f"{subject} {key_range.commit_ts}", commits.commit_ts)
             agent = agent_key(key_range.namespace, key_range.agent_id)
-            if self._loses_inherited(agent, key_range.commit_ts):
+            if self._is_ancestor_erased(agent, key_range.commit_ts):
                 return _erased(key_range)
             events = commits.events_after(agent, key_range.commit_ts)
             if not events:
@@ -144,7 +146,7 @@ class Ranges:
                 return _erased_source(agent_id)
         return None
 
-    def _loses_inherited(self, agent: bytes, commit_ts: int) -> bool:
+    def _is_ancestor_erased(self, agent: bytes, commit_ts: int) -> bool:
         """Whether an ancestor of the agent was erased after `commit_ts`."""
         if self._erased_through <= commit_ts:
             return False
@@ -169,12 +171,16 @@ class Ranges:
         if sum(counts.values()) > limits.RANGE_EVENTS_MAX:
             return False
         charged = self._counts
-        more = {agent: count for agent, count in counts.items() if count > charged.get(agent, 0)}
-        events = self._events + sum(count - charged.get(agent, 0) for agent, count in more.items())
+        increases = {
+            agent: count for agent, count in counts.items() if count > charged.get(agent, 0)
+        }
+        events = self._events + sum(
+            count - charged.get(agent, 0) for agent, count in increases.items()
+        )
         if events > limits.GROUP_RANGE_EVENTS_MAX:
             return False
         self._events = events
-        charged.update(more)
+        charged.update(increases)
         return True
 
     def _writes_after(self, agent: bytes, after: int) -> _Writes:
@@ -182,17 +188,17 @@ class Ranges:
         if writes is None:
             writes = self._writes[agent] = _Writes(self._stored_through)
         if after < writes.since:
-            stored = list(self._stored_events(agent, after, writes.since))
-            writes.add(self._rows_of(agent, stored), earlier=True)
-            writes.events[:0] = stored
+            stored_events = list(self._stored_events(agent, after, writes.since))
+            writes.add(self._rows_of(agent, stored_events), earlier=True)
+            writes.events[:0] = stored_events
             writes.since = after
         batch_events = self._commits.agents.new_events(agent)
-        new = [
+        new_events = [
             commit_ts
             for commit_ts, _ in batch_events[bisect_right(batch_events, (writes.through + 1,)) :]
         ]
-        writes.add(self._rows_of(agent, new))
-        writes.events += new
+        writes.add(self._rows_of(agent, new_events))
+        writes.events += new_events
         writes.through = self._commits.commit_ts
         return writes
 

@@ -60,7 +60,7 @@ from statehouse_server.core.view import Delete, Put, View
 
 _APPEND_SUFFIX_LENGTH = len("0000000000000000-0000")
 _NO_ACTION = ActionRow(0, Action.WRITE.value)
-_FOREIGN = Rejected(
+_OTHER_USER = Rejected(
     # Clients already react to this reason with a new client id, and only if that is safe.
     Reason.OP_ID_EXPIRED.value,
     "this client id belongs to another user, so this attempt wrote nothing; if there was an "
@@ -96,7 +96,7 @@ class Sessions:
         if session is None:
             return _too_old(sequence) if submission.born_at < self.floor else None
         if session.user != submission.user and session.user and submission.user:
-            return _FOREIGN
+            return _OTHER_USER
         if sequence > session.highest:
             return None
         if sequence <= session.acknowledged:
@@ -146,7 +146,7 @@ class Sessions:
         clients = {}
         for client_id, receipts in self._new.items():
             highest = clients[client_id] = max([*receipts.committed, *receipts.rejected])
-            self._rows_of(client_id)[highest] = codec.encode_receipts(receipts)
+            self._rows.setdefault(client_id, {})[highest] = codec.encode_receipts(receipts)
         self._groups[index] = codec.encode_receipt_group((committed_at_us, commit_ts), clients)
         self._new = {}
 
@@ -188,7 +188,7 @@ class Sessions:
         if session is None:
             raise InvariantViolation(f"client {client_id.hex()} has receipts but no session")
         self._changed.add(client_id)
-        self._rows_of(client_id)[highest] = None
+        self._rows.setdefault(client_id, {})[highest] = None
         if highest > session.acknowledged:
             session.expired = max(session.expired, highest)
         if session.last_index == index:
@@ -215,9 +215,6 @@ class Sessions:
         session = None if row is None else codec.decode_session(row)
         self._sessions[client_id] = session
         return session
-
-    def _rows_of(self, client_id: bytes) -> dict[int, bytes | None]:
-        return self._rows.setdefault(client_id, {})
 
     def _receipt(self, client_id: bytes, sequence: int) -> Receipt | None:
         """Searches the new receipts, then the stored ones."""

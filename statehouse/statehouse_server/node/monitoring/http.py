@@ -55,11 +55,11 @@ class HttpServer:
 
         Args:
             encryption: Returns the current TLS context. None serves plain HTTP.
-            admits: Authenticates clients. None makes all endpoints public.
+            authenticate: Authenticates clients. None makes all endpoints public.
         """
         self._encryption = encryption
         self._authenticate = authenticate
-        self._open: Collection[str] = ()
+        self._public_paths: Collection[str] = ()
         self._pages: Pages = {}
         self._writers: dict[asyncio.StreamWriter, asyncio.Timeout] = {}
         """Open connections and their deadlines, oldest first."""
@@ -73,21 +73,21 @@ class HttpServer:
             backlog=CONNECTIONS_MAX,
             start_serving=False,
         )
-        bound: int = self._server.sockets[0].getsockname()[1]
-        return bound
+        bound_port: int = self._server.sockets[0].getsockname()[1]
+        return bound_port
 
     async def start(self, pages: Pages, public_paths: Collection[str] = ()) -> None:
         """Start accepting connections. The paths in `public_paths` need no authentication."""
-        self._pages, self._open = pages, public_paths
+        self._pages, self._public_paths = pages, public_paths
         await self._server.start_serving()
 
     def stop(self) -> None:
         """Close the port and every connection."""
         self._server.close()
         while self._writers:
-            self._end_oldest()
+            self._evict_oldest()
 
-    def _end_oldest(self) -> None:
+    def _evict_oldest(self) -> None:
         """Close a connection by expiring its deadline; `abort` would fail during a handshake."""
         deadline = self._writers.pop(next(iter(self._writers)))
         if not deadline.expired():
@@ -95,7 +95,7 @@ class HttpServer:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(self._writers) >= CONNECTIONS_MAX:
-            self._end_oldest()
+            self._evict_oldest()
         try:
             async with asyncio.timeout(REQUEST_TIME_S_MAX) as deadline:
                 self._writers[writer] = deadline
@@ -131,7 +131,7 @@ class HttpServer:
             page = Page(HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD are supported\n")
         elif path not in self._pages:
             page = Page(HTTPStatus.NOT_FOUND, f"not found; try {', '.join(self._pages)}\n")
-        elif path not in self._open and not self._is_authenticated(request, writer):
+        elif path not in self._public_paths and not self._is_authenticated(request, writer):
             text = "authentication required: send a valid bearer token or client certificate\n"
             page = Page(HTTPStatus.UNAUTHORIZED, text)
         else:

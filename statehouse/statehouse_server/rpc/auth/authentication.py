@@ -92,9 +92,9 @@ class AccessController:
 
     def rules(self) -> AccessRules:
         """The rules as this node has applied them; the same object until they change."""
-        now = self.backend.access()
-        if now is not self._access:
-            self._access, self.known_rules = now, AccessRules(now, self.known_rules)
+        current = self.backend.access()
+        if current is not self._access:
+            self._access, self.known_rules = current, AccessRules(current, self.known_rules)
         return self.known_rules
 
     def node_token(self) -> str:
@@ -144,7 +144,7 @@ class AccessController:
             and not rules.is_revoked(owner, serial, not_before_s)
         )
 
-    def _known_client(self, context: Context) -> KnownCaller | None:
+    def _cached_caller(self, context: Context) -> KnownCaller | None:
         """The fast path: return the caller if the current rules have already accepted its token."""
         clients = self.rules().clients
         for name, value in context.invocation_metadata() or () if clients else ():
@@ -154,9 +154,9 @@ class AccessController:
 
     async def caller(self, context: Context) -> Caller:
         """Authenticate a call. Raises RequestError on failure."""
-        known = self._known_client(context)
-        if known is not None:
-            return known
+        cached_caller = self._cached_caller(context)
+        if cached_caller is not None:
+            return cached_caller
         if not self._by_token:
             owner = self.owners.owner(context)
             if not owner:

@@ -228,15 +228,15 @@ class KnownCaller(Caller):
             )
         if self.user.startswith(f"{NODE}/"):
             return Permissions(self.user)
-        known = rules.of_user(self.user)
-        if known is None:
+        permissions = rules.of_user(self.user)
+        if permissions is None:
             raise RequestError(
                 Reason.NOT_PERMITTED,
                 f"{self.user or 'this client'} is not a user of the cluster; an admin can change "
                 f"that: statehousectl user set {self.user or 'NAME'} --role ROLE",
                 denied=Denied(self.user, "", "*"),
             )
-        return known
+        return permissions
 
     def _certificates(self) -> list[tuple[str, str, int]]:
         """The connection's certificate, followed by the user's if a node forwarded the call."""
@@ -392,14 +392,14 @@ class KnownCaller(Caller):
         if permissions is None:
             self._check_first_rule(transaction)
             return
-        known = permissions.writable
+        writable = permissions.writable
         if not (transaction.preconditions or transaction.ranges):
             if not (transaction.operations or permissions.may_write_any()):
                 # It names no agent, but would still add an event to the history.
                 raise self._denied(Requirement(access.WRITE), "write to any agent")
             for operation in transaction.operations:
                 agent = operation.namespace, operation.agent_id
-                if agent not in known or operation.key < "\x01" or operation.action == ADD:
+                if agent not in writable or operation.key < "\x01" or operation.action == ADD:
                     break
             else:
                 return
@@ -413,12 +413,14 @@ class KnownCaller(Caller):
             if not allowed:
                 raise self._denied(requirement)
         source = dict(transaction.metadata.extra).get("merge.source", "")
-        contained = cache(lambda namespace: self._merged_sources(permissions, namespace, source))
+        merged_sources = cache(
+            lambda namespace: self._merged_sources(permissions, namespace, source)
+        )
         for operation in transaction.operations:
             if operation.agent_id == system_records.CURSORS:
                 self._check_cursor(permissions, operation)
             elif operation.key.startswith(system_records.LABEL) and operation.value:
-                self._check_merged(permissions, operation, contained)
+                self._check_merged(permissions, operation, merged_sources)
 
     def _check_cursor(self, permissions: Permissions, operation: Operation) -> None:
         """Prevent moving or deleting another user's cursor, which would make them miss events."""
@@ -433,20 +435,19 @@ class KnownCaller(Caller):
             raise self._denied(requirement)
 
     def _check_merged(
-        self, permissions: Permissions, label: Operation, contained: Callable[[str], Merged]
+        self, permissions: Permissions, label: Operation, merged_sources: Callable[[str], Merged]
     ) -> None:
         """Reject a merge label for an agent the user may not read: it would pin that history.
 
         Agents that the merge source had itself merged, or was forked from, are allowed.
         """
-        namespace, merged = (
-            label.namespace,
-            merged_agent(label.key.removeprefix(system_records.LABEL)),
-        )
+        namespace = label.namespace
+        merged = merged_agent(label.key.removeprefix(system_records.LABEL))
         if merged is None or permissions.may_read(namespace, merged):
             return
         if not any(
-            agent_id == merged and int(label.value) <= at for agent_id, at in contained(namespace)
+            agent_id == merged and int(label.value) <= at
+            for agent_id, at in merged_sources(namespace)
         ):
             raise self._denied(Requirement(access.READ, namespace, merged))
 

@@ -59,7 +59,7 @@ class BootstrapAdmin:
             return
         self._backend.require_level(ACCESS_LEVEL)
         with await self._backend.view(stale=False) as view:
-            submission = None if _was_known(view, digest) else self._submission(view, digest)
+            submission = None if _was_used(view, digest) else self._submission(view, digest)
         if submission is not None:
             await self._propose(submission, digest)
             _log.info("Added the bootstrap admin token", user=ADMIN, file=self._file)
@@ -87,9 +87,9 @@ class BootstrapAdmin:
 
     def _submission(self, view: StateView, digest: str) -> Submission:
         users = [record for record, _ in view.access_records() if isinstance(record, User)]
-        before = next((user for user in users if user.name == ADMIN), User(ADMIN))
-        roles, token = tuple(sorted({*before.roles, ADMIN})), Token(f"{ADMIN}-{digest[:8]}", digest)
-        operation = access.operation_of(User(ADMIN, roles, (*before.tokens, token)))
+        admin = next((user for user in users if user.name == ADMIN), User(ADMIN))
+        roles, token = tuple(sorted({*admin.roles, ADMIN})), Token(f"{ADMIN}-{digest[:8]}", digest)
+        operation = access.operation_of(User(ADMIN, roles, (*admin.tokens, token)))
         key, last = operation.key, view.commit_ts
         unchanged = Expectation.UNCHANGED_SINCE.value
         transaction = Transaction(
@@ -105,7 +105,7 @@ class BootstrapAdmin:
         return Submission(last, 0, codec.encode_transaction(transaction))
 
 
-def _was_known(view: StateView, digest: str) -> bool:
+def _was_used(view: StateView, digest: str) -> bool:
     """Whether the admin ever had this token."""
     key = access.USERS + ADMIN
     return any(

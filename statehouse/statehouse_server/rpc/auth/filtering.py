@@ -15,9 +15,9 @@ HIDDEN: Final = "hidden"
 def redact(commit: history_pb2.ExplainedCommit, caller: Caller) -> None:
     """Redact unreadable agents' names and values, and the author if nothing is readable."""
     event = commit.event
-    visibility = [_is_shown(row, caller) for row in event.operations]
+    visibility = [_redact_unless_readable(row, caller) for row in event.operations]
     for row in (*commit.reads, *commit.ranges):
-        _is_shown(row, caller)
+        _redact_unless_readable(row, caller)
     if not any(visibility):
         redact_author(event)
 
@@ -28,7 +28,7 @@ def redact_author(event: state_pb2.Event) -> None:
     event.ClearField("metadata")
 
 
-def _is_shown(row: Any, caller: Caller) -> bool:
+def _redact_unless_readable(row: Any, caller: Caller) -> bool:
     """Return whether the caller may see the row. If not, clear everything but its commit_ts."""
     if caller.may_read(row.namespace, row.agent_id):
         return True

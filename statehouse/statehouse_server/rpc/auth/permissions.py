@@ -88,10 +88,10 @@ class Permissions:
         """A cache of the (namespace, agent) pairs that the user may write."""
         self._readable: set[tuple[str, str]] = set()
 
-    def allow(self, need: Requirement) -> bool:
-        if need.exact and need.verb == READ:
-            return self.may_read(need.namespace, need.agents)
-        return need.is_in(self.grants)
+    def allow(self, requirement: Requirement) -> bool:
+        if requirement.exact and requirement.verb == READ:
+            return self.may_read(requirement.namespace, requirement.agents)
+        return requirement.is_in(self.grants)
 
     def may_read(self, namespace: str, agent_id: str) -> bool:
         return self._may(READ, namespace, agent_id, self._readable)
@@ -125,29 +125,33 @@ class Permissions:
 class AccessRules:
     """A snapshot of all users' permissions, indexed by name and by token."""
 
-    def __init__(self, now: Access, before: AccessRules | None = None) -> None:
-        """Reuses the unchanged parts of the earlier snapshot `before`."""
-        self.exist = now.changed_at > 0
+    def __init__(self, current: Access, previous: AccessRules | None = None) -> None:
+        """Reuses the unchanged parts of the earlier snapshot `previous`."""
+        self.exist = current.changed_at > 0
         """Whether access control is enabled."""
-        self._records = now.records
-        cache = before._records if before else {}
-        self._tokens: dict[bytes, tuple[str, int]] = dict(before._tokens) if before else {}
+        self._records = current.records
+        old_records = previous._records if previous else {}
+        self._tokens: dict[bytes, tuple[str, int]] = dict(previous._tokens) if previous else {}
         """Maps a token hash to its owner and its expiry in microseconds (0: never)."""
-        self._permissions: dict[str, Permissions] = dict(before._permissions) if before else {}
-        self._budgets: dict[str, Budget] = before._budgets if before else {}
+        self._permissions: dict[str, Permissions] = dict(previous._permissions) if previous else {}
+        self._budgets: dict[str, Budget] = previous._budgets if previous else {}
         """Quota usage, which carries over when the rules change."""
-        removed = [record for key, record in cache.items() if now.records.get(key) is not record]
-        added = [record for key, record in now.records.items() if cache.get(key) is not record]
+        removed = [
+            record for key, record in old_records.items() if current.records.get(key) is not record
+        ]
+        added = [
+            record for key, record in current.records.items() if old_records.get(key) is not record
+        ]
         if any(isinstance(record, Role) for record in (*removed, *added)):
             self._permissions.clear()
         for user in removed:
             if isinstance(user, User):
                 self._permissions.pop(user.name, None)
-                for digest in _owners(user):
+                for digest in _token_entries(user):
                     self._tokens.pop(digest, None)
         for user in added:
             if isinstance(user, User):
-                self._tokens.update(_owners(user))
+                self._tokens.update(_token_entries(user))
         self.clients: dict[str, Permissions] = {}
         """Permissions by header, for tokens that never expire. Halves the cost of authorizing."""
 
@@ -205,7 +209,7 @@ class AccessRules:
         return record if isinstance(record, Role) else Role(name, BUILT_IN.get(name, ()))
 
 
-def _owners(user: User) -> dict[bytes, tuple[str, int]]:
+def _token_entries(user: User) -> dict[bytes, tuple[str, int]]:
     """The entries of `AccessRules._tokens` that come from one user."""
     entries = {
         bytes.fromhex(token.digest): (user.name, token.expires_at_us) for token in user.tokens

@@ -14,7 +14,7 @@ _SLACK_S: Final = 0.001
 
 
 _LIMIT_RETRY_S: Final = 0.1
-"""The retry delay for a limit. Nobody knows when the user will release something."""
+"""The retry delay for a limit. It is unknown when the user will release a resource."""
 
 
 class QuotaExceeded(NamedTuple):
@@ -115,9 +115,8 @@ def strictest(quotas: Iterable[Quota]) -> Quota | None:
     configured = [quota for quota in quotas if quota != NO_QUOTA]
     if not configured:
         return None
-    names = Quota.__struct_fields__
     bounds = {
         name: [getattr(quota, name) for quota in configured if getattr(quota, name)]
-        for name in names
+        for name in Quota.__struct_fields__
     }
     return Quota(**{name: min(numbers, default=0) for name, numbers in bounds.items()})

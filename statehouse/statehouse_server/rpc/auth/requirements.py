@@ -202,7 +202,7 @@ def _system_record_requirements(operation: Operation) -> Iterator[Requirement]:
     elif agent_id == system_records.RULES:
         yield Requirement(ADMIN, namespace, "", False)
     elif agent_id == system_records.CURSORS:
-        record = system_records.decode_system_record(agent_id, key, operation.kind, operation.value)
+        record = system_records.record_of(operation)
         # A deletion names no agent: the caller checks it against the stored cursor.
         if isinstance(record, system_records.Cursor) and not record.deleted:
             yield Requirement(READ, namespace, record.agent_id, bool(record.agent_id))
@@ -211,9 +211,7 @@ def _system_record_requirements(operation: Operation) -> Iterator[Requirement]:
     else:
         yield Requirement(WRITE, namespace, agent_id)
         if key == system_records.FORK:
-            record = system_records.decode_system_record(
-                agent_id, key, operation.kind, operation.value
-            )
+            record = system_records.record_of(operation)
             yield Requirement(
                 READ, namespace, record.parent_id if isinstance(record, system_records.Fork) else ""
             )

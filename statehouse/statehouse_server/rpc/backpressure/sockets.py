@@ -15,7 +15,7 @@ from urllib.parse import quote
 from statehouse_platform import tcp
 from statehouse_platform.process import open_descriptors
 
-_FILES_KEPT: Final = 64
+_RESERVED_DESCRIPTORS_MIN: Final = 64
 _INTERNET: Final = (socket.AF_INET, socket.AF_INET6)
 
 
@@ -37,7 +37,7 @@ def disconnect(port: int, client: str) -> None:
     """Close the connection of a client of `port`, which cancels all of its calls."""
     for name, connection in _connections(port, open_descriptors()):
         if name == client:
-            _end(connection)
+            _shut_down(connection)
 
 
 def disconnect_surplus(port: int) -> int:
@@ -47,12 +47,12 @@ def disconnect_surplus(port: int) -> int:
     keeps them free, but it accounts neither for other open files nor for a lowered limit.
     """
     files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    first = files_max - max(_FILES_KEPT, files_max // 8)
-    if files_max == resource.RLIM_INFINITY or _next_file(files_max) < first:
+    first = files_max - max(_RESERVED_DESCRIPTORS_MIN, files_max // 8)
+    if files_max == resource.RLIM_INFINITY or _next_descriptor(files_max) < first:
         return 0
     count = 0
     for _, connection in _connections(port, range(first, files_max)):
-        _end(connection)
+        _shut_down(connection)
         count += 1
     return count
 
@@ -66,11 +66,11 @@ def name_of(host: str, port: int, _flow: int = 0, scope: int = 0) -> str:
     return f"ipv6:{quote(f'[{host}{zone}]', safe=':')}:{port}"
 
 
-def _connections(port: int, files: Iterable[int]) -> Iterator[tuple[str, socket.socket]]:
+def _connections(port: int, descriptors: Iterable[int]) -> Iterator[tuple[str, socket.socket]]:
     """Yield the peer name and socket of each descriptor that is a client of `port`."""
-    for file in files:
+    for descriptor in descriptors:
         try:
-            connection = socket.socket(fileno=file)
+            connection = socket.socket(fileno=descriptor)
         except OSError:  # Not a socket, or not open.
             continue
         try:
@@ -82,16 +82,16 @@ def _connections(port: int, files: Iterable[int]) -> Iterator[tuple[str, socket.
             connection.detach()
 
 
-def _end(connection: socket.socket) -> None:
+def _shut_down(connection: socket.socket) -> None:
     with suppress(OSError):  # It may already be closed.
         connection.shutdown(socket.SHUT_RDWR)
 
 
-def _next_file(files_max: int) -> int:
+def _next_descriptor(files_max: int) -> int:
     """The lowest free file descriptor, which is the one that the OS allocates next."""
     try:
-        file = os.dup(sys.stderr.fileno())
+        descriptor = os.dup(sys.stderr.fileno())
     except OSError:
         return files_max
-    os.close(file)
-    return file
+    os.close(descriptor)
+    return descriptor

@@ -1,4 +1,4 @@
-"""Accepts local connections for a data directory. Whoever can connect may do everything."""
+"""Accepts local connections for a data directory. Any client that connects has full access."""
 
 import asyncio
 import os
@@ -50,8 +50,8 @@ class LocalServer:
 
     async def start(self, api: Api, version: str) -> None:
         """Start serving, once the node knows its cluster id. Raises OSError."""
-        make = Handlers(None, api.response_budget, api.backend.counts)
-        for service, handlers in api.handlers(make).items():
+        factory = Handlers(None, api.response_budget, api.backend.counts)
+        for service, handlers in api.handlers(factory).items():
             for name, handler in handlers.items():
                 method = methods(service)[name]
                 handle: Any = handler.stream_unary or handler.stream_stream
@@ -88,10 +88,10 @@ class LocalServer:
             connection.close()
 
     async def _listen(self) -> None:
-        bound = listener.bind(self._directory)
-        self._path = bound.getsockname()
+        listening_socket = listener.bind(self._directory)
+        self._path = listening_socket.getsockname()
         self._listening = await asyncio.get_running_loop().create_unix_server(
-            self._accept, sock=bound, backlog=1024
+            self._accept, sock=listening_socket, backlog=1024
         )
 
     def _accept(self) -> Connection:

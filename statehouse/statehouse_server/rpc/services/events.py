@@ -96,7 +96,6 @@ class EventReader:
         # Searching a window costs a seek and a message, which an indexed scope does not need.
         if not self._scope.is_indexed:
             end = min(end, start + _WINDOW_COMMITS - 1)
-        ready: list[bytes] = []
         try:
             while not await self._turns.resume():
                 yield replay_response([], start - 1)
@@ -112,10 +111,10 @@ class EventReader:
                     yield replay_response([], start - 1)
         finally:
             self._turns.pause()
-        ready = batch.messages()
+        messages = batch.messages()
         self.count, self.through = batch.count, batch.through or end
-        with self._pacer.track_unsent(sum(map(len, ready))):
-            for message in ready:
+        with self._pacer.track_unsent(sum(map(len, messages))):
+            for message in messages:
                 yield message
 
 

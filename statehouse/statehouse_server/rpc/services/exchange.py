@@ -195,18 +195,16 @@ class _Stream:
                 self._request_budget.record_delivery(client, payload, is_call=False)
                 started_s = time.monotonic()
                 self._caller.recheck()
-                rest = iter(_calls_of(payload))
-                while self._take(rest, started_s):
+                calls = iter(_calls_of(payload))
+                while self._start_calls(calls, started_s):
                     await asyncio.sleep(0)
                 if self._over_quota:
                     # An error costs nearly as much as a response, so each adds to the pause.
-                    pause_s, self._over_quota = (
-                        min(self._over_quota * _QUOTA_PAUSE_S, _QUOTA_PAUSE_S_MAX),
-                        0,
-                    )
+                    pause_s = min(self._over_quota * _QUOTA_PAUSE_S, _QUOTA_PAUSE_S_MAX)
+                    self._over_quota = 0
                     await asyncio.sleep(pause_s)
                 # The next message may never come, and this one may take megabytes.
-                del payload, rest
+                del payload, calls
         except RequestError as failure:
             # Its traceback would keep the request alive.
             self._failure = failure.with_traceback(None)
@@ -225,7 +223,7 @@ class _Stream:
         await self._response_budget.wait_for_capacity()
         return await self._context.read()
 
-    def _take(self, calls: Iterator[bytes], started_s: float) -> bool:
+    def _start_calls(self, calls: Iterator[bytes], started_s: float) -> bool:
         """Start calls for up to 20 ms. Returns whether any may be left."""
         now_s = asyncio.get_running_loop().time
         stop_at_s, is_out_of_time = now_s() + _DECODE_S_MAX, False

@@ -92,7 +92,7 @@ class HistoryService:
                 view.labels(request.namespace, request.agent_id, at, prefix)
                 for prefix in (MERGE_PREFIXES if request.merges_only else [""])
             )
-            async for message in self._reads.stream(rows, _label_bytes, build):
+            async for message in self._reads.stream(rows, lambda row: len(row.name), build):
                 yield message
 
     # -- Versions and differences
@@ -383,10 +383,6 @@ def _explained_limit(limit: int) -> int:
             "fewer commits, then explain one of them to continue",
         )
     return limit or _EXPLAINED_DEFAULT
-
-
-def _label_bytes(row: LabelRow) -> int:
-    return len(row.name)
 
 
 def _erasure_bytes(row: ErasureRow) -> int:

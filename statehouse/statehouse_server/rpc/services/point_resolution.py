@@ -37,7 +37,8 @@ def state_at(point: common_pb2.Point, view: StateView, now_us: NowUs, scope: Lab
         return _at_time(point.time_us, view)
     if point_kind == "label":
         return _at_label(point.label, view, scope)
-    return _at_commit(_commit_ts(point), view)
+    check_reached(_commit_ts(point), view)
+    return point.commit_ts
 
 
 def range_start(point: common_pb2.Point, view: StateView, scope: LabelScope) -> int:
@@ -62,7 +63,11 @@ def range_end(point: common_pb2.Point, view: StateView, scope: LabelScope) -> in
 
 def check_reached(commit_ts: int, view: StateView) -> None:
     """Reject a commit_ts that the view has not reached."""
-    _at_commit(commit_ts, view)
+    if commit_ts > view.commit_ts:
+        raise RequestError(
+            Reason.FUTURE_POINT,
+            f"commit_ts {commit_ts} is in the future; the last commit is {view.commit_ts}",
+        )
 
 
 def _commit_ts(point: common_pb2.Point) -> int:
@@ -71,15 +76,6 @@ def _commit_ts(point: common_pb2.Point) -> int:
             "the point is empty; set commit_ts, time_us or label, or omit the point"
         )
     return point.commit_ts
-
-
-def _at_commit(commit_ts: int, view: StateView) -> int:
-    if commit_ts > view.commit_ts:
-        raise RequestError(
-            Reason.FUTURE_POINT,
-            f"commit_ts {commit_ts} is in the future; the last commit is {view.commit_ts}",
-        )
-    return commit_ts
 
 
 def _time_us(point: common_pb2.Point) -> int:

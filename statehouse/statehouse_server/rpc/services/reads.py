@@ -33,7 +33,7 @@ _CATCH_UP_WAIT_S = 0.5
 """How long a stale read waits for the commit that its client has already seen."""
 
 
-def _read_of(request: Any, queries: Iterable[Any]) -> dict[Agent, Collection[str]]:
+def _keys_by_agent(request: Any, queries: Iterable[Any]) -> dict[Agent, Collection[str]]:
     """Map each agent that the queries read to its keys. An empty collection means any key."""
     is_historical = request.HasField("at") or getattr(request, "version", 0)
     keys: dict[Agent, set[str]] = {}
@@ -50,10 +50,9 @@ def _verifiers(view: StateView, request: Any, queries: Iterable[Any]) -> dict[Ag
     if not request.HasField("verified"):
         return {}
     known_commit = request.verified.commit_ts, request.verified.chain_hash
-    read = _read_of(request, queries)
     return {
         agent: partial(view.verify_agent, *agent, keys, *known_commit)
-        for agent, keys in read.items()
+        for agent, keys in _keys_by_agent(request, queries).items()
     }
 
 
@@ -64,8 +63,8 @@ def view_key(request: Any) -> tuple[int, bool]:
     checks everything that is read from it.
     """
     stale = is_stale(request.consistency)
-    least = max(request.at_least, request.verified.commit_ts) if stale else -1
-    return least, request.HasField("verified")
+    min_commit_ts = max(request.at_least, request.verified.commit_ts) if stale else -1
+    return min_commit_ts, request.HasField("verified")
 
 
 class Reads:
@@ -79,7 +78,7 @@ class Reads:
         self._verifying: dict[Agent, asyncio.Future[None]] = {}
         """The verifications in progress, by agent."""
 
-    async def open(self, request: Any, *query_keys: common_pb2.Point) -> StateView:
+    async def open(self, request: Any, *points: common_pb2.Point) -> StateView:
         """Open a view for reading at the given points. The caller must close it.
 
         A linearizable view includes every commit that will ever have a timestamp up to those
@@ -89,9 +88,9 @@ class Reads:
         if stale:
             verified = getattr(request, "verified", None)
             known_commit = 0 if verified is None else verified.commit_ts
-            if least := max(request.at_least, known_commit):
-                await self._wait_until_applied(least)
-        time_us = max([point.time_us for point in query_keys], default=0)
+            if min_commit_ts := max(request.at_least, known_commit):
+                await self._wait_until_applied(min_commit_ts)
+        time_us = max([point.time_us for point in points], default=0)
         if not time_us:
             return await self.backend.view(stale=stale)
         while 0 <= (ahead_us := time_us - self.now_us()) <= _CLOCK_TOLERANCE_US:
@@ -116,14 +115,11 @@ class Reads:
 
     @asynccontextmanager
     async def view(
-        self, request: Any, *query_keys: common_pb2.Point
+        self, request: Any, *points: common_pb2.Point
     ) -> AsyncGenerator[StateView, None]:
         """Like `open`, as a context manager that closes the view."""
-        view = await self.open(request, *query_keys)
-        try:
+        with await self.open(request, *points) as view:
             yield view
-        finally:
-            view.close()
 
     def try_verify(self, view: StateView, request: Any) -> bool:
         """Like `verify_read`, but return False unless it finishes in one step."""
@@ -158,14 +154,14 @@ class Reads:
     async def _verify_agent(
         self, agent: Agent, steps: Iterator[None]
     ) -> AsyncGenerator[bytes, None]:
-        proof = self._verifying[agent] = asyncio.get_running_loop().create_future()
+        in_flight = self._verifying[agent] = asyncio.get_running_loop().create_future()
         try:
             async with aclosing(self.stream(steps, len, lambda _: Empty())) as messages:
                 async for message in messages:
                     yield message
         finally:
             del self._verifying[agent]
-            proof.set_result(None)
+            in_flight.set_result(None)
 
     async def fill_get_many(self, response: Any, view: StateView, request: Any) -> None:
         """Like `point_reads.fill_get_many`, but yield to the event loop periodically."""

@@ -42,8 +42,7 @@ class Replays:
         if request.follow and scope.agent_id is not None:
             async for message in self._wait_for_agent(request, scope, stale):
                 yield message
-        view = await self._reads.open(request, request.start, request.end)
-        try:
+        with await self._reads.open(request, request.start, request.end) as view:
             start, end = _range(request, view)
             if request.follow and not stale:
                 # A watcher resumes after its last event, which this cluster must have.
@@ -63,8 +62,6 @@ class Replays:
                         start = first
             async for message in self._stream_range(scope, view, start, end, request.limit):
                 yield message
-        finally:
-            view.close()
         if not request.follow:
             return
         through = max(start - 1, end)
@@ -218,12 +215,9 @@ def _range(
     scope = point_resolution.LabelScope(
         getattr(request, "namespace", ""), getattr(request, "agent_id", "")
     )
-    start = (
-        point_resolution.range_start(request.start, view, scope) if request.HasField("start") else 1
-    )
-    end = (
-        point_resolution.range_end(request.end, view, scope)
-        if request.HasField("end")
-        else view.commit_ts
-    )
+    start, end = 1, view.commit_ts
+    if request.HasField("start"):
+        start = point_resolution.range_start(request.start, view, scope)
+    if request.HasField("end"):
+        end = point_resolution.range_end(request.end, view, scope)
     return start, end

@@ -166,7 +166,7 @@ class StateService:
             if request.live:
                 candidates = view.activity.live_agents(request.namespace, candidates)
             rows = page_of(candidates, page)
-            async for message in self._reads.stream(rows, _agent_bytes, build):
+            async for message in self._reads.stream(rows, lambda row: len(row.agent_id), build):
                 yield message
 
     async def list_leases(
@@ -268,7 +268,3 @@ def _provenance(
 
 def _lease_bytes(row: HeldLease) -> int:
     return len(row.agent_id) + len(row.name) + len(row.holder)
-
-
-def _agent_bytes(row: AgentRow) -> int:
-    return len(row.agent_id)

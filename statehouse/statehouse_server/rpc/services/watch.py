@@ -52,7 +52,7 @@ class WatchHub:
         self._backend = backend
         self._pacer = pacer
         self._feeds: dict[EventScope, _Feed] = {}
-        self._behind: deque[_Watcher] = deque()
+        self._send_queue: deque[_Watcher] = deque()
         self._has_watchers = asyncio.Event()
         self._has_work = asyncio.Event()
         self._read_through = 0
@@ -112,19 +112,16 @@ class WatchHub:
     def _queue(self, watcher: _Watcher) -> None:
         if not watcher.is_queued:
             watcher.is_queued = True
-            self._behind.append(watcher)
+            self._send_queue.append(watcher)
             self._has_work.set()
 
     async def _catch_up(self, watcher: _Watcher) -> AsyncGenerator[bytes, None]:
         reader = EventReader(watcher.feed.scope, self._pacer, throttled=True)
-        view = await self._backend.view(stale=True)
-        try:
+        with await self._backend.view(stale=True) as view:
             start, end = watcher.through + 1, watcher.feed.start
             async for message in reader.batch(view, start, end, limits.CHUNK_ROWS_MAX):
                 yield message
             watcher.through = reader.through
-        finally:
-            view.close()
 
     # -- New events
 
@@ -159,7 +156,7 @@ class WatchHub:
                 self._report_progress(watchers, now_s)
                 progress_at_s = now_s + BUSY_PROGRESS_INTERVAL_S
             # Wait until most watchers have caught up, which batches the events in between.
-            while len(self._behind) > _LAGGING_WATCHERS_MAX:
+            while len(self._send_queue) > _LAGGING_WATCHERS_MAX:
                 await asyncio.sleep(_READ_S_MAX)
 
     async def _read_commits(self) -> None:
@@ -169,8 +166,7 @@ class WatchHub:
             for feed in feeds:
                 feed.drop_sent(self._pacer.now_s())
             size_bytes = sum(feed.size_bytes for feed in feeds)
-        view = await self._backend.view(stale=True)
-        try:
+        with await self._backend.view(stale=True) as view:
             touched = self._written_agents(view)
             # Feeds that had to wait for memory last time go first.
             for feed in sorted(feeds, key=lambda feed: feed.through):
@@ -186,8 +182,6 @@ class WatchHub:
                     size_bytes += feed.size_bytes
                 else:
                     feed.advance(view.commit_ts)
-        finally:
-            view.close()
         if all(feed.through >= view.commit_ts for feed in self._feeds.values()):
             self._read_through = view.commit_ts
         else:
@@ -259,15 +253,15 @@ class WatchHub:
     def _wake_some(self) -> int:
         """Wake the watchers that have waited longest. Returns the bytes they will send."""
         size_bytes = 0
-        for _ in range(min(_WAKE_BATCH_SIZE, len(self._behind))):
-            watcher = self._behind.popleft()
+        for _ in range(min(_WAKE_BATCH_SIZE, len(self._send_queue))):
+            watcher = self._send_queue.popleft()
             watcher.is_queued = False
             if watcher.turn is not None and not watcher.turn.done():
                 watcher.turn.set_result(None)
                 size_bytes += watcher.next_bytes()
             if size_bytes >= _WAKE_BATCH_BYTES_MAX:
                 break
-        if not self._behind:
+        if not self._send_queue:
             self._has_work.clear()
         return size_bytes
 
@@ -311,7 +305,7 @@ class _Feed:
         """The commit_ts of the last event."""
         self.size_bytes = 0
         self.watchers: set[_Watcher] = set()
-        self._numbers: list[int] = []
+        self._commit_timestamps: list[int] = []
         self._fields: list[bytes] = []
         self._messages: dict[int, tuple[bytes, int]] = {}
 
@@ -330,7 +324,7 @@ class _Feed:
 
     def add(self, commit_ts: int, field: bytes) -> None:
         """Append an event, encoded as a field of a ReplayResponse."""
-        self._numbers.append(commit_ts)
+        self._commit_timestamps.append(commit_ts)
         self._fields.append(field)
         self.size_bytes += len(field)
         self.through = self.last = commit_ts
@@ -344,17 +338,17 @@ class _Feed:
 
     def drop_sent(self, now_s: float) -> None:
         """Drop the events that every watcher has received, ignoring stalled watchers."""
-        active = [
+        positions = [
             watcher.through
             for watcher in self.watchers
             if watcher.is_waiting or now_s - watcher.taken_at_s < _STALLED_S
         ]
-        sent = min(active, default=self.through)
-        count = bisect_right(self._numbers, sent)
+        sent_through = min(positions, default=self.through)
+        count = bisect_right(self._commit_timestamps, sent_through)
         if count:
-            self.start = self._numbers[count - 1]
+            self.start = self._commit_timestamps[count - 1]
             self.size_bytes -= sum(map(len, self._fields[:count]))
-            del self._numbers[:count], self._fields[:count]
+            del self._commit_timestamps[:count], self._fields[:count]
             self._messages.clear()
 
     def message_after(self, through: int) -> tuple[bytes, int]:
@@ -367,11 +361,11 @@ class _Feed:
         return message
 
     def _message_after(self, through: int) -> tuple[bytes, int]:
-        first = end = bisect_right(self._numbers, through)
+        first = end = bisect_right(self._commit_timestamps, through)
         size_bytes = 0
         while end < len(self._fields) and size_bytes < limits.CHUNK_BYTES_MAX:
             size_bytes += len(self._fields[end])
             end += 1
-        covered_ts = self.through if end == len(self._fields) else self._numbers[end - 1]
+        covered_ts = self.through if end == len(self._fields) else self._commit_timestamps[end - 1]
         covered_ts = max(covered_ts, through)
         return replay_response(self._fields[first:end], covered_ts), covered_ts

@@ -190,7 +190,7 @@ class V1Gateway:
         version: int,
         caller: Caller,
     ) -> dict[str, Any]:
-        native = state_pb2.GetRequest(
+        v2_request = state_pb2.GetRequest(
             namespace=request.namespace or DEFAULT_NAMESPACE,
             agent_id=request.agent_id,
             key=request.key,
@@ -198,7 +198,7 @@ class V1Gateway:
         )
 
         async def read() -> dict[str, Any]:
-            record = (await self._route.get(native, caller)).record
+            record = (await self._route.get(v2_request, caller)).record
             value = None
             if record.exists:
                 value = await self._converted(_struct_of, record, record.ByteSize())
@@ -225,14 +225,14 @@ class V1Gateway:
     async def scan_prefix(
         self, request: v1.ScanPrefixRequest, caller: Caller = UNRESTRICTED
     ) -> v1.ScanPrefixResponse:
-        native = state_pb2.ScanRequest(
+        v2_request = state_pb2.ScanRequest(
             namespace=request.namespace or DEFAULT_NAMESPACE,
             agent_id=request.agent_id,
             prefix=request.prefix,
         )
 
         async def read() -> list[v1.StateEntry]:
-            records = await self._route.records(native, caller)
+            records = await self._route.records(v2_request, caller)
             size_bytes = sum([record.ByteSize() for record in records])
             return await self._converted(_entries, records, size_bytes)
 
@@ -243,16 +243,16 @@ class V1Gateway:
     ) -> AsyncGenerator[v1.ReplayEvent, None]:
         namespace = request.namespace or DEFAULT_NAMESPACE
         validation.check_scope(namespace, request.agent_id, "")
-        native = state_pb2.ReplayRequest(namespace=namespace, agent_id=request.agent_id)
+        v2_request = state_pb2.ReplayRequest(namespace=namespace, agent_id=request.agent_id)
         if request.HasField("start_ts"):
-            native.start.commit_ts = request.start_ts
+            v2_request.start.commit_ts = request.start_ts
         if request.HasField("end_ts"):
-            native.end.commit_ts = request.end_ts
+            v2_request.end.commit_ts = request.end_ts
 
         async def convert(event: state_pb2.Event) -> v1.ReplayEvent:
             return await self._converted(_event, event, event.ByteSize())
 
-        async for message in self._route.events(native, convert, caller):
+        async for message in self._route.events(v2_request, convert, caller):
             if message.operations:
                 yield _size_checked(message)
 

@@ -125,16 +125,16 @@ class LeaderRoute:
 
         If `convert` raises a retryable error, the event is dropped and read again.
         """
-        rest = state_pb2.ReplayRequest()
-        rest.CopyFrom(request)
+        resume_request = state_pb2.ReplayRequest()
+        resume_request.CopyFrom(request)
         # Resuming a broken stream must not fail on history that was already trimmed.
-        rest.what_is_left = not request.HasField("start")
-        if not rest.HasField("end"):
-            rest.end.commit_ts = await self.last_commit_ts()
+        resume_request.what_is_left = not request.HasField("start")
+        if not resume_request.HasField("end"):
+            resume_request.end.commit_ts = await self.last_commit_ts()
         retries = _Retries()
         while True:
             try:
-                async with aclosing(self._rest_of(rest, convert, caller)) as events:
+                async with aclosing(self._replay_once(resume_request, convert, caller)) as events:
                     async for event in events:
                         retries = _Retries()
                         if event is not None:
@@ -144,19 +144,21 @@ class LeaderRoute:
                 # Its traceback would keep the page alive.
                 await retries.after(failure.with_traceback(None))
 
-    async def _rest_of(
+    async def _replay_once(
         self,
-        rest: state_pb2.ReplayRequest,
+        resume_request: state_pb2.ReplayRequest,
         convert: Callable[[state_pb2.Event], Awaitable[Result]],
         caller: Caller,
     ) -> AsyncGenerator[Result | None, None]:
-        """One attempt of `events`. Yields None after each page, and advances `rest`."""
-        async with aclosing(self._stream("Replay", self._local.replay, rest, caller)) as pages:
+        """One attempt of `events`. Yields None after each page, and advances `resume_request`."""
+        async with aclosing(
+            self._stream("Replay", self._local.replay, resume_request, caller)
+        ) as pages:
             async for page in pages:
                 for event in page.events:
                     yield await convert(event)
-                    rest.start.commit_ts = event.commit_ts + 1
-                rest.start.commit_ts = page.served_at + 1
+                    resume_request.start.commit_ts = event.commit_ts + 1
+                resume_request.start.commit_ts = page.served_at + 1
                 yield None
 
     async def _unary(

@@ -92,16 +92,12 @@ class Staging:
         self._open: dict[str, Staged] = {}
         self._finished: OrderedDict[str, int | None] = OrderedDict()
         """The commit_ts of each; None if it expired."""
-        self._bytes = 0
+        self.bytes_staged = 0
         self._shares: dict[str, _Share] = {}
         self._user_shares: dict[str, _Share] = {}
 
     def __len__(self) -> int:
         return len(self._open)
-
-    @property
-    def bytes_staged(self) -> int:
-        return self._bytes
 
     def begin(
         self, timeout_ms: int, now_s: float, connection: str = "", caller: Caller = UNRESTRICTED
@@ -165,18 +161,18 @@ class Staging:
         if not self._has_capacity(staged.share, size):
             raise RequestError(
                 Reason.OVERLOADED,
-                f"the open transactions of this node hold {self._bytes} bytes, those of this "
+                f"the open transactions of this node hold {self.bytes_staged} bytes, those of this "
                 f"connection {staged.share.size_bytes}; commit or abort some, or try again later",
             )
         staged.operations.append(operation)
         staged.bytes_staged += size
         staged.share.size_bytes += size
         staged.user_share.size_bytes += size
-        self._bytes += size
+        self.bytes_staged += size
 
     def _has_capacity(self, share: _Share, size_bytes: int) -> bool:
         return (
-            self._bytes + size_bytes <= limits.STAGED_BYTES_MAX
+            self.bytes_staged + size_bytes <= limits.STAGED_BYTES_MAX
             and share.size_bytes + size_bytes <= limits.CONNECTION_STAGED_BYTES_MAX
         )
 
@@ -218,7 +214,7 @@ class Staging:
     def _remove(self, staged: Staged) -> None:
         if self._open.pop(staged.txn_id, None) is None:
             return
-        self._bytes -= staged.bytes_staged
+        self.bytes_staged -= staged.bytes_staged
         for share in (staged.share, staged.user_share):
             share.size_bytes -= staged.bytes_staged
             share.transactions -= 1

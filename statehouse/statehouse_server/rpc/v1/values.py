@@ -6,6 +6,7 @@ an object, its numbers must fit doubles, and its nesting must be within the pars
 """
 
 import math
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -107,13 +108,10 @@ def _fill_list(message: struct_pb2.ListValue, items: list[Any], key: str, depth:
 
 
 def _double(number: float, key: str) -> float:
-    try:
-        double = float(number)
-    except OverflowError:
-        raise _unsupported(key, "an integer no double can hold") from None
-    if double != number:
-        raise _unsupported(key, "an integer no double can hold")
-    return double
+    with suppress(OverflowError):
+        if (double := float(number)) == number:
+            return double
+    raise _unsupported(key, "an integer no double can hold")
 
 
 def _unsupported(key: str, description: str) -> RequestError:

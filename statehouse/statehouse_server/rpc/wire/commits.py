@@ -34,21 +34,21 @@ def transaction_from_wire(
     """Return the transaction, and the indexes of its operations that are system records."""
     # Each field access costs 0.1 us per commit, so read each field once. Indexing a repeated
     # field is cheaper than iterating over it.
-    op_id, expected, written = request.op_id, request.preconditions, request.operations
-    ranges = request.ranges
-    _check_counts(len(written), len(expected), len(ranges))
+    op_id, ranges = request.op_id, request.ranges
+    wire_operations, wire_conditions = request.operations, request.preconditions
+    _check_counts(len(wire_operations), len(wire_conditions), len(ranges))
     client_id, sequence = op_id.client_id, op_id.sequence
     operations, system_indexes = [], []
-    for index in range(len(written)):
-        operation, is_system_record = _operation(index, written[index])
+    for index in range(len(wire_operations)):
+        operation, is_system_record = _operation(index, wire_operations[index])
         operations.append(operation)
         if is_system_record:
             system_indexes.append(index)
     preconditions = []
-    if expected:
-        preconditions = [_precondition(index, sent) for index, sent in enumerate(expected)]
+    if wire_conditions:
+        preconditions = [_precondition(*entry) for entry in enumerate(wire_conditions)]
     for index in system_indexes:
-        precondition = _system_record_precondition(index, written[index], operations[index])
+        precondition = _system_record_precondition(index, wire_operations[index], operations[index])
         if precondition is not None:
             preconditions.append(precondition)
     transaction = Transaction(
@@ -73,10 +73,10 @@ def provenance_from_wire(request: state_pb2.CommitRequest) -> Provenance:
             f"{maximum}; send fewer",
         )
     observations = [
-        Observation(sent.namespace, sent.agent_id, sent.key, sent.version, sent.read_at)
-        for sent in request.observations
+        Observation(entry.namespace, entry.agent_id, entry.key, entry.version, entry.read_at)
+        for entry in request.observations
     ]
-    links = [Link(sent.namespace, sent.agent_id, sent.prefix) for sent in request.links]
+    links = [Link(entry.namespace, entry.agent_id, entry.prefix) for entry in request.links]
     return Provenance(tuple(observations), tuple(links))
 
 
@@ -100,25 +100,17 @@ def _operation(index: int, message: state_pb2.Operation) -> tuple[Operation, boo
     """Return the operation, and whether it is a system record."""
     value, is_system_record = message.value, message.HasField("mark")
     namespace, agent_id, key = message.namespace, message.agent_id, message.key
-    field_name = value.WhichOneof("kind")
-    if field_name == "json":
-        action, ttl_us = message.action, message.ttl_us
-        return Operation(
-            namespace, agent_id, key, _JSON, value.json, action, ttl_us
-        ), is_system_record
-    if field_name == "raw":
-        action, ttl_us = message.action, message.ttl_us
-        return Operation(
-            namespace, agent_id, key, _BYTES, value.raw, action, ttl_us
-        ), is_system_record
+    field_name, action, ttl_us = value.WhichOneof("kind"), message.action, message.ttl_us
+    if field_name in ("json", "raw"):
+        kind, content = (_JSON, value.json) if field_name == "json" else (_BYTES, value.raw)
+        return Operation(namespace, agent_id, key, kind, content, action, ttl_us), is_system_record
     if is_system_record:
-        if message.action or message.ttl_us:
+        if action or ttl_us:
             raise invalid_argument(
                 f"operations[{index}] sets a mark, which has no action and no ttl: omit them"
             )
         return system_records.operation_from_wire(f"operations[{index}]", message), True
     if not message.HasField("value"):
-        action, ttl_us = message.action, message.ttl_us
         return Operation(namespace, agent_id, key, _TOMBSTONE, b"", action, ttl_us), False
     raise invalid_argument(
         f"operations[{index}].value holds neither json nor raw; to delete, omit value"

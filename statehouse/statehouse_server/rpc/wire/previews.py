@@ -29,13 +29,13 @@ def fill_preview(message: common_pb2.Value, kind: int, value: Preview) -> None:
 
 
 def truncate_rows(
-    rows: Iterator[Row | None], cut: Callable[[Row, int], Row], request: Any
+    rows: Iterator[Row | None], truncate: Callable[[Row, int], Row], request: Any
 ) -> Iterator[Row | None]:
     """Truncate the rows' values, if the request asks for previews."""
     if not request.HasField("preview_bytes"):
         return rows
     max_bytes = request.preview_bytes
-    return (None if row is None else cut(row, max_bytes) for row in rows)
+    return (None if row is None else truncate(row, max_bytes) for row in rows)
 
 
 def truncate_record(record: Record, max_bytes: int) -> Record:

@@ -155,15 +155,9 @@ def metadata_bytes(metadata: Metadata) -> int:
 
 
 def fill_metadata(message: state_pb2.Metadata, metadata: Metadata) -> None:
-    """Fill an empty message; skips empty fields."""
-    if metadata.actor:
-        message.actor = metadata.actor
-    if metadata.reason:
-        message.reason = metadata.reason
-    if metadata.run_id:
-        message.run_id = metadata.run_id
-    if metadata.tool_call_id:
-        message.tool_call_id = metadata.tool_call_id
+    """Fill an empty message in place."""
+    message.actor, message.reason = metadata.actor, metadata.reason
+    message.run_id, message.tool_call_id = metadata.run_id, metadata.tool_call_id
     if metadata.caused_by:
         message.caused_by.extend(metadata.caused_by)
     if metadata.extra:

@@ -104,10 +104,10 @@ def _add_conflicts(details: common_pb2.ErrorDetails, conflicts: Iterable[object]
 
 
 def _conflict_to_wire(conflict: Conflict) -> common_pb2.Conflict:
-    expected = conflict.precondition
-    agent_id, key = system_records.names_to_wire(expected.agent_id, expected.key)
+    precondition = conflict.precondition
+    agent_id, key = system_records.names_to_wire(precondition.agent_id, precondition.key)
     message = common_pb2.Conflict(
-        namespace=expected.namespace,
+        namespace=precondition.namespace,
         agent_id=agent_id,
         key=key,
         actual_version=conflict.actual_version,
@@ -115,12 +115,12 @@ def _conflict_to_wire(conflict: Conflict) -> common_pb2.Conflict:
         actual_exists=conflict.actual_exists,
         holds=conflict.holds,
     )
-    if expected.expectation == Expectation.VERSION:
-        message.version = expected.number
-    elif expected.expectation == Expectation.ABSENT:
+    if precondition.expectation == Expectation.VERSION:
+        message.version = precondition.number
+    elif precondition.expectation == Expectation.ABSENT:
         message.absent = True
     else:
-        message.unchanged_since = expected.number
+        message.unchanged_since = precondition.number
     return message
 
 
@@ -131,22 +131,22 @@ def failure_from_wire(
     if details is None:
         return None
     try:
-        sent = common_pb2.ErrorDetails.FromString(details)
-        reason = Reason(sent.reason)
+        message = common_pb2.ErrorDetails.FromString(details)
+        reason = Reason(message.reason)
     except Exception:  # protobuf raises several types for invalid bytes
         return None
-    leader = sent.leader if sent.HasField("leader") else None
-    limit = sent.limit if sent.HasField("limit") else None
-    denied = sent.denied if sent.HasField("denied") else None
+    leader = message.leader if message.HasField("leader") else None
+    limit = message.limit if message.HasField("limit") else None
+    denied = message.denied if message.HasField("denied") else None
     return RequestError(
         reason,
-        sent.message or text or code.name,
+        message.message or text or code.name,
         leader=None if leader is None else LeaderHint(leader.name, leader.address, leader.term),
         limit=None if limit is None else LimitExceeded(limit.name, limit.maximum, limit.actual),
-        conflicts=tuple(_conflict_from_wire(conflict) for conflict in sent.conflicts),
-        earliest=sent.earliest,
+        conflicts=tuple(_conflict_from_wire(conflict) for conflict in message.conflicts),
+        earliest=message.earliest,
         denied=None if denied is None else Denied(denied.user, denied.verb, denied.scope),
-        retry_after_ms=sent.retry_after_ms,
+        retry_after_ms=message.retry_after_ms,
     )
 
 

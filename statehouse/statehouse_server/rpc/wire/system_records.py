@@ -87,14 +87,14 @@ def _renewal(message: state_pb2.Operation) -> Operation:
 
 
 def precondition_from_wire(
-    field: str, message: state_pb2.Mark, recorded: Operation
+    field: str, message: state_pb2.Mark, operation: Operation
 ) -> Precondition | None:
     """The expected version of a system record, or None if any version is accepted."""
     if message.if_version_given:
         return Precondition(
-            recorded.namespace,
-            recorded.agent_id,
-            recorded.key,
+            operation.namespace,
+            operation.agent_id,
+            operation.key,
             Expectation.VERSION.value,
             message.if_version,
         )
@@ -108,8 +108,10 @@ def _record_from_wire(message: state_pb2.Mark) -> SystemRecord:
         raise invalid_argument("mark.erasure.through is only set in replays; use before instead")
     for kind, name in _FLAT_RECORDS.items():
         if message.HasField(name):
-            sent = getattr(message, name)
-            record: SystemRecord = kind(*[getattr(sent, field) for field in kind.__struct_fields__])
+            fields = getattr(message, name)
+            record: SystemRecord = kind(
+                *[getattr(fields, field) for field in kind.__struct_fields__]
+            )
             return record
     if message.HasField("user"):
         user = message.user

@@ -192,7 +192,7 @@ _LOCK = "LOCK"
 
 
 class TemporaryDirectory:
-    """A private temporary directory; one left by a killed process is removed by the next."""
+    """A private temporary directory. Creating one removes those that killed processes left."""
 
     def __init__(self) -> None:
         _sweep()

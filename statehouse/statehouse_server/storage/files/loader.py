@@ -98,10 +98,10 @@ def _read(database: Database, min_index: int) -> tuple[State, bytes]:
     try:
         version = database.get(Table.META, META_FORMAT)
         if version != str(STORE_FORMAT).encode():
-            shown = "none" if version is None else repr(version.decode(errors="replace"))
+            format_name = "none" if version is None else repr(version.decode(errors="replace"))
             raise StoreOpenError(
-                f"the database in {database.path} has format {shown}, and this release supports "
-                f"only {STORE_FORMAT}; run the version that wrote it"
+                f"the database in {database.path} has format {format_name}, and this release "
+                f"supports only {STORE_FORMAT}; run the version that wrote it"
             )
         row = database.get(Table.META, META_STATE)
         configuration = database.get(Table.META, META_CONFIGURATION)

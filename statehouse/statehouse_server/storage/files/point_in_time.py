@@ -59,7 +59,7 @@ from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenErro
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
 _LEASES: Final = escaped(system_records.LEASE)
-_PINNING: Final = (escaped(system_records.LABEL), terminated(system_records.FORK))
+_PIN_HOLDER_PREFIXES: Final = (escaped(system_records.LABEL), terminated(system_records.FORK))
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _RULES: Final = terminated(system_records.RULES)
 _COMMITS_PER_WRITE: Final = 256
@@ -334,7 +334,7 @@ class _Rollback:
             agent = agent_key(row.namespace, row.agent_id)
             key, record = agent + terminated(row.key), (event.commit_ts, row.version)
             if row.key == system_records.FORK:
-                self._unlist_fork(agent, record_key(key, *record), encoded_ts)
+                self._delete_fork_row(agent, record_key(key, *record), encoded_ts)
             elif row.key == system_records.REMOVED:
                 deletes.append((Table.GENERATIONS, agent + encoded_ts))
                 self._removed_at[agent] = event.commit_ts
@@ -345,16 +345,16 @@ class _Rollback:
             self._set_key(agent, key)
             self._set_agent(agent)
             if row.key == system_records.REMOVED:
-                self._revive(agent)
+                self._restore_timers(agent)
 
-    def _revive(self, agent: bytes) -> None:
+    def _restore_timers(self, agent: bytes) -> None:
         """Restores the leases and TTLs that a removal ended, which no event lists."""
         for key, _ in self._database.forward(Table.LATEST, agent + b"\x00", agent):
             self._set_key(agent, key)
             if len(self._puts) > _ROWS_PER_WRITE:
                 self._write()
 
-    def _unlist_fork(self, agent: bytes, record: bytes, encoded_ts: bytes) -> None:
+    def _delete_fork_row(self, agent: bytes, record: bytes, encoded_ts: bytes) -> None:
         row = self._database.get(Table.RECORDS, record)
         if row is None:
             raise lost(number_of(encoded_ts))
@@ -365,7 +365,7 @@ class _Rollback:
 
     def _set_key(self, agent: bytes, key: bytes) -> None:
         """Rebuilds a key's index rows from its last remaining version."""
-        if key.startswith(_PINNING, len(agent)):
+        if key.startswith(_PIN_HOLDER_PREFIXES, len(agent)):
             self._pin_holders.add(key)
         entry = self._last_record(key, self._last)
         if entry is None:

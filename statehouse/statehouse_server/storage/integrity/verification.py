@@ -217,7 +217,7 @@ class Verification:
         due = self._yield_point.due
         # An iterator sees the rows as of its start. Start both now, or trimming during the first
         # scan would make the sums differ.
-        records = self._listed_records(ranges, dense)
+        records = self._records_with_index_check(ranges, dense)
         records = chain(list(islice(records, 1)), records)
         for row, body, operations in walk():
             commit_ts, time_us = body.commit_ts, body.committed_at_us
@@ -235,8 +235,8 @@ class Verification:
             self._confirm(row, commit_ts, count)
         if self.fault is None:
             index_fault: tuple[int, str] | None = None
-            for key, row, listing in records:
-                if index_fault is None and (fault := listing.fault(key, row)):
+            for key, row, index_check in records:
+                if index_fault is None and (fault := index_check.fault(key, row)):
                     index_fault = decode_record_suffix(key)[0], fault
                 if is_trimmed_with_event(row) and self._is_compacted(key):
                     actual += not self._rules.may_trim(key)
@@ -259,14 +259,14 @@ class Verification:
         self._begin()
         yield from self._compare_each(walk(), ranges)
 
-    def _listed_records(
+    def _records_with_index_check(
         self, ranges: _Ranges, dense: Collection[bytes]
     ) -> Iterator[tuple[bytes, bytes, KeyIndexCheck]]:
         for bounds in ranges:
             prefix, _, last = bounds
-            listing = KeyIndexCheck(self._rows, prefix, last, is_dense=prefix in dense)
+            index_check = KeyIndexCheck(self._rows, prefix, last, is_dense=prefix in dense)
             for key, row in self._records([bounds]):
-                yield key, row, listing
+                yield key, row, index_check
 
     def _records(self, ranges: _Ranges) -> Iterator[Row]:
         for prefix, since, last in ranges:
@@ -294,7 +294,7 @@ class Verification:
             if self._yield_point.due(size_bytes):
                 yield self._progress()
         if self.fault is None and ranges:
-            yield from self._find_stray(ranges)
+            yield from self._find_orphan(ranges)
         if self.fault is None:
             yield self._row(finished=True)
         else:
@@ -322,7 +322,7 @@ class Verification:
             raise _MismatchError(f"the value of {version} is erased, and no erasure covers it")
         return len(row)
 
-    def _find_stray(self, ranges: _Ranges) -> Iterator[VerifyRow | None]:
+    def _find_orphan(self, ranges: _Ranges) -> Iterator[VerifyRow | None]:
         """Finds the first record without an event."""
         first: tuple[int, int] | None = None
         for key, row in self._records(ranges):
@@ -437,11 +437,11 @@ class KeyIndexCheck:
         if (
             self._next_latest == (key, codec.encode_latest(version, commit_ts, kind, time_us))
             and (self._next_live[0] == key) == (kind != _TOMBSTONE)
-        ) or self._is_listed(key):
+        ) or self._is_indexed(key):
             return ""
         return f"version {version} of key {names(key)[-1]!r} is not indexed as its latest"
 
-    def _is_listed(self, key: bytes) -> bool:
+    def _is_indexed(self, key: bytes) -> bool:
         """Checks again with fresh reads, because commits continue during the scan."""
         is_live = self._rows.get(Table.LIVE, key) is not None
         row = self._rows.get(Table.LATEST, key)
@@ -515,7 +515,7 @@ class Rules:
 
     def _has_event(self, name: str, commit_ts: int) -> bool:
         row = self._rows.get(Table.EVENTS, u64(commit_ts))
-        if row is None or is_compacted_range(row) or not self._fits(row, commit_ts):
+        if row is None or is_compacted_range(row) or not self._links_to_neighbors(row, commit_ts):
             return False
         with suppress(CodecError):
             operations = codec.decode_event(row).operations
@@ -524,7 +524,7 @@ class Rules:
             ]
         return False
 
-    def _fits(self, row: bytes, commit_ts: int) -> bool:
+    def _links_to_neighbors(self, row: bytes, commit_ts: int) -> bool:
         """Whether an event links to both its neighbors in the hash chain."""
         row_hash, before = row[:HASH_BYTES], GENESIS
         if commit_ts > 1:

@@ -96,13 +96,13 @@ class ReadVerifier:
             keys and all((generations, key) in verified for key in keys)
         ):
             return
-        if len(segments) == 1 and self._are_recent(agent, segments, keys):
+        if len(segments) == 1 and self._recent_events_verify(agent, segments, keys):
             self._remember((generations, key) for key in keys)
             return
-        if not (yield from self._are_listed(agent, segments)):
+        if not (yield from self._indexes_match(agent, segments)):
             # Erasure, trimming, a concurrent write or tampering: only a full check can decide.
-            checks = Verification(self._events, self._rows)
-            for row in checks.agent(self._lineage, agent, self._last, self._head):
+            verification = Verification(self._events, self._rows)
+            for row in verification.agent(self._lineage, agent, self._last, self._head):
                 if row is not None and row.fault:
                     raise _rewritten(agent[1], row.bad_commit_ts, row.fault)
                 yield None
@@ -113,25 +113,25 @@ class ReadVerifier:
             self._verified.clear()
         self._verified.update(verified)
 
-    def _are_recent(
+    def _recent_events_verify(
         self, agent: Names, segments: list[LineageSegment], keys: Collection[str]
     ) -> bool:
         """Whether the agent's last few events verify these keys, without a full check."""
-        listed: dict[bytes, Latest] = {}
+        indexed_versions: dict[bytes, Latest] = {}
         for name in keys:
             key = latest_key(*agent, name)
             row = self._rows.get(Table.LATEST, key)
             if row is None:
                 return False
-            listed[key] = codec.decode_latest(row)
-        first = min((latest[1] for latest in listed.values()), default=0)
+            indexed_versions[key] = codec.decode_latest(row)
+        first = min((latest[1] for latest in indexed_versions.values()), default=0)
         events = self._events.of_agent(segments, first, self._last)
         if not first or len(list(islice(events, _RECENT_MAX + 1))) > _RECENT_MAX:
             return False
         newest: dict[bytes, Latest] = {}
         if not all(self._newest(agent, segments, first - 1, newest)):
             return False
-        return all(newest.get(key) == latest for key, latest in listed.items())
+        return all(newest.get(key) == latest for key, latest in indexed_versions.items())
 
     def _newest(
         self, agent: Names, segments: list[LineageSegment], after: int, newest: dict[bytes, Latest]
@@ -140,8 +140,8 @@ class ReadVerifier:
 
         Yields for each operation whether its version follows the previous one.
         """
-        checks = Verification(self._events, self._rows)
-        events = checks.events_of_agent(agent[0], segments, after, self._last, self._head)
+        verification = Verification(self._events, self._rows)
+        events = verification.events_of_agent(agent[0], segments, after, self._last, self._head)
         for _, body, operations in events:
             for operation in operations:
                 key = latest_key(operation.namespace, operation.agent_id, operation.key)
@@ -153,10 +153,10 @@ class ReadVerifier:
                     body.committed_at_us,
                 )
                 yield is_next
-        if checks.fault is not None:
-            raise _rewritten(agent[1], *checks.fault)
+        if verification.fault is not None:
+            raise _rewritten(agent[1], *verification.fault)
 
-    def _are_listed(
+    def _indexes_match(
         self, agent: Names, segments: list[LineageSegment]
     ) -> Generator[None, None, bool]:
         """Whether the key indexes match the agent's events."""

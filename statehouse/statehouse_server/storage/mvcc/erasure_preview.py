@@ -50,7 +50,7 @@ class _Generation(NamedTuple):
 class _Count:
     """Counts versions with a value, which must be added in key order."""
 
-    shown: int
+    keys_max: int
     keys: list[str] = field(default_factory=list)
     key_count: int = 0
     version_count: int = 0
@@ -61,7 +61,7 @@ class _Count:
         if name != self.last_name:
             self.last_name = name
             self.key_count += 1
-            if len(self.keys) < self.shown:
+            if len(self.keys) < self.keys_max:
                 self.keys.append(last_name(name, 0))
 
 
@@ -122,9 +122,9 @@ class ErasurePreview:
                 yield self._row(agent_id, "newer", newer)
         inherited = [segment for segments in ancestors.values() for segment in segments]
         covered = yield from self._count(own + inherited, 1, self._before, _KEYS_SHOWN)
-        found = yield from self._ever_had_key(own[0], inherited)
+        ever_had_key = yield from self._ever_had_key(own[0], inherited)
         incomplete = is_hidden or self._is_truncated
-        yield self._row(agent_id, "self", covered, found=found, incomplete=incomplete)
+        yield self._row(agent_id, "self", covered, found=ever_had_key, incomplete=incomplete)
 
     def _row(self, agent_id: str, relation: str, count: _Count, **flags: bool) -> ErasureRow:
         removed = self._lineage.generation_at(self._key(agent_id), self._last) is None
@@ -144,17 +144,15 @@ class ErasurePreview:
 
     def _generations(self, agent_id: str) -> list[_Generation]:
         agent = self._key(agent_id)
-        past_generations = [
+        all_generations = [
             _Generation(generations.decode_agent(row), number_of(key))
             for key, row in self._rows.forward(Table.GENERATIONS, agent, agent)
             if number_of(key) <= self._last
         ]
         current = self._lineage.generation_at(agent, self._last)
-        return (
-            past_generations
-            if current is None
-            else [*past_generations, _Generation(current, self._last)]
-        )
+        if current is not None:
+            all_generations.append(_Generation(current, self._last))
+        return all_generations
 
     def _ancestors(self, agent_id: str) -> dict[str, list[LineageSegment]]:
         """The segments that any generation of the agent inherits, by ancestor."""
@@ -248,12 +246,12 @@ class ErasurePreview:
         segments: Sequence[LineageSegment],
         first: int,
         before: int,
-        shown: int,
+        keys_max: int,
         *,
         masks: bool = True,
     ) -> Generator[None, None, _Count]:
         """Counts the values in these segments with first <= commit_ts < before."""
-        count, last = _Count(shown), (b"", b"", b"")
+        count, last = _Count(keys_max), (b"", b"", b"")
         walks = [
             self._versions(segment, segment.mask if masks else NO_MASK) for segment in segments
         ]
@@ -272,10 +270,8 @@ class ErasurePreview:
     ) -> Iterator[tuple[bytes, bytes, bytes, int, bool]]:
         """Yields each record's name, key suffix, agent and size, and whether it has a value."""
         for key, row in self._selected(Table.RECORDS, segment.agent):
-            name, (commit_ts, _) = (
-                key[len(segment.agent) : -SUFFIX_BYTES],
-                decode_record_suffix(key),
-            )
+            name = key[len(segment.agent) : -SUFFIX_BYTES]
+            commit_ts, _ = decode_record_suffix(key)
             has_value = (
                 segment.since < commit_ts <= segment.through
                 and codec.decode_record_header(row)[0] not in _WITHOUT_VALUE
@@ -304,8 +300,6 @@ class ErasurePreview:
 
 
 def _merge_source(key: str) -> str | None:
-    return (
-        merged_agent(key.removeprefix(system_records.LABEL))
-        if key.startswith(system_records.LABEL)
-        else None
-    )
+    if not key.startswith(system_records.LABEL):
+        return None
+    return merged_agent(key.removeprefix(system_records.LABEL))

@@ -178,8 +178,7 @@ class Lineage:
         masked = [segments[0]]
         for segment in segments[1:]:
             fork = masked[-1]
-            # Include those after `last`: like erased values, masked ones vanish from older views
-            # too.
+            # Include erasures after `last`: they apply to older views too.
             erasures = erasures_of(self._rows, fork.agent, fork.since)
             masked.append(segment._replace(mask=fork.mask.extended(erasures)))
         return tuple(masked)
@@ -187,12 +186,13 @@ class Lineage:
     def _find_segments(self, namespace: str, agent_id: str, at: int) -> tuple[LineageSegment, ...]:
         agent = agent_key(namespace, agent_id)
         generation = self._row_at(agent, at)
-        segments = [LineageSegment(agent_id, agent, at, _before(generation))]
+        segments = [LineageSegment(agent_id, agent, at, _generation_start(generation))]
         for fork, point, parent in self._descent(namespace, agent_id, generation):
             agent = agent_key(namespace, fork.parent_id)
             if self.erasures:
                 self.reject_if_erasing(agent)
-            segments.append(LineageSegment(fork.parent_id, agent, min(at, point), _before(parent)))
+            since = _generation_start(parent)
+            segments.append(LineageSegment(fork.parent_id, agent, min(at, point), since))
         return tuple(segments)
 
     def _descent(
@@ -218,7 +218,7 @@ class Lineage:
             yield fork, point, generation
 
 
-def _before(generation: AgentGeneration | None) -> int:
+def _generation_start(generation: AgentGeneration | None) -> int:
     """Returns the last commit_ts before a generation; 0 for an agent's first generation."""
     if generation is None or not generation.removed_at:
         return 0

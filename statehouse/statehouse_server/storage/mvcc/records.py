@@ -317,7 +317,7 @@ class Records:
         self, segment: LineageSegment, scan: PrefixScan
     ) -> Iterator[tuple[bytes, VersionRef | None]]:
         """Scans an agent that is not a fork, skipping runs of deleted keys."""
-        names_at, at, since = len(segment.agent), segment.through, segment.since
+        name_offset, at, since = len(segment.agent), segment.through, segment.since
         decode = codec.decode_latest
         skipper = TombstoneSkipper(
             self._rows, self._tombstone_cache, segment, scan, trims=self._lineage.trims
@@ -329,13 +329,13 @@ class Records:
                 latest = decode(row)
                 if since < latest[1] <= at and latest[2] != _TOMBSTONE:
                     deleted = 0
-                    yield key[names_at:], (key, latest, None)
+                    yield key[name_offset:], (key, latest, None)
                     continue
                 deleted = deleted + 1 if latest[1] <= at else 0
                 if deleted == _DELETED_MAX and skipper.can_skip():
                     start = skipper.next_key(key)
                     break
-                yield key[names_at:], self._find_from(key, latest, at, since)
+                yield key[name_offset:], self._find_from(key, latest, at, since)
             else:
                 return
 
@@ -397,10 +397,10 @@ class Records:
     def _candidates(
         self, number: int, segment: LineageSegment, scan: PrefixScan, start: bytes
     ) -> Iterator[_Candidate]:
-        names_at = len(segment.agent)
+        name_offset = len(segment.agent)
         begin = segment.agent + start if start else b""
         for key, row in scan.walk(self._rows, Table.LATEST, segment.agent, begin):
-            yield key[names_at:], number, key, codec.decode_latest(row), segment
+            yield key[name_offset:], number, key, codec.decode_latest(row), segment
 
 
 def masked(ref: VersionRef, segment: LineageSegment) -> VersionRef:

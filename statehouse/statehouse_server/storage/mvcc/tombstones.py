@@ -16,18 +16,21 @@ from threading import Lock
 from typing import Final
 
 from statehouse_server.core import codec, system_records
-from statehouse_server.core.apply.retention.watermarks import is_compacted_range, watermark_of
+from statehouse_server.core.apply.retention.watermarks import (
+    compacted_range_at,
+    is_compacted_range,
+    watermark_of,
+)
 from statehouse_server.core.keys import Table, agent_key, number_of, terminated, u64
 from statehouse_server.core.model import Kind
 from statehouse_server.core.system_records import FORK
 from statehouse_server.storage.mvcc.lineage import LineageSegment
 from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
-from statehouse_server.storage.mvcc.trims import require_compacted
-from statehouse_server.storage.table_rows import Rows
+from statehouse_server.storage.table_rows import Rows, lost
 
 _FORK: Final = terminated(FORK)
 _GAPS_MAX: Final = 4096
-_WRITES_KEPT: Final = 1024
+_RECENT_WRITES_MAX: Final = 1024
 
 _EVENTS_SINCE_MAX = 256
 """A scan stops skipping once the agent has more events than this after the view."""
@@ -43,7 +46,7 @@ class TombstoneRangeCache:
         """The end of each gap, by its start."""
         self._starts: list[bytes] = []
         """Sorted; gaps do not overlap."""
-        self._written: deque[bytes] = deque(maxlen=_WRITES_KEPT)
+        self._written: deque[bytes] = deque(maxlen=_RECENT_WRITES_MAX)
         self.writes = 0
         """The number of keys that gained a value; read it before scanning for a gap."""
         self._filled = (commit_ts, 0)
@@ -210,7 +213,8 @@ class TombstoneSkipper:
             self._since = number_of(key) + 1
             row = self._rows.get(Table.EVENTS, key[-8:])
             if row is None or is_compacted_range(row):
-                require_compacted(self._rows, number_of(key))
+                if compacted_range_at(self._rows, number_of(key)) is None:
+                    raise lost(number_of(key))
                 continue
             operations = codec.decode_event(row).operations
             if any(

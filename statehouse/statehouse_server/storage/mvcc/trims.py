@@ -38,12 +38,6 @@ def trimmed_events(earliest: int) -> RequestError:
     )
 
 
-def require_compacted(rows: Rows, commit_ts: int) -> None:
-    """Raises MissingRowError if an event that is missing was not trimmed."""
-    if compacted_range_at(rows, commit_ts) is None:
-        raise lost(commit_ts)
-
-
 def last_commit_at(
     rows: Rows, time_us: int, commit_ts: int, last: int, *, before_compacted: bool = False
 ) -> int:

@@ -58,7 +58,7 @@ class RetentionPolicy:
 
     def replacement_of(self, row: EventOperationRow, commit_ts: int) -> Replacement | None:
         """Returns what superseded an operation's version, or None if it must be kept."""
-        since_us = self._kept_since(row)
+        since_us = self._retention_cutoff_us(row)
         if since_us is None:
             return None
         agent = agent_key(row.namespace, row.agent_id)
@@ -82,10 +82,10 @@ class RetentionPolicy:
 
     def is_skip_needed(self, row: EventOperationRow, committed_at_us: int) -> bool:
         """Whether an event with only a skipped create of this key must be kept."""
-        since_us = self._kept_since(row)
+        since_us = self._retention_cutoff_us(row)
         return since_us is None or committed_at_us >= since_us
 
-    def _kept_since(self, row: EventOperationRow) -> int | None:
+    def _retention_cutoff_us(self, row: EventOperationRow) -> int | None:
         """Returns the time from which a key's history is kept; None to keep all of it."""
         rule = self._rule(row)
         if rule is None or rule.keeps_all or row.key in system_records.NEVER_TRIMMED:
@@ -136,7 +136,10 @@ class RetentionPolicy:
                 if self._override is None
                 else self._override.get(namespace, [])
             )
-            self._rules[namespace] = _longest_first(rules)
+            # The longest agent prefix takes precedence, then the longest key prefix.
+            self._rules[namespace] = sorted(
+                rules, key=lambda rule: (-len(rule.agent_prefix), -len(rule.key_prefix))
+            )
         matching = (
             rule for rule in self._rules[namespace] if rule.applies_to(row.agent_id, row.key)
         )
@@ -169,8 +172,3 @@ class RetentionPolicy:
                 record = self._rows.get(Table.RECORDS, record_key(key, commit_ts, version))
                 yield last_name(key, len(agent)), kind, codec.record_value(record or b"")
             start = key + b"\x00"
-
-
-def _longest_first(rules: list[Rule]) -> list[Rule]:
-    """Sorts rules by precedence: longest agent prefix first, then longest key prefix."""
-    return sorted(rules, key=lambda rule: (-len(rule.agent_prefix), -len(rule.key_prefix)))

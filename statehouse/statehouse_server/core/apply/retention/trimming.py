@@ -120,8 +120,8 @@ class Trimming:
         for scope, watermark in self._watermarks.items():
             self.puts[Table.TRIMMED, scope] = watermarks.encode_watermark(watermark)
         self.deletes |= dict.fromkeys(self._policy.pins.stale)
-        removed = len(self.deletes) + len(self.puts)
-        self.sweep = structs.replace(self.sweep, removed=self.sweep.removed + removed)
+        changed_rows = len(self.deletes) + len(self.puts)
+        self.sweep = structs.replace(self.sweep, removed=self.sweep.removed + changed_rows)
         for row in self.puts:
             self.deletes.pop(row, None)
 
@@ -148,7 +148,7 @@ class Trimming:
     def _examine(self, event: EventBody, row_hash: bytes) -> None:
         commit_ts = event.commit_ts
         replacements = [self._policy.replacement_of(row, commit_ts) for row in event.operations]
-        kept = self.sweep.kept
+        kept_count = self.sweep.kept
         if any(replacements) and any(
             self._policy.is_unread(row, commit_ts) for row in event.operations
         ):
@@ -168,7 +168,7 @@ class Trimming:
             for row, replacement in zip(event.operations, replacements, strict=False):
                 if replacement is not None:
                     self._trim_value(row, commit_ts, replacement)
-            kept += 1
+            kept_count += 1
         else:
             for row, replacement in zip(event.operations, replacements, strict=True):
                 if replacement is not None:
@@ -180,7 +180,7 @@ class Trimming:
                 CompactedRange(row_hash, commit_ts, commit_ts, event.committed_at_us, self._hash)
             )
         self._hash = row_hash
-        self.sweep = structs.replace(self.sweep, through=commit_ts, kept=kept)
+        self.sweep = structs.replace(self.sweep, through=commit_ts, kept=kept_count)
 
     def _remove_event(self, event: EventBody, skipped: list[EventOperationRow]) -> None:
         """Removes the index rows of an event."""
