@@ -46,8 +46,8 @@ def parse(text: str, *, port_zero: bool = False) -> Address:
             raise AddressError(f"{text!r} is not a host:port address")
     elif ":" in host:
         raise AddressError(f"{text!r}: write an IPv6 address in brackets, [::1]:50051")
-    plain = host.isascii() and host.isprintable() and not set(host) & set(" /@,=?#")
-    if not (colon and host and plain and len(host) <= _HOST_CHARACTERS_MAX):
+    is_valid_host = host.isascii() and host.isprintable() and not set(host) & set(" /@,=?#")
+    if not (colon and host and is_valid_host and len(host) <= _HOST_CHARACTERS_MAX):
         raise AddressError(f"{text!r} is not a host:port address")
     if not (port.isascii() and port.isdecimal() and len(port) <= 5 and int(port) < 65536):
         raise AddressError(f"{text!r}: the port must be a number below 65536")

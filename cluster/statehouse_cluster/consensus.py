@@ -1,6 +1,6 @@
 """The public interface of this package: runs the Raft thread and passes requests to it.
 
-Any thread may propose commands, read, and change the membership. Requests are queued until the raft
+Any thread may propose commands, read, and change the membership. Requests are queued until the Raft
 thread takes them, and their outcomes are delivered in batches. An exception on the Raft thread is
 fatal to the node, because it could otherwise acknowledge writes in an unknown state. Commands are
 opaque here, and the Raft algorithm itself is in raft/node.py.
@@ -385,7 +385,7 @@ def _status(parts: Parts, is_lagging: bool, lagging_members: set[str]) -> Status
         cluster_id=parts.identity.cluster_id,
         role=raft.role(),
         term=raft.term(),
-        leader=None if leader is None else _find(leader, known),
+        leader=next((member for member, _ in known if member.name == leader), None),
         ready=raft.is_ready(),
         members=tuple(
             MemberStatus(
@@ -409,7 +409,3 @@ def _status(parts: Parts, is_lagging: bool, lagging_members: set[str]) -> Status
         is_standalone=standalone,
         is_lagging=is_lagging,
     )
-
-
-def _find(name: str, known: list[tuple[Member, bool]]) -> Member | None:
-    return next((member for member, _ in known if member.name == name), None)

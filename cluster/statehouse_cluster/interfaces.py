@@ -151,7 +151,7 @@ class Member:
 
 
 def is_standalone(members: Sequence[Member]) -> bool:
-    """Whether these are a single node without a peer address, which never had and gets no peers."""
+    """Whether the only member has no peer address. Such a node never has peers."""
     return len(members) == 1 and not members[0].peer_address
 
 

@@ -11,7 +11,7 @@ class LagTimer:
 
     Args:
         limit_s: How long reaching a sample may take.
-        is_lagging: The verdict until there is evidence.
+        is_lagging: The result until the first sample is reached or overdue.
     """
 
     def __init__(self, limit_s: float, *, is_lagging: bool) -> None:

@@ -91,9 +91,9 @@ def reconcile(
 ) -> None:
     """Ensure that the journal contains the last applied entry, or raise DivergedError."""
     first, last = journal.first_index, journal.last_index
-    contains = first <= applied.index <= last and journal.term_at(applied.index) == applied.term
+    is_in_log = first <= applied.index <= last and journal.term_at(applied.index) == applied.term
     pending_install = marker.read()
-    if not contains:
+    if not is_in_log:
         if pending_install != applied:
             raise DivergedError(
                 f"the state has applied entry {applied.index} of term {applied.term}, but the "

@@ -63,8 +63,8 @@ class StoredFile:
     @property
     def fingerprint(self) -> bytes:
         """The fingerprint of a table, or empty for other files."""
-        table = self.entry.startswith(_TABLES)
-        return bytes.fromhex(self.entry.removeprefix(_TABLES)) if table else b""
+        is_table = self.entry.startswith(_TABLES)
+        return bytes.fromhex(self.entry.removeprefix(_TABLES)) if is_table else b""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -192,8 +192,8 @@ def resume(file: IO[bytes]) -> tuple[Writer, list[StoredFile]]:
             for member in archive:
                 if not member.name.startswith(_TABLES):
                     break
-                digest, tail = _sums_of(file, member)
-                if member.name != _TABLES + tail:
+                digest, fingerprint = _sums_of(file, member)
+                if member.name != _TABLES + fingerprint:
                     break
                 tables.append(StoredFile("", member.name, member.size, digest))
                 writer._sums[member.name] = digest
@@ -315,8 +315,8 @@ def parse_manifest(name: str, text: bytes, sums: bytes) -> Manifest:
     lines = set(sums.decode(errors="replace").splitlines())
     if _sum_line(MANIFEST_ENTRY, sha256(text).hexdigest()) in lines:
         manifest = _manifest_of(name, json.loads(text))
-        own = [file for file in manifest.files if not file.backup]
-        if lines.issuperset(_sum_line(file.entry, file.sha256) for file in own):
+        own_files = [file for file in manifest.files if not file.backup]
+        if lines.issuperset(_sum_line(file.entry, file.sha256) for file in own_files):
             return manifest
     raise BackupError(f"{name} is corrupt: its checksums do not match; {ADVICE}")
 

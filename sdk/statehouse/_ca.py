@@ -57,10 +57,10 @@ class CertificateAuthority:
             ) from None
         except ValueError as error:
             raise CAError(f"{directory} contains no valid CA: {error}") from None
-        signing = [pair for pair in trusted_pairs if _x509.key_matches(pair)]
-        if not signing:
+        signing_pairs = [pair for pair in trusted_pairs if _x509.key_matches(pair)]
+        if not signing_pairs:
             raise CAError(f"{directory / 'ca.key'} does not match {directory / 'ca.crt'}")
-        self._pair = signing[0]
+        self._pair = signing_pairs[0]
         self.is_rotating = len(trusted_pairs) > 1 and self._pair is trusted_pairs[0]
         """Whether the previous CA is still trusted."""
 
@@ -168,13 +168,13 @@ class CertificateAuthority:
         if name in self.users():
             self.issue_user(name)
         if name in self.nodes():
-            old = self.directory / name / "node.crt"
-            if not old.exists():
+            path = self.directory / name / "node.crt"
+            if not path.exists():
                 raise CAError(
-                    f"{old} is missing, so the hosts of {name} are unknown: reissue it with "
+                    f"{path} is missing, so the hosts of {name} are unknown: reissue it with "
                     f"`cert node {name}=HOST`, or delete the directory if the node was removed"
                 )
-            self.issue_node(name, _x509.subject_hosts(old.read_bytes()))
+            self.issue_node(name, _x509.subject_hosts(path.read_bytes()))
 
     def renew_all(self) -> list[str]:
         """Renew the certificates of all nodes and users, and return their names."""

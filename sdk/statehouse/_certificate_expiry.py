@@ -20,7 +20,7 @@ _log = logging.getLogger("statehouse")
 
 
 def warn_if_expiring(credentials: Credentials) -> None:
-    """Log a warning once a day in the last two weeks, or last third, of a certificate's life."""
+    """Log a warning once a day in the last two weeks, or last third, of the validity period."""
     if (validity := _validity(credentials.certificate)) is None:
         return
     not_before, not_after = validity

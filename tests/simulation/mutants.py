@@ -278,8 +278,8 @@ _ALL = (
     _mutant(
         "a removed disk votes for its successor",
         RaftNode,
-        "_is_guest",
-        "return node.id in self._guests",
+        "_is_non_member",
+        "return node.id in self._non_members",
         "return False",
     ),
     _mutant(

@@ -81,7 +81,7 @@ class Journal:
         """The index of the first entry, the base."""
         self.last_index = self._segments[-1].last_index
         """The index of the last entry, flushed or not."""
-        self._last_term = self._term_on_disk(self.last_index)
+        self._last_term = self._segment_of(self.last_index).term_at(self.last_index)
         self._usable = True
         self._failure: BaseException | None = None
         self.run_long: RunLong = run_inline
@@ -118,10 +118,10 @@ class Journal:
     def term_at(self, index: int) -> int:
         """Return the term of an entry. Raises IndexError if it is not in the log."""
         self._check_contains(index)
-        flushed = self._flushed_index
-        if index > flushed:
-            return self._pending[index - flushed - 1].term
-        return self._term_on_disk(index)
+        flushed_index = self._flushed_index
+        if index > flushed_index:
+            return self._pending[index - flushed_index - 1].term
+        return self._segment_of(index).term_at(index)
 
     def entry(self, index: int) -> LogEntry:
         """Return an entry. Raises IndexError if it is not in the log."""
@@ -129,8 +129,10 @@ class Journal:
         if cached is not None and self._usable:
             return cached
         self._check_contains(index)
-        flushed = self._flushed_index
-        return self._read(index) if index <= flushed else self._pending[index - flushed - 1]
+        flushed_index = self._flushed_index
+        if index > flushed_index:
+            return self._pending[index - flushed_index - 1]
+        return self._read(index)
 
     def view(self, start: int, stop: int) -> LogView:
         """Return a lazy view of entries [start, stop). Raises IndexError if any is missing."""
@@ -192,9 +194,9 @@ class Journal:
                 f"the log from {self.first_index} to {self.last_index} cannot be truncated from "
                 f"{index}: the first entry must remain"
             )
-        flushed = self._flushed_index
-        del self._pending[max(0, index - flushed - 1) :]
-        if index <= flushed:
+        flushed_index = self._flushed_index
+        del self._pending[max(0, index - flushed_index - 1) :]
+        if index <= flushed_index:
             with self._disk():
                 self._truncate_on_disk(index)
         self.last_index = index - 1
@@ -212,7 +214,8 @@ class Journal:
 
     def can_compact_to(self, index: int) -> bool:
         """Return whether `compact_to` would drop a segment."""
-        return len(self._segments) > 1 and self._has_base_within(self._segments[1], index)
+        segments = self._segments
+        return len(segments) > 1 and len(segments[1]) > 0 and segments[1].base_index <= index
 
     def compact_to(self, index: int) -> None:
         """Compact the log: drop all segments before the one that contains `index`.
@@ -283,9 +286,6 @@ class Journal:
     def _flushed_index(self) -> int:
         return self.last_index - len(self._pending)
 
-    def _term_on_disk(self, index: int) -> int:
-        return self._segment_of(index).term_at(index)
-
     def _segment_of(self, index: int) -> Segment:
         last = self._segments[-1]
         if index >= last.base_index:
@@ -319,10 +319,6 @@ class Journal:
     def _remove(self, segment: Segment) -> None:
         self._files.unlink(segment.path)
         self._files.sync_directory(self._directory)
-
-    @staticmethod
-    def _has_base_within(segment: Segment, index: int) -> bool:
-        return len(segment) > 0 and segment.base_index <= index
 
     @contextmanager
     def _disk(self) -> Iterator[None]:

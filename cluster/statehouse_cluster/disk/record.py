@@ -87,8 +87,8 @@ def encode_record(
     """Encode a record to be written at `offset` in a segment whose checksum seed is `seed`."""
     zero_sectors = 0
     if _ZERO_SECTOR in payload:
-        shape = _MAGIC.ljust(HEADER_BYTES, _HEADER_END) + payload + _TRAILER
-        zero_sectors = _zero_sectors(shape, offset, 0, len(shape))
+        layout = _MAGIC.ljust(HEADER_BYTES, _HEADER_END) + payload + _TRAILER
+        zero_sectors = _zero_sectors(layout, offset, 0, len(layout))
     fields = _FIELDS.pack(_MAGIC, len(payload), zero_sectors, index, term, batch, crc32(payload))
     checksum = crc32(fields, _crc_seed(seed, offset))
     return b"".join((fields, checksum.to_bytes(4, "little"), _HEADER_END, payload, _TRAILER))

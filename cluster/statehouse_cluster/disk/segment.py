@@ -19,7 +19,6 @@ from statehouse_cluster.disk.files import Files, RunLong, read_file, run_inline,
 from statehouse_cluster.disk.record import (
     Fault,
     JournalCorruptError,
-    Record,
     encode_record,
     later_batch,
     read_record,
@@ -160,7 +159,8 @@ class Segment:
                     start + relative,
                     f"entry {expected[0]} was valid earlier but is not now",
                 )
-            entries.append(_entry(data, record))
+            payload = data[record.payload_start : record.payload_stop]
+            entries.append(LogEntry(payload, record.index, record.term))
             slot += 1
         return entries
 
@@ -270,7 +270,3 @@ class Segment:
 def _append(files: Files, handle: int, offset: int, data: bytes) -> None:
     files.write(handle, offset, data)
     files.sync_data(handle)
-
-
-def _entry(data: bytes, record: Record) -> LogEntry:
-    return LogEntry(data[record.payload_start : record.payload_stop], record.index, record.term)

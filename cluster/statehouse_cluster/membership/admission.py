@@ -87,7 +87,7 @@ class Admission:
         self._clock = clock
         self._peer_level_min = peer_level_min
         self._rollback_detector = RollbackDetector(
-            seen, send_probe, lambda disks: update(peers=disks)
+            seen, send_probe, lambda peers: update(peers=peers)
         )
         self._confirmed: dict[str, Member] = {}
         """Members that peers have confirmed but that are not in this node's log yet, by name."""
@@ -167,7 +167,8 @@ class Admission:
         self.record_progress()
         raft.peer_closed(name)
         self._unverified.discard(name)
-        if self.me.cluster_id and not raft.applied_configuration().members and not raft.guests():
+        has_peers = raft.applied_configuration().members or raft.non_members()
+        if self.me.cluster_id and not has_peers:
             self._set_cluster_id("")
 
     def on_snapshot_request(self, connection: Stream, hello: Hello) -> None:

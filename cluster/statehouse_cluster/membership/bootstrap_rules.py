@@ -112,7 +112,7 @@ def decide(
     missing = set(listed) - {me.name} - set(replies)
     if missing:
         return Wait(
-            f"no response yet from {_names(missing)}" + (f", and {conflict}" * bool(conflict))
+            f"no response yet from {_names(missing)}" + (f", and {conflict}" if conflict else "")
         )
     if conflict:
         raise BootstrapError(f"{conflict}; {_START_OVER}")
@@ -171,8 +171,8 @@ def _check_member(me: Member, bound: tuple[Member, ...], reply: HelloReply) -> N
 
 
 def _bound_conflict(me: Member, bound: tuple[Member, ...], reply: HelloReply) -> str:
-    known = next(member for member in bound if member.name == reply.name)
-    if known.uuid != reply.uuid:
+    bound_member = next(member for member in bound if member.name == reply.name)
+    if bound_member.uuid != reply.uuid:
         return f"{me.name} has agreed to form a cluster with another data directory of {reply.name}"
     if reply.cluster_id not in ("", cluster_id_of(bound)):
         return (

@@ -147,10 +147,10 @@ def _can_join(reply: HelloReply, cluster_id: str, configuration: Configuration) 
     """
     if reply.state == "joining":
         return reply.cluster_id in ("", cluster_id)
-    known = {member.uuid for member in configuration.members}
-    shared = sum(member.uuid in known for member in reply.members)
+    member_uuids = {member.uuid for member in configuration.members}
+    shared_count = sum(member.uuid in member_uuids for member in reply.members)
     same_cluster = reply.state == "member" and reply.cluster_id == cluster_id
-    return same_cluster and shared >= quorum_size(len(reply.members))
+    return same_cluster and shared_count >= quorum_size(len(reply.members))
 
 
 def begin(raft: RaftNode, parts: Parts, member: Member) -> None:
@@ -199,12 +199,12 @@ def _catch_up(
     last_progress: tuple[int, int] = (-1, -1)
     progressed_at = time.monotonic()
     while True:
-        lag, matched = consensus.call(lambda raft: _replication_lag(raft, member.name))
+        lag, match_index = consensus.call(lambda raft: _replication_lag(raft, member.name))
         phase, sent, total = parts.snapshots.progress(member.name)
-        if matched > 0:
+        if match_index > 0:
             phase = "catching up"
         progress(AddProgress(phase, sent, total, lag, member))
-        if lag <= _PROMOTION_LAG_MAX and matched > 0:
+        if lag <= _PROMOTION_LAG_MAX and match_index > 0:
             return
         if problem := parts.snapshots.problem(member.name):
             raise MembershipRejectedError(
@@ -212,8 +212,8 @@ def _catch_up(
                 "it again"
             )
         # Time that the leader spends preparing a snapshot is not the learner's fault.
-        if (matched, sent) != last_progress or phase == "preparing":
-            last_progress, progressed_at = (matched, sent), time.monotonic()
+        if (match_index, sent) != last_progress or phase == "preparing":
+            last_progress, progressed_at = (match_index, sent), time.monotonic()
         elif time.monotonic() > progressed_at + timeout_s:
             raise MembershipRejectedError(
                 f"{member.name} made no progress for {timeout_s} s and was not added; see its log"
@@ -224,5 +224,5 @@ def _catch_up(
 def _replication_lag(raft: RaftNode, name: str) -> tuple[int, int]:
     if not raft.is_leader() or name not in raft.learners():
         raise NotLeaderError
-    matched = raft.match_index(name)
-    return raft.log.last_index - matched, matched
+    match_index = raft.match_index(name)
+    return raft.log.last_index - match_index, match_index

@@ -20,26 +20,26 @@ def update_member(consensus: RaftThread, parts: Parts, peer_address: str) -> Mem
             f"cannot reach a node at {error}; nothing was changed: start the member at its new "
             "address first, and specify its peer address, not its client address"
         ) from error
-    known = consensus.call(lambda raft: raft.configuration().get(reply.name))
-    if known is None or known.uuid != reply.uuid:
+    current = consensus.call(lambda raft: raft.configuration().get(reply.name))
+    if current is None or current.uuid != reply.uuid:
         raise MembershipRejectedError(
             f"the node {reply.name} at {peer_address} does not have the data directory of a "
             "member; nothing was changed: use `cluster add` for a new node"
         )
     member = advertised_member(parts, reply, peer_address)
-    if _runs_elsewhere(parts, known, member):
+    if _runs_elsewhere(parts, current, member):
         raise MembershipRejectedError(
-            f"{known.name} is still running at {known.peer_address}, so the node at {peer_address} "
-            "uses a copy of its data directory; nothing was changed: stop the copy"
+            f"{current.name} is still running at {current.peer_address}, so the node at "
+            f"{peer_address} uses a copy of its data directory; nothing was changed: stop the copy"
         )
     consensus.change(Change.UPDATE, member)
     return member
 
 
-def _runs_elsewhere(parts: Parts, known: Member, moved: Member) -> bool:
+def _runs_elsewhere(parts: Parts, current: Member, moved: Member) -> bool:
     try:
-        reply = probe_node(parts, known.peer_address)
+        reply = probe_node(parts, current.peer_address)
     except ProbeError:
         return False
     # Both addresses may lead to the same process, as when a DNS name replaces an IP address.
-    return reply.uuid == known.uuid and reply.peer_address != moved.peer_address
+    return reply.uuid == current.uuid and reply.peer_address != moved.peer_address

@@ -94,14 +94,14 @@ class RollbackDetector:
 
     def record_progress(self, acknowledged: dict[str, tuple[int, int]]) -> None:
         """Persist the members' acknowledged (term, index), given by UUID."""
-        known = [(self._seen.get(uuid), progress) for uuid, progress in acknowledged.items()]
-        advanced = [
+        peers = [(self._seen.get(uuid), progress) for uuid, progress in acknowledged.items()]
+        updated_peers = [
             _with_progress(seen, progress)
-            for seen, progress in known
+            for seen, progress in peers
             if seen is not None and progress > (seen.term, seen.acknowledged)
         ]
-        if advanced:
-            self._store(advanced)
+        if updated_peers:
+            self._store(updated_peers)
 
     def _store(self, peers: Iterable[LastSeen]) -> None:
         for peer in peers:

@@ -34,12 +34,12 @@ class _Pattern(NamedTuple):
 
     def overlaps(self, other: _Pattern) -> bool:
         """Return whether some text could match both patterns."""
-        starts = sorted((self.before, other.before), key=len)
+        prefixes = sorted((self.before, other.before), key=len)
         suffixes = sorted((self.after, other.after), key=len)
-        rest = starts[1][len(starts[0]) :] + suffixes[1][: len(suffixes[1]) - len(suffixes[0])]
+        rest = prefixes[1][len(prefixes[0]) :] + suffixes[1][: len(suffixes[1]) - len(suffixes[0])]
         return (
             self.kind == other.kind
-            and starts[1].startswith(starts[0])
+            and prefixes[1].startswith(prefixes[0])
             and suffixes[1].endswith(suffixes[0])
             and re.fullmatch(r"[A-Za-z0-9._-]*", rest) is not None
         )

@@ -114,12 +114,12 @@ class NodeCertificates:
             try:
                 stats = self._stat_files()
                 if stats != self._file_stats:
-                    before, self._loaded = self._loaded, self._load()
+                    previous, self._loaded = self._loaded, self._load()
                     # Update only on success: the cause of a failure, such as the key's file mode or
                     # the clock, may be fixed without changing the files.
                     self._file_stats = stats
                     self._warned_days = math.inf
-                    self.ca_removals += bool(before.cas - self._loaded.cas)
+                    self.ca_removals += bool(previous.cas - self._loaded.cas)
                     self._report(f"loaded the new certificates in {self._paths[0].parent}")
                 self._reload_error = ""
             except CertificateError as error:

@@ -181,8 +181,7 @@ class Connection:
         except OSError as error:
             # The next poll reports the error, because a failed socket is always ready.
             self._failure = str(error)
-        has_backlog = bool(self._queue)
-        self._poller.modify(self._socket.fileno(), READ | WRITE if has_backlog else READ)
+        self._poller.modify(self._socket.fileno(), READ | WRITE if self._queue else READ)
 
     def _consume(self, sent_bytes: int) -> None:
         self.queued_bytes -= sent_bytes

@@ -153,10 +153,10 @@ def rejected(me: HelloReply, code: Code, text: str, *, rejected_uuid: str = "") 
     return msgspec.structs.replace(me, ok=False, code=code, text=text, rejected_uuid=rejected_uuid)
 
 
-def outdated(name: str, known: int, required: int) -> str:
+def outdated(name: str, level: int, required: int) -> str:
     """Return the error message for a node that does not support the cluster's feature level."""
     return (
-        f"the cluster has feature level {required}, but {name} supports at most {known}: upgrade "
+        f"the cluster has feature level {required}, but {name} supports at most {level}: upgrade "
         f"{name} to a newer release; its data is unchanged"
     )
 

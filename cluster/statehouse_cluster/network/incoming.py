@@ -184,7 +184,7 @@ class IncomingLinks:
             if self._listener is None:
                 return
             try:
-                accepted, address = self._listener.accept()
+                sock, address = self._listener.accept()
             except (BlockingIOError, InterruptedError):
                 return
             except OSError as error:
@@ -195,15 +195,15 @@ class IncomingLinks:
                 self._resume_at = self._context.clock() + ACCEPT_PAUSE_S
                 self._context.report(f"cannot accept a connection: {error}; retrying")
                 return
-            self._accept(accepted, f"{address[0]}:{address[1]}")
+            self._accept(sock, f"{address[0]}:{address[1]}")
 
-    def _accept(self, accepted: socket.socket, address: str) -> None:
+    def _accept(self, sock: socket.socket, address: str) -> None:
         _log.debug("accepted a connection from %s", address)
         try:
-            accepted.setblocking(False)
-            set_options(accepted)
+            sock.setblocking(False)
+            set_options(sock)
         except OSError:
-            accepted.close()  # The peer has already disconnected.
+            sock.close()  # The peer has already disconnected.
             return
         if len(self._pending) >= PENDING_MAX:
             # A host that floods the port evicts its own connections first.
@@ -215,18 +215,18 @@ class IncomingLinks:
         self._pending[pending] = None
         certificates = self._context.certificates
         if certificates is None:
-            self._await_hello(pending, accepted, None)
+            self._await_hello(pending, sock, None)
             return
-        handshake = Handshake(accepted, certificates, HELLO_TIMEOUT_S, server_side=True)
+        handshake = Handshake(sock, certificates, HELLO_TIMEOUT_S, server_side=True)
         pending.handshake = handshake
-        done = partial(self._on_handshake, pending, accepted)
+        done = partial(self._on_handshake, pending, sock)
         try:
             self._context.jobs.run("peer-handshake", handshake.run, done)
         except RuntimeError as error:
-            accepted.close()
+            sock.close()
             self._close_pending(pending, str(error))
 
-    def _on_handshake(self, pending: _Pending, accepted: socket.socket, tls: Tls | str) -> None:
+    def _on_handshake(self, pending: _Pending, sock: socket.socket, tls: Tls | str) -> None:
         if pending not in self._pending:
             return  # It was closed during the handshake.
         try:
@@ -238,12 +238,12 @@ class IncomingLinks:
             self._close_pending(pending, str(error))
             return
         _log.debug("TLS handshake with %s at %s completed", tls.peer, pending.address)
-        accepted.setblocking(False)
-        self._await_hello(pending, accepted, tls)
+        sock.setblocking(False)
+        self._await_hello(pending, sock, tls)
 
-    def _await_hello(self, pending: _Pending, accepted: socket.socket, tls: Tls | None) -> None:
+    def _await_hello(self, pending: _Pending, sock: socket.socket, tls: Tls | None) -> None:
         pending.connection = Connection(
-            accepted,
+            sock,
             self._context.poller,
             lambda payload: self._on_hello(pending, payload),
             lambda reason: self._close_pending(pending, "" if pending.has_replied else reason),

@@ -185,25 +185,25 @@ class OutgoingLink:
         resolve(self._context.jobs, address, resolved)
 
     def _connect(self, endpoint: Endpoint) -> None:
-        dialing = None
+        sock = None
         try:
-            dialing = socket.socket(endpoint.family, socket.SOCK_STREAM)
-            dialing.setblocking(False)
-            set_options(dialing)
-            tcp.limit_retransmission(dialing, UNACKNOWLEDGED_TIMEOUT_S)
-            result = dialing.connect_ex(endpoint.sockaddr)
+            sock = socket.socket(endpoint.family, socket.SOCK_STREAM)
+            sock.setblocking(False)
+            set_options(sock)
+            tcp.limit_retransmission(sock, UNACKNOWLEDGED_TIMEOUT_S)
+            result = sock.connect_ex(endpoint.sockaddr)
         except OSError as error:
-            if dialing is not None:
-                dialing.close()
+            if sock is not None:
+                sock.close()
             self._retry(str(error))
             return
-        self._connecting_socket = dialing
+        self._connecting_socket = sock
         if result not in (0, errno.EINPROGRESS):
             self._retry(os.strerror(result))
             return
         self._phase = _Phase.CONNECTING
         self._deadline = self._context.clock() + DIAL_TIMEOUT_S
-        self._context.poller.subscribe(dialing.fileno(), self._on_dialed, WRITE)
+        self._context.poller.subscribe(sock.fileno(), self._on_dialed, WRITE)
 
     def _on_dialed(self, descriptor: int, _mask: int) -> None:
         sock, self._connecting_socket = self._connecting_socket, None

@@ -25,7 +25,6 @@ _ENTRY: Final = struct.Struct("!IQQ")
 _APPEND_NUMBER: Final = 1
 _APPEND_TYPE: Final = "append_entries"
 _APPEND_FIELD_COUNT: Final = 8
-_U64_MAX: Final = 2**64 - 1
 
 WireEntry = tuple[bytes, int, int]
 """Payload, index and term, in pysyncobj's order."""

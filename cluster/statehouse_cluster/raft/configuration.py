@@ -155,12 +155,12 @@ def change_error(
             return f"{leader} is the leader; transfer leadership first, then remove it"
         if len(configuration.members) == 1:
             return f"{member.name} is the only member"
-    after = configuration.after(change, member)
-    reachable = len(after.names & frozenset(connected))
-    needed = quorum_size(len(after.members))
-    if reachable < needed:
+    updated = configuration.after(change, member)
+    reachable = len(updated.names & frozenset(connected))
+    quorum = quorum_size(len(updated.members))
+    if reachable < quorum:
         return (
-            f"the cluster would lose quorum: {reachable} of {len(after.members)} voters would be "
-            f"reachable and {needed} are needed; restart a node or remove a lost one first"
+            f"the cluster would lose quorum: {reachable} of {len(updated.members)} voters would be "
+            f"reachable and {quorum} are needed; restart a node or remove a lost one first"
         )
     return ""

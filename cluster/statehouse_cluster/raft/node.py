@@ -46,7 +46,7 @@ Invariants
 - A follower truncates only from the first conflicting entry, and never a committed one. It
   acknowledges and commits only entries that it has compared with the leader's.
 - Votes and acknowledgements count only in the term in which they were sent, and only if they come
-  from the data directory (UUID) that the configuration names. Other peers are *guests*.
+  from the data directory (UUID) that the configuration names. Other peers are non-members.
 - The configuration in effect is the latest one in the log, committed or not. A leader appends a
   change only after it has applied all earlier changes and an entry of its own term.
 - Clocks affect liveness only. Reads are confirmed by a quorum, not by a lease.
@@ -143,7 +143,7 @@ _REQUEST_TYPES: Final = frozenset(
 )
 _PREVOTE_TYPES: Final = frozenset({"x_prevote", "x_prevote_ok"})
 
-_GUESTS_MAX: Final = 8
+_NON_MEMBERS_MAX: Final = 8
 """The limit on connected peers that are not in our log. Beyond it, the oldest is evicted."""
 _HELD_BYTES_MAX: Final = 8 * 1024 * 1024
 """During a disk write, the node stops reading from peers once it holds this much."""
@@ -316,7 +316,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._configuration = self._latest_configuration()
         self._seen_changes_epoch = self.log.changes_epoch
         self._learners: dict[str, Member] = {}
-        self._guests: dict[str, Member] = {}
+        self._non_members: dict[str, Member] = {}
         """Connected peers that are neither voters nor learners according to our log."""
 
     def _init_elections(self) -> None:
@@ -358,7 +358,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._pending: dict[int, _PendingEntry] = {}
         self._pending_tickets = 0
         self._pending_bytes = 0
-        self._reads = ReadIndex(0)
+        self._reads = ReadIndex()
         self._change: _ChangeRequest | None = None
         self._transfer: _Transfer | None = None
         self._outcomes: list[Outcome] = []
@@ -599,7 +599,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def _peek(self, name: str, decoded: Mapping[str, object]) -> None:
         """Use a held message as a heartbeat or read confirmation. It is handled in full later."""
         node, message = NamedNode(name), cast("Message", decoded)
-        if self.removed or message["x_term"] != self.term() or self._is_guest(node):
+        if self.removed or message["x_term"] != self.term() or self._is_non_member(node):
             return
         if message["type"] == "append_entries":
             self._postpone_election(name)
@@ -760,7 +760,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._send(node.id, {"type": "x_reject"})
 
     def _on_prevote_granted(self, node: NamedNode, message: PreVoteGranted) -> None:
-        if not self._is_guest(node):
+        if not self._is_non_member(node):
             self._debug("received a pre-vote from %s for term %d", node, message["next"])
             self._prevote.grant(message["next"], node.id)
 
@@ -779,14 +779,14 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._pass_to_library(node, message)
 
     def _on_vote(self, node: NamedNode, message: Vote) -> None:
-        is_voter = node in self._SyncObj__otherNodes and not self._is_guest(node)
+        is_voter = node in self._SyncObj__otherNodes and not self._is_non_member(node)
         if self._votes.record(message["term"], self.term(), node.id, is_voter):
             self._debug("received a vote from %s", node)
             self._pass_to_library(node, message)
 
     def _SyncObj__onBecomeLeader(self) -> None:
         self._fail_leader_requests()
-        self._reads = ReadIndex(self.term())
+        self._reads = ReadIndex()
         self._slow_leader.reset()
         super()._SyncObj__onBecomeLeader()
         self.log.flush()
@@ -1020,7 +1020,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _on_append_response(self, node: NamedNode, message: AppendResponse) -> None:
         progress = self._progress.peek(node)
-        is_follower = progress.is_tracked and not self._is_guest(node)
+        is_follower = progress.is_tracked and not self._is_non_member(node)
         if not rules.is_valid_ack(message["x_term"], self.term(), self.is_leader(), is_follower):
             return
         if message["x_round"] > self._reads.round:
@@ -1256,7 +1256,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         """Start replicating to a non-voting node (dissertation §4.2.1). Leader only."""
         self._debug("added learner %s", member.name)
         self._learners[member.name] = member
-        self._guests.pop(member.name, None)
+        self._non_members.pop(member.name, None)
         self._SyncObj__readonlyNodes.add(NamedNode(member.name))
         progress = self._progress[member.name]
         progress.next_index, progress.match_index = self.log.last_index + 1, 0
@@ -1282,7 +1282,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._fail_leader_requests()
         self._SyncObj__setState(_FOLLOWER)
         self._SyncObj__raftLeader = None
-        for name in self._known_names() | self.guests():
+        for name in self._known_names() | self.non_members():
             if name != self.name:
                 self._disconnect(name)
 
@@ -1403,20 +1403,20 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def accept_peer(self, member: Member) -> None:
         """Connect back to a peer that has connected to us, so that it can get responses.
 
-        A peer that our log does not list at that address becomes a guest. It may have been added
-        or moved recently, or this node may be waiting to be added.
+        A peer that our log does not list at that address is treated as a non-member. It may have
+        been added or moved recently, or this node may be waiting to be added.
         """
-        known = self._configuration.get(member.name) or self._learners.get(member.name)
-        linked = self._guests.get(member.name, known)
-        if linked is not None and linked.uuid != member.uuid:
+        listed_peer = self._configuration.get(member.name) or self._learners.get(member.name)
+        connected_peer = self._non_members.get(member.name, listed_peer)
+        if connected_peer is not None and connected_peer.uuid != member.uuid:
             # The existing connections belong to another data directory with the same name.
             self._disconnect(member.name)
-        if known is not None and _is_same_peer(known, member):
-            self._links.dial(known.name, known.peer_address, known.uuid)
+        if listed_peer is not None and _is_same_peer(listed_peer, member):
+            self._links.dial(listed_peer.name, listed_peer.peer_address, listed_peer.uuid)
             return
-        if len(self._guests) >= _GUESTS_MAX:
-            self._disconnect(next(iter(self._guests)))
-        self._guests[member.name] = member
+        if len(self._non_members) >= _NON_MEMBERS_MAX:
+            self._disconnect(next(iter(self._non_members)))
+        self._non_members[member.name] = member
         self._links.dial(member.name, member.peer_address, member.uuid)
 
     def set_peer_level(self, name: str, level: int) -> None:
@@ -1430,7 +1430,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def peer_closed(self, name: str) -> None:
         """Handle a connection closed by the peer. If it was the leader, start an election soon."""
         self._progress.reset(name, "feature_level")
-        if name in self._guests:
+        if name in self._non_members:
             self._disconnect(name)
         if name != self.leader_name() or self.is_leader():
             return
@@ -1440,21 +1440,21 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         deadline = self._now() + self._random.uniform(0.05, self._timing.early_election_max_s)
         self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, deadline)
 
-    def guests(self) -> frozenset[str]:
+    def non_members(self) -> frozenset[str]:
         """Return the names of connected peers that our log does not list."""
-        return frozenset(self._guests)
+        return frozenset(self._non_members)
 
     def peer(self, name: str) -> Member:
-        """Return the guest, learner or voter with this name, or raise KeyError."""
+        """Return the non-member, learner or voter with this name, or raise KeyError."""
         members = {member.name: member for member in self._configuration.members}
-        return {**members, **self._learners, **self._guests}[name]
+        return {**members, **self._learners, **self._non_members}[name]
 
-    def _is_guest(self, node: NamedNode) -> bool:
+    def _is_non_member(self, node: NamedNode) -> bool:
         """Whether the peer must be excluded from elections, commits and read confirmations.
 
-        Names can be reused, so a guest may have a voter's name but a different data directory.
+        Names can be reused, so a non-member may have a voter's name but another data directory.
         """
-        return node.id in self._guests
+        return node.id in self._non_members
 
     def _known_names(self) -> set[str]:
         applied = self._applied_configuration
@@ -1462,13 +1462,13 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _dial_members(self) -> None:
         for member in self._configuration.members:
-            guest = self._guests.get(member.name, member)
-            if member.name != self.name and _is_same_peer(guest, member):
-                self._guests.pop(member.name, None)
+            peer = self._non_members.get(member.name, member)
+            if member.name != self.name and _is_same_peer(peer, member):
+                self._non_members.pop(member.name, None)
                 self._links.dial(member.name, member.peer_address, member.uuid)
 
     def _disconnect(self, name: str) -> None:
-        self._guests.pop(name, None)
+        self._non_members.pop(name, None)
         self._progress.reset(name, "feature_level", "committed_as_leader")
         self._SyncObj__connectedNodes.discard(NamedNode(name))
         self._links.drop(name)
@@ -1581,15 +1581,15 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._debug("reset the log to index %d", applied)
             return
         cutoff = self._now() - _FOLLOWER_STALL_S
-        needed = [
+        needed_indexes = [
             index
             for name, index in self._needed_indexes().items()
             if self._progress[name].advanced_at > cutoff
         ]
         if (index := self._active_snapshot_index()) is not None:
-            needed.append(index)
-        if needed and log.journal.bytes_retained <= self._catch_up_bytes_max():
-            applied = min(applied, *needed)
+            needed_indexes.append(index)
+        if needed_indexes and log.journal.bytes_retained <= self._catch_up_bytes_max():
+            applied = min(applied, *needed_indexes)
         self._compact(applied)
 
     def _compact(self, index: int) -> None:
@@ -1600,10 +1600,10 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _catch_up_bytes_max(self) -> int:
         """Return how large the log may grow for lagging followers; at most 0 on a full disk."""
-        available = self.log.journal.free_bytes() - self._bounds.disk_reserve_bytes
+        available_bytes = self.log.journal.free_bytes() - self._bounds.disk_reserve_bytes
         # A follower that downloads a large snapshot needs every entry written in the meantime.
         needed_max = max(self._bounds.journal_bytes_held_max, self._snapshots.pinned_bytes())
-        return min(needed_max, available // 4)
+        return min(needed_max, available_bytes // 4)
 
     def _needed_indexes(self) -> dict[str, int]:
         """Return the index from which each responsive follower still needs the log."""

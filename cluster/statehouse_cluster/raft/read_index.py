@@ -21,8 +21,7 @@ class _Batch(NamedTuple):
 class ReadIndex:
     """The pending linearizable reads of one leader in one term."""
 
-    def __init__(self, term: int) -> None:
-        self.term = term
+    def __init__(self) -> None:
         self.round = 0
         """The round number on outgoing messages."""
         self._queued: list[Ticket] = []

@@ -25,7 +25,7 @@ class SlowLeaderDetector:
         self._index = 0
         self._started_at = 0.0
         self._acked_after_s: dict[str, float] = {}
-        self._handovers = 0
+        self._transfers = 0
         self.reset()
 
     def reset(self) -> None:
@@ -51,7 +51,7 @@ class SlowLeaderDetector:
             self._slow_since = min(self._slow_since, self._started_at)
             self._slow_writes += 1
             # Doubling prevents flapping if the slowness follows the leadership, as under CPU load.
-            wait_s = self._timing.slow_leader_s * 2 ** min(self._handovers, _DOUBLINGS_MAX)
+            wait_s = self._timing.slow_leader_s * 2 ** min(self._transfers, _DOUBLINGS_MAX)
             if self._slow_writes >= _WRITES_MIN and now - self._slow_since >= wait_s:
                 self._successors = faster
         elif self._slow_writes:
@@ -62,6 +62,6 @@ class SlowLeaderDetector:
         """Return the voters that should lead instead, fastest first. Usually there are none."""
         successors = self._successors
         if successors:
-            self._handovers += 1
+            self._transfers += 1
             self.reset()
         return successors

@@ -157,7 +157,7 @@ class _Incoming:
     is_connected: bool = False
     is_failed: bool = False
     """The failure was reported to the leader, so the next offer starts a new download."""
-    last_line: str = ""
+    last_report: str = ""
 
 
 class SnapshotTransfer:
@@ -426,8 +426,8 @@ class SnapshotTransfer:
         incoming.retry_at = self._clock() + (0 if must_report else RETRY_S)
         reason = download.problem or error
         line = f"snapshot {download.offer.snapshot_id} from {incoming.leader}: {reason}"
-        if reason and line != incoming.last_line:
-            incoming.last_line = line
+        if reason and line != incoming.last_report:
+            incoming.last_report = line
             self._report(line)
         incoming.is_connected = False
 
@@ -453,8 +453,8 @@ class SnapshotTransfer:
 
     def _make_checkpoint(self) -> None:
         position = self._machine.position()
-        number = self._randomness.getrandbits(32)
-        offer = Offer(f"{position.index}-{position.term}-{number:08x}", position)
+        suffix = self._randomness.getrandbits(32)
+        offer = Offer(f"{position.index}-{position.term}-{suffix:08x}", position)
         directory = self._outgoing_root / offer.snapshot_id
         _log.debug("creating snapshot %s", offer.snapshot_id)
         self._machine.checkpoint(directory)

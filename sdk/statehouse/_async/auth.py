@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
+from functools import partial
 from hashlib import sha256
 from typing import Any, Unpack
 
@@ -356,9 +357,7 @@ class AsyncAuth:
     async def _change_user(
         self, name: str, change: Callable[[User | None], UserChange], metadata: Mapping[str, Any]
     ) -> int:
-        def begin() -> BaseTransaction:
-            return self._transaction(metadata)
-
+        begin = partial(self._transaction, metadata)
         return await self._session.run(auth.change_user, begin, checked_name(name, "name"), change)
 
 

@@ -1300,15 +1300,15 @@ class AsyncStatehouse:
         Callers read the records with `verified=True`, so that data that was tampered with on disk
         never becomes a valid commit. `advice` ends the error message for an erased value.
         """
-        if erased := [key for key, record in before.items() if record.erased]:
+        if erased_keys := [key for key, record in before.items() if record.erased]:
             raise InvalidRequestError(
-                f"the value of key {erased[0]!r} at commit {at} was erased and cannot be "
+                f"the value of key {erased_keys[0]!r} at commit {at} was erased and cannot be "
                 f"restored; {advice}"
             )
-        live = [key for key, record in before.items() if record.exists]
+        live_keys = [key for key, record in before.items() if record.exists]
         ttls: dict[str, timedelta] = {}
-        if live:
-            fields = {"agent_id": agent_id, "keys": live, "at": at, "preview_bytes": 0}
+        if live_keys:
+            fields = {"agent_id": agent_id, "keys": live_keys, "at": at, "preview_bytes": 0}
             request = self._request(state.GetManyRequest, tx.namespace, with_ttl=True, **fields)
             ttls = await self._session.run(reads.get_ttls, request)
         for key, record in before.items():
@@ -1369,7 +1369,7 @@ class AsyncStatehouse:
         Raises:
             InvalidRequestError: The arguments exclude each other.
             TrimmedError: Retention has removed events from `start_ts` on. Without `start_ts`, the
-                replay starts with what is left.
+                replay starts at the oldest retained event.
 
         Example:
             ```python
@@ -1628,9 +1628,9 @@ class AsyncStatehouse:
             ```
         """
         _check_positive(version=version, limit=limit)
-        names = attribution.Key(self._namespace(namespace), agent_id, key)
+        address = attribution.Key(self._namespace(namespace), agent_id, key)
         return await self._session.run(
-            attribution.impact, names, version, after, limit, progress, stale
+            attribution.impact, address, version, after, limit, progress, stale
         )
 
     async def written_by(
@@ -1660,8 +1660,8 @@ class AsyncStatehouse:
             TrimmedError: Retention has removed the version.
         """
         _check_positive(version=version)
-        names = attribution.Key(self._namespace(namespace), agent_id, key)
-        return await self._session.run(attribution.written_by, names, version, stale)
+        address = attribution.Key(self._namespace(namespace), agent_id, key)
+        return await self._session.run(attribution.written_by, address, version, stale)
 
     async def diff(
         self,
@@ -2532,9 +2532,9 @@ class AsyncStatehouse:
             ]
             effect_state = event.metadata.extra.get(STATE_METADATA, BEGUN)
             states |= dict.fromkeys(filter(Effect.is_record_key, keys), effect_state)
-        held = {lease.name for lease in await self.list_leases(agent_id, namespace=namespace)}
+        leased = {lease.name for lease in await self.list_leases(agent_id, namespace=namespace)}
         store = self._effects(agent_id, namespace)
-        candidates = [key for key in sorted(states.keys() - held) if states[key] == BEGUN]
+        candidates = [key for key in sorted(states.keys() - leased) if states[key] == BEGUN]
         effects = [(await store.find(Effect.from_record_key(key)))[0] for key in candidates]
         return [effect for effect in effects if effect is not None and effect.state == BEGUN]
 
@@ -2866,7 +2866,7 @@ class AsyncStatehouse:
             after: Start after this commit_ts. Excludes `agent_id`.
 
         Yields:
-            Progress reports. The last one has `finished` set, and `ok` is its verdict: corruption
+            Progress reports. The last one has `finished` set, and `ok` is the result: corruption
             is reported there, not raised.
 
         Raises:
@@ -3561,8 +3561,7 @@ def _checked_rule(agents: str, keys: str, versions: int, max_age: float | timede
 
 def _latest_causes(causes: set[int]) -> list[int]:
     """Return the newest causes that fit in one commit; `explain` finds older ones through them."""
-    written = causes - {0}
-    return sorted(written)[-METADATA_CAUSES_MAX:]
+    return sorted(causes - {0})[-METADATA_CAUSES_MAX:]
 
 
 def _check_positive(**numbers: int | None) -> None:

@@ -88,11 +88,11 @@ class EffectStore:
         await lease.acquire()
         try:
             with self._session.keep_alive(leases.renew, lease, *self._claims):
-                ended, result = await self._attempt(effect, action, on_unknown, failures, lease)
+                outcome, result = await self._attempt(effect, action, on_unknown, failures, lease)
         finally:
             with suppress(StatehouseError):
                 await lease.release()
-        return _outcome_of(ended, result_type, result)
+        return _outcome_of(outcome, result_type, result)
 
     async def resolve(self, effect: Effect, result: Any, error: str) -> Effect:
         """Record an outcome, unless another attempt began or ended since `effect` was read."""
@@ -104,8 +104,8 @@ class EffectStore:
             recorded.has_ended or (is_superseded and recorded.state != LOST)
         ):
             raise _taken_over_error(recorded)
-        ended = replace(effect, state=FAILED if error else DONE, result=result, error=error)
-        return await self._write(ended, read_at)
+        final_record = replace(effect, state=FAILED if error else DONE, result=result, error=error)
+        return await self._write(final_record, read_at)
 
     async def find(self, effect: Effect) -> tuple[Effect | None, int]:
         """Return the effect's record, or None if it never began, and the commit_ts of the read."""
@@ -121,19 +121,19 @@ class EffectStore:
             return None
         if record.exists and (recorded := Effect.of(record)).state == DONE:
             # Any other outcome may be a fork's, which a merge wrote over this agent's own.
-            own = effect.in_agent(self._namespace, self._agent_id)
-            if recorded.idempotency_key == own.idempotency_key and not recorded.error:
+            own_effect = effect.in_agent(self._namespace, self._agent_id)
+            if recorded.idempotency_key == own_effect.idempotency_key and not recorded.error:
                 return recorded
-        found, end_ts = None, record.served_at
+        best_record, end_ts = None, record.served_at
         while end_ts:
-            found = _more_definite(await self._search_history(effect, end_ts), found)
-            if found is not None and found.state == DONE:
+            best_record = _more_definite(await self._search_history(effect, end_ts), best_record)
+            if best_record is not None and best_record.state == DONE:
                 break
             end_ts = await self._previous_generation_end(end_ts)
-        return found
+        return best_record
 
     async def _search_history(self, effect: Effect, end_ts: int) -> Effect | None:
-        found = None
+        best_record = None
         request = requests.build(
             wire.VersionsRequest,
             namespace=self._namespace,
@@ -146,16 +146,16 @@ class EffectStore:
             async for version in versions:
                 if version.erased or version.trimmed:
                     lost = replace(effect, state=LOST, commit_ts=version.commit_ts)
-                    return _more_definite(lost, found)
+                    return _more_definite(lost, best_record)
                 if not version.exists:
                     continue
                 recorded, is_attempt = Effect.of(version), STATE_METADATA in version.metadata.extra
                 if is_attempt and recorded.state == DONE:
                     return recorded
-                found = _more_definite(recorded, found)
+                best_record = _more_definite(recorded, best_record)
                 if is_attempt:
                     break  # That attempt had searched everything before it.
-        return found
+        return best_record
 
     async def _previous_generation_end(self, at: int) -> int:
         """Return the last commit_ts of an earlier generation that `history` omits, or 0.
@@ -188,9 +188,9 @@ class EffectStore:
             context = EffectContext(key, lease.token)
             if (
                 callable(on_unknown)
-                and (found := await self._call(on_unknown, context)) is not None
+                and (recovered_result := await self._call(on_unknown, context)) is not None
             ):
-                return await self._write(_done(effect, found), read_at), found
+                return await self._write(_done(effect, recovered_result), read_at), recovered_result
             if on_unknown is None or recorded.state == LOST:
                 raise _outcome_unknown(recorded)
         intent = await self._write(effect, read_at, lease)
@@ -205,20 +205,20 @@ class EffectStore:
     async def _call(self, function: Action, context: EffectContext) -> Any:
         return await self._session.outcome_of(context.call(function))
 
-    async def _finish(self, ended: Effect) -> Effect:
+    async def _finish(self, final_record: Effect) -> Effect:
         """Record the outcome of our attempt. It does not need the lease: the action has run."""
         try:
-            return await self._write(ended, ended.commit_ts)
+            return await self._write(final_record, final_record.commit_ts)
         except EffectUnknownError:
-            recorded, read_at = await self.find(ended)
+            recorded, read_at = await self.find(final_record)
             if recorded is not None and recorded.state == LOST:
                 # Writing would restore erased arguments. A lost effect never reruns.
-                return ended
+                return final_record
             if recorded is not None and (
-                recorded.has_ended or recorded.commit_ts != ended.commit_ts
+                recorded.has_ended or recorded.commit_ts != final_record.commit_ts
             ):
                 raise _taken_over_error(recorded) from None
-            return await self._write(ended, read_at)
+            return await self._write(final_record, read_at)
 
     async def _write(self, effect: Effect, read_at: int, *required: HeldLease) -> Effect:
         """Record a new state, unless the key changed after `read_at`."""

@@ -1,6 +1,6 @@
 """A task queue, built only on the public API: appends, leases and transactions.
 
-A task keeps its key for life, and is stored in exactly one of three places:
+A task's key never changes, and the task is stored in exactly one of three places:
 
     tasks/<id>                     ready or leased, in FIFO order
     delayed/<due time>/tasks/<id>  waiting, in order of due time, so `claim` never scans them
@@ -25,12 +25,7 @@ from statehouse._async.leases import AsyncLease
 from statehouse._async.transaction import AsyncTransaction
 from statehouse._wire.requests import checked_wait_s
 from statehouse.converter import Value, from_json, validator_for
-from statehouse.errors import (
-    LeaseHeldError,
-    NotFoundError,
-    StatehouseError,
-    TypeMismatchError,
-)
+from statehouse.errors import LeaseHeldError, NotFoundError, StatehouseError, TypeMismatchError
 from statehouse.models.queue import DeadLetter
 
 _LOG: Final = logging.getLogger("statehouse")

@@ -51,8 +51,8 @@ class BackfillJob:
         for start in range(0, len(keys), _BATCH_RECORDS):
             batch = keys[start : start + _BATCH_RECORDS]
             writes = await self._embed(session, batch)
-            written = await self._write(session, writes)
-            progress = progress.advanced(len(batch), written, len(writes) - written)
+            written_count = await self._write(session, writes)
+            progress = progress.advanced(len(batch), written_count, len(writes) - written_count)
             if on_progress is not None:
                 on_progress(progress)
         return progress
@@ -66,11 +66,11 @@ class BackfillJob:
             and not self.embedder.matches(record.embedding)
             and not (record.key.startswith(RESERVED) or is_reference(record.value))
         ]
-        plain = [record.value for record in records]
+        record_values = [record.value for record in records]
         if session.is_blocking:
-            embedded = self.embedder.embed_many(plain)
+            embedded = self.embedder.embed_many(record_values)
         else:
-            embedded = await self.embedder.aembed_many(plain)
+            embedded = await self.embedder.aembed_many(record_values)
         return [write for write in zip(records, embedded, strict=True) if write[1].embedding]
 
     async def _write(self, session: Session, writes: list[Write]) -> int:
@@ -80,20 +80,20 @@ class BackfillJob:
         keys = [record.key for record, _ in writes]
         request = self._request(state.GetManyRequest, keys=keys, with_ttl=True, preview_bytes=0)
         ttls = await reads.get_ttls(session, request)
-        pending, written = dict(zip(keys, writes, strict=True)), 0
+        pending, written_count = dict(zip(keys, writes, strict=True)), 0
         while pending:
             tx = BaseTransaction(self.namespace, None, self.metadata)
             buffered = self._buffer(tx, pending, ttls)
             try:
                 if buffered:
                     await committed(session, tx, "a batch of vectors", "run the backfill again")
-                    written += len(buffered)
+                    written_count += len(buffered)
             except ConflictError as error:
-                changed = {conflict.key for conflict in error.conflicts}
-                pending |= {key: write for key, write in buffered.items() if key not in changed}
-                if changed.isdisjoint(buffered):
+                conflicts = {conflict.key for conflict in error.conflicts}
+                pending |= {key: write for key, write in buffered.items() if key not in conflicts}
+                if conflicts.isdisjoint(buffered):
                     raise
-        return written
+        return written_count
 
     def _buffer(
         self, tx: BaseTransaction, pending: dict[str, Write], ttls: dict[str, timedelta]

@@ -12,12 +12,7 @@ from statehouse._session.retry import ATTEMPT_TIMEOUT_S
 from statehouse._session.session import Session
 from statehouse._transport.failure import FailedAttempt
 from statehouse._wire import decode
-from statehouse.errors import (
-    ConnectionError,
-    ServerError,
-    StatehouseError,
-    UnavailableError,
-)
+from statehouse.errors import ConnectionError, ServerError, StatehouseError, UnavailableError
 from statehouse.models.cluster import Leader, Member, NodeStatus, StateCopy
 
 HEALTH_WAIT_S: Final = 5.0

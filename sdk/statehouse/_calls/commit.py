@@ -73,10 +73,10 @@ class PendingCommit:
         while (op := op_ids.open()) is None:
             op_ids.begin(await _reached_commit_ts(self._session))
         # Concurrent calls to commit() must send the same op id.
-        first: Op = vars(self).setdefault("_op", op)
-        if first is not op:
+        shared_op: Op = vars(self).setdefault("_op", op)
+        if shared_op is not op:
             op_ids.close(op)
-        return first
+        return shared_op
 
 
 def commit_request(op: Op, acknowledged_through: int, fields: Sequence[bytes]) -> bytes:
@@ -97,7 +97,7 @@ def _identity_fields(client_id: bytes, born_at: int) -> tuple[bytes, bytes]:
 async def _reached_commit_ts(session: Session) -> int:
     """Return a commit_ts that the cluster has reached. Also checks for mixed clusters.
 
-    Any node that knows a leader can answer. A lagging node may return a commit_ts that is too old,
+    Any node that knows a leader can respond. A lagging node may return a commit_ts that is too old,
     so after an identity has expired, an empty read is sent to the leader instead.
     """
     try:

@@ -89,7 +89,7 @@ async def erase(
             error.args = (f"{error}; {len(forks)} of its forks were erased before that: {names}",)
         raise
     finally:
-        # Any index may be that of a fork, and might not be searched again.
+        # Any cached index may hold erased text through a fork, and may never be refreshed.
         session.search_cache.clear()
     result = replace(result, forks=tuple(forks))
     try:
@@ -172,7 +172,7 @@ async def _erase_agent(
         if reach.key_count:
             await _commit(session, request._replace(change=change, remove=False), reach)
     result = _result(request, own, await _commit(session, request, own))
-    # Also those that have no values left: a backup may still have them.
+    # Parts with no remaining values are reported too, because a backup may still have them.
     return replace(result, parts=tuple(change for change, _ in parts))
 
 
@@ -196,12 +196,12 @@ async def _preview_parts(
     session: Session, request: ErasureRequest
 ) -> list[tuple[ErasureChange, wire.ErasureReach]]:
     """Return the erasures of the parts that were ever stored for the selected keys."""
-    found = []
+    erasures = []
     for change in await part_erasures(session, request.namespace, request.agent_id, request.change):
         own = (await _preview(session, request._replace(change=change))).own
         if own.found:
-            found.append((change, own))
-    return found
+            erasures.append((change, own))
+    return erasures
 
 
 def _result(request: ErasureRequest, own: wire.ErasureReach, commit_ts: int) -> ErasureStatus:

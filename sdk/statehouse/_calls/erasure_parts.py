@@ -19,28 +19,28 @@ async def part_erasures(
 ) -> list[ErasureChange]:
     """Return the erasures of the parts. Some may select nothing.
 
-    Parts are older than their value, so those of a current value that `before` spares are left out.
+    Parts are written before their value. If `before` keeps a current value, its parts are kept too.
     """
     key, prefix = change.key, change.prefix
-    selected = parts.parts_of_key(key) if key else prefix and parts.parts_of_prefix(prefix)
-    if not selected or (key or prefix).startswith(parts.PARTS):
+    scope = parts.parts_of_key(key) if key else prefix and parts.parts_of_prefix(prefix)
+    if not scope or (key or prefix).startswith(parts.PARTS):
         return []
-    change = replace(change, key="", prefix=selected)
-    spared = await _spared_uploads(session, namespace, agent_id, change) if change.before else {}
-    if not spared:
+    change = replace(change, key="", prefix=scope)
+    starts = await _retained_uploads(session, namespace, agent_id, change) if change.before else {}
+    if not starts:
         return [change]
-    start = min(spared.values())
+    start = min(starts.values())
     request = requests.replay(
-        namespace, agent_id, start, change.before - 1, prefix=selected, preview_bytes=0
+        namespace, agent_id, start, change.before - 1, prefix=scope, preview_bytes=0
     )
     async with aclosing(replay.events(session, request)) as batches:
         events = [event async for batch in batches for event in batch]
-    keys = [op.key for event in events for op in event.operations if op.key.startswith(selected)]
-    others = sorted(set(map(parts.upload_of, keys)) - spared.keys())
-    return [replace(change, before=start), *(replace(change, prefix=other) for other in others)]
+    keys = [op.key for event in events for op in event.operations if op.key.startswith(scope)]
+    uploads = sorted(set(map(parts.upload_of, keys)) - starts.keys())
+    return [replace(change, before=start), *(replace(change, prefix=name) for name in uploads)]
 
 
-async def _spared_uploads(
+async def _retained_uploads(
     session: Session, namespace: str, agent_id: str, change: ErasureChange
 ) -> dict[str, int]:
     """Return the first commit of each upload that straddles `before`."""
@@ -55,10 +55,10 @@ async def _spared_uploads(
         if row.commit_ts < change.before:
             upload = parts.upload_of(row.key)
             starts[upload] = min(row.commit_ts, starts.get(upload, row.commit_ts))
-    spared = {}
+    retained_uploads = {}
     for upload, start in starts.items():
         marker = await read(Get(agent_id, upload + parts.OWNER))
         owner = await read(Get(agent_id, marker.value)) if marker.exists else None
         if owner and owner.commit_ts >= change.before and parts.refers_to(owner, upload):
-            spared[upload] = start
-    return spared
+            retained_uploads[upload] = start
+    return retained_uploads

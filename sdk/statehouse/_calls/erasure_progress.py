@@ -34,10 +34,10 @@ async def wait_until_cleared(
     """
     started_s = time.monotonic()
     progress = ErasureStatus(commit_ts, (), tuple(member.name for member in members))
-    reported = warned = None
+    last_reported = last_warned = None
     while True:
-        if progress != reported:
-            reported = progress
+        if progress != last_reported:
+            last_reported = progress
             _log.info("%s", _describe(progress))
             if on_progress is not None:
                 on_progress(progress)
@@ -47,8 +47,8 @@ async def wait_until_cleared(
         waited_s = time.monotonic() - started_s
         if not progress.waiting or waited_s >= wait_s:
             return progress
-        if on_progress is None and waited_s >= _WARN_AFTER_S and progress != warned:
-            warned = reported = progress
+        if on_progress is None and waited_s >= _WARN_AFTER_S and progress != last_warned:
+            last_warned = last_reported = progress
             _log.warning("%s", _describe(progress))
         await session.sleep(_POLL_S)
 

@@ -4,9 +4,7 @@ from statehouse._calls import history
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.session import Session
 from statehouse._wire import requests
-from statehouse.models.events import (
-    ForkChange,
-)
+from statehouse.models.events import ForkChange
 from statehouse.models.history import ForkPoint
 from statehouse.models.state import At
 

@@ -65,22 +65,22 @@ class IdempotencyKey:
         Raises:
             IdempotencyKeyError: It had results, and they can no longer be read.
         """
-        requested = state.CommitRequest.FromString(b"".join(operations)).operations
+        writes = state.CommitRequest.FromString(b"".join(operations)).operations
         response = state.CommitResponse(commit_ts=record.commit_ts)
         if record.committed_at is not None:
             response.committed_at_us = us_of_datetime(record.committed_at)
-        written = {
+        written_by_agent = {
             agent: await _operations_at(session, *agent, record.commit_ts)
-            for agent in {(operation.namespace, operation.agent_id) for operation in requested}
+            for agent in {(operation.namespace, operation.agent_id) for operation in writes}
         }
-        for index, operation in enumerate(requested):
-            remaining = written[operation.namespace, operation.agent_id]
-            if operation.action and remaining is None:
+        for index, operation in enumerate(writes):
+            unmatched = written_by_agent[operation.namespace, operation.agent_id]
+            if operation.action and unmatched is None:
                 raise self.used_error(record, "but its results can no longer be read")
             is_skipped = operation.action == state.ACTION_CREATE and not (
-                remaining and (remaining[0].action, remaining[0].key) == ("create", operation.key)
+                unmatched and (unmatched[0].action, unmatched[0].key) == ("create", operation.key)
             )
-            original = remaining.pop(0) if remaining and not is_skipped else None
+            original = unmatched.pop(0) if unmatched and not is_skipped else None
             response.versions.append(original.version if original else 0)
             if is_skipped:
                 response.results.add(operation=index, skipped=True)

@@ -5,9 +5,7 @@ from statehouse._calls import history
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.session import Session
 from statehouse._wire import requests
-from statehouse.models.events import (
-    LabelChange,
-)
+from statehouse.models.events import LabelChange
 from statehouse.models.state import At
 
 

@@ -67,7 +67,7 @@ async def merge_agents(session: Session, request: MergeRequest) -> Merge:
         try:
             return await merging.attempt()
         except errors.TrimmedError as error:
-            raise merging.trimmed(error) from error
+            raise merging.trimmed_error(error) from error
         except errors.ConflictError as error:
             pause_s = retry.pause_s(time.monotonic(), session.jitter())
             if pause_s is None:
@@ -156,7 +156,7 @@ class _MergeState:
             conflicts,
         )
 
-    def trimmed(self, error: errors.TrimmedError) -> errors.TrimmedError:
+    def trimmed_error(self, error: errors.TrimmedError) -> errors.TrimmedError:
         """Return the error for a merge that needs a trimmed state."""
         request = self._request
         subject = "their merge base" + ("" if request.source_at is None else " or source_at")
@@ -180,7 +180,7 @@ class _MergeState:
         self._label_versions |= ours.label_versions
         groups: dict[Bases, list[KeyRange]] = {}
         for keys in uniform_ranges(self._keys, theirs, ours):
-            bases = await self._newest(theirs, ours, keys.start)
+            bases = await self._merge_bases(theirs, ours, keys.start)
             if not bases:
                 raise errors.UnrelatedAgentsError(
                     f"agents {source.agent_id!r} and {target.agent_id!r} have no common ancestor:"
@@ -189,7 +189,7 @@ class _MergeState:
             groups.setdefault(bases, []).append(keys)
         return groups
 
-    async def _newest(self, source: Ancestry, target: Ancestry, key: str) -> Bases:
+    async def _merge_bases(self, source: Ancestry, target: Ancestry, key: str) -> Bases:
         """Return the states that both sides contain, except those contained in a newer one."""
         points = source.points(key), target.points(key)
         latest = {name: max(side.get(name, 0) for side in points) for name in points[0]}
@@ -269,11 +269,11 @@ class _MergeState:
             namespace = self._request.namespace
             point: dict[str, Any] = {"agent_id": state.agent_id, "at": state.commit_ts}
             request = requests.build(wire.LineageRequest, namespace=namespace, **point)
-            summary = requests.build(
+            labels_request = requests.build(
                 wire.ListLabelsRequest, namespace=namespace, merges_only=True, **point
             )
             lineage = await reads.model(self._session, request, Lineage)
-            labels = await reads.items(self._session, summary, "labels")
+            labels = await reads.items(self._session, labels_request, "labels")
             self._ancestries[state] = Ancestry(state, lineage, labels)
         return self._ancestries[state]
 
@@ -295,32 +295,32 @@ class _MergeState:
     ) -> list[KeyValues]:
         """Return the values of each key in the ranges that the source changed."""
         diffs = [(await self._diff(base, source), await self._diff(base, target)) for base in bases]
-        afters = (change.after for theirs, _ in diffs for change in theirs.keys)
+        new_records = (change.after for theirs, _ in diffs for change in theirs.keys)
         self._source_embeddings |= {
-            after.key: after.embedding for after in afters if after and after.embedding
+            after.key: after.embedding for after in new_records if after and after.embedding
         }
         changed = changed_keys(diffs)
         changes = [change for change in changed if any(keys.covers(change.key) for keys in ranges)]
         # These keys are either new, or missing in a base and the target because they were erased.
-        added = [
+        added_keys = [
             change.key
             for change in changes
             if change.target is ABSENT and change.source is not ABSENT
         ]
-        erased = {key for base in bases for key in await self._erased(base, added)}
-        return [change._replace(is_erased=change.key in erased) for change in changes]
+        erased_keys = {key for base in bases for key in await self._erased(base, added_keys)}
+        return [change._replace(is_erased=change.key in erased_keys) for change in changes]
 
     async def _erased(self, at: State, keys: list[str]) -> set[str]:
         """Return the keys whose value in this state has since been erased."""
         erased: set[str] = set()
         for start in range(0, len(keys), GET_MANY_KEYS_MAX):
-            request = self._without_values(at, keys[start : start + GET_MANY_KEYS_MAX])
+            request = self._request_without_values(at, keys[start : start + GET_MANY_KEYS_MAX])
             records = await reads.get_many(self._session, request)
             erased |= {record.key for record in records if record.erased}
         return erased
 
-    def _without_values(
-        self, at: State, keys: list[str], **overflow_note: bool
+    def _request_without_values(
+        self, at: State, keys: list[str], **options: bool
     ) -> state.GetManyRequest:
         return requests.build(
             state.GetManyRequest,
@@ -329,7 +329,7 @@ class _MergeState:
             keys=keys,
             at=at.commit_ts,
             preview_bytes=0,
-            **overflow_note,
+            **options,
         )
 
     async def _diff(self, base: State, side: State) -> Diff:
@@ -394,7 +394,7 @@ class _MergeState:
         ]
         if not from_source:
             return {}
-        request = self._without_values(source, from_source, with_ttl=True)
+        request = self._request_without_values(source, from_source, with_ttl=True)
         return await reads.get_ttls(self._session, request)
 
 
@@ -407,8 +407,8 @@ def changed_keys(diffs: Sequence[tuple[Diff, Diff]]) -> Iterator[KeyValues]:
         bases = tuple(
             value_or_absent(side[key].before) if key in side else source for side in by_source
         )
-        afters = (value_or_absent(side[key].after) for side in by_target if key in side)
-        yield KeyValues(key, bases, source, next(afters, bases[0]))
+        target_values = (value_or_absent(side[key].after) for side in by_target if key in side)
+        yield KeyValues(key, bases, source, next(target_values, bases[0]))
 
 
 def _metadata(encoded: bytes | None, base: State, source: State) -> bytes:

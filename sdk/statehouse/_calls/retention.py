@@ -6,9 +6,7 @@ from statehouse._calls import reads
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.session import Session
 from statehouse._wire import decode
-from statehouse.models.events import (
-    RemovalChange,
-)
+from statehouse.models.events import RemovalChange
 from statehouse.models.retention import RetentionPreview, RetentionRule
 
 

@@ -115,7 +115,7 @@ async def search(session: Session, query: Search, at: At | None) -> tuple[list[S
                 return hits, commit_ts
             session.search_cache.discard(query.cache_key)  # A hit was erased just now.
     except Exception:
-        # Above all, a client that has lost its permission must not keep the text.
+        # A client that has lost its read permission must not keep the indexed text.
         session.search_cache.discard(query.cache_key)
         raise
     raise StatehouseError(f"the hits changed during each of {_ATTEMPTS} searches; search again")
@@ -147,19 +147,19 @@ async def _rank(
             if commit_ts is None:
                 commit_ts = cached.through
             if cached.since <= commit_ts <= cached.through:
-                return _best(cached.index, query, vector), commit_ts
-        # A search of the past does not displace the index of the present.
-        return _best(await _build(session, query, commit_ts), query, vector), commit_ts
+                return _top_hits(cached.index, query, vector), commit_ts
+        # A point-in-time search does not replace the cached index of the current state.
+        return _top_hits(await _build(session, query, commit_ts), query, vector), commit_ts
     cache.discard(key)
     if commit_ts is None:
         commit_ts = head.commit_ts
     index = await _build(session, query, commit_ts)
-    hits = _best(index, query, vector)
+    hits = _top_hits(index, query, vector)
     cache.put(key, _CachedIndex(index, commit_ts, commit_ts, head), index.size_bytes, generation)
     return hits, commit_ts
 
 
-def _best(index: Index, query: Search, vector: bytes) -> list[SearchHit]:
+def _top_hits(index: Index, query: Search, vector: bytes) -> list[SearchHit]:
     ranked = index.rank(query.query, vector, query.mode or ("hybrid" if vector else "words"))
     selected = (SearchHit(*hit) for hit in ranked if not query.where or query.where(hit[0]))
     return list(islice(selected, query.limit))
@@ -167,16 +167,16 @@ def _best(index: Index, query: Search, vector: bytes) -> list[SearchHit]:
 
 async def _catch_up(session: Session, query: Search, cached: _CachedIndex, head: Head) -> bool:
     """Bring an index up to the latest commit. Return False if it has to be rebuilt."""
-    known, through = cached.head, cached.through
-    if known.commit_ts > head.commit_ts:
+    cached_head, through = cached.head, cached.through
+    if cached_head.commit_ts > head.commit_ts:
         # Either a concurrent search saw a later commit, or the cluster was restored.
         head = await _resolve(session, query, None)
-        if known.commit_ts > head.commit_ts:
+        if cached_head.commit_ts > head.commit_ts:
             return False
     try:
-        is_latest = known.commit_ts == head.commit_ts
-        current = head if is_latest else await _resolve(session, query, known.commit_ts)
-        if current.chain_hash != known.chain_hash:
+        is_latest = cached_head.commit_ts == head.commit_ts
+        current = head if is_latest else await _resolve(session, query, cached_head.commit_ts)
+        if current.chain_hash != cached_head.chain_hash:
             return False
         events = await _events(session, query, through + 1, head.commit_ts)
         # A replay omits the earlier generations of a reused name, including their removal.
@@ -219,7 +219,7 @@ def _apply(cached: _CachedIndex, event: state.Event) -> None:
     for operation in event.operations:
         if operation.HasField("mark"):
             continue
-        # Until the whole event is applied, the index holds the state of no commit.
+        # Until the whole event is applied, the index does not match any commit.
         cached.since = event.commit_ts
         record = state.Record(
             key=operation.key,
@@ -260,7 +260,7 @@ async def _read_hits(
     session: Session, query: Search, ranked: list[SearchHit], commit_ts: int
 ) -> list[SearchHit] | None:
     """Read the hits from the cluster. Return None if one of them is not what the index holds."""
-    # Even "no match" says something about the agent, so some key is always read.
+    # Even an empty result reveals information, so always read a key to check the permission.
     keys = [hit.key for hit in ranked] or [query.prefix or "-"]
     records: list[StateResult] = []
     for start in range(0, len(keys), GET_MANY_KEYS_MAX):

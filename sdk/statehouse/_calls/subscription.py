@@ -8,10 +8,7 @@ from statehouse._calls import history, replay
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.session import Session
 from statehouse._wire import requests
-from statehouse.models.events import (
-    CursorChange,
-    ReplayEvent,
-)
+from statehouse.models.events import CursorChange, ReplayEvent
 
 
 class SubscriptionReader:

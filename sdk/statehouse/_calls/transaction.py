@@ -442,7 +442,7 @@ class BaseTransaction:
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
         self._check_usable()
-        self._check_unkeyed("remove_agent")
+        self._check_no_idempotency_key("remove_agent")
         self._buffer_system_change(agent_id, RemovalChange())
 
     def acknowledge(self, subscription: Subscriber, event: ReplayEvent | int) -> None:
@@ -460,10 +460,10 @@ class BaseTransaction:
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
         self._check_usable()
-        self._check_unkeyed("acknowledge")
+        self._check_no_idempotency_key("acknowledge")
         position = subscription._position_for(event)
-        own = [change.position for _, other, change in self._acknowledged if other is subscription]
-        if position is not None and position > max(own, default=-1):
+        moves = [move.position for _, other, move in self._acknowledged if other is subscription]
+        if position is not None and position > max(moves, default=-1):
             self._acknowledge(subscription, subscription._change_to(position))
 
     def abort(self) -> None:
@@ -533,7 +533,7 @@ class BaseTransaction:
                 # Any rejection may hide a duplicate, such as a lease that the original released.
                 rejection = error
             else:
-                del response.versions[-1]  # That of the key's record.
+                del response.versions[-1]  # The version of the idempotency key's record.
                 return response
         try:
             return await self._find_original(session, key, rejection)
@@ -566,7 +566,7 @@ class BaseTransaction:
             self._original = record if record.exists else None
             self._read_at = record.commit_ts - 1 if record.exists else record.served_at
 
-    def _check_unkeyed(self, method: str) -> None:
+    def _check_no_idempotency_key(self, method: str) -> None:
         if self._idempotency_key is not None:
             raise errors.InvalidRequestError(f"{method}() cannot be combined with idempotency_key")
 
@@ -591,9 +591,9 @@ class BaseTransaction:
         """Raise CursorMovedError if the conflict is on the cursor of a subscription."""
         if not isinstance(error, errors.ConflictError):
             return
-        moved = {conflict.key for conflict in error.conflicts if not conflict.agent_id}
+        moved_cursors = {conflict.key for conflict in error.conflicts if not conflict.agent_id}
         for _, _, change in self._acknowledged:
-            if f"cursor {change.name}" in moved:
+            if f"cursor {change.name}" in moved_cursors:
                 raise errors.CursorMovedError(
                     f"nothing was committed: another subscriber moved the cursor {change.name!r};"
                     " subscribe again to continue from its position",
@@ -822,9 +822,9 @@ class BaseTransaction:
         )
         if limit == 0:
             return []
-        own = self._own_writes_in(request)
+        own_writes = self._own_writes_in(request)
         return self._merge_page(
-            request, limit, own, await self._read_at_snapshot(session, read, request)
+            request, limit, own_writes, await self._read_at_snapshot(session, read, request)
         )
 
     async def _search(self, session: Session, query: search.Search) -> list[SearchHit]:
@@ -848,11 +848,11 @@ class BaseTransaction:
                 "a transaction reads from one snapshot; use the client to read at another point"
             )
         messages = [requests.query(query.namespace or self.namespace, query) for query in queries]
-        own = [[] if item.HasField("key") else self._own_writes_in(item) for item in messages]
+        buffers = [[] if item.HasField("key") else self._own_writes_in(item) for item in messages]
         request = requests.build(state.ReadManyRequest, queries=messages, verified=self._verified)
-        stored = await self._read_at_snapshot(session, reads.read_many, request) if queries else []
+        pages = await self._read_at_snapshot(session, reads.read_many, request) if queries else []
         results: list[Any] = []
-        for query, message, own_writes, result in zip(queries, messages, own, stored, strict=True):
+        for query, message, writes, result in zip(queries, messages, buffers, pages, strict=True):
             if isinstance(query, Get):
                 address = self._address(query.agent_id, query.key, query.namespace)
                 if address in self._written:
@@ -862,7 +862,7 @@ class BaseTransaction:
             elif query.limit == 0:
                 results.append([])
             else:
-                results.append(self._merge_page(message, query.limit, own_writes, result))
+                results.append(self._merge_page(message, query.limit, writes, result))
         return results
 
     def _record_read(self, address: bytes, result: StateResult) -> StateResult:
@@ -876,7 +876,7 @@ class BaseTransaction:
         self,
         request: RangeRequest,
         limit: int | None,
-        own: list[StateResult],
+        own_writes: list[StateResult],
         committed: list[StateResult],
     ) -> list[StateResult]:
         """Apply buffered writes to a page, and add the range that it covers to the read set."""
@@ -884,8 +884,8 @@ class BaseTransaction:
         if limit is not None and len(committed) == request.page.limit:
             # Buffered writes after the end of this page belong to the next page.
             end = committed[-1].key
-            own = [result for result in own if not _is_after(result.key, end, reverse)]
-        by_key = {result.key: result for result in (*committed, *own)}
+            own_writes = [write for write in own_writes if not _is_after(write.key, end, reverse)]
+        by_key = {result.key: result for result in (*committed, *own_writes)}
         live = [result for result in by_key.values() if result.exists]
         page = sorted(live, key=lambda result: result.key, reverse=reverse)[:limit]
         last = page[-1].key if len(page) == limit else ""
@@ -918,15 +918,15 @@ class BaseTransaction:
         self._ranges += (encoded,)
 
     def _own_write(self, address: bytes, key: str) -> StateResult:
-        written = self._written[address]
-        if written == values.UNKNOWN:
+        encoded = self._written[address]
+        if encoded == values.UNKNOWN:
             raise errors.InvalidRequestError(
                 f"the value of key {key!r} after increment() or create() is only known at commit"
                 " time; read it before that call or after the commit"
             )
-        if written is None:
+        if encoded is None:
             return StateResult(None, 0, 0, False, key)
-        return StateResult(values.decode(*written), 0, 0, True, key)
+        return StateResult(values.decode(*encoded), 0, 0, True, key)
 
     def _own_writes_in(self, request: RangeRequest) -> list[StateResult]:
         """Return the buffered writes and deletes within a range.
@@ -934,7 +934,7 @@ class BaseTransaction:
         Also raises the request's page limit by the number of deletes, which may each remove a
         result.
         """
-        page, own = request.page, []
+        page, own_writes = request.page, []
         for address in self._written:
             # An address is a valid encoding of a GetRequest.
             names = state.GetRequest.FromString(address)
@@ -943,10 +943,10 @@ class BaseTransaction:
                 and names.key.startswith(request.prefix)
                 and (not page.after or _is_after(names.key, page.after, page.reverse))
             ):
-                own.append(self._own_write(address, names.key))
+                own_writes.append(self._own_write(address, names.key))
         if page.HasField("limit"):
-            page.limit += sum(not result.exists for result in own)
-        return own
+            page.limit += sum(not result.exists for result in own_writes)
+        return own_writes
 
     async def _read_at_snapshot(self, session: Session, read: ReadCall, request: Any) -> list[Any]:
         if self._idempotency_key is not None and self._read_at is None:

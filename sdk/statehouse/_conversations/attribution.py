@@ -26,7 +26,7 @@ _EXPLAINED_MAX: Final = 64
 
 
 class Key(NamedTuple):
-    """The names of a key."""
+    """A fully qualified key."""
 
     namespace: str
     agent_id: str
@@ -92,8 +92,8 @@ async def written_by(
     if write is None:
         return None
     # A step is committed after its writes, and earlier commits belong to earlier attempts.
-    later = [explanation.commits.get(ts) for ts in write.linked if ts > write.commit_ts]
-    commits = [write, *(commit for commit in later if commit is not None and commit.txn_id)]
+    later_commits = [explanation.commits.get(ts) for ts in write.linked if ts > write.commit_ts]
+    commits = [write, *(commit for commit in later_commits if commit is not None and commit.txn_id)]
     candidates = await _with_steps(session, [_agent_commit(item, key) for item in commits], stale)
     return next((commit for commit in candidates if commit.steps), candidates[0])
 

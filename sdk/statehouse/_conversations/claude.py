@@ -5,14 +5,14 @@ from typing import Any, Final
 
 from statehouse._conversations.content import (
     as_dict,
-    as_list,
     as_text,
     as_time,
     count_of,
     reasoning_of,
     role_of,
     text_of,
-    tool_call,
+    tool_calls_of,
+    tool_results_of,
     usage_of,
 )
 from statehouse._conversations.sessions import Entry, SessionDecoder
@@ -85,18 +85,19 @@ class ClaudeDecoder(SessionDecoder):
         for position, (_, stored) in enumerate(entries):
             item = as_dict(stored)
             # Parallel tool results are siblings, so only a prompt starts a branch.
-            is_prompt = item.get("type") == "user" and not _tool_results(item)
+            content = as_dict(item.get("message")).get("content")
+            is_prompt = item.get("type") == "user" and not tool_results_of(content)
             parent = as_text(item.get("parentUuid")) if is_prompt else ""
             if parent and parent not in positions and earlier and has_reply:
                 return await self.page(source, path, None, before)
             previous.append(positions.get(parent, position - 1) if parent else position - 1)
             positions[as_text(item.get("uuid"))] = position
             has_reply = has_reply or item.get("type") == "assistant"
-        kept, position = [], len(entries) - 1
+        branch, position = [], len(entries) - 1
         while position >= 0:
-            kept.append(entries[position])
+            branch.append(entries[position])
             position = previous[position]
-        return kept[::-1], earlier
+        return branch[::-1], earlier
 
     async def complete(
         self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
@@ -116,26 +117,10 @@ class ClaudeDecoder(SessionDecoder):
         return replace(conversation, steps=tuple(steps))
 
 
-def _blocks(entry: dict[str, Any], kinds: tuple[str, ...]) -> list[dict[str, Any]]:
-    content = as_list(as_dict(entry.get("message")).get("content"))
-    return [block for block in map(as_dict, content) if block.get("type") in kinds]
-
-
-def _tool_results(entry: dict[str, Any]) -> list[Message]:
-    return [
-        Message(
-            "tool",
-            text_of(block.get("content")),
-            tool_call_id=as_text(block.get("tool_use_id")),
-            is_error=bool(block.get("is_error")),
-        )
-        for block in _blocks(entry, ("tool_result",))
-    ]
-
-
 def _messages_of(entry: dict[str, Any]) -> list[Message]:
-    body, results = as_dict(entry.get("message")), _tool_results(entry)
+    body = as_dict(entry.get("message"))
     content, usage = body.get("content"), as_dict(body.get("usage"))
+    results = tool_results_of(content)
     cached = [count_of(usage.get(f"cache_{use}_input_tokens")) for use in ("read", "creation")]
     is_generated = entry.get("isMeta") or entry.get("isCompactSummary")
     message = Message(
@@ -143,10 +128,7 @@ def _messages_of(entry: dict[str, Any]) -> list[Message]:
         text_of(content),
         # The entries of one response share its id, and each repeats its usage.
         id=as_text(body.get("id") or entry.get("uuid")),
-        tool_calls=tuple(
-            tool_call(*map(block.get, ("id", "name", "input")))
-            for block in _blocks(entry, ("tool_use",))
-        ),
+        tool_calls=tuple(tool_calls_of(content)),
         is_error=bool(entry.get("isApiErrorMessage")),
         reasoning=reasoning_of(content),
         model=as_text(body.get("model")),

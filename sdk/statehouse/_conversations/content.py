@@ -3,6 +3,7 @@
 import json
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -87,7 +88,7 @@ def unreadable(placeholder: Placeholder, message_id: str = "") -> Message:
 
 
 def count_of(value: Any) -> int:
-    """Return a token count, or 0 if the value is none."""
+    """Return a token count, or 0 if the value is not a valid count."""
     return value if isinstance(value, int) and 0 <= value < 2**63 else 0
 
 
@@ -100,11 +101,32 @@ def usage_of(*counts: Any) -> TokenUsage | None:
 def tool_call(call_id: Any, name: Any, arguments: Any) -> ToolCall:
     """Build a tool call. Arguments that are JSON text are parsed."""
     if isinstance(arguments, str):
-        try:
+        with suppress(*MALFORMED_ERRORS):
             arguments = plain(json.loads(arguments))
-        except MALFORMED_ERRORS:
-            return ToolCall(as_text(call_id), as_text(name), arguments)
     return ToolCall(as_text(call_id), as_text(name), arguments)
+
+
+def tool_calls_of(content: Any) -> list[ToolCall]:
+    """Return the tool calls in a list of Anthropic's content blocks."""
+    return [
+        tool_call(*map(block.get, ("id", "name", "input")))
+        for block in map(as_dict, as_list(content))
+        if block.get("type") == "tool_use"
+    ]
+
+
+def tool_results_of(content: Any) -> list[Message]:
+    """Return the tool results in a list of Anthropic's content blocks."""
+    return [
+        Message(
+            "tool",
+            text_of(block.get("content")),
+            tool_call_id=as_text(block.get("tool_use_id")),
+            is_error=bool(block.get("is_error")),
+        )
+        for block in map(as_dict, as_list(content))
+        if block.get("type") == "tool_result"
+    ]
 
 
 def text_of(content: Any) -> str:

@@ -123,21 +123,21 @@ async def decode_commits(
     """Decode the commits that an integration made, given the keys that each wrote."""
     decoded: dict[int, DecodedCommit] = {}
     for decoder in DECODERS:
-        owned = {
-            commit_ts: own
+        keys_by_commit = {
+            commit_ts: decoder_keys
             for commit_ts, keys in commits.items()
             if commit_ts not in decoded
-            and (own := [key for key in keys if decoder.owns(agent_id, key)])
+            and (decoder_keys := [key for key in keys if decoder.owns(agent_id, key)])
         }
-        if not owned:
+        if not keys_by_commit:
             continue
         source = await _source(session, namespace, agent_id, None, stale)
-        steps = await decoder.steps(source, owned)
+        steps = await decoder.steps(source, keys_by_commit)
         decoded |= {
             commit_ts: DecodedCommit(
                 decoder.framework, tuple(keys), tuple(steps.get(commit_ts, ()))
             )
-            for commit_ts, keys in owned.items()
+            for commit_ts, keys in keys_by_commit.items()
             if commit_ts in steps or decoder.framework not in _DECODED_ONLY_WITH_STEPS
         }
     return dict(sorted(decoded.items()))

@@ -16,7 +16,7 @@ from statehouse._conversations.content import (
 )
 from statehouse._conversations.sessions import Entry, SessionDecoder, read_value
 from statehouse._conversations.source import Source
-from statehouse._layouts.sessions import adk_state_of
+from statehouse._layouts.sessions import ADK_STATE, adk_state_of
 from statehouse.errors import PermissionDeniedError
 from statehouse.models.conversation import (
     Conversation,
@@ -28,7 +28,6 @@ from statehouse.models.conversation import (
 )
 
 _AGENTS: Final = "google-adk/"
-_STATE: Final = "state/"
 _MEDIA: Final = ("inline_data", "file_data", "executable_code", "code_execution_result")
 
 
@@ -38,7 +37,7 @@ class GoogleAdkDecoder(SessionDecoder):
     framework: Framework = "google-adk"
 
     def owns(self, agent_id: str, key: str) -> bool:
-        is_layout = key == "session" or key.startswith(("event/", "part/", "stored/", _STATE))
+        is_layout = key == "session" or key.startswith(("event/", "part/", "stored/", ADK_STATE))
         return is_layout and _is_session(agent_id)
 
     async def paths(self, source: Source) -> list[str]:
@@ -55,8 +54,8 @@ class GoogleAdkDecoder(SessionDecoder):
 
     def step(self, item: dict[str, Any], blank: Step) -> Step:
         author, messages = as_text(item.get("author")), _messages_of(item)
-        waiting = as_list(item.get("long_running_tool_ids"))
-        calls = [call for message in messages for call in message.tool_calls if call.id in waiting]
+        pending = as_list(item.get("long_running_tool_ids"))
+        calls = [call for message in messages for call in message.tool_calls if call.id in pending]
         error = ": ".join(
             filter(None, map(as_text, map(item.get, ("error_code", "error_message"))))
         )
@@ -77,16 +76,16 @@ class GoogleAdkDecoder(SessionDecoder):
     ) -> tuple[list[Entry], str | None]:
         """Leave out the events that were rewound."""
         entries, earlier = await super().page(source, path, limit, before)
-        kept: list[Entry] = []
+        branch: list[Entry] = []
         for entry in entries:
             target = as_dict(as_dict(entry.item).get("actions")).get("rewind_before_invocation_id")
-            runs = [as_dict(item).get("invocation_id") for _, item in kept] if target else []
+            runs = [as_dict(item).get("invocation_id") for _, item in branch] if target else []
             if target in runs:
-                del kept[runs.index(target) :]
+                del branch[runs.index(target) :]
             elif target and earlier:
                 return await self.page(source, path, None, before)
-            kept.append(entry)
-        return kept, earlier
+            branch.append(entry)
+        return branch, earlier
 
     async def complete(
         self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
@@ -97,10 +96,10 @@ class GoogleAdkDecoder(SessionDecoder):
         state: dict[str, Any] = {}
         for scope, agent_id in scopes.items():
             with suppress(PermissionDeniedError):
-                shared = replace(source, agent_id=agent_id)
-                (rows,) = await shared.scan([shared.prefix(_STATE)])
+                scope_source = replace(source, agent_id=agent_id)
+                (rows,) = await scope_source.scan([scope_source.prefix(ADK_STATE)])
                 for row in as_list(rows):
-                    entry = adk_state_of(row.key, await read_value(shared, row))
+                    entry = adk_state_of(row.key, await read_value(scope_source, row))
                     state |= {scope + name: value for name, value in entry.items()}
         return replace(conversation, state=state)
 

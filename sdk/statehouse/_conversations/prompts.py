@@ -16,12 +16,15 @@ from statehouse._conversations.content import (
     role_of,
     text_of,
     tool_call,
+    tool_calls_of,
+    tool_results_of,
 )
 from statehouse.models.conversation import Message
 
 _SYSTEM_FIELDS: Final = ("system", "instructions", "systemInstruction", "system_instruction")
 _MESSAGE_FIELDS: Final = ("messages", "input", "contents", "prompt")
 _MEDIA_PARTS: Final = ("inlineData", "fileData", "executableCode", "codeExecutionResult")
+_ITEM_DONE: Final = "response.output_item.done"
 _TEXT_DELTAS: Final = ("text", "thinking", "partial_json")
 
 
@@ -76,11 +79,7 @@ def response_messages(items: list[Any]) -> list[Message]:
             return _messages(output)
         if "role" in result:
             return _messages([result])
-    return _messages(event["item"] for event in events if _is_finished_item(event))
-
-
-def _is_finished_item(event: dict[str, Any]) -> bool:
-    return event.get("type") == "response.output_item.done"
+    return _messages(event["item"] for event in events if event.get("type") == _ITEM_DONE)
 
 
 def _tools(entry: Any) -> list[Tool]:
@@ -118,22 +117,7 @@ def _messages_of(item: Any) -> list[Message]:
 def _chat_messages(item: dict[str, Any]) -> list[Message]:
     """Decode a message of Chat Completions or of Anthropic: its tool results, then the rest."""
     content = item.get("content")
-    blocks = [as_dict(block) for block in as_list(content)]
-    results = [
-        Message(
-            "tool",
-            text_of(block.get("content")),
-            tool_call_id=as_text(block.get("tool_use_id")),
-            is_error=bool(block.get("is_error")),
-        )
-        for block in blocks
-        if block.get("type") == "tool_result"
-    ]
-    calls = [
-        tool_call(*map(block.get, ("id", "name", "input")))
-        for block in blocks
-        if block.get("type") == "tool_use"
-    ]
+    results, calls = tool_results_of(content), tool_calls_of(content)
     for call in map(as_dict, as_list(item.get("tool_calls"))):
         function = as_dict(call.get("function") or call.get("custom"))
         arguments = function.get("arguments", function.get("input"))
@@ -186,14 +170,14 @@ def _chat_choices(events: list[dict[str, Any]]) -> list[dict[str, Any]]:
         for fragment in as_list(delta.get("tool_calls")):
             calls = message["tool_calls"]
             # Some providers give all calls the same index, so a new id starts a call too.
-            same = [
+            matches = [
                 call
                 for call in calls
                 if call.get("index") == fragment.get("index")
                 and fragment.get("id") in (None, "", call.get("id"))
             ]
-            if same:
-                _append(same[-1]["function"], as_dict(fragment.get("function")), ("arguments",))
+            if matches:
+                _append(matches[-1]["function"], as_dict(fragment.get("function")), ("arguments",))
             else:
                 calls.append(fragment | {"function": dict(as_dict(fragment.get("function")))})
     return list(messages.values())
@@ -202,7 +186,7 @@ def _chat_choices(events: list[dict[str, Any]]) -> list[dict[str, Any]]:
 def _candidates(events: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the content of each of Google's candidates, with the fragments of a text joined."""
     contents: dict[Any, list[dict[str, Any]]] = {}
-    for candidate in (found for event in events for found in as_list(event.get("candidates"))):
+    for candidate in (item for event in events for item in as_list(event.get("candidates"))):
         parts = contents.setdefault(candidate.get("index", 0), [])
         for part in as_list(as_dict(candidate.get("content")).get("parts")):
             last = parts[-1] if parts else {}

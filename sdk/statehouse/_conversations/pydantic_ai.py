@@ -17,7 +17,7 @@ from statehouse._conversations.content import (
 from statehouse._conversations.sessions import Entry, SessionDecoder, read_value
 from statehouse._conversations.source import Source
 from statehouse._layouts.names import is_shortened
-from statehouse._layouts.sessions import pydantic_record_key
+from statehouse._layouts.sessions import PYDANTIC_RECORDS, pydantic_record_key
 from statehouse.models.conversation import (
     Conversation,
     Framework,
@@ -29,7 +29,6 @@ from statehouse.models.conversation import (
 )
 from statehouse.models.state import StateResult
 
-_RECORDS: Final = "record/"
 _ENTRY_KEY: Final = re.compile(r"line/[^/]+/\d{12}")
 _LAYOUT: Final = re.compile(
     rf"{_ENTRY_KEY.pattern}|entry/[0-9a-f-]{{36}}|part/[0-9a-f]{{64}}/\d{{5}}|record/[^/]+"
@@ -46,10 +45,10 @@ class PydanticAIDecoder(SessionDecoder):
 
     async def paths(self, source: Source) -> list[str]:
         # The agent can have any name, so it is recognized by its content.
-        (first,) = await source.read(source.prefix(_RECORDS, limit=1))
+        (first,) = await source.read(source.prefix(PYDANTIC_RECORDS, limit=1))
         if not first or not {"head_id", "revision"} <= as_dict(first[0].value).keys():
             return []
-        return [await _conversation_id(source, key) for key in await source.keys(_RECORDS)]
+        return [await _conversation_id(source, key) for key in await source.keys(PYDANTIC_RECORDS)]
 
     def items_prefix(self, path: str) -> str:
         return f"line/{quote(path, safe='')}/"
@@ -106,8 +105,8 @@ class PydanticAIDecoder(SessionDecoder):
                 entries, _ = await self.scan(source, prefix, limit, f"{prefix}{position + 1:012}")
                 if entries:
                     return entries
-        loss = location if isinstance(location, Placeholder) else Placeholder.of("malformed")
-        return [Entry(StateResult(None, 0, source.commit_ts, False, key), loss)]
+        placeholder = location if isinstance(location, Placeholder) else Placeholder.of("malformed")
+        return [Entry(StateResult(None, 0, source.commit_ts, False, key), placeholder)]
 
     async def complete(
         self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
@@ -134,7 +133,7 @@ async def _record(source: Source, path: str) -> dict[str, Any]:
 
 async def _conversation_id(source: Source, key: str) -> str:
     if not is_shortened(key):
-        return unquote(key.removeprefix(_RECORDS))
+        return unquote(key.removeprefix(PYDANTIC_RECORDS))
     (row,) = await source.read(source.key(key))
     return as_text(as_dict(await read_value(source, row)).get("conversation_id"))
 

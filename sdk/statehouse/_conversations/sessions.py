@@ -72,7 +72,7 @@ class SessionDecoder(ABC):
     ) -> Conversation:
         """Read one page of a conversation."""
         entries, earlier = await self.page(source, path, limit, before)
-        steps = _linked([self._step_of(source, path, entry) for entry in entries])
+        steps = _link_steps([self._step_of(source, path, entry) for entry in entries])
         conversation = Conversation(
             self.framework,
             source.agent_id,
@@ -80,7 +80,7 @@ class SessionDecoder(ABC):
             source.commit_ts,
             steps=tuple(steps),
             messages=tuple(message for step in steps for message in step.messages),
-            interrupts=tuple(_unanswered(steps)),
+            interrupts=tuple(_pending_interrupts(steps)),
             earlier=earlier,
         )
         return await self.complete(source, conversation, entries, paths)
@@ -89,15 +89,15 @@ class SessionDecoder(ABC):
         self, source: Source, commits: Mapping[int, Sequence[str]]
     ) -> dict[int, list[Step]]:
         """Return the steps that each commit recorded, given the keys that it wrote."""
-        written = [
+        item_writes = [
             (key, at)
             for at, keys in commits.items()
             for key in keys
             if self.path_of(key) is not None
         ]
-        rows = await source.versions([source.key(*item) for item in written])
+        rows = await source.versions([source.key(*item) for item in item_writes])
         steps: list[Step | None] = []
-        for (key, at), row in zip(written, rows, strict=True):
+        for (key, at), row in zip(item_writes, rows, strict=True):
             is_deleted = not isinstance(row, Placeholder) and not row.exists
             if is_deleted:
                 (row,) = await source.get([source.key(key, at - 1)])
@@ -110,7 +110,7 @@ class SessionDecoder(ABC):
                 step = Step(key, at, removed=step.messages, path=step.path)
             steps.append(step)
         by_commit: dict[int, list[Step]] = {}
-        for step in _linked(steps):
+        for step in _link_steps(steps):
             by_commit.setdefault(step.commit_ts, []).append(step)
         return by_commit
 
@@ -163,8 +163,8 @@ class SessionDecoder(ABC):
         if isinstance(item, dict):
             step = self.step(item, blank)
         else:
-            loss = item if isinstance(item, Placeholder) else Placeholder.of("malformed")
-            step = replace(blank, messages=(unreadable(loss),))
+            placeholder = item if isinstance(item, Placeholder) else Placeholder.of("malformed")
+            step = replace(blank, messages=(unreadable(placeholder),))
         if step is None:
             return None
         origin: dict[str, Any] = {"commit_ts": row.commit_ts, "step_id": step.id}
@@ -191,21 +191,21 @@ async def read_value(source: Source, row: StateResult) -> Any:
 async def _erased(source: Source, prefix: str, boundary: StateResult | None) -> Rows:
     """Return the erased rows after the boundary. Scans skip them, but the events have them."""
     events = await source.events(prefix, boundary.commit_ts if boundary else None)
-    written = {
+    events_by_key = {
         operation.key: event
         for event in events
         for operation in event.operations
         if operation.erased and (boundary is None or operation.key > boundary.key)
     }
-    rows = await source.erased(await source.records([source.key(key) for key in written]))
-    origins = [written[row.key] for row in rows]
+    rows = await source.erased(await source.records([source.key(key) for key in events_by_key]))
+    origins = [events_by_key[row.key] for row in rows]
     return [
         replace(row, commit_ts=event.commit_ts, committed_at=event.committed_at)
         for row, event in zip(rows, origins, strict=True)
     ]
 
 
-def _linked(decoded_steps: list[Step | None]) -> list[Step]:
+def _link_steps(decoded_steps: list[Step | None]) -> list[Step]:
     """Name each tool result after its call, and mark where runs start."""
     steps: list[Step] = []
     tools: dict[str, str] = {}
@@ -226,7 +226,7 @@ def _linked(decoded_steps: list[Step | None]) -> list[Step]:
     return steps
 
 
-def _unanswered(steps: list[Step]) -> list[Any]:
+def _pending_interrupts(steps: list[Step]) -> list[Any]:
     """Return the interrupts that no later input responds to."""
     pending: dict[str, Any] = {}
     for step in steps:

@@ -4,7 +4,6 @@ Appending to a list appends to its serialized form. The earlier chunks stay the 
 length header changes, and it is stored separately.
 """
 
-from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import groupby
 from typing import Any, Final, NamedTuple
@@ -79,9 +78,10 @@ def split(
         offset += chunk.size_bytes
     if chunks and offset < len(rest) and chunks[-1].size_bytes < CHUNK_BYTES_MIN:
         offset -= chunks.pop().size_bytes
-    new = [bytes(rest[start : start + CHUNK_BYTES_MAX]) for start in _starts(offset, len(rest))]
-    chunks += [Chunk(suffix, len(part), _digest(part)) for part in new]
-    return Layout(kind, data[:length_bytes], tuple(chunks)), new
+    starts = range(offset, len(rest), CHUNK_BYTES_MAX)
+    new_chunks = [bytes(rest[start : start + CHUNK_BYTES_MAX]) for start in starts]
+    chunks += [Chunk(suffix, len(part), _digest(part)) for part in new_chunks]
+    return Layout(kind, data[:length_bytes], tuple(chunks)), new_chunks
 
 
 def chunk_count(descriptor: list[Any]) -> int:
@@ -108,10 +108,6 @@ def join(descriptor: list[Any], keys: list[str], parts: list[bytes]) -> tuple[La
         for key, part in zip(keys, parts, strict=True)
     ]
     return Layout(kind, header, tuple(chunks)), b"".join([header, *parts])
-
-
-def _starts(start: int, end: int) -> Iterator[int]:
-    return iter(range(start, end, CHUNK_BYTES_MAX))
 
 
 def _digest(data: bytes | memoryview) -> bytes:

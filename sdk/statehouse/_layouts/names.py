@@ -1,7 +1,7 @@
 """Fits a framework's names, of any length and in any script, into keys and agent ids.
 
 A name that the engine accepts is never changed, so data of earlier releases stays where it is. Any
-other name becomes its own beginning, `%%` and a hash. That cannot be reversed: an integration that
+other name is truncated, and `%%` and a hash are appended. That is irreversible: an integration that
 lists such names also stores them in a value.
 """
 
@@ -20,7 +20,7 @@ NAMES: Final = f"{RESERVED}names"
 """The key that stores the names which are shortened in its agent's id."""
 
 SUFFIX_BYTES: Final = 34
-"""What `fit` adds to the beginning of a name: `%%` and 128 bits in hexadecimal."""
+"""What `fit` appends to a truncated name: `%%` and 128 bits in hexadecimal."""
 
 _SEGMENT_BYTES: Final = 200
 _SUFFIX: Final = re.compile(r"%%[0-9a-f]{32}\Z")
@@ -42,24 +42,24 @@ def fit_prefix(prefix: str, bytes_max: int = NAME_BYTES_MAX) -> str:
 
 
 def is_shortened(name: str) -> bool:
-    """Return whether a name ends as those that `fit` has shortened."""
+    """Return whether a name has the suffix that `fit` appends."""
     return _SUFFIX.search(name) is not None
 
 
 def fit_segment(quoted: str, bytes_max: int) -> str:
-    """Like `fit`, for a quoted name in the middle of keys. Its shortened form leaves them room."""
+    """Like `fit`, for a quoted key segment. It is shortened enough for the rest of the key."""
     return quoted if len(quoted) <= bytes_max else fit(quoted, min(bytes_max, _SEGMENT_BYTES))
 
 
 def name_or_segment(segment: str) -> str:
-    """Reverse `fit_segment` where possible. A shortened segment stands for its name."""
+    """Reverse `fit_segment` where possible. A shortened segment is returned unchanged."""
     return segment if is_shortened(segment) else unquote(segment)
 
 
 def agent_path(root: str, names: Sequence[str], depth: int) -> str:
     """Return the agent id `<root>/<name>/...`, in a hierarchy of `depth` names."""
-    whole, shortened = _paths(root, names, depth)
-    return whole if len(whole) <= NAME_BYTES_MAX else shortened
+    full_path, shortened = _paths(root, names, depth)
+    return full_path if len(full_path) <= NAME_BYTES_MAX else shortened
 
 
 def child_prefixes(root: str, names: Sequence[str], depth: int) -> set[str]:
@@ -80,9 +80,10 @@ def path_names(agent_id: str, shortened: Mapping[str, str]) -> tuple[str, ...]:
 
 def _paths(root: str, names: Sequence[str], depth: int) -> tuple[str, str]:
     """Return the whole path, and the one that leaves room for a segment at each further level."""
-    whole = shortened = root
+    full_path = shortened = root
     for level, name in enumerate(names, 1):
-        room = NAME_BYTES_MAX - len(shortened) - 1 - (depth - level) * (SUFFIX_BYTES + 1)
+        available_bytes = NAME_BYTES_MAX - len(shortened) - 1 - (depth - level) * (SUFFIX_BYTES + 1)
         quoted = quote(name, safe="")
-        whole, shortened = f"{whole}/{quoted}", f"{shortened}/{fit_segment(quoted, room)}"
-    return whole, shortened
+        full_path += f"/{quoted}"
+        shortened += f"/{fit_segment(quoted, available_bytes)}"
+    return full_path, shortened

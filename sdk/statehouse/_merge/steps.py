@@ -55,19 +55,19 @@ def merge_steps(
         overhead_bytes = names_bytes + _KEY_OVERHEAD_BYTES
         chunks = _chunks(written, capacity - len(parts), overhead_bytes, embeddings or {})
     steps = []
-    before: dict[str, Part] = {}
+    previous_parts: dict[str, Part] = {}
     for chunk, next_chunk in zip_longest(chunks, chunks[1:]):
         if next_chunk:
             end = _separator(chunk[-1].key, next_chunk[0].key)
-            after = _within(parts.values(), KeyRange(keys.start, end))
-            obsolete = [name for name in before if name not in after]
+            current_parts = _within(parts.values(), KeyRange(keys.start, end))
+            obsolete = [name for name in previous_parts if name not in current_parts]
         else:
-            after = parts
-            obsolete = [name for name in (*replaced, *before) if name not in after]
-        labels = [LabelChange(name, part.state.commit_ts) for name, part in after.items()]
+            current_parts = parts
+            obsolete = [name for name in (*replaced, *previous_parts) if name not in current_parts]
+        labels = [LabelChange(name, part.state.commit_ts) for name, part in current_parts.items()]
         labels += [LabelChange(name, 0) for name in obsolete]
         steps.append(MergeStep(chunk, tuple(labels)))
-        before = after
+        previous_parts = current_parts
     return steps
 
 

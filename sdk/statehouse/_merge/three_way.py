@@ -8,13 +8,7 @@ from typing import Any, Final, NamedTuple, get_args
 
 from statehouse.errors import InvalidRequestError, MergeConflict
 from statehouse.models.diff import ABSENT, same
-from statehouse.models.merge import (
-    Choice,
-    MergedKey,
-    Resolver,
-    Strategy,
-    StrategyName,
-)
+from statehouse.models.merge import Choice, MergedKey, Resolver, Strategy, StrategyName
 
 STRATEGY_NAMES: Final = get_args(StrategyName)
 

@@ -74,8 +74,8 @@ def terms_of(query: str) -> Terms:
     pairs = [run[at : at + 2] for run in parts[1::2] for at in range(max(len(run) - 1, 1))]
     words = [word for word in words if word not in _STOP_WORDS] or ([] if pairs else words)
     long_words = [word for word in words if len(word) >= _SUBSTRING_LENGTH_MIN]
-    return Terms(_first(words), _first(long_words + pairs or words or query.split()))
+    return Terms(_limit_terms(words), _limit_terms(long_words + pairs or words or query.split()))
 
 
-def _first(terms: list[str]) -> list[str]:
+def _limit_terms(terms: list[str]) -> list[str]:
     return list(dict.fromkeys(terms))[:TERMS_MAX]

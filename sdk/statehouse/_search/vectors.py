@@ -60,12 +60,12 @@ class VectorIndex:
     def scores(self, query: bytes) -> dict[str, float]:
         """Return the highest cosine similarity of each key's vectors; 0 for a zero vector."""
         vector = np.frombuffer(query, _COMPONENT).astype(np.float64)
-        used = len(self._owners)
-        products = np.empty(used)
-        for start in range(0, used, _BLOCK_ROWS):
-            block = slice(start, min(start + _BLOCK_ROWS, used))
+        row_count = len(self._owners)
+        products = np.empty(row_count)
+        for start in range(0, row_count, _BLOCK_ROWS):
+            block = slice(start, min(start + _BLOCK_ROWS, row_count))
             products[block] = self._matrix[block].astype(np.float64) @ vector
-        cosines = np.clip(products / (self._norms[:used] * _norm(vector)), -1, 1).tolist()
+        cosines = np.clip(products / (self._norms[:row_count] * _norm(vector)), -1, 1).tolist()
         scores: dict[str, float] = {}
         for key, cosine in zip(self._owners, cosines, strict=True):
             if key is not None and cosine > scores.get(key, -2):
@@ -75,9 +75,9 @@ class VectorIndex:
     def _new_row(self) -> int:
         row = len(self._owners)
         if row == len(self._matrix):
-            added = row // 4 + 16
-            self._matrix = np.pad(self._matrix, ((0, added), (0, 0)))
-            self._norms = np.pad(self._norms, (0, added))
+            extra_rows = row // 4 + 16
+            self._matrix = np.pad(self._matrix, ((0, extra_rows), (0, 0)))
+            self._norms = np.pad(self._norms, (0, extra_rows))
         self._owners.append(None)
         return row
 

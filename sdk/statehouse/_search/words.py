@@ -87,6 +87,6 @@ class WordIndex:
             row_ids = self._keys.keys() & self._substrings.find(substring)
             # Lucene's form of the inverse document frequency. Unlike that of FTS5, it stays
             # positive for a term in half of the texts, which is common among a few memories.
-            rarity = math.log1p((len(self._texts) - len(row_ids) + 0.5) / (len(row_ids) + 0.5))
-            scores.update({row_id: scores.get(row_id, 0.0) + rarity for row_id in row_ids})
+            idf = math.log1p((len(self._texts) - len(row_ids) + 0.5) / (len(row_ids) + 0.5))
+            scores.update({row_id: scores.get(row_id, 0.0) + idf for row_id in row_ids})
         return dict(zip(map(self._keys.__getitem__, scores), scores.values(), strict=True))

@@ -17,7 +17,7 @@ AVOID_AFTER_TIMEOUT_S: Final = 1.0
 """The minimum after a timeout. Followers detect a dead leader later than clients do, and keep
 redirecting to it until then.
 """
-FAILURES_BEFORE_DETOUR: Final = 5
+REROUTE_AFTER_FAILURES: Final = 5
 """After this many failures in a row, a client tries the other way to the leader: forwarding if it
 was calling directly, and untried members if it was relying on forwarding.
 """
@@ -73,7 +73,7 @@ class Endpoints:
         """Return the node that is most likely to be reachable, to forward a call to a member."""
         return min(
             filter(self.is_confirmed, self._nodes),
-            key=lambda at: (self._nodes[at].failures, not self._nodes[at].has_responded),
+            key=lambda name: (self._nodes[name].failures, not self._nodes[name].has_responded),
         )
 
     def choose(self, now_s: float, *, leader: bool = True) -> tuple[str, float]:
@@ -89,7 +89,7 @@ class Endpoints:
         if not self.is_forwarding:
             return self._nodes
         confirmed = {at: node for at, node in self._nodes.items() if self.is_confirmed(at)}
-        has_candidate = any(node.failures < FAILURES_BEFORE_DETOUR for node in confirmed.values())
+        has_candidate = any(node.failures < REROUTE_AFTER_FAILURES for node in confirmed.values())
         return confirmed if has_candidate else self._nodes
 
     def _choose_node(self, now_s: float, *, leader: bool) -> tuple[str, float]:
@@ -117,7 +117,7 @@ class Endpoints:
             node.failures = 0
             node.avoid_until_s = 0.0
             node.has_responded = True
-        # A late response must not bring back a detour that has ended.
+        # A late response must not restore a forwarded route after forwarding has stopped.
         if as_leader and (route == address or self.is_forwarding):
             if address != self._leader:
                 # Its term is unknown, so any hint may replace it.
@@ -177,7 +177,7 @@ class Endpoints:
 
     def _has_given_up_on(self, address: str) -> bool:
         node = self._nodes.get(address)
-        limit = FAILURES_BEFORE_DETOUR if self.is_confirmed(address) else 1
+        limit = REROUTE_AFTER_FAILURES if self.is_confirmed(address) else 1
         return node is not None and node.failures >= limit
 
     def expect_leader(self, address: str) -> None:

@@ -54,13 +54,9 @@ class OpIds:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._identity: Identity | None = None
-        self._expired = False
-        self._just_closed: deque[Op] = deque()
-
-    @property
-    def has_expired(self) -> bool:
+        self.has_expired = False
         """Whether the cluster has ever expired one of this client's identities."""
-        return self._expired
+        self._just_closed: deque[Op] = deque()
 
     def begin(self, born_at: int) -> None:
         """Create an identity, unless another thread already has."""
@@ -93,7 +89,7 @@ class OpIds:
     def renew(self, expired: Identity) -> None:
         """Discard an identity that the cluster has expired, so that a new one is created."""
         with self._lock:
-            self._expired = True
+            self.has_expired = True
             if self._identity is expired:
                 self._identity = None
 

@@ -57,7 +57,7 @@ _SPECS: Final = {
 }
 
 MEMBERS_AGE_S_MAX: Final = 5.0
-"""How often the member list is refreshed. All members may be replaced during a client's life."""
+"""How often the member list is refreshed. All members may be replaced while a client is open."""
 
 MEMBERS_AGE_AFTER_FAILURE_S_MAX: Final = 1.0
 """The refresh interval after a node failure or a leader change."""
@@ -260,7 +260,7 @@ class Session:
                 if not follow:
                     return
                 # The node is stopping, and may restart as part of another cluster.
-                self.require_recheck(address)
+                self._transport.require_recheck(address)
                 raise status_codes.stream_ended(address)
             except FailedAttempt as failure:
                 if responded:
@@ -344,10 +344,6 @@ class Session:
                 self._endpoints.redirected(address, failure.leader_address, failure.leader_term)
             else:
                 self._endpoints.succeeded(address, as_leader=False)
-
-    def require_recheck(self, address: str) -> None:
-        """Make the next call check the node's cluster id, because it may have been replaced."""
-        self._transport.require_recheck(address)
 
     def addresses(self) -> tuple[str, ...]:
         """Return the addresses of all known nodes."""

@@ -224,9 +224,8 @@ def _attributes(name: str, request: Any) -> Attributes | None:
 
 def _operation_of(operations: Sequence[state.Operation]) -> str:
     """Return a commit's `gen_ai` operation name, or empty if it writes only system records."""
-    for operation in operations:
-        if operation.HasField("value"):
-            return UPSERT
+    if any(operation.HasField("value") for operation in operations):
+        return UPSERT
     record_kinds = [operation.mark.WhichOneof("mark") for operation in operations]
     if "removal" in record_kinds:
         return DELETE_STORE

@@ -1296,15 +1296,15 @@ class Statehouse:
         Callers read the records with `verified=True`, so that data that was tampered with on disk
         never becomes a valid commit. `advice` ends the error message for an erased value.
         """
-        if erased := [key for key, record in before.items() if record.erased]:
+        if erased_keys := [key for key, record in before.items() if record.erased]:
             raise InvalidRequestError(
-                f"the value of key {erased[0]!r} at commit {at} was erased and cannot be "
+                f"the value of key {erased_keys[0]!r} at commit {at} was erased and cannot be "
                 f"restored; {advice}"
             )
-        live = [key for key, record in before.items() if record.exists]
+        live_keys = [key for key, record in before.items() if record.exists]
         ttls: dict[str, timedelta] = {}
-        if live:
-            fields = {"agent_id": agent_id, "keys": live, "at": at, "preview_bytes": 0}
+        if live_keys:
+            fields = {"agent_id": agent_id, "keys": live_keys, "at": at, "preview_bytes": 0}
             request = self._request(state.GetManyRequest, tx.namespace, with_ttl=True, **fields)
             ttls = self._session.run(reads.get_ttls, request)
         for key, record in before.items():
@@ -1365,7 +1365,7 @@ class Statehouse:
         Raises:
             InvalidRequestError: The arguments exclude each other.
             TrimmedError: Retention has removed events from `start_ts` on. Without `start_ts`, the
-                replay starts with what is left.
+                replay starts at the oldest retained event.
 
         Example:
             ```python
@@ -1624,8 +1624,10 @@ class Statehouse:
             ```
         """
         _check_positive(version=version, limit=limit)
-        names = attribution.Key(self._namespace(namespace), agent_id, key)
-        return self._session.run(attribution.impact, names, version, after, limit, progress, stale)
+        address = attribution.Key(self._namespace(namespace), agent_id, key)
+        return self._session.run(
+            attribution.impact, address, version, after, limit, progress, stale
+        )
 
     def written_by(
         self,
@@ -1654,8 +1656,8 @@ class Statehouse:
             TrimmedError: Retention has removed the version.
         """
         _check_positive(version=version)
-        names = attribution.Key(self._namespace(namespace), agent_id, key)
-        return self._session.run(attribution.written_by, names, version, stale)
+        address = attribution.Key(self._namespace(namespace), agent_id, key)
+        return self._session.run(attribution.written_by, address, version, stale)
 
     def diff(
         self,
@@ -2520,9 +2522,9 @@ class Statehouse:
             ]
             effect_state = event.metadata.extra.get(STATE_METADATA, BEGUN)
             states |= dict.fromkeys(filter(Effect.is_record_key, keys), effect_state)
-        held = {lease.name for lease in self.list_leases(agent_id, namespace=namespace)}
+        leased = {lease.name for lease in self.list_leases(agent_id, namespace=namespace)}
         store = self._effects(agent_id, namespace)
-        candidates = [key for key in sorted(states.keys() - held) if states[key] == BEGUN]
+        candidates = [key for key in sorted(states.keys() - leased) if states[key] == BEGUN]
         effects = [(store.find(Effect.from_record_key(key)))[0] for key in candidates]
         return [effect for effect in effects if effect is not None and effect.state == BEGUN]
 
@@ -2852,7 +2854,7 @@ class Statehouse:
             after: Start after this commit_ts. Excludes `agent_id`.
 
         Yields:
-            Progress reports. The last one has `finished` set, and `ok` is its verdict: corruption
+            Progress reports. The last one has `finished` set, and `ok` is the result: corruption
             is reported there, not raised.
 
         Raises:
@@ -3539,8 +3541,7 @@ def _checked_rule(agents: str, keys: str, versions: int, max_age: float | timede
 
 def _latest_causes(causes: set[int]) -> list[int]:
     """Return the newest causes that fit in one commit; `explain` finds older ones through them."""
-    written = causes - {0}
-    return sorted(written)[-METADATA_CAUSES_MAX:]
+    return sorted(causes - {0})[-METADATA_CAUSES_MAX:]
 
 
 def _check_positive(**numbers: int | None) -> None:

@@ -140,18 +140,18 @@ class NodeChannel:
 
     def callable_of(self, method: Method) -> Any:
         """Return gRPC's callable for the method."""
-        bound = self._callables.get(method.path)
-        if bound is None:
+        rpc = self._callables.get(method.path)
+        if rpc is None:
             grpc_channel = self.grpc_channel
-            make = (
+            factory = (
                 grpc_channel.unary_stream if method.server_streaming else grpc_channel.unary_unary
             )
-            bound = self._callables[method.path] = make(
+            rpc = self._callables[method.path] = factory(
                 method.path,
                 request_serializer=_serialized,
                 response_deserializer=method.response.FromString,
             )
-        return bound
+        return rpc
 
 
 C = TypeVar("C", bound=NodeChannel)
@@ -190,7 +190,7 @@ class ChannelPool(Generic[C]):
         deadline_s = now_s + timeout_s
         method, probe, field = spec
         try:
-            if probe or not (channel.is_connected(now_s) or (field and self._is_proven(channel))):
+            if probe or not (channel.is_connected(now_s) or (field and self._is_checked(channel))):
                 channel = await (self.connect if probe else self.reconnect)(address, timeout_s)
                 timeout_s = _remaining_s(deadline_s)
             while field is not None and channel.has_exchange:
@@ -280,7 +280,7 @@ class ChannelPool(Generic[C]):
         """Like `connect`, but a concurrent caller's check may count too."""
         return self.connect(address, timeout_s)
 
-    def _is_proven(self, channel: C) -> bool:
+    def _is_checked(self, channel: C) -> bool:
         """Return whether an idle channel's exchange still leads to the process that was checked."""
         credentials = self._credentials
         return (
@@ -455,9 +455,9 @@ class ChannelPool(Generic[C]):
 
 
 def advertised_address(status: cluster.StatusResponse) -> str:
-    """Return the client address of the node that sent this status. Empty if it is no member."""
-    own = (member for member in status.members if member.node_uuid == status.node_uuid)
-    return next((member.client_address for member in own), "")
+    """Return the client address of the node that sent this status. Empty for a non-member."""
+    matches = (member for member in status.members if member.node_uuid == status.node_uuid)
+    return next((member.client_address for member in matches), "")
 
 
 def _serialized(request: Any) -> bytes:

@@ -16,9 +16,9 @@ _lost = False
 
 _SHUTDOWN_S_MAX: Final = 1.0
 """How long gRPC may take to stop its threads after its last channel is closed."""
-_ENDING_S_USUAL: Final = 0.25
+_SHUTDOWN_S_TYPICAL: Final = 0.25
 """How long to wait for that on systems that do not list threads."""
-_NAMES: Final = ("event_engine", "grpc_", "lifeguard")
+_THREAD_NAME_PREFIXES: Final = ("event_engine", "grpc_", "lifeguard")
 _last_closed_s = float("-inf")
 """When an object last stopped using gRPC."""
 
@@ -66,8 +66,8 @@ def _has_threads() -> bool:
     """Return whether gRPC may have threads in this process."""
     names = thread_names()
     if names is None:
-        return time.monotonic() < _last_closed_s + _ENDING_S_USUAL
-    return any(name.startswith(_NAMES) for name in names)
+        return time.monotonic() < _last_closed_s + _SHUTDOWN_S_TYPICAL
+    return any(name.startswith(_THREAD_NAME_PREFIXES) for name in names)
 
 
 def _after_fork() -> None:

@@ -4,7 +4,7 @@ from statehouse._session.endpoints import (
     AVOID_AFTER_TIMEOUT_S,
     AVOID_FIRST_S,
     AVOID_MAX_S,
-    FAILURES_BEFORE_DETOUR,
+    REROUTE_AFTER_FAILURES,
     Endpoints,
 )
 
@@ -185,7 +185,7 @@ def test_one_unreachable_advertised_address_switches_to_forwarding():
 
 def test_members_are_tried_again_if_the_balancer_keeps_failing():
     endpoints = behind_a_balancer()
-    for attempt in range(FAILURES_BEFORE_DETOUR):
+    for attempt in range(REROUTE_AFTER_FAILURES):
         endpoints.failed("lb", 10.0 * attempt)
     assert choose(endpoints, 10.0 * attempt, leader=False) in endpoints.members
 
@@ -211,7 +211,7 @@ def test_redirect_to_the_same_address_switches_to_forwarding():
 
 def test_leader_that_only_followers_reach_is_called_through_them():
     endpoints = Endpoints(["a", "b"])
-    for attempt in range(FAILURES_BEFORE_DETOUR):
+    for attempt in range(REROUTE_AFTER_FAILURES):
         assert not endpoints.is_forwarding
         endpoints.failed("a", 10.0 * attempt)
         endpoints.redirected("b", "a", 1)

@@ -74,12 +74,11 @@ class MessageChannel:
 
     async def pending_change(self, checkpoint: Checkpoint, task: Task) -> Change:
         """Return the change that a task's writes will make once a checkpoint applies them."""
-        writes = task.values(self.name)
-        items = [item for value in writes for item in written_items(value)]
+        writes, items = task.values(self.name), task.messages(self.name)
         # A subgraph returns all messages, not only the new ones.
         needs_list = len(items) > 1 or any(map(is_removal, items))
         needs_list = needs_list or any(overwrite_of(value) is not None for value in writes)
-        old = await self._whole(checkpoint) if needs_list else []
+        old = await self._all_messages(checkpoint) if needs_list else []
         by_id = {message.id or object(): message for message in old}
         _apply_writes(by_id, [task], self.name)
         return Change(old, list(by_id.values()))
@@ -89,10 +88,10 @@ class MessageChannel:
         return parent is None or version is None or version != parent.versions.get(self.name)
 
     async def _change(self, parent: Checkpoint | None, child: Checkpoint) -> Change:
-        if loss := child.loss or await self._trimmed(child):
-            return Change([], [unreadable(loss, child.id)], is_reset=True)
+        if placeholder := child.loss or await self._trimmed(child):
+            return Change([], [unreadable(placeholder, child.id)], is_reset=True)
         if parent is not None and (parent.loss or await self._trimmed(parent)):
-            return Change([], await self._whole(child), is_reset=True)
+            return Change([], await self._all_messages(child), is_reset=True)
         change = None
         if parent is not None:
             if self.name in child.deltas:
@@ -101,7 +100,7 @@ class MessageChannel:
                 change = await self._chunk_change(parent, child)
             else:
                 change = await self._transcript_change(parent, child)
-        return change or Change(await self._whole(parent), await self._whole(child))
+        return change or Change(await self._all_messages(parent), await self._all_messages(child))
 
     async def _trimmed(self, checkpoint: Checkpoint) -> Placeholder | None:
         """Return a placeholder if retention removed the end of a checkpoint's list."""
@@ -112,12 +111,12 @@ class MessageChannel:
                 return chunk
         return None
 
-    async def _whole(self, checkpoint: Checkpoint | None) -> list[Message]:
+    async def _all_messages(self, checkpoint: Checkpoint | None) -> list[Message]:
         """Return all messages of a checkpoint."""
         if checkpoint is None:
             return []
         if self.name in checkpoint.deltas:
-            return await self._rebuilt(checkpoint)
+            return await self._rebuild(checkpoint)
         (value,) = await self._reader.values([(checkpoint, self.name)])
         if isinstance(value, Placeholder):
             return [unreadable(value, f"{checkpoint.versions.get(self.name, checkpoint.id)}")]
@@ -165,7 +164,7 @@ class MessageChannel:
     def _items(self, chunks: list[Any], checkpoint: Checkpoint) -> list[Message]:
         """Decode chunks that begin between two items, as far as they are readable."""
         readable = list(takewhile(lambda chunk: not isinstance(chunk, Placeholder), chunks))
-        loss = chunks[len(readable)] if len(readable) < len(chunks) else None
+        placeholder = chunks[len(readable)] if len(readable) < len(chunks) else None
         messages = []
         try:
             for item in split_items(b"".join(chunk.value for chunk in readable)):
@@ -173,8 +172,8 @@ class MessageChannel:
                     self._decoded[item] = message_of(loads("msgpack", item))
                 messages.append(self._decoded[item])
         except IndexError:
-            loss = loss or Placeholder.of("malformed")
-        return messages + ([unreadable(loss, checkpoint.id)] if loss else [])
+            placeholder = placeholder or Placeholder.of("malformed")
+        return messages + ([unreadable(placeholder, checkpoint.id)] if placeholder else [])
 
     # -- Transcripts
 
@@ -229,17 +228,17 @@ class MessageChannel:
         is_new = self._known_ids.isdisjoint(ids) and len(set(ids)) == len(ids)
         return Change([], messages) if is_new else None
 
-    async def _rebuilt(self, checkpoint: Checkpoint) -> list[Message]:
+    async def _rebuild(self, checkpoint: Checkpoint) -> list[Message]:
         """Apply the writes since the last snapshot as `add_messages` would."""
         count = 64
         while True:
             chain = await self._reader.ancestry(checkpoint, count)
-            seeds = [index for index, item in enumerate(chain) if self.name not in item.deltas]
-            if seeds or len(chain) < count:
+            snapshots = [index for index, item in enumerate(chain) if self.name not in item.deltas]
+            if snapshots or len(chain) < count:
                 break
             count *= 8
-        chain = chain[max(seeds, default=0) :]
-        messages = await self._whole(chain[0]) if seeds else []
+        chain = chain[max(snapshots, default=0) :]
+        messages = await self._all_messages(chain[0]) if snapshots else []
         if chain[0].loss:
             messages = [unreadable(chain[0].loss, chain[0].id)]
         by_id = {message.id or object(): message for message in messages}

@@ -11,7 +11,7 @@ from urllib.parse import unquote
 import msgspec
 
 from statehouse._conversations.content import MALFORMED_ERRORS, as_dict, as_time
-from statehouse._conversations.langgraph.serialization import loads, opaque
+from statehouse._conversations.langgraph.serialization import loads, opaque, written_items
 from statehouse._conversations.source import Rows, Source
 from statehouse._layouts.chunks import chunk_keys
 from statehouse._layouts.langgraph import (
@@ -86,6 +86,10 @@ class Task:
         """Return what it wrote to a channel."""
         return [value for name, value in self.writes if name == channel]
 
+    def messages(self, channel: str) -> list[Any]:
+        """Return the messages that it wrote to a channel, as plain data."""
+        return [item for value in self.values(channel) for item in written_items(value)]
+
 
 class GraphReader:
     """Reads one graph, and caches what it has read."""
@@ -116,15 +120,15 @@ class GraphReader:
             return Checkpoint("", newest.commit_ts, loss=Placeholder.of("erased"))
         return latest
 
-    async def checkpoints(self, wanted: Sequence[tuple[str, int]]) -> list[Checkpoint]:
+    async def checkpoints(self, references: Sequence[tuple[str, int]]) -> list[Checkpoint]:
         """Return checkpoints, given the id of each and a commit at which it existed."""
         missing = [
-            item for item in dict(reversed(wanted)).items() if item[0] not in self._checkpoints
+            item for item in dict(reversed(references)).items() if item[0] not in self._checkpoints
         ]
         queries = [self.source.key(self.keys.checkpoint(name), at) for name, at in missing]
         for (name, _), row in zip(missing, await self.source.get(queries), strict=True):
             self._checkpoints[name] = _checkpoint_of(name, row)
-        return await self._expanded([self._checkpoints[name] for name, _ in wanted])
+        return await self._expanded([self._checkpoints[name] for name, _ in references])
 
     async def _expanded(self, checkpoints: list[Checkpoint]) -> list[Checkpoint]:
         """Fill in the fields of imported checkpoints that are stored as one value."""
@@ -182,19 +186,19 @@ class GraphReader:
         """Return the keys of a value's chunks, from an index on."""
         return chunk_keys(self.keys.channel(channel), checkpoint.descriptors[channel], start)
 
-    async def chunks(self, wanted: Sequence[tuple[str, int]]) -> list[StateResult | Placeholder]:
+    async def chunks(self, keys: Sequence[tuple[str, int]]) -> list[StateResult | Placeholder]:
         """Return chunks, given the key of each and the commit of its checkpoint."""
-        missing = [item for item in dict.fromkeys(wanted) if item not in self._chunks]
+        missing = [item for item in dict.fromkeys(keys) if item not in self._chunks]
         rows = await self.source.get([self.source.key(*item) for item in missing])
         for item, row in zip(missing, rows, strict=True):
             is_valid = isinstance(row, Placeholder) or isinstance(row.value, bytes)
             self._chunks[item] = row if is_valid else Placeholder.of("malformed")
-        return [self._chunks[item] for item in wanted]
+        return [self._chunks[item] for item in keys]
 
-    async def values(self, wanted: Sequence[tuple[Checkpoint, str]]) -> list[Any]:
+    async def values(self, references: Sequence[tuple[Checkpoint, str]]) -> list[Any]:
         """Return the decoded values of channels, or None for those that have no value."""
-        await self.chunks([item for pair in wanted for item in self._chunks_of(*pair)])
-        return [await self._value(*pair) for pair in wanted]
+        await self.chunks([item for pair in references for item in self._chunks_of(*pair)])
+        return [await self._value(*pair) for pair in references]
 
     def _chunks_of(self, checkpoint: Checkpoint, channel: str) -> list[tuple[str, int]]:
         if channel not in checkpoint.descriptors or opaque(checkpoint.descriptors[channel][0]):
@@ -221,11 +225,11 @@ class GraphReader:
         await self.load_tasks([(name, self.source.commit_ts) for name in missing])
         return [self._tasks[checkpoint.id] for checkpoint in checkpoints]
 
-    async def load_tasks(self, wanted: Sequence[tuple[str, int]]) -> None:
+    async def load_tasks(self, references: Sequence[tuple[str, int]]) -> None:
         """Read the tasks of checkpoints, given by id and commit. Later commits take precedence."""
-        queries = [self.source.prefix(self.keys.writes(name), at) for name, at in wanted]
-        rows_by_name: dict[str, dict[str, StateResult]] = {name: {} for name, _ in wanted}
-        for (name, _), rows in zip(wanted, await self.source.scan(queries), strict=True):
+        queries = [self.source.prefix(self.keys.writes(name), at) for name, at in references]
+        rows_by_name: dict[str, dict[str, StateResult]] = {name: {} for name, _ in references}
+        for (name, _), rows in zip(references, await self.source.scan(queries), strict=True):
             rows_by_name[name] |= (
                 {} if isinstance(rows, Placeholder) else {row.key: row for row in rows}
             )

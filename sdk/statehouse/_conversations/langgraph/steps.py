@@ -8,12 +8,8 @@ from typing import Any, Final
 
 from statehouse._conversations.content import as_dict, as_list, as_text, unreadable
 from statehouse._conversations.langgraph.changes import Change, Edge, MessageChannel
-from statehouse._conversations.langgraph.graph import (
-    Checkpoint,
-    GraphReader,
-    Task,
-)
-from statehouse._conversations.langgraph.serialization import message_of, written_items
+from statehouse._conversations.langgraph.graph import Checkpoint, GraphReader, Task
+from statehouse._conversations.langgraph.serialization import message_of
 from statehouse._layouts.langgraph import BRANCH, ERROR, INTERRUPT, RESUME, SENDS, node_of_path
 from statehouse.models.conversation import (
     EARLIER,
@@ -71,8 +67,8 @@ async def read_transitions(
         transition.child, transition.change = child, change
         if child.source != "loop":
             # Results that this child did not use belong to another branch.
-            stopped = [task for task in transition.tasks if _status(task) != "completed"]
-            transition.tasks = [] if child.source == "fork" else stopped
+            stopped_tasks = [task for task in transition.tasks if _status(task) != "completed"]
+            transition.tasks = [] if child.source == "fork" else stopped_tasks
         if not any(_status(task) == "completed" for task in transition.tasks):
             transition.updates = await _changed_state(reader, parent, child, channel.name)
         transitions.append(transition)
@@ -187,7 +183,7 @@ class StepBuilder:
             status=status,
             ended_at=task.committed_at,
             updates=updates,
-            error="".join(map(_error_text, task.values(ERROR))),
+            error="".join(as_text(error) or "unknown error" for error in task.values(ERROR)),
             interrupts=tuple(
                 item for value in task.values(INTERRUPT) for item in _interrupts(value)
             ),
@@ -232,9 +228,9 @@ class StepBuilder:
             self._tail = []
         self._tail = [None] * (len(old) - len(self._tail)) + self._tail
         start = len(self._tail) - len(old)
-        known: dict[str, deque[tuple[Message, Message | None]]] = defaultdict(deque)
+        lookup: dict[str, deque[tuple[Message, Message | None]]] = defaultdict(deque)
         for message, attributed in zip(old, self._tail[start:], strict=True):
-            known[_fingerprint(message)].append((message, attributed))
+            lookup[_fingerprint(message)].append((message, attributed))
         del self._tail[start:]
         authors = _Authors(transition.tasks, self._channel)
         is_parent_unreadable = transition.change.is_reset or any(map(_is_unreadable, old))
@@ -242,7 +238,7 @@ class StepBuilder:
         added, removed = defaultdict(list), defaultdict(list)
         for message in new:
             # A message that was written without an id gets one in a DeltaChannel's next snapshot.
-            matches = known.get(_fingerprint(message)) or known.get(_fingerprint(message, ""))
+            matches = lookup.get(_fingerprint(message)) or lookup.get(_fingerprint(message, ""))
             if matches:
                 self._tail.append(matches.popleft()[1])
                 continue
@@ -250,7 +246,7 @@ class StepBuilder:
             step_id = authors.of(message) or (steps[0].id if is_earlier else writer)
             added[step_id].append(replace(message, commit_ts=child.commit_ts, step_id=step_id))
             self._tail.append(added[step_id][-1])
-        for message, attributed in (match for matches in known.values() for match in matches):
+        for message, attributed in (match for matches in lookup.values() for match in matches):
             if not (_is_unreadable(message) or any(map(_is_unreadable, new[-1:]))):
                 removed[authors.of(message) or writer].append(attributed or message)
         return [
@@ -319,7 +315,7 @@ class _Authors:
         writers = [task for task in tasks if task.values(channel)]
         self.sole_writer = _step_id(writers[0]) if len(writers) == 1 else None
         for task in writers:
-            for message in map(message_of, _written(task, channel)):
+            for message in map(message_of, task.messages(channel)):
                 self._by_id[message.id] = _step_id(task)
                 self._by_content[message.role, message.text].append(_step_id(task))
 
@@ -337,10 +333,6 @@ def next_nodes(checkpoint: Checkpoint) -> list[str]:
         name.removeprefix(BRANCH) for name in checkpoint.descriptors if name.startswith(BRANCH)
     ]
     return [INPUT] if checkpoint.source == "input" and _START in checkpoint.descriptors else names
-
-
-def _written(task: Task, channel: str) -> list[Any]:
-    return [item for value in task.values(channel) for item in written_items(value)]
 
 
 def _is_unreadable(message: Message) -> bool:
@@ -388,10 +380,6 @@ def _nodes_run(parent: Checkpoint | None, child: Checkpoint) -> list[str]:
 
 def _was_resumed(parent: Checkpoint, child: Checkpoint) -> bool:
     return child.versions_seen.get(INTERRUPT) != parent.versions_seen.get(INTERRUPT)
-
-
-def _error_text(error: Any) -> str:
-    return as_text(error) or "unknown error"
 
 
 def _interrupts(value: Any) -> list[Interrupt]:

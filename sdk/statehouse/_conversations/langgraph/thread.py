@@ -16,13 +16,7 @@ from statehouse._conversations.langgraph.steps import (
     read_transitions,
 )
 from statehouse._conversations.source import Source
-from statehouse._layouts.langgraph import (
-    CHECKPOINTS,
-    NEWEST,
-    THREAD_KEYS,
-    WRITES,
-    GraphKeys,
-)
+from statehouse._layouts.langgraph import CHECKPOINTS, NEWEST, THREAD_KEYS, WRITES, GraphKeys
 from statehouse._layouts.names import is_shortened, name_or_segment
 from statehouse.models.conversation import Conversation, Framework, Message, Placeholder, Step
 
@@ -93,8 +87,8 @@ class _ThreadReader:
         source, reader = self._source, GraphReader(self._source, path)
         conversation = Conversation("langgraph", source.agent_id, path, source.commit_ts)
         count = None if limit is None else limit + 1
-        prefetched = _PREFETCHED_NESTED if since else count or _PREFETCHED
-        head = await reader.latest(1 if before else prefetched)
+        prefetch_count = _PREFETCHED_NESTED if since else count or _PREFETCHED
+        head = await reader.latest(1 if before else prefetch_count)
         if before:
             (head,) = await reader.checkpoints([(before, source.commit_ts)])
         if head is None:
@@ -112,10 +106,10 @@ class _ThreadReader:
         builder, steps = StepBuilder(path, name), list[Step]()
         pending: list[Step] = []
         for transition in transitions:
-            new = builder.steps(transition)
+            batch = builder.steps(transition)
             start = transition.parent.commit_ts if transition.parent else 0
-            steps += [await self._with_subgraphs(step, new, start, limit) for step in new]
-            pending = [] if transition.child else new
+            steps += [await self._with_subgraphs(step, batch, start, limit) for step in batch]
+            pending = [] if transition.child else batch
         latest = {step.id.partition("@")[0]: step for step in pending}.values()
         return replace(
             conversation,
@@ -133,15 +127,15 @@ class _ThreadReader:
         if not self._subgraphs or step.path.count("|") >= _NESTING_MAX:
             return step
         task_id = step.id.partition("@")[0]
-        shared = self._subgraphs.get((step.path, step.name), [])
-        paths = self._subgraphs.get((step.path, task_id), []) + shared
+        stateful_paths = self._subgraphs.get((step.path, step.name), [])
+        paths = self._subgraphs.get((step.path, task_id), []) + stateful_paths
         attempts = [other.commit_ts for other in siblings if other.id.startswith(f"{task_id}@")]
         if step.status == "pending":
             paths += await self._running_subgraphs(step, siblings)
         subgraphs = []
         for path in paths:
             # Only a subgraph that keeps its state between calls has steps of other tasks.
-            since = start if path in shared else 0
+            since = start if path in stateful_paths else 0
             is_last = step.commit_ts == max(attempts, default=step.commit_ts)
             is_current = step.status == "pending" or (is_last and not since)
             at = self._source.commit_ts if is_current else step.commit_ts
@@ -154,18 +148,18 @@ class _ThreadReader:
 
     async def _running_subgraphs(self, step: Step, siblings: list[Step]) -> list[str]:
         """Return the subgraphs of a task without a result, whose id is stored nowhere else."""
-        waiting = [
+        pending_steps = [
             other for other in siblings if (other.name, other.status) == (step.name, "pending")
         ]
-        if step is not waiting[0]:
+        if step is not pending_steps[0]:
             return []
-        finished = {other.id.partition("@")[0] for other in siblings}
+        finished_task_ids = {other.id.partition("@")[0] for other in siblings}
         prefix = f"{step.path}|{step.name}:".removeprefix("|")
         paths = [
             path
             for (outer, task_id), paths in self._subgraphs.items()
             for path in paths
-            if outer == step.path and task_id not in finished and path.startswith(prefix)
+            if outer == step.path and task_id not in finished_task_ids and path.startswith(prefix)
         ]
         keys = [GraphKeys(self._source.agent_id, path).newest for path in paths]
         rows = await self._source.get([self._source.key(key) for key in keys])
@@ -222,8 +216,8 @@ async def _state(reader: GraphReader, checkpoint: Checkpoint) -> tuple[str, dict
         for name, value in zip(names, values, strict=True)
         if name in checkpoint.descriptors or value is not None
     }
-    rebuilt = Placeholder.of("unsupported", "rebuilt by the application's reducer")
-    state |= dict.fromkeys(checkpoint.deltas.intersection(names), rebuilt)
+    placeholder = Placeholder.of("unsupported", "rebuilt by the application's reducer")
+    state |= dict.fromkeys(checkpoint.deltas.intersection(names), placeholder)
     if _MESSAGES in channels:
         return _MESSAGES, state
     name = next((name for name, value in state.items() if is_message_list(value)), _MESSAGES)
@@ -235,34 +229,34 @@ def _with_pending(messages: tuple[Message, ...], steps: list[Step]) -> tuple[Mes
     """Apply the changes of tasks that finished after the latest checkpoint, as `get_state` does."""
     added = [message for step in steps for message in step.messages]
     edits = {message.id: message for message in added if message.id}
-    removed = {
+    removals = {
         message.id for step in steps for message in step.removed if message.id
     } - edits.keys()
-    kept = [edits.pop(message.id, message) for message in messages if message.id not in removed]
-    return (*kept, *(message for message in added if not message.id or message.id in edits))
+    merged = [edits.pop(message.id, message) for message in messages if message.id not in removals]
+    return (*merged, *(message for message in added if not message.id or message.id in edits))
 
 
 async def _steps_by_commit(
     reader: GraphReader, checkpoints: dict[int, str], writes: dict[int, str]
 ) -> dict[int, list[Step]]:
-    """Decode the commits of one graph, given the checkpoint that each wrote or wrote results of."""
+    """Decode the commits of one graph, given the checkpoint or task results that each wrote."""
     now = reader.source.commit_ts
     children = await reader.checkpoints([(name, at) for at, name in checkpoints.items()])
     # A commit that deleted a checkpoint has no steps.
-    stored = {
+    by_commit = {
         at: replace(child, commit_ts=at)
         for at, child in zip(checkpoints, children, strict=True)
         if child.commit_ts == at or (child.loss and child.loss.reason == "erased")
     }
-    needed = [(child.parent_id, at) for at, child in stored.items() if child.parent_id]
-    parents = {parent.id: parent for parent in await reader.checkpoints(needed)}
+    references = [(child.parent_id, at) for at, child in by_commit.items() if child.parent_id]
+    parents = {parent.id: parent for parent in await reader.checkpoints(references)}
     # A task's result can be committed before its checkpoint, or after the next one.
-    started = await reader.checkpoints([(name, now) for name in writes.values()])
-    needed += [(name, at) for at, name in writes.items()]
-    await reader.load_tasks([*needed, *{name: (name, now) for name, _ in needed}.values()])
-    known = [item for item in (*stored.values(), *started) if not item.loss]
-    name = (await _state(reader, known[-1]))[0] if known else _MESSAGES
-    edges = [(parents.get(child.parent_id or ""), child) for child in stored.values()]
+    task_checkpoints = await reader.checkpoints([(name, now) for name in writes.values()])
+    references += [(name, at) for at, name in writes.items()]
+    await reader.load_tasks([*references, *{name: (name, now) for name, _ in references}.values()])
+    candidates = [item for item in (*by_commit.values(), *task_checkpoints) if not item.loss]
+    name = (await _state(reader, candidates[-1]))[0] if candidates else _MESSAGES
+    edges = [(parents.get(child.parent_id or ""), child) for child in by_commit.values()]
     channel = MessageChannel(reader, name)
     transitions = await read_transitions(reader, channel, edges)
     steps = {
@@ -271,10 +265,10 @@ async def _steps_by_commit(
             for step in StepBuilder(reader.keys.ns, name).steps(transition)
             if step.status == "completed"
         ]
-        for at, transition in zip(stored, transitions, strict=True)
+        for at, transition in zip(by_commit, transitions, strict=True)
     }
     applied = {step.commit_ts: [step] for group in steps.values() for step in group}
-    for at, checkpoint in zip(writes, started, strict=True):
+    for at, checkpoint in zip(writes, task_checkpoints, strict=True):
         steps[at] = applied.get(at, [])
         if not steps[at]:
             pending = await read_pending(reader, channel, checkpoint)

@@ -105,7 +105,7 @@ class _Call:
         self._has_ended = False
         self._timer = None
         if timeout_s is not None:
-            self._timer = connection.loop.call_later(timeout_s, self._expire)
+            self._timer = connection.loop.call_later(timeout_s, lambda: self.fail(TimeoutError()))
         connection.calls[self._id] = self
         connection.write(frames.encode(self._id, frames.CALL, request))
 
@@ -135,9 +135,6 @@ class _Call:
             self._timer.cancel()
         if not (self._has_ended or self._connection.loop.is_closed()):
             self._connection.write(frames.encode(self._id, frames.CANCEL))
-
-    def _expire(self) -> None:
-        self.fail(TimeoutError())
 
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():

@@ -74,14 +74,14 @@ def _interpreter(directory: Path) -> str:
 
 def _read_failure(output: socket.socket, deadline_s: float) -> str:
     """Return why the node failed to start, or "" once it is ready."""
-    received, waiting = b"", ""
+    received, wait_reason = b"", ""
     while True:
         output.settimeout(max(deadline_s - time.monotonic(), 0.001))
         try:
             data = output.recv(frames.READ_BYTES)
         except TimeoutError:
-            if waiting:
-                return waiting
+            if wait_reason:
+                return wait_reason
             raise
         if not data:
             lines = received.decode(errors="replace").strip().splitlines()
@@ -96,4 +96,4 @@ def _read_failure(output: socket.socket, deadline_s: float) -> str:
             if line.startswith(local_socket.FAILED):
                 return line.removeprefix(local_socket.FAILED).decode(errors="replace")
             if line.startswith(local_socket.WAITING):
-                waiting = line.removeprefix(local_socket.WAITING).decode(errors="replace")
+                wait_reason = line.removeprefix(local_socket.WAITING).decode(errors="replace")

@@ -40,12 +40,12 @@ _NO_SIGPIPE: Final[int] = getattr(socket, "MSG_NOSIGNAL", 0)
 class Connection:
     """A socket to the node. It is closed when garbage-collected, and not shared across a fork."""
 
-    def __init__(self, connected: socket.socket) -> None:
-        self.socket = connected
+    def __init__(self, sock: socket.socket) -> None:
+        self.socket = sock
         self.parser = frames.Parser()
         self.call_ids = count(1)
         self._pid = os.getpid()
-        weakref.finalize(self, connected.close).atexit = False
+        weakref.finalize(self, sock.close).atexit = False
         after_fork.register(self)
 
     def send(self, data: bytes | bytearray) -> int:
@@ -211,8 +211,8 @@ class LocalTransport:
         deadline_s = time.monotonic() + self._config.timeout_s
         try:
             with self._starting:
-                connected, hello = self._find_or_start_node(deadline_s)
-                return self._adopt(Connection(connected), hello)
+                sock, hello = self._find_or_start_node(deadline_s)
+                return self._adopt(Connection(sock), hello)
         except errors.DataDirectoryError as error:
             raise _not_sent(error) from None
         except TimeoutError:

@@ -24,8 +24,8 @@ def test_pop_and_clear_reset_only_their_own_field():
 
 def test_records_of_departed_peers_do_not_accumulate():
     table = ProgressTable()
-    table["guest"].feature_level = 3
-    table.reset("guest", "feature_level")
+    table["non-member"].feature_level = 3
+    table.reset("non-member", "feature_level")
     table.reset("unknown", "feature_level")
     assert table.peek("unknown") == Progress()
     assert table == {}

@@ -8,7 +8,7 @@ OTHERS = ["b", "c", "d", "e"]
 
 
 def pending_reads(commit_index=5, tickets=("r1",)):
-    reads = ReadIndex(3)
+    reads = ReadIndex()
     reads.add(list(tickets))
     assert reads.start_round(commit_index)
     return reads
@@ -72,7 +72,7 @@ def test_a_read_that_arrives_later_waits_for_a_later_round():
 
 
 def test_no_round_starts_without_reads():
-    reads = ReadIndex(3)
+    reads = ReadIndex()
     assert not reads.start_round(5)
     assert reads.round == 0
 
@@ -96,7 +96,7 @@ def test_drain_returns_all_pending_reads():
     )
 )
 def test_no_read_is_served_before_a_quorum_confirms_a_later_round(steps):
-    reads = ReadIndex(1)
+    reads = ReadIndex()
     arrived_in, served, acknowledged = {}, [], dict.fromkeys(OTHERS, 0)
     for number, step in enumerate(steps):
         if step == "arrive":
