@@ -186,7 +186,7 @@ class Convergence:
                 raise Violation(f"a read failed on a healed cluster: {user.last_error}")
 
         def commit(user: User, tries: int) -> None:
-            user.commit(partial(committed, user, tries), free=True)
+            user.commit(partial(committed, user, tries), unconditional=True)
 
         def read(user: User, tries: int) -> None:
             user.get(partial(has_read, user, tries), stale=False)

@@ -70,10 +70,12 @@ def virtual_sdk(world: World) -> Iterator[None]:
 class User:
     """One user, with a session of its own."""
 
-    def __init__(self, world: World, name: str, known: list[str]) -> None:
+    def __init__(self, world: World, name: str, node_names: list[str]) -> None:
         self.name = name
         self._world = world
-        endpoints = tuple(f"{node}:2" for node in known[: world.random.randint(1, len(known))])
+        endpoints = tuple(
+            f"{node}:2" for node in node_names[: world.random.randint(1, len(node_names))]
+        )
         timeout_s = world.random.choice((2.0, 5.0, 15.0))
         self._session = session.Session(
             ClientConfig(endpoints=endpoints, timeout_s=timeout_s), SimulatedWire()
@@ -113,7 +115,7 @@ class User:
         kind = self._world.random.choices((self.commit, self.get, self._scan), (60, 35, 5))[0]
         kind(lambda operation: self._later(self._next))
 
-    def commit(self, callback: Callable[[Commit], None], *, free: bool = False) -> None:
+    def commit(self, callback: Callable[[Commit], None], *, unconditional: bool = False) -> None:
         """Commit a few keys, sometimes with a precondition based on an earlier read."""
         random = self._world.random
         keys = [random.choice(KEYS) for _ in range(random.randint(1, self._operations_max))]
@@ -124,11 +126,11 @@ class User:
             called_at_ns=self._world.now_ns,
             txn_id=txn_id,
             writes=tuple(Write(key, self._value(txn_id, n)) for n, key in enumerate(keys)),
-            preconditions=() if free else self._preconditions(keys[0]),
+            preconditions=() if unconditional else self._preconditions(keys[0]),
         )
         self._world.history.append(operation)
         request = _request(operation)
-        if self._world.options.tallies and not free:
+        if self._world.options.tallies and not unconditional:
             self._world.tallies.add_to(request, random)
         # Protobuf messages can be concatenated: the SDK adds the op id.
         pending = PendingCommit(self._session, [request.SerializeToString()])

@@ -66,9 +66,9 @@ def test_racing_workers_pay_each_refund_once(approver, tmp_path):
     lines = [line for worker in workers for line in worker.communicate(timeout=120)[0].splitlines()]
 
     assert [worker.returncode for worker in workers] == [-9, 0, 0]
-    paid = approver.scan_prefix("bank", "payment/")
-    assert len(paid) == REFUNDS
-    assert {record.version for record in paid} == {1}
+    payment_records = approver.scan_prefix("bank", "payment/")
+    assert len(payment_records) == REFUNDS
+    assert {record.version for record in payment_records} == {1}
     assert approver.get_state("bank", "balance").value == 1000 - REFUNDS * AMOUNT
     assert len(lines) == len(set(lines)) <= REFUNDS, "two workers reported the same payment"
     events = list(approver.replay("bank"))

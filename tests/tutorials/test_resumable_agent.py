@@ -29,10 +29,10 @@ def test_each_step_runs_once_when_killed_at_any_line(cluster, agent_id, tmp_path
         timeout=600,
     )
     assert result.returncode == 0, result.stderr
-    killed = int(result.stdout)
-    assert killed >= 60, "four steps with one call each span at least 60 lines"
+    kill_count = int(result.stdout)
+    assert kill_count >= 60, "four steps with one call each span at least 60 lines"
     with Statehouse(url=cluster.endpoints) as client:
-        for number in range(1, killed + 2):
+        for number in range(1, kill_count + 2):
             namespace = f"{agent_id}-{number}"
             events = list(client.replay("researcher", namespace=namespace))
             assert [event.operations[0].key for event in events] == STEPS, namespace

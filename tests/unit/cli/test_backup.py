@@ -71,10 +71,10 @@ def faults(client, server, monkeypatch):
         if not faults.interruptions:
             yield from chunks
             return
-        new = [file for file in header.files if file.fingerprint not in known]
-        sent = new[: faults.interruptions.pop(0)]
-        assert all(file.fingerprint for file in sent)
-        size = sum(file.size_bytes for file in sent)
+        new_files = [file for file in header.files if file.fingerprint not in known]
+        sent_files = new_files[: faults.interruptions.pop(0)]
+        assert all(file.fingerprint for file in sent_files)
+        size = sum(file.size_bytes for file in sent_files)
         for chunk in chunks:
             if size <= 0:
                 yield chunk[:1]

@@ -124,11 +124,11 @@ def test_ca_rotation_works_with_files_distributed_in_any_order(cert, tmp_path):
     stages.append(_nodes(directory, tmp_path / "both"))
     cert("rotate-ca")  # as after an interruption
     stages.append(_nodes(directory, tmp_path / "again"))
-    old, overlap, finished = stages
-    assert overlap["n1"].info().issuer == finished["n1"].info().issuer != old["n1"].info().issuer
+    old, overlap, repeated = stages
+    assert overlap["n1"].info().issuer == repeated["n1"].info().issuer != old["n1"].info().issuer
     CertificateAuthority(directory, datetime.now(UTC), 90).finish_rotation()
     new = _nodes(directory, tmp_path / "new")
-    for before, after in ((old, overlap), (overlap, new), (finished, new)):
+    for before, after in ((old, overlap), (overlap, new), (repeated, new)):
         handshake_in_memory(
             before["n1"].context(server_side=True), after["n2"].context(server_side=False)
         )

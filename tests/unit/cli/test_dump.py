@@ -11,13 +11,13 @@ from statehouse import Statehouse, Transaction
 
 
 @pytest.fixture
-def written(client, ts):
+def sample_data(client, ts):
     client.put("a", "one", {"deep": [1, {"x": None}]})
     client.put("a", "two", 9007199254740993)
     client.put("a", "raw", b"\x00\xff")
 
 
-def test_dump_maps_each_key_to_its_record(ctl, ts, written):
+def test_dump_maps_each_key_to_its_record(ctl, ts, sample_data):
     dump = json.loads(ctl("dump", "a").out)
     assert list(dump) == ["one", "raw", "two"]
     expected = {"value": 9007199254740993, "version": 1, "commit_ts": ts(2), "served_at": ts(3)}
@@ -25,7 +25,7 @@ def test_dump_maps_each_key_to_its_record(ctl, ts, written):
     assert dump["raw"]["value_base64"] == "AP8="
 
 
-def test_dump_to_a_file_reports_the_commit(ctl, ts, written, tmp_path):
+def test_dump_to_a_file_reports_the_commit(ctl, ts, sample_data, tmp_path):
     file = tmp_path / "dump.json"
     result = ctl("dump", "a", "-o", file)
     assert (result.code, result.out) == (0, "")
@@ -33,11 +33,11 @@ def test_dump_to_a_file_reports_the_commit(ctl, ts, written, tmp_path):
     assert len(json.loads(file.read_text())) == 3
 
 
-def test_dump_at_an_earlier_point(ctl, ts, written):
+def test_dump_at_an_earlier_point(ctl, ts, sample_data):
     assert list(json.loads(ctl("dump", "a", "--at", ts(1)).out)) == ["one"]
 
 
-def test_dump_as_text_has_one_line_per_key(ctl, client, ts, written):
+def test_dump_as_text_has_one_line_per_key(ctl, client, ts, sample_data):
     header, *lines = ctl("dump", "a", "--format", "text").lines
     assert header == f"# agent a, namespace {client.namespace}, commit_ts {ts(3)}"
     assert len(lines) == 3
@@ -47,7 +47,7 @@ def test_dump_of_an_unknown_agent_is_an_empty_object(ctl):
     assert ctl("dump", "unknown").out == "{}\n"
 
 
-def test_dump_does_not_replace_a_pipe_or_symlink(ctl, written, tmp_path):
+def test_dump_does_not_replace_a_pipe_or_symlink(ctl, sample_data, tmp_path):
     os.mkfifo(tmp_path / "pipe")
     with ThreadPoolExecutor() as reader:
         text = reader.submit((tmp_path / "pipe").read_text)
@@ -69,20 +69,20 @@ def test_failed_dump_keeps_the_old_file(ctl, fail, tmp_path):
     assert (tmp_path / "dump.json").read_text() == "old"
 
 
-def test_load_restores_a_dump(ctl, client, written):
+def test_load_restores_a_dump(ctl, client, sample_data):
     dump = ctl("dump", "a").out
     assert ctl("load", "b", "-", stdin=dump).out == "wrote 3 keys to b, 0 unchanged\n"
     for key in ("one", "two", "raw"):
         assert client.get("b", key) == client.get("a", key)
 
 
-def test_load_rejects_an_agent_that_has_keys(ctl, client, ts, written):
+def test_load_rejects_an_agent_that_has_keys(ctl, client, ts, sample_data):
     result = ctl("load", "a", "-", stdin='{"new": {"value": 1}}')
     assert (result.code, "--merge" in result.err) == (1, True)
     assert client.head().commit_ts == ts(3)
 
 
-def test_merge_writes_only_changed_keys(ctl, client, written):
+def test_merge_writes_only_changed_keys(ctl, client, sample_data):
     dump = '{"two": {"value": 9007199254740993}, "one": {"value": 1.0}, "new": {"value": true}}'
     document = json.loads(ctl("load", "a", "-", "--merge", "-o", "json", stdin=dump).out)
     assert (document["keys"], document["written"]) == (3, 2)

@@ -6,12 +6,12 @@ import pytest
 
 
 @pytest.fixture
-def written(ctl):
+def sample_data(ctl):
     ctl("put", "a", "goal", '"north"')
     ctl("put", "a", "goal", '"south"')
 
 
-def test_fork_starts_with_the_state_of_its_parent(ctl, client, ts, written):
+def test_fork_starts_with_the_state_of_its_parent(ctl, client, ts, sample_data):
     assert ctl("fork", "a", "b", "--at", ts(1)).out == f"forked b from a at commit_ts {ts(1)}\n"
     assert client.get("b", "goal") == "north"
     assert "agent=a" in ctl("history", "b", "goal").out
@@ -19,7 +19,7 @@ def test_fork_starts_with_the_state_of_its_parent(ctl, client, ts, written):
     assert (fork["parent_id"], fork["agent_id"]) == ("b", "c")
 
 
-def test_fork_requires_a_new_name(ctl, written):
+def test_fork_requires_a_new_name(ctl, sample_data):
     ctl("fork", "a", "b")
     result = ctl("fork", "a", "b")
     assert (result.code, result.out) == (1, "")
@@ -27,7 +27,7 @@ def test_fork_requires_a_new_name(ctl, written):
     assert "'b'" in result.err
 
 
-def test_lineage_lists_ancestors_and_forks(ctl, ts, written):
+def test_lineage_lists_ancestors_and_forks(ctl, ts, sample_data):
     ctl("fork", "a", "b", "--at", ts(1))
     ctl("fork", "b", "c")
     assert ctl("lineage", "a").lines == [

@@ -7,14 +7,14 @@ from statehouse.formatting import format_ts
 
 
 @pytest.fixture
-def written(ctl):
+def sample_data(ctl):
     ctl("put", "a", "goal", '{"find": "water", "where": "north"}', "--reason", "it is dry")
     ctl("put", "a", "goal", '{"find": "water", "where": "south"}')
     ctl("put", "a", "draft", 1)
     ctl("delete", "a", "draft")
 
 
-def test_history_has_one_line_per_version(ctl, client, ts, written):
+def test_history_has_one_line_per_version(ctl, client, ts, sample_data):
     first, second = (format_ts(version.committed_at) for version in client.history("a", "goal"))
     assert ctl("history", "a", "goal").lines == [
         f'v=1  ts={ts(1)}  {first}  {{"find":"water","where":"north"}}  statehousectl: it is dry',
@@ -23,7 +23,7 @@ def test_history_has_one_line_per_version(ctl, client, ts, written):
     assert ctl("history", "a", "draft").lines[-1].endswith("  deleted  statehousectl")
 
 
-def test_history_reverse_with_a_limit(ctl, written):
+def test_history_reverse_with_a_limit(ctl, sample_data):
     lines = ctl("history", "a", "goal", "--reverse", "--limit", 1, "-o", "json").lines
     assert [json.loads(line)["version"] for line in lines] == [2]
 
@@ -34,7 +34,7 @@ def test_history_of_an_unknown_key_fails(ctl):
     assert result.err == "Key not found: agent 'a' never had 'missing'\n"
 
 
-def test_blame_shows_the_commit_of_each_key_and_field(ctl, ts, written):
+def test_blame_shows_the_commit_of_each_key_and_field(ctl, ts, sample_data):
     assert [line.split()[:3] for line in ctl("blame", "a").lines] == [
         ["KEY", "VERSION", "COMMIT_TS"],
         ["goal", "2", str(ts(2))],
@@ -52,7 +52,7 @@ def test_blame_without_keys(ctl):
     assert json.loads(ctl("blame", "a", "-o", "json").out) == []
 
 
-def test_explain_follows_reads_up_to_the_limit(ctl, client, ts, written):
+def test_explain_follows_reads_up_to_the_limit(ctl, client, ts, sample_data):
     with client.begin_transaction() as tx:
         tx.write("a", "step", tx.get("a", "goal")["where"])
     assert "goal" in ctl("explain", "a", "step").out
@@ -68,14 +68,14 @@ def test_explain_of_an_unknown_key_fails(ctl):
     assert "Key not found" in result.err
 
 
-def test_diff_marks_added_removed_and_changed_keys(ctl, ts, written):
+def test_diff_marks_added_removed_and_changed_keys(ctl, ts, sample_data):
     text = ctl("diff", "a", ts(1), ts(3)).out
     assert all(part in text for part in ("+ draft", "~ goal", "where"))
     assert "find" not in text
     assert "- draft" in ctl("diff", "a", ts(3)).out
 
 
-def test_diff_exit_code(ctl, ts, written):
+def test_diff_exit_code(ctl, ts, sample_data):
     same = ctl("diff", "a", ts(2), "--exit-code")
     assert (same.code, same.err) == (0, "no differences\n")
     assert ctl("diff", "a", ts(1), "--exit-code").code == 1
@@ -85,7 +85,7 @@ def test_diff_exit_code(ctl, ts, written):
     assert ctl("diff", "a", ts(99)).code == 1
 
 
-def test_diff_of_two_agents(ctl, ts, written):
+def test_diff_of_two_agents(ctl, ts, sample_data):
     ctl("put", "b", "goal", 1)
     document = json.loads(ctl("diff", "a", "--with", "b", "-o", "json").out)
     assert (document["agent_id"], document["other"]) == ("a", "b")
@@ -93,7 +93,7 @@ def test_diff_of_two_agents(ctl, ts, written):
     assert json.loads(ctl("diff", "a", ts(1), "--prefix", "z", "-o", "json").out)["keys"] == []
 
 
-def test_label_can_be_used_as_a_point(ctl, ts, written):
+def test_label_can_be_used_as_a_point(ctl, ts, sample_data):
     result = ctl("label", "set", "a", "before", "--at", ts(1))
     assert result.out == f"before is commit_ts {ts(1)}\n"
     assert json.loads(ctl("get", "a", "goal", "--at", "before", "-o", "json").out)["version"] == 1

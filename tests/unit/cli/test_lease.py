@@ -8,7 +8,7 @@ from statehouse.errors import StatehouseError
 
 
 @pytest.fixture(autouse=True)
-def _held(client, ts):
+def _acquire_leases(client, ts):
     claim = client.claim("a", ttl=600, holder="worker 1")
     lease = client.lease("b", "map", ttl=600.5, holder="worker 2")
     # Releasing a lease that the test revoked may raise.

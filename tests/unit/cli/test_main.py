@@ -334,10 +334,10 @@ def test_console_actor_falls_back_to_the_uid(monkeypatch):
     monkeypatch.setattr(os, "getuid", lambda: 12345)
     for name in ("LOGNAME", "USER", "LNAME", "USERNAME"):
         monkeypatch.delenv(name, raising=False)
-    started = []
-    monkeypatch.setattr(console_server, "run", lambda settings, *_: started.append(settings.actor))
+    actors = []
+    monkeypatch.setattr(console_server, "run", lambda settings, *_: actors.append(settings.actor))
     assert run(["console"]) == 0
-    assert started == ["12345"]
+    assert actors == ["12345"]
 
 
 def test_interrupted_erase_warns_that_it_may_have_committed(ctl, fail):

@@ -104,7 +104,7 @@ def test_inspect_as_json(ctl, ts, history):
 
 
 @pytest.fixture
-def written(ctl):
+def sample_data(ctl):
     """Agent a has the commits 1, 3, 4 and 5."""
     ctl("put", "a", "goal", '{"find": "water", "way": [1, 2]}', "--reason", "it is dry")
     ctl("put", "other", "k", 1)
@@ -114,7 +114,7 @@ def written(ctl):
 
 
 @pytest.fixture
-def step(ctl, written):
+def step(ctl, sample_data):
     def step(*commands, options=()):
         return ctl("replay", "a", "--step", *options, stdin="\n".join(commands) + "\n")
 
@@ -166,7 +166,7 @@ def test_step_stays_in_place_at_either_end_and_on_invalid_input(step, visited, t
     assert all(word in note for word, note in expected), notes
 
 
-def test_step_survives_invalid_utf8(ctl, written, visited):
+def test_step_survives_invalid_utf8(ctl, sample_data, visited):
     assert visited(ctl("replay", "a", "--step", stdin=b"\xff\nn\n")) == [1, 3]
 
 
@@ -198,14 +198,14 @@ def test_step_as_json(step, ts):
     assert record["version"] == 2
 
 
-def test_verify_compares_replayed_and_stored_state(ctl, ts, written):
+def test_verify_compares_replayed_and_stored_state(ctl, ts, sample_data):
     assert ": 1 keys, state hash" in ctl("replay", "a", "--verify").lines[0]
     document = json.loads(ctl("replay", "a", "--verify", "--until", ts(4), "-o", "json").out)
     assert (document["ok"], document["commit_ts"], document["keys"]) == (True, ts(4), 2)
     assert document["replayed_hash"] == document["state_hash"]
 
 
-def test_verify_fails_on_a_mismatch(ctl, client, ts, written, monkeypatch):
+def test_verify_fails_on_a_mismatch(ctl, client, ts, sample_data, monkeypatch):
     forged = Snapshot(client.namespace, "a", ts(5), {})
     monkeypatch.setattr(Statehouse, "snapshot", lambda *_, **__: forged)
     result = ctl("replay", "a", "--verify")

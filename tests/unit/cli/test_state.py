@@ -12,7 +12,7 @@ from statehouse import Transaction
 
 
 @pytest.fixture
-def written(ctl):
+def sample_data(ctl):
     """Write key k of agent a twice and delete it, then write other/key."""
     ctl("put", "a", "k", '{"n": 1}')
     ctl("put", "a", "k", '{"n": 2}')
@@ -20,20 +20,20 @@ def written(ctl):
     ctl("put", "a", "other/key", '"text"')
 
 
-def test_get_shows_version_commit_and_value(ctl, ts, written):
+def test_get_shows_version_commit_and_value(ctl, ts, sample_data):
     result = ctl("get", "a", "other/key")
     assert result.lines[:3] == ["Key: other/key", "Version: 1", f"Commit TS: {ts(4)}"]
     assert result.out.endswith('Value:\n"text"\n')
 
 
 @pytest.mark.parametrize("flag", [["--json-output"], ["-o", "json"]])
-def test_get_as_json(ctl, ts, written, flag):
+def test_get_as_json(ctl, ts, sample_data, flag):
     record = json.loads(ctl("get", "a", "k", "--version", 2, *flag).out)
     assert (record["key"], record["version"], record["commit_ts"]) == ("k", 2, ts(2))
     assert record["value"] == {"n": 2}
 
 
-def test_get_at_a_commit_timestamp_or_version(ctl, client, ts, written):
+def test_get_at_a_commit_timestamp_or_version(ctl, client, ts, sample_data):
     def value(*point):
         return json.loads(ctl("get", "a", "k", "-o", "json", *point).out)["value"]["n"]
 
@@ -49,18 +49,18 @@ def test_get_truncates_to_preview_bytes(ctl):
     assert ctl("get", "a", "k", "--preview-bytes", 3).out.endswith('"xx... (1000 bytes)\n')
 
 
-def test_get_of_an_unknown_version(ctl, written):
+def test_get_of_an_unknown_version(ctl, sample_data):
     result = ctl("get", "a", "k", "--version", 99)
     assert result.code == 1
     assert result.err == "Version not found: agent 'a' has no version 99 of 'k'\n"
 
 
-def test_get_pretty_is_one_line(ctl, client, written):
+def test_get_pretty_is_one_line(ctl, client, sample_data):
     timestamp = format_ts(client.get_state("a", "other/key").committed_at)
     assert ctl("get", "a", "other/key", "--pretty").out == f'{timestamp}  other/key  "text"\n'
 
 
-def test_get_of_a_deleted_key_names_the_commit(ctl, ts, written):
+def test_get_of_a_deleted_key_names_the_commit(ctl, ts, sample_data):
     result = ctl("get", "a", "k")
     assert (result.code, result.out) == (1, "")
     assert (
@@ -83,7 +83,7 @@ def test_get_shows_nested_values_and_bytes(ctl):
     assert json.loads(ctl("get", "a", "raw", "-o", "json").out)["value_base64"] == "AP8="
 
 
-def test_keys_lists_live_keys(ctl, ts, written):
+def test_keys_lists_live_keys(ctl, ts, sample_data):
     assert ctl("keys", "a").out == "Keys of agent a:\n  • other/key\nTotal: 1\n"
     assert json.loads(ctl("keys", "a", "--at", ts(2), "-o", "json").out) == ["k"]
     assert json.loads(ctl("keys", "a", "--prefix", "oth", "-o", "json").out) == ["other/key"]
@@ -104,7 +104,7 @@ def test_empty_lists_print_a_sentence_or_an_empty_json_list(ctl):
             assert json.loads(ctl("--url", empty.url, *command, "-o", "json").out) == []
 
 
-def test_agents_and_namespaces(ctl, client, written):
+def test_agents_and_namespaces(ctl, client, sample_data):
     other = f"{client.namespace}-other"
     ctl("--namespace", other, "put", "b", "k", 1)
     assert ctl("agents").out == "a\n"
@@ -192,7 +192,7 @@ def test_increment_accepts_a_negative_amount(ctl, ts):
     assert json.loads(ctl("increment", "a", "n", -5, "-o", "json").out)["value"] == -4
 
 
-def test_revert_reports_the_new_commit(ctl, client, ts, written):
+def test_revert_reports_the_new_commit(ctl, client, ts, sample_data):
     result = ctl("revert", "a", ts(4), "--reason", "a mistake")
     assert result.out == f"reverted commit {ts(4)} of agent a: commit_ts {ts(5)}\n"
     assert client.list_keys("a") == []

@@ -13,8 +13,8 @@ from statehouse import Statehouse
 
 
 def passed(name, through=20, trimmed=0):
-    checked = Verification(name, through, through, b"hash", finished=True, trimmed=trimmed)
-    return NodeResult(name, name, checked, "")
+    verification = Verification(name, through, through, b"hash", finished=True, trimmed=trimmed)
+    return NodeResult(name, name, verification, "")
 
 
 def chains(**diverged_at):
@@ -45,10 +45,10 @@ def test_nodes_that_agree_pass(render):
 def test_reports_the_first_corrupt_event_and_its_node(render, client, monkeypatch):
     corrupt = Verification("n2", 6, 6, b"hash", 7, "hash mismatch", finished=True)
     monkeypatch.setattr(Statehouse, "verify", lambda *_, **__: [corrupt])
-    verdicts = [NODES[0], check_node(client, "", "n2", "host:2"), NODES[2]]
-    result = render(report, Settings(), verdicts, chains())
+    node_results = [NODES[0], check_node(client, "", "n2", "host:2"), NODES[2]]
+    result = render(report, Settings(), node_results, chains())
     assert (result.code, result.err) == (1, "n2 at host:2: commit_ts 7: hash mismatch\n")
-    document = json.loads(render(report, Settings(output="json"), verdicts, chains()).out)
+    document = json.loads(render(report, Settings(output="json"), node_results, chains()).out)
     assert [node["bad_commit_ts"] for node in document["nodes"]] == [None, 7, None]
     assert document["compared_at"] == 20, "the other nodes are still compared in full"
 
@@ -61,9 +61,9 @@ def test_finds_the_commit_at_which_a_node_diverged(render, first):
 
 
 def test_lagging_node_does_not_hide_divergence_of_the_others(render):
-    verdicts = [passed("n1", through=1), *NODES[1:]]
-    assert render(report, Settings(), verdicts, chains()).code == 0
-    result = render(report, Settings(), verdicts, chains(n3=13))
+    node_results = [passed("n1", through=1), *NODES[1:]]
+    assert render(report, Settings(), node_results, chains()).code == 0
+    result = render(report, Settings(), node_results, chains(n3=13))
     assert (result.code, "commit_ts 13 differs from the event on n2" in result.err) == (1, True)
 
 
@@ -75,10 +75,10 @@ def test_unreachable_node_fails(ctl, fail):
 
 def test_warns_of_a_node_that_trimmed_more_than_the_others(render):
     """Commits that were removed from one node's files can be disguised as trimmed."""
-    verdicts = [passed(node.name, trimmed=3) for node in NODES]
-    assert render(report, Settings(), verdicts, chains()).err == ""
-    verdicts[1] = passed("n2", trimmed=4)
-    result = render(report, Settings(), verdicts, chains())
+    node_results = [passed(node.name, trimmed=3) for node in NODES]
+    assert render(report, Settings(), node_results, chains()).err == ""
+    node_results[1] = passed("n2", trimmed=4)
+    result = render(report, Settings(), node_results, chains())
     assert result.code == 0
     assert result.err.startswith("n2 has trimmed more events than other nodes; verify again when")
 

@@ -8,7 +8,7 @@ from statehouse import Statehouse
 
 
 @pytest.fixture(autouse=True)
-def _written(client, ts):
+def _write_keys(client, ts):
     for number in range(4):
         client.put("a", f"k{number}", number)
     client.put("b", "k", 1)

@@ -78,9 +78,9 @@ def test_follower_rejects_commands_and_reads(cluster: Cluster) -> None:
         follower.commit("no")
     with pytest.raises(NotLeaderError):
         follower.barrier()
-    known = follower.consensus.status().leader
-    assert known is not None
-    assert known.client_address == f"client-of-{leader.name}"
+    known_leader = follower.consensus.status().leader
+    assert known_leader is not None
+    assert known_leader.client_address == f"client-of-{leader.name}"
 
 
 def test_leader_reports_followers_low_on_disk_space(tmp_path: Path) -> None:
@@ -171,14 +171,14 @@ def test_transfer_to_an_unknown_or_disconnected_node_is_rejected(cluster: Cluste
     leader = cluster.leader()
     with pytest.raises(MembershipRejectedError, match="n9 is not one of the other members"):
         leader.consensus.transfer("n9")
-    removed_name = next(name for name in cluster.nodes if name != leader.name)
-    cluster.kill(removed_name)
+    stopped_name = next(name for name in cluster.nodes if name != leader.name)
+    cluster.kill(stopped_name)
     eventually(
-        lambda: not leader.consensus.call(lambda raft: raft.is_connected(removed_name)),
-        description=f"{removed_name} disconnected",
+        lambda: not leader.consensus.call(lambda raft: raft.is_connected(stopped_name)),
+        description=f"{stopped_name} disconnected",
     )
-    with pytest.raises(MembershipRejectedError, match=f"{removed_name} is not connected"):
-        leader.consensus.transfer(removed_name)
+    with pytest.raises(MembershipRejectedError, match=f"{stopped_name} is not connected"):
+        leader.consensus.transfer(stopped_name)
     assert cluster.leader() is leader
 
 
@@ -260,9 +260,9 @@ def test_the_name_of_a_removed_member_may_be_used_again(cluster: Cluster, tmp_pa
 def test_node_whose_addition_was_not_committed_can_be_added_again(cluster: Cluster) -> None:
     newcomer = cluster.join("n4")
     eventually(lambda: newcomer.consensus._parts, description="n4 started")
-    old = cluster.leader()
-    links, others = old.consensus._parts.links, {"n1", "n2", "n3"} - {old.name}
-    for node in (old, newcomer):
+    old_leader = cluster.leader()
+    links, others = old_leader.consensus._parts.links, {"n1", "n2", "n3"} - {old_leader.name}
+    for node in (old_leader, newcomer):
         # The next leader must be one of the nodes that missed the change.
         node.consensus._parts.raft._SyncObj__connectedToAnyone = lambda: False
 
@@ -271,15 +271,15 @@ def test_node_whose_addition_was_not_committed_can_be_added_again(cluster: Clust
             links.is_full = others.__contains__
 
     with pytest.raises((OutcomeUnknownError, NotLeaderError)):
-        old.consensus.add_member(newcomer.peer_address, on_progress)
+        old_leader.consensus.add_member(newcomer.peer_address, on_progress)
     del links.is_full
     eventually(
         lambda: newcomer.consensus.status().role is Role.FOLLOWER,
         description="n4 considers itself a member",
     )
-    new = cluster.leader()
-    assert "n4" not in {status.member.name for status in new.consensus.status().members}
-    new.consensus.add_member(newcomer.peer_address, lambda step: None)
+    new_leader = cluster.leader()
+    assert "n4" not in {status.member.name for status in new_leader.consensus.status().members}
+    new_leader.consensus.add_member(newcomer.peer_address, lambda step: None)
     cluster.commit("on")
     eventually(lambda: newcomer.machine.words == ["on"], description="n4 replicates")
 
@@ -298,8 +298,10 @@ def test_new_member_forms_a_quorum_with_a_member_that_missed_its_addition(cluste
     leader.consensus.add_member(newcomer.peer_address, on_progress)
     cluster.kill(leader.name)
     cluster.kill(removed_name)
-    known = {status.member.name for status in cluster.nodes[lagging].consensus.status().members}
-    assert known == {lagging, leader.name}
+    known_names = {
+        status.member.name for status in cluster.nodes[lagging].consensus.status().members
+    }
+    assert known_names == {lagging, leader.name}
     # No remaining node can confirm that n4 is a member.
     cluster.commit("on")
     assert cluster.leader() is newcomer

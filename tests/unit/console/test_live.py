@@ -33,8 +33,8 @@ class Cluster:
 async def collect(cluster, commits, monkeypatch):
     """Read messages until all commits are counted. Return them, the counts and the feed."""
     monkeypatch.setattr("statehouse.console.live.RETRY_S", 0.01)
-    live, counts, messages = ChangeFeed(cluster, "default"), {}, []
-    stream = live.messages(lambda: HEALTHY)
+    feed, counts, messages = ChangeFeed(cluster, "default"), {}, []
+    stream = feed.messages(lambda: HEALTHY)
     async for message in stream:
         messages.append(message)
         if message.startswith("data: "):
@@ -43,32 +43,32 @@ async def collect(cluster, commits, monkeypatch):
         if sum(counts.values()) == commits:
             break
     await stream.aclose()
-    return messages, counts, live
+    return messages, counts, feed
 
 
 def test_commits_are_coalesced_and_none_is_missed(monkeypatch):
     cluster = Cluster()
-    messages, counts, live = asyncio.run(collect(cluster, 1000, monkeypatch))
+    messages, counts, feed = asyncio.run(collect(cluster, 1000, monkeypatch))
     assert counts == {"a": 500, "b": 500}
     assert cluster.starts == [1, 501]
     assert messages[1] == f"event: health\ndata: {json.dumps(HEALTHY)}\n\n"
     assert len(messages) <= 5
-    assert live._reading is None
+    assert feed._reading is None
 
 
 def test_streams_end_when_the_console_does():
     async def listen():
-        live = ChangeFeed(Cluster(0), "default")
-        stream = live.messages(lambda: HEALTHY)
+        feed = ChangeFeed(Cluster(0), "default")
+        stream = feed.messages(lambda: HEALTHY)
         messages = [await anext(stream), await anext(stream)]
-        asyncio.get_running_loop().call_later(0.01, live.end)
+        asyncio.get_running_loop().call_later(0.01, feed.end)
         async with asyncio.timeout(30):
             return [*messages, *[message async for message in stream]]
 
     assert [text.partition(":")[0] for text in asyncio.run(listen())][:2] == ["retry", "event"]
 
 
-def test_moved_since_counts_commits_before_the_stream_started(monkeypatch):
+def test_changes_since_counts_commits_before_the_stream_started(monkeypatch):
     cluster = Cluster(6)
     cluster.starts.append(0)  # this stream does not break
     assert asyncio.run(changes_since(cluster, "default", 3)) == {"a": 2, "b": 1}
@@ -78,10 +78,10 @@ def test_moved_since_counts_commits_before_the_stream_started(monkeypatch):
 
 def test_empty_message_signals_that_the_watch_has_started():
     async def listen():
-        live = ChangeFeed(Cluster(0), "default")
-        first = live.messages(lambda: HEALTHY)
+        feed = ChangeFeed(Cluster(0), "default")
+        first = feed.messages(lambda: HEALTHY)
         received = [await anext(first) for _ in range(3)]
-        second = live.messages(lambda: HEALTHY)
+        second = feed.messages(lambda: HEALTHY)
         return received[-1], [await anext(second) for _ in range(3)][-1]
 
     assert asyncio.run(listen()) == ("data: {}\n\n", "data: {}\n\n")

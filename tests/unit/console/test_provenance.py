@@ -15,8 +15,8 @@ def commit(number, *read, caused_by=()):
 
 
 def explanation(*commits):
-    known = {entry.commit_ts: entry for entry in commits}
-    return Explanation("default", "a", "k", commits[0] if commits else None, known, False, 9)
+    by_commit_ts = {entry.commit_ts: entry for entry in commits}
+    return Explanation("default", "a", "k", commits[0] if commits else None, by_commit_ts, False, 9)
 
 
 def test_lists_every_relation_to_a_commit():

@@ -31,11 +31,11 @@ def test_trimmed_input_does_not_hide_the_others(tmp_path, monkeypatch):
             ahead_us = 2 * limits.RECEIPT_WINDOW_US
             await node.commit(("notes", "now", "1"))
             with node.node.applied() as view:
-                swept = view.sweep
-            while swept.ended_at_us == 0 or not swept.removed:
+                sweep = view.sweep
+            while sweep.ended_at_us == 0 or not sweep.removed:
                 await asyncio.sleep(0.01)
                 with node.node.applied() as view:
-                    swept = view.sweep
+                    sweep = view.sweep
             namespace_view = await open_view(client, "ns")
             selection = await namespace_view.selection("planner", plan.commit_ts)
             time_read, goal_read = await namespace_view.inputs(selection.event)

@@ -30,9 +30,9 @@ SYSTEM_RECORDS = [
 class Cluster:
     """A store that commits users and roles one at a time."""
 
-    def __init__(self, *begin):
+    def __init__(self, *initial_records):
         self.store, self.writer = MemoryStore(), Writer()
-        for record in begin:
+        for record in initial_records:
             assert isinstance(self.set(record), Committed)
 
     def set(self, *records):

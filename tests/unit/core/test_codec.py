@@ -112,11 +112,11 @@ def test_receipts_round_trip(committed, rejected):
 
 
 def test_a_receipt_is_found_among_others():
-    no = Rejected(1, "no")
-    receipts = Receipts({3: 7}, {5: (codec.fingerprint(b"asked"), no)})
+    rejection = Rejected(1, "no")
+    receipts = Receipts({3: 7}, {5: (codec.fingerprint(b"asked"), rejection)})
     assert receipts.get(3) == 7
     assert receipts.get(4) is None
-    assert receipts.get(5) == (fingerprint(b"asked"), no)
+    assert receipts.get(5) == (fingerprint(b"asked"), rejection)
 
 
 @given(numbers, numbers, st.dictionaries(raws, numbers))

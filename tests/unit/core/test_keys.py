@@ -7,8 +7,8 @@ from statehouse_server.core import keys
 from statehouse_server.core.errors import InvariantViolation
 from statehouse_server.core.keys import Table
 
-awkward = st.text(st.sampled_from("\x00\x01\xffa:/é\U0001f600"), max_size=4)
-names = st.tuples(awkward, awkward, awkward)
+tricky_text = st.text(st.sampled_from("\x00\x01\xffa:/é\U0001f600"), max_size=4)
+names = st.tuples(tricky_text, tricky_text, tricky_text)
 numbers = st.integers(1, 2**63 - 1)
 
 
@@ -47,14 +47,14 @@ def test_names_with_separators_do_not_collide(first, other):
     assert keys.latest_key(*first) != keys.latest_key(*other)
 
 
-@given(awkward, awkward, awkward, awkward)
+@given(tricky_text, tricky_text, tricky_text, tricky_text)
 def test_prefix_matches_exactly_the_names_that_start_with_it(namespace, agent, name, key_prefix):
     prefix = keys.agent_key(namespace, agent) + keys.escaped(key_prefix)
     key = keys.latest_key(namespace, agent, name)
     assert key.startswith(prefix) == name.startswith(key_prefix)
 
 
-@given(awkward, awkward, awkward)
+@given(tricky_text, tricky_text, tricky_text)
 def test_last_name_decodes_on_its_own(namespace, agent, name):
     prefix_bytes = len(keys.agent_key(namespace, agent))
     assert keys.last_name(keys.latest_key(namespace, agent, name), prefix_bytes) == name

@@ -174,8 +174,8 @@ class TestPoints:
 
     def test_causes_must_be_in_the_past_so_they_form_no_cycle(self, store, writer):
         apply(store, writer.submit(write("k")))
-        caused = Metadata(caused_by=(1, 2))
-        reason, message = rejected(store, writer.submit(write("k"), metadata=caused))
+        metadata = Metadata(caused_by=(1, 2))
+        reason, message = rejected(store, writer.submit(write("k"), metadata=metadata))
         assert reason is Reason.FUTURE_POINT
         assert "metadata.caused_by names commit_ts 2" in message
         (result,) = apply(store, writer.submit(write("k"), metadata=Metadata(caused_by=(1, 1))))
@@ -183,8 +183,8 @@ class TestPoints:
         assert store.count(Table.CAUSES) == 1
 
     def test_cause_before_the_first_commit_is_rejected(self, store, writer):
-        caused = Metadata(caused_by=(0,))
-        reason, message = rejected(store, writer.submit(metadata=caused))
+        metadata = Metadata(caused_by=(0,))
+        reason, message = rejected(store, writer.submit(metadata=metadata))
         assert (reason, "which is not a valid commit_ts" in message) == (
             Reason.INVALID_ARGUMENT,
             True,

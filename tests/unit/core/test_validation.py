@@ -43,18 +43,18 @@ def test_invalid_name_is_rejected_with_its_field(name, expected):
         (("n", name, "k"), "agent_id"),
         (("n", "a", name), "key"),
     ):
-        failure = rejection(validation.check_names, *names)
-        assert failure.reason is Reason.INVALID_ARGUMENT
-        assert failure.message.startswith(field)
-        assert expected.replace("\\\\", "\\") in failure.message
+        error = rejection(validation.check_names, *names)
+        assert error.reason is Reason.INVALID_ARGUMENT
+        assert error.message.startswith(field)
+        assert expected.replace("\\\\", "\\") in error.message
 
 
 @pytest.mark.parametrize("name", ["a" * 1025, "é" * 513, "\U0001f600" * 257])
 def test_a_long_name_names_the_limit(name):
-    failure = rejection(validation.check_names, "n", "a", name)
-    assert failure.reason is Reason.TOO_LARGE
-    assert (failure.limit.name, failure.limit.maximum) == ("name_bytes_max", 1024)
-    assert failure.limit.actual == len(name.encode())
+    error = rejection(validation.check_names, "n", "a", name)
+    assert error.reason is Reason.TOO_LARGE
+    assert (error.limit.name, error.limit.maximum) == ("name_bytes_max", 1024)
+    assert error.limit.actual == len(name.encode())
 
 
 @pytest.mark.parametrize(
@@ -68,8 +68,8 @@ def test_a_long_name_names_the_limit(name):
     ],
 )
 def test_each_name_of_a_key_is_checked_separately(names, field):
-    failure = rejection(validation.check_names, *names)
-    assert failure.message.startswith(field)
+    error = rejection(validation.check_names, *names)
+    assert error.message.startswith(field)
 
 
 def test_only_a_prefix_may_be_empty():
@@ -94,9 +94,9 @@ def test_json_passes(text):
     ],
 )
 def test_invalid_json_is_rejected(value):
-    failure = rejection(validation.check_value, Kind.JSON, value, "operations[3].value")
-    assert failure.reason is Reason.INVALID_ARGUMENT
-    assert failure.message.startswith("operations[3].value is not JSON")
+    error = rejection(validation.check_value, Kind.JSON, value, "operations[3].value")
+    assert error.reason is Reason.INVALID_ARGUMENT
+    assert error.message.startswith("operations[3].value is not JSON")
 
 
 def test_json_may_nest_as_deep_as_the_limit():
@@ -108,9 +108,9 @@ def test_json_may_nest_as_deep_as_the_limit():
 
 @pytest.mark.parametrize("depth", [limits.JSON_DEPTH_MAX + 1, 5000, 500_000])
 def test_json_that_nests_deeper_names_the_limit(depth):
-    failure = rejection(validation.check_value, Kind.JSON, b"[" * depth + b"]" * depth)
-    assert failure.limit.name == "json_depth_max"
-    assert failure.limit.actual == depth
+    error = rejection(validation.check_value, Kind.JSON, b"[" * depth + b"]" * depth)
+    assert error.limit.name == "json_depth_max"
+    assert error.limit.actual == depth
 
 
 @pytest.mark.parametrize(
@@ -125,8 +125,8 @@ def test_hostile_text_is_checked_in_linear_time(value):
 
 def test_values_have_a_kind_and_a_size():
     validation.check_value(Kind.BYTES, b"\xff" * limits.VALUE_BYTES_MAX)
-    failure = rejection(validation.check_value, Kind.BYTES, b"x" * (limits.VALUE_BYTES_MAX + 1))
-    assert failure.limit.name == "value_bytes_max"
+    error = rejection(validation.check_value, Kind.BYTES, b"x" * (limits.VALUE_BYTES_MAX + 1))
+    assert error.limit.name == "value_bytes_max"
     assert "kind 9" in rejection(validation.check_value, 9, b"").message
     assert "deletes" in rejection(validation.check_value, Kind.TOMBSTONE, b"x").message
 
@@ -171,8 +171,8 @@ def test_client_key_that_looks_like_a_system_record_is_rejected(operation):
     label_only = transaction(
         system_operation(Label("other", 1)), sequence=1, preconditions=[precondition]
     )
-    failure = rejection(validation.check_transaction, label_only, frozenset({0}))
-    assert failure.message.startswith("preconditions[0].")
+    error = rejection(validation.check_transaction, label_only, frozenset({0}))
+    assert error.message.startswith("preconditions[0].")
 
 
 @pytest.mark.parametrize(
@@ -196,11 +196,9 @@ def test_client_key_that_looks_like_a_system_record_is_rejected(operation):
     ids=repr,
 )
 def test_invalid_system_record_is_rejected_with_its_field(record, expected):
-    failure = rejection(
-        validation.check_transaction, transaction(record, sequence=1), frozenset({0})
-    )
-    assert failure.reason is Reason.INVALID_ARGUMENT
-    assert failure.message.startswith(expected)
+    error = rejection(validation.check_transaction, transaction(record, sequence=1), frozenset({0}))
+    assert error.reason is Reason.INVALID_ARGUMENT
+    assert error.message.startswith(expected)
 
 
 def test_system_record_name_may_have_the_maximum_length():
@@ -209,14 +207,14 @@ def test_system_record_name_may_have_the_maximum_length():
         txn = transaction(system_operation(record, agent=longest), sequence=1)
         validation.check_transaction(txn, frozenset({0}))
     longer = transaction(system_operation(Label(longest + "x", 1)), sequence=1)
-    failure = rejection(validation.check_transaction, longer, frozenset({0}))
-    assert failure.limit.name == "name_bytes_max"
+    error = rejection(validation.check_transaction, longer, frozenset({0}))
+    assert error.limit.name == "name_bytes_max"
 
 
 def test_fork_must_be_the_only_operation():
     txn = transaction(system_operation(Fork("a", 1), agent="f"), write("k"), sequence=1)
-    failure = rejection(validation.check_transaction, txn, frozenset({0}))
-    assert "commit it alone" in failure.message
+    error = rejection(validation.check_transaction, txn, frozenset({0}))
+    assert "commit it alone" in error.message
 
 
 @pytest.mark.parametrize(
@@ -235,9 +233,9 @@ def test_fork_must_be_the_only_operation():
     ],
 )
 def test_invalid_transaction_is_rejected_with_its_field(overrides, expected):
-    failure = rejection(validation.check_transaction, transaction(**{"sequence": 1, **overrides}))
-    assert failure.reason is Reason.INVALID_ARGUMENT
-    assert expected in failure.message
+    error = rejection(validation.check_transaction, transaction(**{"sequence": 1, **overrides}))
+    assert error.reason is Reason.INVALID_ARGUMENT
+    assert expected in error.message
 
 
 def test_error_names_the_index_of_the_invalid_operation():
@@ -270,10 +268,10 @@ def test_a_client_id_has_sixteen_bytes():
     ],
 )
 def test_oversized_input_names_the_limit(oversized, limit):
-    failure = rejection(validation.check_transaction, oversized)
-    assert failure.reason is Reason.TOO_LARGE
-    assert failure.limit.name == limit
-    assert failure.limit.actual > failure.limit.maximum
+    error = rejection(validation.check_transaction, oversized)
+    assert error.reason is Reason.TOO_LARGE
+    assert error.limit.name == limit
+    assert error.limit.actual > error.limit.maximum
 
 
 def test_validated_transaction_passes_the_engines_shape_check():

@@ -33,8 +33,8 @@ def environment_of(container, pod: str) -> dict[str, str]:
     environment: dict[str, str] = {}
     for variable in container["env"]:
         value = variable.get("value") or pod_fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
-        for name, known in environment.items():
-            value = value.replace(f"$({name})", known)
+        for name, resolved in environment.items():
+            value = value.replace(f"$({name})", resolved)
         environment[variable["name"]] = value
     return environment
 
@@ -76,8 +76,8 @@ def create_certs(tmp_path, monkeypatch, installation):
     monkeypatch.chdir(tmp_path)
 
     def create_certs(file: str) -> Path:
-        found = re.search(r"statehousectl (cert init .*)", (DEPLOY / file).read_text())
-        command = found[1] if found else installation[0]
+        match = re.search(r"statehousectl (cert init .*)", (DEPLOY / file).read_text())
+        command = match[1] if match else installation[0]
         assert CliRunner().invoke(cli, shlex.split(command)).exit_code == 0
         return tmp_path / "certs"
 
@@ -97,8 +97,10 @@ def kubernetes(stateful_set, installation) -> list[dict[str, str]]:
 @pytest.mark.parametrize("platform", ["compose", "kubernetes"])
 def test_settings_describe_a_three_node_cluster(platform, image, request):
     nodes = [image | environment for environment in request.getfixturevalue(platform)]
-    known = {field.metadata["variable"] for field in fields(config.NodeConfig)} | CLIENT_VARIABLES
-    assert {name for node in nodes for name in node} <= known
+    known_variables = {
+        field.metadata["variable"] for field in fields(config.NodeConfig)
+    } | CLIENT_VARIABLES
+    assert {name for node in nodes for name in node} <= known_variables
     settings = [config.load({}, node, None).config for node in nodes]
     assert len(settings) == 3
     for node in settings:

@@ -1,4 +1,4 @@
-"""Which directories embedded mode refuses, and that checking changes nothing."""
+"""Which directories embedded mode rejects, and that checking changes nothing."""
 
 import os
 from types import SimpleNamespace

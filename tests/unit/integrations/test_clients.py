@@ -28,12 +28,12 @@ class Recorder:
 @pytest.mark.parametrize("kind", [Statehouse, AsyncStatehouse])
 def test_every_method_that_can_verify_does(kind):
     client = verifying(Recorder())
-    sync_methods = {"transact"}  # It begins transactions.
+    method_names = {"transact"}  # It begins transactions.
     for name, method in inspect.getmembers(kind, callable):
         if not name.startswith("_") and "verified" in inspect.signature(method).parameters:
-            sync_methods.add(name)
-    assert {"get_state", "read", "scan_prefix", "begin_transaction"} < sync_methods
-    for name in sync_methods:
+            method_names.add(name)
+    assert {"get_state", "read", "scan_prefix", "begin_transaction"} < method_names
+    for name in method_names:
         assert getattr(client, name)("a") == (name, ("a",), {"verified": True})
     assert client.list_agents(namespace="a") == ("list_agents", (), {"namespace": "a"})
 
@@ -59,12 +59,12 @@ def test_verifying_client_returns_real_transactions(statehouse):
 
 
 def test_head_file_can_be_shared(tmp_path):
-    def keep_many(head_file):
+    def advance_repeatedly(head_file):
         for commit_ts in range(1, 200):
             head_file.advance(Head(commit_ts, b"7" * 32))
 
     with ThreadPoolExecutor() as pool:
-        list(pool.map(keep_many, [HeadFile(tmp_path / "head.json") for _ in range(4)]))
+        list(pool.map(advance_repeatedly, [HeadFile(tmp_path / "head.json") for _ in range(4)]))
     assert HeadFile(tmp_path / "head.json").head is not None
     assert len(list(tmp_path.iterdir())) == 1
 

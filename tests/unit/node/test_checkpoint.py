@@ -13,12 +13,12 @@ from tests.helpers.served_node import drain, run, serving
 
 
 def unpacked(messages):
-    """What was copied, and the content of each file that was sent."""
+    """Return the checkpoint's header, and the concatenated content of its files."""
     (copy,) = [message.copy for message in messages if message.HasField("copy")]
     return copy, b"".join(message.data for message in messages)
 
 
-async def no_copies(node_dir):
+async def wait_for_cleanup(node_dir):
     while list((node_dir / "data" / "outgoing").iterdir()):
         await asyncio.sleep(0.01)
 
@@ -42,7 +42,7 @@ def test_checkpoint_is_complete_and_skips_known_files(tmp_path):
             assert len(rest) == sum(file.size_bytes for file in others) < len(data)
             error = await node.expect_error("cluster", "CopyState", known=[b"short"])
             assert error.reason == "REASON_INVALID_ARGUMENT"
-            await no_copies(tmp_path)
+            await wait_for_cleanup(tmp_path)
 
     run(scenario)
 
@@ -58,7 +58,7 @@ def test_checkpoint_works_below_the_disk_reserve(tmp_path, monkeypatch):
             assert copy.commit_ts == 1
             monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=0))
             assert (await node.expect_error("cluster", "CopyState")).reason == "REASON_STORAGE_FULL"
-            await no_copies(tmp_path)
+            await wait_for_cleanup(tmp_path)
 
     run(scenario)
 
@@ -79,6 +79,6 @@ def test_checkpoint_ends_when_its_reader_leaves_or_it_is_aborted(tmp_path):
                     remove_checkpoints(node.node._settings, list_checkpoints(node.node._settings))
                     with pytest.raises(grpc.aio.AioRpcError, match="the backup was aborted"):
                         await drain(stream)
-                await no_copies(tmp_path)
+                await wait_for_cleanup(tmp_path)
 
     run(scenario)

@@ -6,13 +6,13 @@ from statehouse_server.core import limits
 from statehouse_server.node.disk import disk_pressure, reserve_bytes_of
 
 
-def status(full, silent=(), names=("n1", "n2", "n3")):
+def status(full, disconnected=(), names=("n1", "n2", "n3")):
     """n1 is the leader, n3 is the most up to date, and n4 is a learner."""
     members = tuple(
         MemberStatus(
             Member(name, "", "", ""),
             voter=True,
-            connected=name not in silent,
+            connected=name not in disconnected,
             match_index=position,
             has_disk_space=name not in full,
         )
@@ -38,8 +38,8 @@ def test_writes_continue_while_the_leader_and_a_quorum_have_space(full):
         (("n1", "n2", "n3"), (), ""),
     ],
 )
-def test_member_with_space_takes_over_if_that_restores_writes(full, silent, successor):
-    assert disk_pressure(status(full, silent)) == (full, successor)
+def test_member_with_space_takes_over_if_that_restores_writes(full, disconnected, successor):
+    assert disk_pressure(status(full, disconnected)) == (full, successor)
 
 
 def test_single_node_needs_its_own_space():

@@ -29,13 +29,13 @@ def test_snapshot_installed_during_a_purge_is_purged_too(tmp_path):
             [Entry(index, 1, store.group([writer.submit(operation)]))], Position(index, 1), None
         )
     store.copy(tmp_path / "copy")
-    purged = asyncio.run(_clear_while_a_copy_arrives(store, tmp_path / "copy"))
+    purged = asyncio.run(_purge_during_snapshot_install(store, tmp_path / "copy"))
     assert purged == ["db-1", "db-2"]
     store.close()
 
 
 def test_erasure_is_not_confirmed_while_readers_pin_old_files(tmp_path, monkeypatch):
-    """One reads from a database that was replaced, the other one began before the erasure."""
+    """One reader uses a database that was replaced; the other started before the erasure."""
     monkeypatch.setattr("statehouse_server.storage.table_rows.YIELD_AFTER_ROWS", 1)
     secret, writer = b"secret-of-a-person", Writer()
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
@@ -61,7 +61,7 @@ def test_erasure_is_not_confirmed_while_readers_pin_old_files(tmp_path, monkeypa
             assert any(secret in file.read_bytes() for file in tmp_path.rglob("*.sst"))
             assert not store.erased_through
             end()
-        await _until_clear(store, faults)
+        await _wait_until_purged(store, faults)
         worker.cancel()
 
     asyncio.run(scenario())
@@ -71,7 +71,7 @@ def test_erasure_is_not_confirmed_while_readers_pin_old_files(tmp_path, monkeypa
 
 
 class Follower:
-    """A store and its erasing job, which the test advances step by step."""
+    """A store and its erasure worker, which the test advances step by step."""
 
     def __init__(self, directory):
         self.directory, self.writer, self.log_first_index = directory, Writer(), 99
@@ -112,7 +112,7 @@ class Follower:
         return False
 
     def confirm(self, commit_ts):
-        """Advances until it confirms; RocksDB deletes files in the background."""
+        """Advances until the erasure is confirmed; RocksDB deletes files in the background."""
         eventually(lambda: self.advance() or self.store.erased_through == commit_ts)
 
 
@@ -230,7 +230,7 @@ def _settings(node_dir):
     return SimpleNamespace(directory=paths)
 
 
-async def _clear_while_a_copy_arrives(store, copy):
+async def _purge_during_snapshot_install(store, copy):
     """Return the databases that were purged before the node confirmed the erasure."""
     purged, responses = [], [TimeoutError, store.install]
 
@@ -247,7 +247,7 @@ async def _clear_while_a_copy_arrives(store, copy):
 
     store.compact_erased = compact_erased
     worker, faults = _start_erasure_worker(store, copy.parent, erase_log)
-    await _until_clear(store, faults)
+    await _wait_until_purged(store, faults)
     worker.cancel()
     return purged
 
@@ -263,7 +263,7 @@ def _start_erasure_worker(store, node_dir, erase_log):
     return start_work(worker.clear_disk(), node.fail), faults
 
 
-async def _until_clear(store, faults):
+async def _wait_until_purged(store, faults):
     async with asyncio.timeout(60):
         while store.erased_through < store.head.erased[0] and not faults:
             await asyncio.sleep(0.01)

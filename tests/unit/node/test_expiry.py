@@ -91,7 +91,7 @@ DAY_S = 86_400.0
         ([-60.0, -60.0], 0),
         ([], 0),
     ],
-    ids=["two others", "one answers", "only one other", "behind", "a minute", "alone"],
+    ids=["two others", "one responds", "only one other", "behind", "a minute", "alone"],
 )
 def test_clock_far_ahead_of_the_median_is_detected(ahead_s, days):
     assert clock_lead_us(ahead_s) == days * DAY_S * 1e6
@@ -178,18 +178,18 @@ def test_suspended_node_grants_the_full_ttl_again(tmp_path):
 def test_each_lease_wakes_its_waiters(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
-            expirations, key = served.node._expiry, latest_key("ns", "a", LEASE + "lock")
+            worker, key = served.node._expiry, latest_key("ns", "a", LEASE + "lock")
             await served.commit(acquire("a", "lock", 60))
-            first = asyncio.ensure_future(expirations.wait_for_end(key, 5))
+            first = asyncio.ensure_future(worker.wait_for_end(key, 5))
             await asyncio.sleep(0)
-            second = asyncio.ensure_future(expirations.wait_for_end(key, 5))
-            expirations._wake(key)
+            second = asyncio.ensure_future(worker.wait_for_end(key, 5))
+            worker._wake(key)
             assert await first
             assert not second.done()
-            expirations._wake(key)
+            worker._wake(key)
             assert await second
-            assert not await expirations.wait_for_end(key, 0.01)
-            assert expirations._waiters == {}
+            assert not await worker.wait_for_end(key, 0.01)
+            assert worker._waiters == {}
 
     run(scenario)
 

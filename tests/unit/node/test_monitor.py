@@ -193,8 +193,8 @@ def test_node_is_ready_while_it_can_serve_or_redirect(tmp_path, phase, leader, t
     async def scenario():
         async with serving(tmp_path) as served:
             served.node.phase = phase
-            known = leader and getattr(served.consensus, leader)
-            status = dataclasses.replace(served.consensus.status(), leader=known)
+            known_leader = leader and getattr(served.consensus, leader)
+            status = dataclasses.replace(served.consensus.status(), leader=known_leader)
             served.consensus._status = status
             page = monitor_of(served)._readyz()
             assert (page.text, page.status) == (text, 200 if text == "ready\n" else 503)

@@ -36,20 +36,20 @@ def test_outdated_advertised_address_is_logged(logged):
 
 
 def test_ineffective_peer_settings_are_logged(logged):
-    def give_peers(served):
+    def set_peer_listen(served):
         monitor = served.node._problems
         monitor._settings = replace(monitor._settings, peer_listen="127.0.0.1:9")
         served.consensus.me = replace(served.consensus.me, peer_address="")
 
-    ((message, _),) = logged(give_peers)
+    ((message, _),) = logged(set_peer_listen)
     assert "Cannot add members" in message
 
 
 def test_leader_logs_full_disks_and_clock_skew(logged):
-    def spoil(served):
+    def inject_faults(served):
         served.consensus.set_full_disks("n1")
         served.consensus.clocks_ahead = {"n2": -3600.0, "n3": 0.1}
 
-    disks, clocks = logged(spoil)
+    disks, clocks = logged(inject_faults)
     assert disks[0] == "Low disk space on n1"
     assert clocks[1] == {"n2": "-3600 s"}

@@ -58,12 +58,12 @@ async def _trim_on_a_running_node(tmp_path, monkeypatch):
         reclaimed = asyncio.Event()
         loop, reclaim = asyncio.get_running_loop(), store.compact_trimmed
 
-        def reclaim_and_tell():
+        def reclaim_and_notify():
             files = reclaim()
             loop.call_soon_threadsafe(reclaimed.set)
             return files
 
-        monkeypatch.setattr(store, "compact_trimmed", reclaim_and_tell)
+        monkeypatch.setattr(store, "compact_trimmed", reclaim_and_notify)
         await served.commit(rule("a", versions=1))
         for beat in range(50):
             await served.commit(("a", "heartbeat", str(beat)))
@@ -77,8 +77,8 @@ async def _trim_on_a_running_node(tmp_path, monkeypatch):
             "state", "Get", namespace="ns", agent_id="a", key="heartbeat", at={"commit_ts": 9}
         )
         assert (error.reason, error.details.earliest) == ("REASON_TRIMMED", 51)
-        (verdict,) = (await served.call("history", "Verify"))[-1:]
-        assert (verdict.fault, verdict.trimmed) == ("", 49)
+        (result,) = (await served.call("history", "Verify"))[-1:]
+        assert (result.fault, result.trimmed) == ("", 49)
 
 
 def test_trimming_is_throttled_to_an_eighth_under_write_load():
@@ -94,9 +94,9 @@ async def _trim_during_commits():
         started_s.append(loop.time())
         store.head.commit_ts += 1  # Another client's commit.
 
-    trimming = retention.RetentionWorker(SimpleNamespace(commit=commit), store, None)
+    worker = retention.RetentionWorker(SimpleNamespace(commit=commit), store, None)
     for _ in range(4):
-        await trimming._step()
+        await worker._step()
     assert started_s[-1] - started_s[0] >= 3 * 8 * store.trimming_s
 
 
@@ -107,14 +107,14 @@ def test_leader_with_clock_skew_trims_nothing(tmp_path, monkeypatch):
 async def _lead_with_a_wrong_clock(tmp_path, monkeypatch):
     monkeypatch.setattr(retention, "_POLL_S", 0.01)
     async with serving(tmp_path) as served:
-        expirations = served.node._retention._expiry
+        expiry_worker = served.node._retention._expiry
         checked = asyncio.Event()
 
         def clock_problem():
             checked.set()
             return "the clock is off"
 
-        monkeypatch.setattr(expirations, "_clock_problem", clock_problem)
+        monkeypatch.setattr(expiry_worker, "_clock_problem", clock_problem)
         await served.commit(rule("a", versions=1))
         await checked.wait()
         with served.node._store.view() as view:
@@ -128,7 +128,7 @@ def test_after_a_clock_was_a_month_ahead_nothing_is_trimmed_too_early(tmp_path):
 async def _lead_after_a_wrong_clock(tmp_path):
     now_us = 1_900_000_000_000_000
     async with serving(tmp_path, now_us=lambda: now_us) as served:
-        trimming, others = served.node._retention, served.consensus
+        worker, consensus = served.node._retention, served.consensus
         for task in served.node._work:
             task.cancel()
         await served.commit(rule("a", duration_us=30 * DAY_US))
@@ -136,23 +136,23 @@ async def _lead_after_a_wrong_clock(tmp_path):
             await served.commit(("a", "k", text))
         now_us += 2 * limits.RECEIPT_WINDOW_US
         # It is not known yet whether the old or the new time is correct.
-        assert not trimming._must_trim()
-        trimming._paused_until_s = 0.0
-        assert trimming._must_trim()
-        others.clocks_ahead = {"n2": -40 * DAY_US / 1e6}
+        assert not worker._must_trim()
+        worker._paused_until_s = 0.0
+        assert worker._must_trim()
+        consensus.clocks_ahead = {"n2": -40 * DAY_US / 1e6}
         now_us += 40 * DAY_US
         # The other clocks disagree, so this commit is not dated next month.
         assert (await served.commit(("a", "k", "3"))).committed_at_us == now_us - 40 * DAY_US
-        others.clocks_ahead = {"n2": 0.0}
+        consensus.clocks_ahead = {"n2": 0.0}
         await served.commit(("a", "k", "4"))
         now_us -= 40 * DAY_US
-        assert not trimming._must_trim()
+        assert not worker._must_trim()
         status = await served.call("cluster", "Status")
         assert "dated 40 days, 0:00:00 later than the clock of n1" in status.expiry_fault
         now_us += 40 * DAY_US
-        assert not trimming._must_trim()
-        trimming._paused_until_s = 0.0
-        assert trimming._must_trim()
+        assert not worker._must_trim()
+        worker._paused_until_s = 0.0
+        assert worker._must_trim()
 
 
 def test_full_disk_accepts_commits_that_free_space(tmp_path):

@@ -88,14 +88,14 @@ RESPONSES = {
 
 @pytest.mark.parametrize("provider", RESPONSES)
 def test_tokens_and_text_of_a_response(provider):
-    written = {"cache_write": 3} if "anthropic" in provider else {}
+    cache_write = {"cache_write": 3} if "anthropic" in provider else {}
     reasoning = {"output_reasoning": 2} if "google" in provider else {}
     assert tokens_of(usages_of(RESPONSES[provider])) == {
         **reasoning,
         "input": 10,
         "output": 5,
         "cache_read": 4,
-        **written,
+        **cache_write,
     }
     assert providers.response_preview(RESPONSES[provider]) == "a well"
 
@@ -161,12 +161,12 @@ NAMES = (
 )
 
 
-def random_json(draw, levels=5):
-    kind = draw.randrange(5 if levels else 3)
+def random_json(random, levels=5):
+    kind = random.randrange(5 if levels else 3)
     if kind < 3:
-        return (None, draw.randrange(9), draw.choice(NAMES))[kind]
-    items = [random_json(draw, levels - 1) for _ in range(draw.randrange(4))]
-    return items if kind == 3 else dict(zip(draw.sample(NAMES, len(items)), items, strict=True))
+        return (None, random.randrange(9), random.choice(NAMES))[kind]
+    items = [random_json(random, levels - 1) for _ in range(random.randrange(4))]
+    return items if kind == 3 else dict(zip(random.sample(NAMES, len(items)), items, strict=True))
 
 
 def test_unknown_response_shapes_never_raise():

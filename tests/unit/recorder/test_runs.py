@@ -91,14 +91,14 @@ def test_replay_stops_at_the_first_divergence(client, agent_id, travel_agent):
         travel_agent.work("Rome", "Paris")
     run = Run.load(agent_id, "trip", client)
 
-    def stubborn():
+    def swallow_errors():
         try:
             travel_agent.work("Rome", "Oslo")
         except Exception:
             travel_agent.work("Bern")
 
     with pytest.raises(DivergenceError, match=r'recorded "Paris"\n.*actual   "Oslo"'), replay(run):
-        stubborn()
+        swallow_errors()
     with pytest.raises(DivergenceError, match="actual   no more calls"), replay(run):
         travel_agent.work("Rome")
     assert travel_agent.calls == ["Rome", "Paris"]
@@ -532,7 +532,7 @@ def test_no_response_is_lost_during_an_outage(
 def test_commit_that_was_in_flight_does_not_disturb_recovery(
     client, agent_id, monkeypatch, tmp_path, late_key
 ):
-    """It arrives just before the last recovered row, and has an older value of one row."""
+    """The late commit lands just before the last recovered row, with one outdated value."""
     monkeypatch.setattr(writer, "END_TIMEOUT_S", 0)
     monkeypatch.setattr(writer.tempfile, "tempdir", str(tmp_path))
     running, done = ({"recorder": "r", "state": state} for state in ("running", "done"))

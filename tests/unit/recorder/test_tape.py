@@ -17,8 +17,8 @@ def tool(**arguments):
 
 
 def call(number, request, response=None, **summary):
-    known = {"kind": request.kind, "name": request.name, "state": "done", "line": 0}
-    return Call(number, known | summary, request.request, response or {"number": number})
+    defaults = {"kind": request.kind, "name": request.name, "state": "done", "line": 0}
+    return Call(number, defaults | summary, request.request, response or {"number": number})
 
 
 def recorded(*requests, **summary):

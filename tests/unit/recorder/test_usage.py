@@ -3,7 +3,7 @@
 import pytest
 from statehouse.recorder.usage import tokens_of, usages_of
 
-ANSWER = {"input_tokens": 200, "output_tokens": 10}
+MESSAGE = {"input_tokens": 200, "output_tokens": 10}
 COMPACTION = {"input_tokens": 55_000, "output_tokens": 100, "cache_creation_input_tokens": 7}
 COMPACTION |= {"cache_creation": {"ephemeral_1h_input_tokens": 4}}
 CHAT = {"prompt_tokens": 200, "completion_tokens": 10}
@@ -14,11 +14,11 @@ AUDIO = [{"modality": "TEXT", "tokenCount": 50}, {"modality": "AUDIO", "tokenCou
     ("usage", "expected"),
     [
         (
-            ANSWER | {"iterations": [COMPACTION, ANSWER]},
+            MESSAGE | {"iterations": [COMPACTION, MESSAGE]},
             {"input": 55_207, "output": 110, "cache_write": 7, "cache_write_1h": 4},
         ),
         (CHAT | {"prompt_tokens_details": {"cache_write_tokens": 90}}, {"cache_write": 90}),
-        (ANSWER | {"input_tokens_details": {"cache_write_tokens": 90}}, {"cache_write": 90}),
+        (MESSAGE | {"input_tokens_details": {"cache_write_tokens": 90}}, {"cache_write": 90}),
         (CHAT | {"completion_tokens_details": {"reasoning_tokens": 6}}, {"output_reasoning": 6}),
         (CHAT | {"total_tokens": 300}, {"output": 100}),
         (CHAT | {"prompt_cache_hit_tokens": 64}, {"cache_read": 64}),
@@ -31,7 +31,7 @@ AUDIO = [{"modality": "TEXT", "tokenCount": 50}, {"modality": "AUDIO", "tokenCou
             {"promptTokenCount": 200, "candidatesTokenCount": 10, "promptTokensDetails": AUDIO},
             {"input_audio": 150},
         ),
-        (ANSWER | {"cache_read_input_tokens": True, "iterations": []}, {}),
+        (MESSAGE | {"cache_read_input_tokens": True, "iterations": []}, {}),
     ],
 )
 def test_tokens(usage, expected):
@@ -40,7 +40,7 @@ def test_tokens(usage, expected):
 
 
 def test_an_advisor_is_billed_as_its_own_model():
-    iterations = [ANSWER, ANSWER | {"model": "large"}]
+    iterations = [MESSAGE, MESSAGE | {"model": "large"}]
     usage = {"iterations": iterations, "server_tool_use": {"web_search_requests": 2}}
     usages = usages_of({"body": {"model": "small", "usage": usage}})
     assert [(usage.model, usage.web_searches) for usage in usages] == [("small", 2), ("large", 0)]

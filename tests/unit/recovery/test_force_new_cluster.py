@@ -57,9 +57,9 @@ def make_member(directory, removed="n1"):
     recovery.bootstrap(journal, files.store, Configuration(members))
     writer = Writer()
     commits = [files.store.group([writer.submit(write(f"k{number}"))]) for number in range(3)]
-    removed_name = next(member for member in members if member.name == removed)
+    removed_member = next(member for member in members if member.name == removed)
     payloads = [APPLICATION + commit for commit in commits]
-    payloads.insert(2, MEMBERSHIP + encode_change(Change.REMOVE, removed_name))
+    payloads.insert(2, MEMBERSHIP + encode_change(Change.REMOVE, removed_member))
     for index, payload in enumerate(payloads, 2):
         journal.append(payload, index, 7)
     journal.flush()
@@ -69,7 +69,7 @@ def make_member(directory, removed="n1"):
     return directory
 
 
-def seen(directory):
+def file_states(directory):
     """The modification time and content of every file."""
     files = sorted(path for path in directory.rglob("*") if path.is_file())
     return [(path, path.stat().st_mtime_ns, sha256(path.read_bytes()).digest()) for path in files]
@@ -77,13 +77,13 @@ def seen(directory):
 
 def test_unapplied_entries_are_recovered_and_the_source_is_unchanged(tmp_path):
     source, target = make_member(tmp_path / "n2"), tmp_path / "new"
-    before = seen(source)
+    before = file_states(source)
     survivor = examine(source)
     assert (survivor.head.commit_ts, survivor.log_index, survivor.log_term) == (1, 5, 7)
     assert [member.name for member in survivor.members] == ["n2", "n3"]
     cluster = make_cluster(source, target, **NODE_OPTIONS)
     cluster_id, head = cluster.cluster_id, cluster.head
-    assert seen(source) == before
+    assert file_states(source) == before
     assert head.commit_ts == 3
 
     files = open_files(target)
@@ -103,9 +103,9 @@ def test_corrupt_log_can_be_skipped_and_a_self_generated_ca_is_copied(tmp_path):
     (source / "secure").mkdir()
     (source / "secure/ca.key").write_text("secret")
     (segment,) = (source / "journal").glob("*-*")
-    written = bytearray(segment.read_bytes())
-    written[40] ^= 1
-    segment.write_bytes(written)
+    content = bytearray(segment.read_bytes())
+    content[40] ^= 1
+    segment.write_bytes(content)
     with pytest.raises(JournalCorruptError, match="recover --from DIR --without-log"):
         examine(source)
     assert examine(source, without_log=True).log_index == 2

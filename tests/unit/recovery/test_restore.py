@@ -128,36 +128,36 @@ def test_point_outside_the_backup_is_rejected(backup, tmp_path):
 
 
 def test_failed_restore_leaves_nothing_behind(backup, tmp_path):
-    new = tmp_path / "new"
-    new.mkdir()
-    (new / "mine").write_text("precious")
+    target = tmp_path / "new"
+    target.mkdir()
+    (target / "mine").write_text("precious")
     with pytest.raises(RecoveryError, match="is not empty"):
-        restore(backup, new, **NODE_OPTIONS)
-    assert [path.name for path in new.iterdir()] == ["mine"]
+        restore(backup, target, **NODE_OPTIONS)
+    assert [path.name for path in target.iterdir()] == ["mine"]
     complete = tmp_path / "whole"
     complete.write_bytes(backup.read_bytes())
     backup.write_bytes(complete.read_bytes()[:-5000])
     with pytest.raises(BackupError, match="not a complete backup"):
         restore(backup, tmp_path / "other", **NODE_OPTIONS)
     assert not (tmp_path / "other").exists()
-    (new / "mine").unlink()
+    (target / "mine").unlink()
     with pytest.raises(StoreOpenError):
-        restore(complete, new, **NODE_OPTIONS, at=9)
-    assert list(new.iterdir()) == []
+        restore(complete, target, **NODE_OPTIONS, at=9)
+    assert list(target.iterdir()) == []
 
 
 def test_killed_restore_cannot_be_started_and_can_be_rerun(backup, tmp_path, monkeypatch):
-    new, killed = tmp_path / "new", tmp_path / "killed"
+    target, killed = tmp_path / "new", tmp_path / "killed"
 
     def kill(*_):
-        shutil.copytree(new, killed)
+        shutil.copytree(target, killed)
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
         patched.setattr(restore_module, "take_over", kill)
         with pytest.raises(KeyboardInterrupt):
-            restore(backup, new, **NODE_OPTIONS)
-    assert not new.exists()
+            restore(backup, target, **NODE_OPTIONS)
+    assert not target.exists()
     with pytest.raises(IdentityError, match="run it again"):
         NodeFiles(killed, "n1", now_us=lambda: START_US).directory.identify("n1")
     head = restore(backup, killed, **NODE_OPTIONS).head
@@ -167,40 +167,40 @@ def test_killed_restore_cannot_be_started_and_can_be_rerun(backup, tmp_path, mon
 
 
 def test_leftovers_of_a_killed_restore_are_reused_but_other_files_are_not(backup, tmp_path):
-    new = tmp_path / "new"
-    DataDirectory.open(new).close()
-    (new / "secure").mkdir()
-    (new / "secure" / "mine").write_text("precious")
+    target = tmp_path / "new"
+    DataDirectory.open(target).close()
+    (target / "secure").mkdir()
+    (target / "secure" / "mine").write_text("precious")
     with pytest.raises(RecoveryError, match="is not empty: it contains secure"):
-        restore(backup, new, **NODE_OPTIONS)
-    shutil.rmtree(new / "secure")
-    assert restore(backup, new, **NODE_OPTIONS).head.commit_ts == 4
+        restore(backup, target, **NODE_OPTIONS)
+    shutil.rmtree(target / "secure")
+    assert restore(backup, target, **NODE_OPTIONS).head.commit_ts == 4
 
 
 def test_failed_restore_removes_only_the_files_it_created(backup, tmp_path, monkeypatch):
-    new = tmp_path / "new"
+    target = tmp_path / "new"
 
     def fail(*_):
-        (new / "mine").write_text("precious")
+        (target / "mine").write_text("precious")
         raise OSError("No space left on device")
 
     monkeypatch.setattr(restore_module, "take_over", fail)
     with pytest.raises(OSError, match="No space left"):
-        restore(backup, new, **NODE_OPTIONS)
-    assert [path.name for path in new.iterdir()] == ["mine"]
+        restore(backup, target, **NODE_OPTIONS)
+    assert [path.name for path in target.iterdir()] == ["mine"]
 
 
 def test_later_erasures_are_repeated(backup, tmp_path):
-    listed = tmp_path / "erased"
+    erasure_file = tmp_path / "erased"
     # The concatenated output of several commands. An agent created later has nothing to erase.
-    listed.write_text("""
+    erasure_file.write_text("""
 {
   "namespace": "default", "agent": "a", "key": "k", "prefix": "", "before": 0,
   "reason": "request 4711", "commit_ts": 5, "cleared": ["n1"], "waiting": []
 }
 {"namespace": "default", "agent": "later", "prefix": "k", "commit_ts": 7}
 """)
-    erasures = read_list(listed)
+    erasures = read_list(erasure_file)
     head = restore(backup, tmp_path / "new", **NODE_OPTIONS, erasures=erasures).head
     files = NodeFiles(tmp_path / "new", "n1", now_us=lambda: START_US)
     try:
@@ -274,12 +274,12 @@ def test_sdk_erasure_result_is_reapplied_with_its_forks_and_removal(tmp_path):
     store.close()
     fork = ErasureStatus(4, (), (), "default", "f", removed=True)
     erased = ErasureStatus(5, ("n1",), (), "default", "a", removed=True, forks=(fork,))
-    listed = tmp_path / "erased"
-    listed.write_text(json.dumps(erased.to_dict() | {"dry_run": True}))
+    erasure_file = tmp_path / "erased"
+    erasure_file.write_text(json.dumps(erased.to_dict() | {"dry_run": True}))
     with pytest.raises(RecoveryError, match="dry run"):
-        read_list(listed)
-    listed.write_text(json.dumps([erased.to_dict()]))
-    restore(backup, tmp_path / "new", **NODE_OPTIONS, erasures=read_list(listed))
+        read_list(erasure_file)
+    erasure_file.write_text(json.dumps([erased.to_dict()]))
+    restore(backup, tmp_path / "new", **NODE_OPTIONS, erasures=read_list(erasure_file))
     files = NodeFiles(tmp_path / "new", "n1", now_us=lambda: START_US)
     try:
         with files.store.view() as view:
@@ -325,8 +325,10 @@ def test_backup_of_a_later_release_is_rejected(tmp_path, overrides):
     """The check is shared with `statehousectl`, which does not depend on the server."""
     store = make_store(tmp_path, write("k"))
     later = back_up(store, tmp_path / "n1", tmp_path / "later", **overrides)
-    (held,) = overrides.values()
-    with pytest.raises(BackupError, match=f"{held}, but this release supports at most {held - 1}"):
+    (version,) = overrides.values()
+    with pytest.raises(
+        BackupError, match=f"{version}, but this release supports at most {version - 1}"
+    ):
         restore(later, tmp_path / "new", **NODE_OPTIONS)
     assert not (tmp_path / "new").exists()
     store.close()

@@ -29,12 +29,12 @@ class Log:
 
     entries: dict[int, LogEntry]
     durable: int
-    cut: int
+    first_index_max: int
     """The highest permitted first index."""
 
     def allows(self, stored: list[LogEntry]) -> bool:
         return (
-            stored[0].index <= self.cut
+            stored[0].index <= self.first_index_max
             and stored[-1].index >= self.durable
             and all(self.entries.get(entry.index) == entry for entry in stored)
             and [entry.index for entry in stored]
@@ -81,7 +81,7 @@ class Oracle:
         self.log = replace(self.log, entries=retained)
 
     def compact_to(self, journal: Journal, index: int) -> None:
-        self.log = replace(self.log, cut=index)
+        self.log = replace(self.log, first_index_max=index)
         journal.compact_to(index)
 
     def reset(self, journal: Journal, index: int, term: int) -> None:

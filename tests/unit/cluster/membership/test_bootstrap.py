@@ -166,11 +166,11 @@ def test_three_nodes_agree_on_cluster_id_and_configuration(make_nodes):
 def test_single_node_bootstraps_without_listener(tmp_path):
     directory = DataDirectory.open(tmp_path / "n1")
     options = {"client_address": "c", "stop": threading.Event(), "report": print}
-    formed = bootstrap_cluster(directory, directory.identify("n1"), {"n1": ""}, None, **options)
-    assert formed == directory.load()
-    assert formed.cluster_id == cluster_id_of(formed.bound_members)
-    repeated = bootstrap_cluster(directory, formed, {"n1": "", "n2": "h:1"}, None, **options)
-    assert repeated == formed
+    identity = bootstrap_cluster(directory, directory.identify("n1"), {"n1": ""}, None, **options)
+    assert identity == directory.load()
+    assert identity.cluster_id == cluster_id_of(identity.bound_members)
+    repeated = bootstrap_cluster(directory, identity, {"n1": "", "n2": "h:1"}, None, **options)
+    assert repeated == identity
     directory.close()
 
 
@@ -179,13 +179,13 @@ def test_single_node_with_listener_logs_join_hint_once(tmp_path):
     lines = []
     options = {"client_address": "c", "stop": threading.Event(), "report": lines.append}
     with socket.socket() as listener:
-        formed = bootstrap_cluster(
+        identity = bootstrap_cluster(
             directory, directory.identify("n1"), {"n1": "h:1"}, listener, **options
         )
-        bootstrap_cluster(directory, formed, {"n1": "h:1"}, listener, **options)
+        bootstrap_cluster(directory, identity, {"n1": "h:1"}, listener, **options)
     directory.close()
     [line] = lines
-    assert f"single-node cluster {formed.cluster_id}; to join an existing cluster" in line
+    assert f"single-node cluster {identity.cluster_id}; to join an existing cluster" in line
 
 
 def test_waits_for_late_node_and_logs_progress(make_nodes, monkeypatch):
@@ -209,8 +209,8 @@ def test_bootstrapping_node_answers_probes(make_nodes):
         ("n2", ""),
         ("n3", ""),
     }
-    directory = nodes.root / "n1" / "identity.json"
-    assert reply.uuid in directory.read_text(), "the UUID is persisted before any reply"
+    identity_file = nodes.root / "n1" / "identity.json"
+    assert reply.uuid in identity_file.read_text(), "the UUID is persisted before any reply"
 
 
 def test_stop_aborts_bootstrap(make_nodes):

@@ -79,7 +79,7 @@ def test_no_message_from_a_member_stops_a_node(cluster: Cluster) -> None:
     hostile_name, follower = sorted(set(cluster.nodes) - {leader})
     cluster.kill(hostile_name)
     hostile = HostileMember(cluster.directory, hostile_name, cluster.peers[hostile_name])
-    sent = set()
+    sent_kinds = set()
     for victim in (leader, follower):
         address = cluster.peers[victim]
         hostile.introduce(victim, address)
@@ -91,8 +91,8 @@ def test_no_message_from_a_member_stops_a_node(cluster: Cluster) -> None:
             reply = send_after_hello(address, hostile.hello(target_name=victim), payload)
             assert reply is not None
             assert reply.ok, reply.text
-            sent.add(kind)
-    assert sent >= {schema.type for schema in wire.SCHEMAS}
+            sent_kinds.add(kind)
+    assert sent_kinds >= {schema.type for schema in wire.SCHEMAS}
     hostile.close()
     cluster.commit("after")
     assert [node.faults for node in cluster.nodes.values()] == [[], []]

@@ -28,17 +28,17 @@ def terms(peer):
 
 def test_held_messages_are_peeked_immediately_and_delivered_in_order(peers):
     receiver, sender = peers
-    seen = []
-    receiver.links.hold(lambda name, message: seen.append((name, message)))
+    peeked = []
+    receiver.links.hold(lambda name, message: peeked.append((name, message)))
     sender.dial(receiver)
     until(lambda: sender.connected, *peers)
     for term in range(3):
         assert sender.links.send("b", vote(term))
-    until(lambda: len(seen) == 3, *peers)
+    until(lambda: len(peeked) == 3, *peers)
     assert receiver.messages == []
     assert receiver.links.held_bytes == 3 * len(encode(vote(0)))
     receiver.links.release()
-    assert receiver.messages == seen
+    assert receiver.messages == peeked
     assert receiver.links.held_bytes == 0
     sender.links.send("b", vote(3))
     until(lambda: terms(receiver) == [0, 1, 2, 3], *peers)
@@ -46,14 +46,14 @@ def test_held_messages_are_peeked_immediately_and_delivered_in_order(peers):
 
 def test_held_messages_of_a_replaced_connection_are_dropped(peers):
     receiver, sender = peers
-    seen, connections = [], []
-    receiver.links.hold(lambda name, message: seen.append(message["term"]))
+    peeked, connections = [], []
+    receiver.links.hold(lambda name, message: peeked.append(message["term"]))
     for term in (1, 2):
         connection, reply = raw_link(receiver, sender.hello())
         connections.append(connection)
         assert reply.ok
         connection.send(frame(encode(vote(term))))
-        until(lambda term=term: term in seen, receiver)
+        until(lambda term=term: term in peeked, receiver)
     receiver.links.release()
     assert terms(receiver) == [2]
     for connection in connections:

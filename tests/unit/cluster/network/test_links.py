@@ -207,11 +207,11 @@ def test_unread_frames_of_a_replaced_connection_are_dropped(peers, sockets):
 def test_garbage_on_a_link_closes_that_connection_only(pair, sockets, kind, monkeypatch):
     first, second = pair
     client = Peer("c")
-    bad, _ = raw_link(second, client.hello())
-    sockets.append(bad)
+    bad_socket, _ = raw_link(second, client.hello())
+    sockets.append(bad_socket)
     monkeypatch.setattr(pickle, "loads", lambda *_: pytest.fail("a pickle was read"))
-    bad.send(GARBAGE[kind])
-    until(lambda: is_closed(bad), *pair)
+    bad_socket.send(GARBAGE[kind])
+    until(lambda: is_closed(bad_socket), *pair)
     assert second.closed_by == ["c"]
     assert second.reports
     first.links.send("b", vote(3))
@@ -223,11 +223,11 @@ def test_garbage_on_a_link_closes_that_connection_only(pair, sockets, kind, monk
 def test_garbage_instead_of_a_hello_closes_that_connection_only(pair, sockets, kind, monkeypatch):
     first, second = pair
     monkeypatch.setattr(pickle, "loads", lambda *_: pytest.fail("a pickle was read"))
-    bad = socket.create_connection(("127.0.0.1", second.port))
-    sockets.append(bad)
-    bad.sendall(GARBAGE[kind])
-    bad.setblocking(False)
-    until(lambda: is_closed(bad), *pair)
+    bad_socket = socket.create_connection(("127.0.0.1", second.port))
+    sockets.append(bad_socket)
+    bad_socket.sendall(GARBAGE[kind])
+    bad_socket.setblocking(False)
+    until(lambda: is_closed(bad_socket), *pair)
     first.links.send("b", vote(3))
     until(lambda: terms(second) == [3], *pair)
     assert first.disconnected == second.disconnected == []
@@ -323,9 +323,9 @@ def test_listener_survives_descriptor_exhaustion(peers, sockets):
     waiting = [socket.create_connection(("127.0.0.1", peer.port)) for _ in range(3)]
     sockets += waiting
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    free = os.dup(0)
-    os.close(free)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (free, hard))
+    lowest_free_fd = os.dup(0)
+    os.close(lowest_free_fd)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (lowest_free_fd, hard))
     try:
         until(lambda: any("cannot accept" in line for line in peer.reports), peer)
         for _ in range(5):

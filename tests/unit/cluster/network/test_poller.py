@@ -25,34 +25,34 @@ def pair():
 
 
 def test_polling_is_level_triggered(poller, pair):
-    seen = []
-    poller.subscribe(pair[0].fileno(), lambda _, mask: seen.append(mask), READ)
+    masks = []
+    poller.subscribe(pair[0].fileno(), lambda _, mask: masks.append(mask), READ)
     poller.poll(0)
     pair[1].send(b"x")
     poller.poll(1)
     poller.poll(1)
-    assert seen == [READ, READ]
+    assert masks == [READ, READ]
     poller.modify(pair[0].fileno(), READ | WRITE)
     poller.poll(1)
-    assert seen[2:] == [READ | WRITE]
+    assert masks[2:] == [READ | WRITE]
     poller.unsubscribe(pair[0].fileno())
     poller.poll(0)
-    assert len(seen) == 3
+    assert len(masks) == 3
 
 
 def test_peer_close_is_reported_as_readable(poller, pair):
-    seen = []
-    poller.subscribe(pair[0].fileno(), lambda _, mask: seen.append(mask), READ)
+    masks = []
+    poller.subscribe(pair[0].fileno(), lambda _, mask: masks.append(mask), READ)
     pair[1].close()
     poller.poll(1)
-    assert seen == [READ]
+    assert masks == [READ]
 
 
 def test_callback_removed_within_batch_is_not_called(poller, pair):
-    seen = []
+    calls = []
 
     def remove_the_other(descriptor, _):
-        seen.append(descriptor)
+        calls.append(descriptor)
         for end in pair:
             if end.fileno() != descriptor:
                 poller.unsubscribe(end.fileno())
@@ -60,11 +60,11 @@ def test_callback_removed_within_batch_is_not_called(poller, pair):
     for end in pair:
         poller.subscribe(end.fileno(), remove_the_other, WRITE)
     poller.poll(1)
-    assert len(seen) == 1
+    assert len(calls) == 1
 
 
 def test_reused_descriptor_does_not_get_stale_event(poller, pair):
-    seen = []
+    calls = []
 
     def replace_the_other(descriptor, _):
         other = next(end for end in pair if end.fileno() != descriptor)
@@ -74,14 +74,14 @@ def test_reused_descriptor_does_not_get_stale_event(poller, pair):
         fresh = socket.socket()
         sockets.append(fresh)
         assert fresh.fileno() == number, "the kernel allocates the lowest free descriptor"
-        poller.subscribe(number, lambda *_: seen.append("fresh"), READ)
-        seen.append("old")
+        poller.subscribe(number, lambda *_: calls.append("fresh"), READ)
+        calls.append("old")
 
     sockets = []
     for end in pair:
         poller.subscribe(end.fileno(), replace_the_other, WRITE)
     poller.poll(1)
-    assert seen == ["old"]
+    assert calls == ["old"]
     for connection in sockets:
         poller.unsubscribe(connection.fileno())
         connection.close()
@@ -97,11 +97,11 @@ def test_unsubscribe_closed_or_unknown_descriptor_does_nothing(poller):
 
 
 def test_subscribing_again_replaces_the_callback(poller, pair):
-    seen = []
+    calls = []
     for name in ("first", "second"):
-        poller.subscribe(pair[0].fileno(), lambda _, __, name=name: seen.append(name), WRITE)
+        poller.subscribe(pair[0].fileno(), lambda _, __, name=name: calls.append(name), WRITE)
     poller.poll(1)
-    assert seen == ["second"]
+    assert calls == ["second"]
 
 
 def test_callback_exception_propagates(poller, pair):

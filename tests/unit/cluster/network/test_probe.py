@@ -24,7 +24,7 @@ def non_member():
 
 
 @pytest.fixture
-def served():
+def running_peer():
     """A peer that runs its event loop on its own thread, like the Raft thread."""
     peer, stop = Peer("a"), threading.Event()
 
@@ -62,25 +62,25 @@ def replying_listener(data, *, then_close=True):
         thread.join()
 
 
-def test_non_member_can_probe(served, non_member):
-    reply = probe(served.address, non_member, 5.0)
+def test_non_member_can_probe(running_peer, non_member):
+    reply = probe(running_peer.address, non_member, 5.0)
     assert (reply.ok, reply.name, reply.uuid, reply.cluster_id) == (True, "a", "uuid-a", "c1")
     assert [member.name for member in reply.members] == ["a", "b", "c"]
-    assert served.links._incoming._links.keys() == frozenset()
+    assert running_peer.links._incoming._links.keys() == frozenset()
 
 
-def test_probe_for_wrong_name_is_rejected(served, non_member):
-    reply = probe(served.address, msgspec.structs.replace(non_member, target_name="b"), 5.0)
+def test_probe_for_wrong_name_is_rejected(running_peer, non_member):
+    reply = probe(running_peer.address, msgspec.structs.replace(non_member, target_name="b"), 5.0)
     assert (reply.ok, reply.code) == (False, "wrong-name")
 
 
-def test_stream_carries_bytes_after_handshake(served):
+def test_stream_carries_bytes_after_handshake(running_peer):
     member = Peer("b")
-    connection, reply = open_stream(served.address, member.hello(purpose="snapshot"), 5.0)
+    connection, reply = open_stream(running_peer.address, member.hello(purpose="snapshot"), 5.0)
     assert reply.ok
     assert connection.gettimeout() is None
-    eventually(lambda: served.fetchers)
-    served.fetchers[0][0].sendall(b"content")
+    eventually(lambda: running_peer.fetchers)
+    running_peer.fetchers[0][0].sendall(b"content")
     assert connection.recv(100) == b"content"
     connection.close()
     member.close()

@@ -55,16 +55,16 @@ def test_nodes_exchange_messages_of_any_size(make: Callable[..., Peer]) -> None:
     for size_bytes in sizes:
         assert a.links.send("b", message(size_bytes))
     until(lambda: len(b.messages) == len(sizes), a, b, description="all messages")
-    arrived: list[Any] = [sent["entries"] for _, sent in b.messages]
-    assert [len(entries[0][0]) - 1 for entries in arrived] == sizes
+    batches: list[Any] = [sent["entries"] for _, sent in b.messages]
+    assert [len(entries[0][0]) - 1 for entries in batches] == sizes
 
 
 def test_snapshot_stream_is_encrypted(make: Callable[..., Peer], ca: CertificateAuthority) -> None:
     a = make("a")
     hello = a.hello(purpose="snapshot", name="b", uuid="uuid-b", target_name="a")
-    fetched = in_thread(lambda: open_stream(a.address, hello, 5, ca.node("b")))
-    until(fetched.done, a, description="a reply to the hello")
-    follower, reply = fetched.result()
+    future = in_thread(lambda: open_stream(a.address, hello, 5, ca.node("b")))
+    until(future.done, a, description="a reply to the hello")
+    follower, reply = future.result()
     leader, _ = a.fetchers[0]
     assert reply.ok
     leader.sendall(b"x" * 100_000)
@@ -104,14 +104,14 @@ def test_invalid_client_is_rejected_and_logged(
     }
 
     def send_hello() -> bytes:
-        connected = socket.create_connection(("127.0.0.1", a.port), 5)
+        connection = socket.create_connection(("127.0.0.1", a.port), 5)
         with contextlib.suppress(OSError):
             if kind is not None:
-                connected = contexts[kind]().wrap_socket(connected)
-            connected.sendall(frame(encode_hello(a.hello(name="b", uuid="uuid-b"))))
-            with connected:
-                return connected.recv(1000)
-        connected.close()
+                connection = contexts[kind]().wrap_socket(connection)
+            connection.sendall(frame(encode_hello(a.hello(name="b", uuid="uuid-b"))))
+            with connection:
+                return connection.recv(1000)
+        connection.close()
         return b""
 
     response = in_thread(send_hello)
@@ -175,10 +175,10 @@ def test_probe_rejects_name_that_differs_from_certificate(
     make: Callable[..., Peer], ca: CertificateAuthority
 ) -> None:
     impostor = make("b", certificate="c")
-    probed = in_thread(lambda: probe(impostor.address, impostor.hello(name="a"), 5, ca.node("a")))
-    until(probed.done, impostor, description="the probe finishes")
+    future = in_thread(lambda: probe(impostor.address, impostor.hello(name="a"), 5, ca.node("a")))
+    until(future.done, impostor, description="the probe finishes")
     with pytest.raises(ProbeError, match="claims to be b, but has the certificate of c"):
-        probed.result()
+        future.result()
 
 
 def test_plaintext_peer_is_logged_with_advice(make: Callable[..., Peer]) -> None:

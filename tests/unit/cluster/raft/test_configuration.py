@@ -124,7 +124,7 @@ def test_unknown_change_type_is_rejected():
 
 
 @pytest.mark.parametrize(("voters", "needed"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)])
-def test_a_majority_is_more_than_half(voters, needed):
+def test_quorum_is_more_than_half(voters, needed):
     assert quorum_size(voters) == needed
 
 

@@ -100,12 +100,12 @@ def test_log_kept_for_a_follower_is_bounded(cluster):
     leader = cluster.nodes["A"]
     leader._bounds = replace(leader._bounds, journal_bytes_held_max=5 * RETAINED_BYTES)
     fall_behind(cluster, "C")
-    largest = 0
+    peak_bytes = 0
     for number in range(400):
         write_and_replicate(cluster, f"v{number:015}")
         assert cluster.snapshots["A"].pinned_index() is not None
-        largest = max(largest, leader.log.journal.bytes_retained)
-    assert 4 * RETAINED_BYTES < largest < 6 * RETAINED_BYTES
+        peak_bytes = max(peak_bytes, leader.log.journal.bytes_retained)
+    assert 4 * RETAINED_BYTES < peak_bytes < 6 * RETAINED_BYTES
 
 
 def test_log_may_grow_to_the_size_of_the_snapshot_in_transfer(cluster):
@@ -114,11 +114,11 @@ def test_log_may_grow_to_the_size_of_the_snapshot_in_transfer(cluster):
     leader._bounds = replace(leader._bounds, journal_bytes_held_max=5 * RETAINED_BYTES)
     cluster.snapshots["A"].outgoing_bytes = 10 * RETAINED_BYTES
     fall_behind(cluster, "C")
-    largest = 0
+    peak_bytes = 0
     for number in range(800):
         write_and_replicate(cluster, f"v{number:015}")
-        largest = max(largest, leader.log.journal.bytes_retained)
-    assert 9 * RETAINED_BYTES < largest < 11 * RETAINED_BYTES
+        peak_bytes = max(peak_bytes, leader.log.journal.bytes_retained)
+    assert 9 * RETAINED_BYTES < peak_bytes < 11 * RETAINED_BYTES
 
 
 def test_idle_leader_compacts_once_the_follower_has_caught_up(cluster):
@@ -154,8 +154,8 @@ def test_erasure_waits_for_a_snapshot_transfer_until_it_ends_or_stalls(cluster, 
     offer = snapshots.outgoing
     for number in range(100):
         snapshots.progress_at["C"] = cluster.now
-        erased = leader.applied_index()
-        leader.erase_log(erased)
+        erased_index = leader.applied_index()
+        leader.erase_log(erased_index)
         write_and_replicate(cluster, f"v{number}")
         assert snapshots.outgoing == offer
         assert leader.log.first_index <= offer.position.index
@@ -171,26 +171,26 @@ def test_erasure_waits_for_a_snapshot_transfer_until_it_ends_or_stalls(cluster, 
         cluster.settle("ABC", rounds=20)
         assert cluster.data("C") == cluster.data("A")
     assert snapshots.outgoing != offer
-    assert leader.log.first_index > erased
+    assert leader.log.first_index > erased_index
 
 
 def test_erasure_waits_for_a_lagging_follower_until_it_stalls(cluster):
     leader, follower = cluster.nodes["A"], cluster.nodes["C"]
     for number in range(100):
-        erased = leader.applied_index()
-        leader.erase_log(erased)
+        erased_index = leader.applied_index()
+        leader.erase_log(erased_index)
         write_and_replicate(cluster, f"v{number}")
         cluster.deliver("A", "C", 1)
         cluster.tick("C")
         cluster.deliver("C", "A")
         assert leader.log.first_index <= follower.log.last_index
-    assert leader.log.first_index <= erased
+    assert leader.log.first_index <= erased_index
     for _ in range(61):
         write_and_replicate(cluster, "w")
         # It responds, but acknowledges nothing.
         follower._confirm_round("A", 0)
         cluster.deliver("C", "A")
-    assert leader.log.first_index > erased
+    assert leader.log.first_index > erased_index
 
 
 def test_no_log_is_kept_for_an_unresponsive_follower(cluster):

@@ -134,13 +134,13 @@ def test_follower_handles_heartbeats_during_a_long_write(with_leader):
     while with_leader.queues["A", "B"]:
         follower.received("A", decode(with_leader.queues["A", "B"].popleft()))
 
-    def hear():
+    def receive_heartbeats():
         with_leader.tick("A")
         while with_leader.queues["A", "B"]:
             follower._peek("A", decode(with_leader.queues["A", "B"].popleft()))
 
     with_leader.queues["B", "A"].clear()
-    write_long(with_leader, "B", hear)
+    write_long(with_leader, "B", receive_heartbeats)
     assert [decode(message)["type"] for message in with_leader.queues["B", "C"]] == []
     assert follower.has_live_leader()
     # The leader gets responses too, so it does not step down.
@@ -152,12 +152,12 @@ def test_leader_sends_heartbeats_during_a_long_write(with_leader):
     with_leader.write("A", "x" * LONG_BYTES)
     heartbeat_times = []
 
-    def hear():
+    def receive_heartbeats():
         if with_leader.queues["A", "B"]:
             heartbeat_times.append(with_leader.now)
             with_leader.queues["A", "B"].clear()
 
-    write_long(with_leader, "A", hear)
+    write_long(with_leader, "A", receive_heartbeats)
     assert len(heartbeat_times) >= 4
 
 

@@ -51,12 +51,15 @@ def test_truncation_is_logged(cluster, lines):
     cluster.isolate("A")
     cluster.write("A", "lost")
     cluster.tick("A")
-    lost = cluster.nodes["A"].log.last_index
+    lost_index = cluster.nodes["A"].log.last_index
     cluster.campaign("B")
     cluster.settle("BC")
     cluster.connect("A", "B")
     cluster.settle("ABC")
-    assert any(line.endswith(f"truncating conflicting entries {lost}..{lost}") for line in lines)
+    assert any(
+        line.endswith(f"truncating conflicting entries {lost_index}..{lost_index}")
+        for line in lines
+    )
 
 
 def test_snapshot_is_logged_once(cluster, lines):

@@ -1,12 +1,12 @@
-"""When a leader hands over because of its disk."""
+"""A leader with a slow disk transfers leadership."""
 
 import pytest
 from statehouse_cluster.raft.slow_leader import SlowLeaderDetector
 from statehouse_cluster.settings import Timing
 
 
-def handovers(syncs_s, acks_s, *, seconds=100, entries_behind=0):
-    """Return (time, successors) of each handover by a leader of three that writes every second."""
+def transfers(syncs_s, acks_s, *, seconds=100, entries_behind=0):
+    """Return (time, successors) of each transfer by a leader of three that writes every second."""
     detector, result = SlowLeaderDetector(Timing()), []
     for now in range(seconds):
         sync_s = syncs_s[now % len(syncs_s)]
@@ -20,9 +20,9 @@ def handovers(syncs_s, acks_s, *, seconds=100, entries_behind=0):
     return result
 
 
-def test_slow_leader_hands_over_and_waits_twice_as_long_each_time():
+def test_slow_leader_transfers_leadership_with_exponential_backoff():
     expected = [(now, ["n3", "n2"]) for now in (10, 31, 72)]
-    assert handovers([0.5], {"n3": 0.01, "n2": 0.02}) == expected
+    assert transfers([0.5], {"n3": 0.01, "n2": 0.02}) == expected
 
 
 @pytest.mark.parametrize(
@@ -35,8 +35,8 @@ def test_slow_leader_hands_over_and_waits_twice_as_long_each_time():
     ],
 )
 def test_leader_stays(syncs_s, acks_s):
-    assert handovers(syncs_s, acks_s) == []
+    assert transfers(syncs_s, acks_s) == []
 
 
 def test_acknowledgements_of_earlier_entries_prove_nothing():
-    assert handovers([0.5], {"n2": 0.01, "n3": 0.01}, entries_behind=1) == []
+    assert transfers([0.5], {"n2": 0.01, "n3": 0.01}, entries_behind=1) == []

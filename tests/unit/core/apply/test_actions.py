@@ -250,21 +250,21 @@ class TestRetries:
 
     def test_retry_returns_the_original_result_and_changes_nothing(self, history):
         history.commit(add("n", 100))
-        sent = history.writer.submit(*self.operations())
-        (first, retry) = history.store.apply(group(sent, sent))[0]
+        submission = history.writer.submit(*self.operations())
+        (first, retry) = history.store.apply(group(submission, submission))[0]
         head = history.store.head
         assert results(first) == [
             *("log/0000000000000002-0000", 105, 98, True, "raw/0000000000000002-0007"),
         ]
         assert first.versions == (1, 2, 3, 1, 1, 2, 3, 1)
-        assert first == retry == history.store.apply(group(sent))[0][0]
+        assert first == retry == history.store.apply(group(submission))[0][0]
         assert history.store.head == head
 
     def test_retry_returns_the_original_result_after_other_writes(self, history):
-        sent = history.writer.submit(*self.operations())
-        ((first,),) = history.store.apply(group(sent))
+        submission = history.writer.submit(*self.operations())
+        ((first,),) = history.store.apply(group(submission))
         history.commit(add("n", 1), write("k"), write("log/0000000000000001-0000", b"9"))
-        assert history.store.apply(group(sent)) == [[first]]
+        assert history.store.apply(group(submission)) == [[first]]
 
     @pytest.mark.parametrize(
         "other",
@@ -289,10 +289,10 @@ class TestRetries:
 
     def test_rejection_is_repeated_even_if_it_would_now_succeed(self, history):
         history.commit(write("n", b'"text"'))
-        sent = history.writer.submit(add("n", 1))
-        ((rejected,),) = history.store.apply(group(sent))
+        submission = history.writer.submit(add("n", 1))
+        ((rejected,),) = history.store.apply(group(submission))
         history.commit(delete("n"))
-        assert history.store.apply(group(sent)) == [[rejected]]
+        assert history.store.apply(group(submission)) == [[rejected]]
 
 
 def test_batching_does_not_affect_results_across_fork_generations():

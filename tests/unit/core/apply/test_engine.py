@@ -253,7 +253,7 @@ def test_chain_verifies_and_breaks_on_any_change(store, writer):
 
 
 def test_apply_does_not_write_to_the_view(store, writer):
-    class Nothing:
+    class EmptyView:
         def head(self):
             return Head()
 
@@ -266,7 +266,7 @@ def test_apply_does_not_write_to_the_view(store, writer):
         def first(self, table, key):
             return None
 
-    engine = Engine(Nothing())
+    engine = Engine(EmptyView())
     assert engine.apply(group(writer.submit(write("k"))), 1) == [Committed(1, START_US, (1,))]
     effects = engine.effects()
     assert effects.head.commit_ts == 1

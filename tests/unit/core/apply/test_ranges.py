@@ -114,10 +114,10 @@ def test_writes_in_the_same_entry_or_batch_conflict(store, writer):
 
 def test_retry_returns_the_original_result(store, writer):
     apply(store, writer.submit(write("a")))
-    sent = writer.submit(write("job/1"), ranges=[read_range("job/", commit_ts=1)])
-    first = apply(store, sent)
+    submission = writer.submit(write("job/1"), ranges=[read_range("job/", commit_ts=1)])
+    first = apply(store, submission)
     # Its own write is in the range by now.
-    assert apply(store, sent) == first
+    assert apply(store, submission) == first
     other = Writer()
     other.sequence = writer.sequence - 1
     changed = other.submit(write("job/1"), ranges=[read_range("job", commit_ts=1)])
@@ -164,10 +164,10 @@ def test_erasure_conflicts_with_reads_of_inheriting_forks(store, writer):
     apply(store, writer.submit(system_operation(Erasure(key="job/1"), agent="other")))
     store.apply(group(erases=True))
     assert commits(store, writer, read_range("job/", agent="g", commit_ts=4))
-    erased = apply(store, writer.submit(system_operation(Erasure(key="job/1"))))[0].commit_ts
+    erased_at = apply(store, writer.submit(system_operation(Erasure(key="job/1"))))[0].commit_ts
     store.apply(group(erases=True))
-    assert not commits(store, writer, read_range("job/", agent="g", commit_ts=erased - 1))
-    assert commits(store, writer, read_range("job/", agent="g", commit_ts=erased))
+    assert not commits(store, writer, read_range("job/", agent="g", commit_ts=erased_at - 1))
+    assert commits(store, writer, read_range("job/", agent="g", commit_ts=erased_at))
 
 
 def test_many_ranges_of_forks_read_each_erasure_once(store, writer, monkeypatch):
@@ -193,9 +193,9 @@ def test_a_merge_fails_if_its_source_was_erased_after_it_was_read(store, writer,
     apply(store, writer.submit(write("job/2", agent="f")))
 
     def merge(read_at):
-        unread = expect("job/2", Expectation.UNCHANGED_SINCE, read_at, agent="t")
-        written = write("job/2", agent="t"), system_operation(Label(label, 3), agent="t")
-        return apply(store, writer.submit(*written, preconditions=[unread]))[0]
+        precondition = expect("job/2", Expectation.UNCHANGED_SINCE, read_at, agent="t")
+        operations = write("job/2", agent="t"), system_operation(Label(label, 3), agent="t")
+        return apply(store, writer.submit(*operations, preconditions=[precondition]))[0]
 
     for source in ("f", "a"):
         read_at = apply(store, writer.submit(write("a", agent="t")))[0].commit_ts

@@ -37,42 +37,42 @@ def send(store, txn, *, at_us=START_US, born_at=0, acknowledged=0):
     return store.apply(group(encoded, at_us=at_us))[0][0]
 
 
-def once(sequence, *operations, client=1, **options):
+def make_txn(sequence, *operations, client=1, **options):
     return transaction(*(operations or [write("k")]), client=client, sequence=sequence, **options)
 
 
-def age(store, at_us):
+def advance_time(store, at_us):
     """Advances time with two commits of another client, the second past the first one's window."""
-    send(store, once(1, client=98), at_us=at_us, born_at=store.head.commit_ts)
-    send(store, once(1, client=99), at_us=at_us, born_at=store.head.commit_ts)
+    send(store, make_txn(1, client=98), at_us=at_us, born_at=store.head.commit_ts)
+    send(store, make_txn(1, client=99), at_us=at_us, born_at=store.head.commit_ts)
 
 
 def test_retry_returns_the_original_result_and_changes_nothing(store):
-    first = send(store, once(1))
+    first = send(store, make_txn(1))
     rows = {table: dict(rows) for table, rows in store.rows.tables.items()}
-    assert send(store, once(1), at_us=START_US + 5) == first
+    assert send(store, make_txn(1), at_us=START_US + 5) == first
     assert store.head.commit_ts == 1
     assert store.rows.tables == rows
 
 
 def test_retry_in_the_same_group_returns_the_original_result(store):
-    results = store.apply(group(submission(once(1)), submission(once(1))))[0]
+    results = store.apply(group(submission(make_txn(1)), submission(make_txn(1))))[0]
     assert results[0] == results[1]
     assert store.head.commit_ts == 1
 
 
 def test_reused_op_id_with_different_content_is_rejected(store):
-    send(store, once(1))
-    result = send(store, once(1, write("other")))
+    send(store, make_txn(1))
+    result = send(store, make_txn(1, write("other")))
     assert result.reason == Reason.OP_ID_REUSED
     assert store.head.commit_ts == 1
 
 
 def test_a_conflict_stays_a_conflict(store):
-    send(store, once(1))
-    conflicting = once(2, preconditions=[version_is("k", 2)])
+    send(store, make_txn(1))
+    conflicting = make_txn(2, preconditions=[version_is("k", 2)])
     assert send(store, conflicting).reason == Reason.CONFLICT
-    send(store, once(3))
+    send(store, make_txn(3))
     # The precondition would hold now, but the client already got a conflict.
     retry = send(store, conflicting)
     assert retry.reason == Reason.CONFLICT
@@ -81,12 +81,12 @@ def test_a_conflict_stays_a_conflict(store):
 
 def test_sequences_may_come_in_any_order(store):
     for sequence in (5, 2, 9, 1):
-        assert isinstance(send(store, once(sequence)), Committed)
-    assert send(store, once(2)).commit_ts == 2
+        assert isinstance(send(store, make_txn(sequence)), Committed)
+    assert send(store, make_txn(2)).commit_ts == 2
 
 
 def test_different_content_is_rejected_within_one_batch(store):
-    same, other = once(1), once(1, write("other"))
+    same, other = make_txn(1), make_txn(1, write("other"))
     first, second, third = (
         store.apply(group(submission(same), submission(other)), group(submission(same)))[0]
         + store.apply(group(submission(other)))[0]
@@ -98,125 +98,125 @@ def test_different_content_is_rejected_within_one_batch(store):
 @pytest.mark.parametrize(
     "other",
     [
-        once(1, write("k", b"2")),
-        once(1, write("k"), write("k")),
-        once(1, write("k", agent="b")),
-        once(1, write("k", namespace="n")),
-        once(1, delete("k")),
-        once(1, preconditions=[version_is("k", 0)]),
-        once(1, metadata=Metadata(reason="another")),
-        structs.replace(once(1), txn_id="another"),
+        make_txn(1, write("k", b"2")),
+        make_txn(1, write("k"), write("k")),
+        make_txn(1, write("k", agent="b")),
+        make_txn(1, write("k", namespace="n")),
+        make_txn(1, delete("k")),
+        make_txn(1, preconditions=[version_is("k", 0)]),
+        make_txn(1, metadata=Metadata(reason="another")),
+        structs.replace(make_txn(1), txn_id="another"),
     ],
 )
 def test_transactions_that_differ_in_any_part_are_not_retries(store, other):
-    send(store, once(1))
+    send(store, make_txn(1))
     assert send(store, other).reason == Reason.OP_ID_REUSED
     assert store.head.commit_ts == 1
 
 
 def test_receipts_of_one_group_share_a_row(store):
-    store.apply(group(*[submission(once(number)) for number in (3, 1, 2)]))
+    store.apply(group(*[submission(make_txn(number)) for number in (3, 1, 2)]))
     assert store.count(Table.RECEIPTS) == 1
-    assert [send(store, once(number)).commit_ts for number in (1, 2, 3)] == [2, 3, 1]
+    assert [send(store, make_txn(number)).commit_ts for number in (1, 2, 3)] == [2, 3, 1]
 
 
 def test_receipt_is_found_after_rows_that_lack_it(store):
     """Late sequences create intermediate rows whose highest sequence exceeds the one sought."""
     for late in ((9, 1), (5,), (7, 2), (3,)):
-        store.apply(group(*[submission(once(number)) for number in late]))
-    assert [send(store, once(number)).commit_ts for number in (1, 2, 3, 5, 7, 9)] == [
+        store.apply(group(*[submission(make_txn(number)) for number in late]))
+    assert [send(store, make_txn(number)).commit_ts for number in (1, 2, 3, 5, 7, 9)] == [
         *(2, 5, 6, 3, 4, 1)
     ]
-    assert isinstance(send(store, once(4)), Committed)
+    assert isinstance(send(store, make_txn(4)), Committed)
 
 
 class TestAcknowledged:
     def test_acknowledged_sequence_is_rejected(self, store):
         for sequence in (1, 2, 3):
-            send(store, once(sequence))
-        send(store, once(4), acknowledged=2)
-        assert send(store, once(2)).reason == Reason.OP_ID_EXPIRED
-        assert send(store, once(3)).commit_ts == 3
+            send(store, make_txn(sequence))
+        send(store, make_txn(4), acknowledged=2)
+        assert send(store, make_txn(2)).reason == Reason.OP_ID_EXPIRED
+        assert send(store, make_txn(3)).commit_ts == 3
         assert store.head.commit_ts == 4
 
     def test_unseen_but_acknowledged_sequence_is_rejected(self, store):
-        send(store, once(9), acknowledged=8)
-        assert send(store, once(5)).reason == Reason.OP_ID_EXPIRED
+        send(store, make_txn(9), acknowledged=8)
+        assert send(store, make_txn(5)).reason == Reason.OP_ID_EXPIRED
 
     def test_acknowledgement_never_decreases(self, store):
-        send(store, once(9), acknowledged=8)
-        send(store, once(10), acknowledged=1)
-        assert send(store, once(5)).reason == Reason.OP_ID_EXPIRED
+        send(store, make_txn(9), acknowledged=8)
+        send(store, make_txn(10), acknowledged=1)
+        assert send(store, make_txn(5)).reason == Reason.OP_ID_EXPIRED
 
     def test_large_acknowledgement_jump_is_cheap(self, store):
-        send(store, once(1))
-        assert isinstance(send(store, once(2**62), acknowledged=2**62 - 1), Committed)
+        send(store, make_txn(1))
+        assert isinstance(send(store, make_txn(2**62), acknowledged=2**62 - 1), Committed)
         assert store.count(Table.RECEIPTS) == 2
 
 
-class TestAge:
+class TestExpiry:
     def test_retry_within_the_window_succeeds(self, store):
-        first = send(store, once(1))
-        age(store, START_US + WINDOW_US)
-        assert send(store, once(1), at_us=START_US + WINDOW_US) == first
+        first = send(store, make_txn(1))
+        advance_time(store, START_US + WINDOW_US)
+        assert send(store, make_txn(1), at_us=START_US + WINDOW_US) == first
 
     def test_retry_after_the_window_is_rejected(self, store):
-        send(store, once(1))
-        age(store, START_US + WINDOW_US + 1)
-        result = send(store, once(1), at_us=START_US + WINDOW_US + 1)
+        send(store, make_txn(1))
+        advance_time(store, START_US + WINDOW_US + 1)
+        result = send(store, make_txn(1), at_us=START_US + WINDOW_US + 1)
         assert result.reason == Reason.OP_ID_EXPIRED
         assert store.head.commit_ts == 3
 
     def test_active_client_keeps_its_session(self, store):
-        send(store, once(1))
-        send(store, once(2), at_us=START_US + WINDOW_US)
-        age(store, START_US + WINDOW_US + 1)
+        send(store, make_txn(1))
+        send(store, make_txn(2), at_us=START_US + WINDOW_US)
+        advance_time(store, START_US + WINDOW_US + 1)
         assert store.rows.get(Table.SESSIONS, client_id(1)) is not None
-        assert send(store, once(1)).reason == Reason.OP_ID_EXPIRED
-        assert send(store, once(2)).commit_ts == 2
-        assert isinstance(send(store, once(3)), Committed)
+        assert send(store, make_txn(1)).reason == Reason.OP_ID_EXPIRED
+        assert send(store, make_txn(2)).commit_ts == 2
+        assert isinstance(send(store, make_txn(3)), Committed)
 
     def test_idle_client_needs_a_new_session(self, store):
-        send(store, once(1))
-        age(store, START_US + WINDOW_US + 1)
+        send(store, make_txn(1))
+        advance_time(store, START_US + WINDOW_US + 1)
         assert store.rows.get(Table.SESSIONS, client_id(1)) is None
-        assert send(store, once(2)).reason == Reason.OP_ID_EXPIRED
-        retried = once(1, client=7)
+        assert send(store, make_txn(2)).reason == Reason.OP_ID_EXPIRED
+        retried = make_txn(1, client=7)
         assert isinstance(send(store, retried, born_at=store.head.commit_ts), Committed)
 
     def test_client_born_before_the_floor_is_rejected(self, store):
-        send(store, once(1))
-        age(store, START_US + WINDOW_US + 1)
-        assert send(store, once(1, client=7), born_at=1).reason == Reason.OP_ID_EXPIRED
-        assert isinstance(send(store, once(1, client=8), born_at=2), Committed)
+        send(store, make_txn(1))
+        advance_time(store, START_US + WINDOW_US + 1)
+        assert send(store, make_txn(1, client=7), born_at=1).reason == Reason.OP_ID_EXPIRED
+        assert isinstance(send(store, make_txn(1, client=8), born_at=2), Committed)
 
     def test_conflict_of_an_expired_session_cannot_commit_later(self, store):
-        """The group with only the conflict ends at the client's `born_at`."""
-        send(store, once(1))
-        conflicting = once(1, client=2, preconditions=[version_is("k", 2)])
+        """A group with only a conflict adds no commit, so its commit_ts equals `born_at`."""
+        send(store, make_txn(1))
+        conflicting = make_txn(1, client=2, preconditions=[version_is("k", 2)])
         assert send(store, conflicting, born_at=1).reason == Reason.CONFLICT
-        send(store, once(2), at_us=START_US + WINDOW_US + 1)
-        age(store, START_US + 3 * WINDOW_US)
+        send(store, make_txn(2), at_us=START_US + WINDOW_US + 1)
+        advance_time(store, START_US + 3 * WINDOW_US)
         assert store.rows.get(Table.SESSIONS, client_id(2)) is None
         assert send(store, conflicting, born_at=1).reason == Reason.OP_ID_EXPIRED
 
     def test_a_new_client_is_never_locked_out(self, store):
-        send(store, once(1))
+        send(store, make_txn(1))
         for number in range(2, 40):
             at_us = START_US + number * 2 * WINDOW_US
-            conflicting = once(1, client=number, preconditions=[version_is("k", 9)])
+            conflicting = make_txn(1, client=number, preconditions=[version_is("k", 9)])
             result = send(store, conflicting, at_us=at_us, born_at=store.head.commit_ts)
             assert result.reason == Reason.CONFLICT
         assert store.head.commit_ts == 1
 
     def test_groups_expire_in_bounded_steps_until_none_is_left(self, store):
         for number in range(1, 11):
-            send(store, once(1, client=number), born_at=store.head.commit_ts)
+            send(store, make_txn(1, client=number), born_at=store.head.commit_ts)
         later_us = START_US + WINDOW_US + 1
-        send(store, once(1, client=50), at_us=later_us, born_at=store.head.commit_ts)
+        send(store, make_txn(1, client=50), at_us=later_us, born_at=store.head.commit_ts)
         assert store.count(Table.RECEIPT_GROUPS) == 11 - limits.RECEIPT_GROUPS_EXPIRED_MAX
         for number in (51, 52, 53):
-            send(store, once(1, client=number), at_us=later_us, born_at=store.head.commit_ts)
+            send(store, make_txn(1, client=number), at_us=later_us, born_at=store.head.commit_ts)
         assert store.count(Table.RECEIPT_GROUPS) == store.count(Table.RECEIPTS) == 4
         assert store.count(Table.SESSIONS) == 4
 
@@ -232,7 +232,7 @@ class Client:
     def begin(self, random):
         self.sequence += 1
         preconditions = [version_is("k", random.randrange(20))] if random.random() < 0.3 else []
-        txn = once(self.sequence, client=self.number, preconditions=preconditions)
+        txn = make_txn(self.sequence, client=self.number, preconditions=preconditions)
         self.open[self.sequence] = structs.replace(txn, txn_id=f"{self.number}.{self.sequence}")
 
     def attempt(self, random):
@@ -263,7 +263,7 @@ def _decide_once(random):
         encoded = [submission(txn, born_at=b, acknowledged=a) for txn, b, a in arriving]
         results = store.apply(group(*encoded, at_us=clock_us))[0]
         for (txn, _, _), result in zip(arriving, results, strict=True):
-            _note(clients, observed, txn, result)
+            _record_result(clients, observed, txn, result)
     names = [event.txn_id for event in store.view().events()]
     assert len(names) == len(set(names)), "a transaction was applied twice"
     assert sorted(names) == sorted(
@@ -274,7 +274,7 @@ def _decide_once(random):
     check_chain(store.view())
 
 
-def _note(clients, observed, txn, result):
+def _record_result(clients, observed, txn, result):
     number = int.from_bytes(txn.client_id, "big")
     op_id = (number, txn.sequence)
     (client,) = [client for client in clients if client.number == number]
@@ -294,18 +294,18 @@ def send_as(store, user, txn, level=OWNER_LEVEL):
 
 
 def test_client_id_belongs_to_its_first_user(store):
-    first = send_as(store, "ada", once(1))
+    first = send_as(store, "ada", make_txn(1))
     for sequence in (1, 2):
-        assert send_as(store, "eve", once(sequence)).reason == Reason.OP_ID_EXPIRED
-    assert send_as(store, "ada", once(1)) == first
-    assert send_as(store, "ada", once(2)).commit_ts == 2
+        assert send_as(store, "eve", make_txn(sequence)).reason == Reason.OP_ID_EXPIRED
+    assert send_as(store, "ada", make_txn(1)) == first
+    assert send_as(store, "ada", make_txn(2)).commit_ts == 2
 
 
 def test_retry_that_spans_the_upgrade_to_owners_commits_once(store):
-    first = send_as(store, "ada", once(1), OWNER_LEVEL - 1)
+    first = send_as(store, "ada", make_txn(1), OWNER_LEVEL - 1)
     assert b"ada" not in store.rows.get(Table.SESSIONS, client_id(1))
-    assert send_as(store, "ada", once(1)) == first
-    assert send_as(store, "ada", once(2)).commit_ts == 2
-    assert send_as(store, "ada", once(1)) == first
-    assert send_as(store, "eve", once(3)).reason == Reason.OP_ID_EXPIRED
+    assert send_as(store, "ada", make_txn(1)) == first
+    assert send_as(store, "ada", make_txn(2)).commit_ts == 2
+    assert send_as(store, "ada", make_txn(1)) == first
+    assert send_as(store, "eve", make_txn(3)).reason == Reason.OP_ID_EXPIRED
     assert store.head.commit_ts == 2

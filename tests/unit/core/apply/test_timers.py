@@ -58,7 +58,7 @@ def acquire(name="lock", agent="a", holder="me"):
     return system_operation(Lease(name, holder, TTL_US), agent=agent)
 
 
-def returned(name="lock", agent="a"):
+def release(name="lock", agent="a"):
     return system_operation(Lease(name), agent=agent)
 
 
@@ -66,7 +66,7 @@ def holds(commit_ts, name="lock"):
     return expect(system_records.LEASE + name, Expectation.HELD, commit_ts)
 
 
-def renewed(commit_ts, name="lock"):
+def renew(commit_ts, name="lock"):
     operation = write(system_records.LEASE + name, str(commit_ts).encode())
     return structs.replace(operation, action=Action.RENEW.value)
 
@@ -120,23 +120,23 @@ class TestLeases:
     def test_lease_expires_only_if_not_renewed_since(self, log):
         acquired_at = log.commit(acquire()).commit_ts
         (early,) = log.expirations()
-        assert isinstance(log.commit(renewed(acquired_at)), Committed)
+        assert isinstance(log.commit(renew(acquired_at)), Committed)
         assert log.end(early).versions == ()
         assert log.end(*log.expirations()).versions == (2,)
         assert log.expirations() == []
 
     def test_renewal_creates_no_event_and_fails_after_expiry(self, log):
         acquired_at = log.commit(acquire()).commit_ts
-        log.commit(renewed(acquired_at))
+        log.commit(renew(acquired_at))
         assert log.store.head.commit_ts == acquired_at
         log.end(*log.expirations())
-        rejected = log.commit(renewed(acquired_at))
+        rejected = log.commit(renew(acquired_at))
         assert rejected.reason == Reason.LEASE_LOST
         assert "it is free now" in rejected.message
 
     def test_former_holder_is_fenced_and_learns_the_new_holder(self, log):
         first = log.commit(acquire()).commit_ts
-        log.commit(returned())
+        log.commit(release())
         second = log.commit(acquire(holder="next")).commit_ts
         rejected = log.commit(write("k"), preconditions=[holds(first)])
         assert rejected.reason == Reason.LEASE_LOST
@@ -172,9 +172,9 @@ class TestClaims:
 
     def test_claim_count_is_correct_however_claims_end(self, log):
         log.commit(acquire(""), acquire("", agent="b"), acquire("", agent="c"))
-        log.commit(returned(""))
+        log.commit(release(""))
         key = latest_key("default", "b", system_records.LEASE)
         log.end(*[end for end in log.expirations() if end.key == key])
         assert log.store.head.claims == 1
-        log.commit(acquire("", agent="d"), returned("", agent="d"))
+        log.commit(acquire("", agent="d"), release("", agent="d"))
         assert log.store.head.claims == 1

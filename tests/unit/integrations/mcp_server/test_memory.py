@@ -74,12 +74,12 @@ def test_deleted_fact_stays_in_history_and_can_be_restored(with_memory):
 
 def test_erased_fact_is_removed_from_history(with_memory):
     async def use(memory):
-        seen = await memory.remember("user/phone", "555-0199")
+        original = await memory.remember("user/phone", "555-0199")
         erased = await memory.forget("user/phone", erase=True, reason="asked for it")
         assert erased["outcome"].startswith("erased")
         assert "disks" not in erased["outcome"]
         assert await memory.recall() == []
-        past = await memory.recall(at=seen["change"]), await memory.history("user/phone")
+        past = await memory.recall(at=original["change"]), await memory.history("user/phone")
         assert "555-0199" not in str(past)
         assert "user/phone" not in str(await memory.history())
 

@@ -35,13 +35,13 @@ def queries(file):
 
 @pytest.mark.parametrize("name", ["alerts.yml", "alerts_test.yml", "dashboard.json"])
 def test_rules_and_dashboard_name_only_series_and_labels_that_exist(name):
-    text, output = queries(MONITORING_DIR / name), series()
+    text, exported = queries(MONITORING_DIR / name), series()
     mentioned = set(NAME.findall(text))
     assert mentioned
-    assert mentioned <= output.keys()
+    assert mentioned <= exported.keys()
     for metric, labels in SELECTOR.findall(text):
         used = set(re.findall(r"(\w+)=", labels)) - {"job", "instance"}
-        assert used <= output[metric], metric
+        assert used <= exported[metric], metric
 
 
 def test_every_alert_has_a_severity_and_a_summary():

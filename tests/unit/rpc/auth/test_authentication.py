@@ -132,15 +132,15 @@ def test_increment_requires_read_permission():
 
 
 def test_authorizing_a_merge_is_bounded_regardless_of_labels():
-    seen, other = [], SimpleNamespace(name="merged/other", commit_ts=9)
-    labels = (seen.append(other) or other for _ in range(100_000))
+    visited_labels, other = [], SimpleNamespace(name="merged/other", commit_ts=9)
+    labels = (visited_labels.append(other) or other for _ in range(100_000))
     node = Node(rules(1, Role("own", (Grant(("read", "write"), "default", "a"),)), ADA, EVE))
     view = SimpleNamespace(lineage=lambda *_: (), labels=lambda *_, **__: labels)
     node.applied = lambda: nullcontext(view)
     inherited = [system_operation(Label(f"merged/{name}", 1)) for name in ("hidden", "secret")]
     txn = transaction(*inherited, sequence=1, metadata=Metadata(extra=(("merge.source", "a"),)))
     assert reason(caller(node, "e").authorize, txn) is Reason.NOT_PERMITTED
-    assert 0 < len(seen) < 2000
+    assert 0 < len(visited_labels) < 2000
 
 
 def test_token_expires():

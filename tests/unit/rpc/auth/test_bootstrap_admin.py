@@ -60,10 +60,10 @@ def test_invalid_file_is_proposed_once(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             (tmp_path / FILE).write_text("a token, not its digest")
-            first_admin = BootstrapAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16))
+            bootstrap_admin = BootstrapAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16))
             with pytest.raises(RequestError, match="is invalid"):
-                await first_admin.poll()
-            await first_admin.poll()
+                await bootstrap_admin.poll()
+            await bootstrap_admin.poll()
             assert served.node.access().records == {}
 
     run(scenario)

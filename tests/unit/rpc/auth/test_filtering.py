@@ -164,9 +164,11 @@ def test_agent_is_not_verified_for_a_caller_without_read_permission(tmp_path, mo
     async def scenario():
         async with serving(tmp_path) as node:
             node.server._exchange._controller = SimpleNamespace(caller=caller, authorize=print)
-            checked = []
+            verified_agents = []
             monkeypatch.setattr(
-                StateView, "verify_agent", lambda _, *names: checked.append(names[1]) or iter(())
+                StateView,
+                "verify_agent",
+                lambda _, *names: verified_agents.append(names[1]) or iter(()),
             )
             calls = [
                 {"id": number, "get": {"namespace": "ns", "agent_id": agent, "key": "k"}}
@@ -184,6 +186,6 @@ def test_agent_is_not_verified_for_a_caller_without_read_permission(tmp_path, mo
                     reply_count += len(replies)
                     errors += [reply.error.message for reply in replies if reply.HasField("error")]
             assert errors == ["clerk may not read ns/secret"] * 2
-            assert checked == ["a"]
+            assert verified_agents == ["a"]
 
     run(scenario)

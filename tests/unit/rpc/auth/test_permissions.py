@@ -30,8 +30,8 @@ def test_only_changed_users_are_recomputed():
     assert ada_permissions.may_write("default", "x")
     assert not ada_permissions.may_read("default", "x")
 
-    moved = user("bob", "reader", token="c")
-    second = rules(drop, root, ada, moved, before=first)
+    new_bob = user("bob", "reader", token="c")
+    second = rules(drop, root, ada, new_bob, before=first)
     assert second.of_user("ada") is ada_permissions
     assert second.of_token(digest_of("b")) == (None, 0)
     assert second.of_token(digest_of("c"))[0].user == "bob"
@@ -39,8 +39,11 @@ def test_only_changed_users_are_recomputed():
     assert first.of_token(digest_of("b"))[0] is bob_permissions
 
     # A role change affects all its users, and a node token is revoked with its admin token.
-    reader, late = Role("drop", (Grant(("read",), "default"),)), user("root", "admin", token="s")
-    third = rules(reader, late, ada, Revocation("1f"), before=second)
+    reader, new_root = (
+        Role("drop", (Grant(("read",), "default"),)),
+        user("root", "admin", token="s"),
+    )
+    third = rules(reader, new_root, ada, Revocation("1f"), before=second)
     assert third.of_user("ada").may_read("default", "x")
     assert third.of_user("bob") is None
     assert third.revoked == ({"1f"}, {})
@@ -50,10 +53,13 @@ def test_only_changed_users_are_recomputed():
 
 def test_global_read_permission_does_not_cover_users():
     root, ada = user("root", "admin", token="r"), user("ada", "writer", token="a")
-    known = rules(root, ada)
+    access_rules = rules(root, ada)
     position = access.NAMESPACE, access.AGENT
-    assert known.of_user("ada").may_read("default", "x")
-    assert [known.of_user(name).may_read(*position) for name in ("ada", "root")] == [False, True]
+    assert access_rules.of_user("ada").may_read("default", "x")
+    assert [access_rules.of_user(name).may_read(*position) for name in ("ada", "root")] == [
+        False,
+        True,
+    ]
 
 
 def test_oversized_names_are_neither_cached_nor_logged_in_full():

@@ -22,15 +22,15 @@ from tests.oracle.writing import (
 
 
 def test_every_method_has_requirements():
-    served = {method.path for service in SERVICES for method in methods(service).values()}
-    assert served == set(REQUIREMENTS)
+    paths = {method.path for service in SERVICES for method in methods(service).values()}
+    assert paths == set(REQUIREMENTS)
 
 
 def test_requirements_accept_an_empty_request():
     for service in SERVICES:
         for method in methods(service).values():
-            for need in REQUIREMENTS[method.path](method.request()):
-                assert need.verb in ("read", "write", "erase", "operate", "admin")
+            for requirement in REQUIREMENTS[method.path](method.request()):
+                assert requirement.verb in ("read", "write", "erase", "operate", "admin")
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,9 @@ def test_requirements_accept_an_empty_request():
     ids=repr,
 )
 def test_permissions_required_by_operations(operation, expected):
-    assert [str(need) for need in requirements_of(transaction(operation, sequence=1))] == expected
+    assert [
+        str(requirement) for requirement in requirements_of(transaction(operation, sequence=1))
+    ] == expected
 
 
 def test_preconditions_require_read_permission():
@@ -69,7 +71,10 @@ def test_preconditions_require_read_permission():
 def test_full_replay_requires_admin_because_it_includes_token_hashes():
     def verbs(**fields):
         request = state_pb2.ReplayRequest(**fields)
-        return [need.verb for need in REQUIREMENTS["/statehouse.v2.StateService/Replay"](request)]
+        return [
+            requirement.verb
+            for requirement in REQUIREMENTS["/statehouse.v2.StateService/Replay"](request)
+        ]
 
     assert verbs() == verbs(with_proof=True) == ["read", "admin"]
     assert verbs(namespace="ns") == verbs(proof_only=True) == ["read"]
@@ -78,7 +83,10 @@ def test_full_replay_requires_admin_because_it_includes_token_hashes():
 def test_read_without_keys_requires_permission_if_it_reveals_an_agent():
     def requirements(**fields):
         request = state_pb2.GetManyRequest(namespace="ns", agent_id="a", **fields)
-        return [str(need) for need in REQUIREMENTS["/statehouse.v2.StateService/GetMany"](request)]
+        return [
+            str(requirement)
+            for requirement in REQUIREMENTS["/statehouse.v2.StateService/GetMany"](request)
+        ]
 
     assert requirements() == requirements(at={"commit_ts": 1}) == []
     # The error for a missing label lists the existing ones.

@@ -175,7 +175,7 @@ def test_pending_large_commit_is_held_only_by_the_queue(tmp_path):
             node.consensus.hold = True
             write = operation("a", "k", bytes(1_000_000))
             before_bytes = allocated_bytes()
-            sent = [
+            commits = [
                 asyncio.create_task(node.commit(write, preconditions=[{**KEY, "version": 7}]))
                 for _ in range(8)
             ]
@@ -184,6 +184,6 @@ def test_pending_large_commit_is_held_only_by_the_queue(tmp_path):
             # This process is the client, too, which holds two copies of each.
             assert allocated_bytes() - before_bytes < 28_000_000
             node.consensus.release()
-            await asyncio.gather(*sent, return_exceptions=True)
+            await asyncio.gather(*commits, return_exceptions=True)
 
     run(scenario)

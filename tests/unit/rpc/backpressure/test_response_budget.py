@@ -25,12 +25,12 @@ class Client:
         self.read.append(message)
 
 
-async def send(box, client, message):
+async def send(budget, client, message):
     """Sends one message as a handler does; returns whether it arrived."""
     deadline = asyncio.timeout(None)
     try:
         async with deadline:
-            await box.write(client, message, deadline)
+            await budget.write(client, message, deadline)
     except TimeoutError:
         return False
     return True
@@ -51,18 +51,18 @@ def test_client_with_the_most_unread_bytes_is_disconnected_under_memory_pressure
             for call in calls[name]:
                 call.cancel()
 
-        box = ResponseBudget(disconnect)
+        budget = ResponseBudget(disconnect)
         for name, messages in (("slow", 1), ("greedy", 3), ("another", 1)):
             client = Client(name, reads=False)
             calls[name] = [
-                asyncio.create_task(send(box, client, b"x" * 30)) for _ in range(messages)
+                asyncio.create_task(send(budget, client, b"x" * 30)) for _ in range(messages)
             ]
         await asyncio.sleep(0)
-        assert box.unsent_bytes == 150
+        assert budget.unsent_bytes == 150
         async with asyncio.timeout(60):
-            await box.wait_for_capacity()
+            await budget.wait_for_capacity()
         assert disconnected == ["greedy"]
-        assert box.unsent_bytes == 60
+        assert budget.unsent_bytes == 60
         for call in calls["slow"] + calls["another"]:
             call.cancel()
 
@@ -74,12 +74,12 @@ def test_waiters_share_one_search_for_the_client_to_disconnect():
 
     async def scenario():
         disconnected, calls = [], []
-        box = ResponseBudget(disconnected.append)
+        budget = ResponseBudget(disconnected.append)
         for name in ("greedy", "another"):
             client = Client(name, reads=False)
-            calls.append(asyncio.create_task(send(box, client, b"x" * 150)))
+            calls.append(asyncio.create_task(send(budget, client, b"x" * 150)))
         await asyncio.sleep(0.06)
-        tasks = [asyncio.create_task(box.wait_for_capacity()) for _ in range(100)]
+        tasks = [asyncio.create_task(budget.wait_for_capacity()) for _ in range(100)]
         await asyncio.sleep(0)
         assert len(disconnected) == 1
         for task in calls + tasks:
@@ -90,12 +90,12 @@ def test_waiters_share_one_search_for_the_client_to_disconnect():
 
 def test_reading_client_keeps_its_connection():
     async def scenario():
-        box, client = ResponseBudget(pytest.fail), Client("quick", reads=True)
+        budget, client = ResponseBudget(pytest.fail), Client("quick", reads=True)
         for _ in range(100):
-            await box.wait_for_capacity()
-            assert await send(box, client, b"x" * 90)
+            await budget.wait_for_capacity()
+            assert await send(budget, client, b"x" * 90)
         assert len(client.read) == 100
-        assert box.unsent_bytes == 0
+        assert budget.unsent_bytes == 0
 
     asyncio.run(scenario())
 
@@ -104,13 +104,13 @@ def test_call_of_a_client_that_never_reads_is_ended(monkeypatch):
     monkeypatch.setattr(response_budget, "_GIVE_UP_S", 0.05)
 
     async def scenario():
-        box = ResponseBudget(pytest.fail)
-        stalled = asyncio.create_task(send(box, Client("deaf", reads=False), b"x"))
+        budget = ResponseBudget(pytest.fail)
+        stalled = asyncio.create_task(send(budget, Client("stalled", reads=False), b"x"))
         await asyncio.sleep(0)
-        box.sweep()
+        budget.sweep()
         assert not stalled.done()
         await asyncio.sleep(0.06)
-        box.sweep()
+        budget.sweep()
         async with asyncio.timeout(60):
             assert not await stalled
 

@@ -48,7 +48,7 @@ def pacer_of(clock, *, busy):
 
 
 async def read(pacer, clock, turns, cpu_used_s):
-    """Run a read for this long in each turn. Returns how often waiting for a turn timed out."""
+    """Run a read that uses `cpu_used_s` per turn; return how many waits for a turn timed out."""
     long_read, waits = pacer.start(), 0
     for _ in range(turns):
         while not await long_read.resume():
@@ -159,8 +159,8 @@ def test_short_reads_finish_in_order_and_overtake_a_long_one(clock):
             await read(pacer, clock, turns, 0.002)
             finished.append(name)
 
-        works = [work("long", 100), *[work(name, 10) for name in "abc"]]
-        await asyncio.gather(*works)
+        reads = [work("long", 100), *[work(name, 10) for name in "abc"]]
+        await asyncio.gather(*reads)
         assert finished == ["a", "b", "c", "long"]
 
     asyncio.run(scenario())
