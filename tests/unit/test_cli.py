@@ -23,13 +23,13 @@ def test_self_generated_certificates_match_cert_init_and_are_reused(tmp_path):
     before = cli.certificates(settings)
     admin = tmp_path / "data/secure/admin.toml"
     assert sdk_config.resolve(None, None, None, {}, admin).endpoints == ("localhost:4000",)
-    known = admin.read_bytes()
+    admin_bytes = admin.read_bytes()
 
     moved = config.load(flags | {"advertise": "db1.corp:4000"}, {}, None).config
     after = cli.certificates(cli.with_certificates(moved))
-    assert admin.read_bytes() == known
+    assert admin.read_bytes() == admin_bytes
     handshake_in_memory(before.context(server_side=True), after.context(server_side=False))
 
     (tmp_path / "data/secure/ca.key").unlink()
-    known = after.pem()
-    assert cli.certificates(cli.with_certificates(moved)).pem() == known
+    pem = after.pem()
+    assert cli.certificates(cli.with_certificates(moved)).pem() == pem

@@ -10,18 +10,18 @@ from statehouse_server.config import ConfigError, NodeConfig, load
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "configuration.md"
 
 
-def loaded(flags=None, environment=None, file=None) -> NodeConfig:
+def load_config(flags=None, environment=None, file=None) -> NodeConfig:
     return load(flags or {}, environment or {}, file).config
 
 
-def written(tmp_path: Path, text: str) -> Path:
+def write_config(tmp_path: Path, text: str) -> Path:
     file = tmp_path / "node.toml"
     file.write_text(text, "utf-8")
     return file
 
 
 def test_default_is_a_single_node_on_loopback():
-    settings = loaded()
+    settings = load_config()
     assert settings == NodeConfig()
     assert settings.is_single_node
     assert settings.peer_address == ""
@@ -29,7 +29,7 @@ def test_default_is_a_single_node_on_loopback():
 
 
 def test_precedence_is_flag_then_environment_then_file_then_default(tmp_path):
-    file = written(tmp_path, 'name = "file"\nlisten = "127.0.0.1:1"\ndata_dir = "f"\n')
+    file = write_config(tmp_path, 'name = "file"\nlisten = "127.0.0.1:1"\ndata_dir = "f"\n')
     environment = {"STATEHOUSE_NAME": "env", "STATEHOUSE_ADDR": "127.0.0.1:2"}
     effective = load({"name": "flag"}, environment, file)
     assert effective.config.name == "flag"
@@ -43,37 +43,42 @@ def test_precedence_is_flag_then_environment_then_file_then_default(tmp_path):
 
 
 def test_empty_variable_is_treated_as_unset():
-    assert loaded(environment={"STATEHOUSE_NAME": "", "STATEHOUSE_USE_MEMORY": ""}) == NodeConfig()
+    assert (
+        load_config(environment={"STATEHOUSE_NAME": "", "STATEHOUSE_USE_MEMORY": ""})
+        == NodeConfig()
+    )
 
 
 def test_non_loopback_http_listen_requires_tls_or_insecure():
     for address in ("", "127.0.0.1:0"):
-        assert loaded({"http_listen": address}).http_listen == address
+        assert load_config({"http_listen": address}).http_listen == address
     with pytest.raises(ConfigError, match=r"http_listen .* is not a loopback address"):
-        loaded({"http_listen": "0.0.0.0:9464"})
+        load_config({"http_listen": "0.0.0.0:9464"})
     for overrides in ({"certs_dir": "certs/n1"}, {"insecure": True}, {"listen": "0.0.0.0:1"}):
-        assert loaded({"http_listen": "0.0.0.0:9464", **overrides}).http_listen == "0.0.0.0:9464"
+        assert (
+            load_config({"http_listen": "0.0.0.0:9464", **overrides}).http_listen == "0.0.0.0:9464"
+        )
 
 
 @pytest.mark.parametrize("text", ["0", "false", "no", "off", "FALSE", " Off "])
 def test_false_boolean_values(text):
-    assert not loaded(environment={"STATEHOUSE_USE_MEMORY": text}).use_memory
+    assert not load_config(environment={"STATEHOUSE_USE_MEMORY": text}).use_memory
 
 
 @pytest.mark.parametrize("text", ["1", "true", "yes", "on", "True"])
 def test_true_boolean_values(text):
-    assert loaded(environment={"STATEHOUSE_USE_MEMORY": text}).use_memory
+    assert load_config(environment={"STATEHOUSE_USE_MEMORY": text}).use_memory
 
 
 def test_peers_are_read_from_text_and_from_a_table(tmp_path):
-    file = written(tmp_path, '[peers]\nn1 = "127.0.0.1:1"\nn2 = "127.0.0.1:2"\n')
+    file = write_config(tmp_path, '[peers]\nn1 = "127.0.0.1:1"\nn2 = "127.0.0.1:2"\n')
     peers = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2"}
-    assert loaded(file=file).peers == peers
-    assert loaded({"peers": " n1=127.0.0.1:1 , n2 = 127.0.0.1:2,"}).peers == peers
+    assert load_config(file=file).peers == peers
+    assert load_config({"peers": " n1=127.0.0.1:1 , n2 = 127.0.0.1:2,"}).peers == peers
 
 
 def test_peer_address_defaults_to_the_entry_in_peers():
-    settings = loaded({"name": "n2", "peers": "n1=127.0.0.1:1,n2=127.0.0.1:2"})
+    settings = load_config({"name": "n2", "peers": "n1=127.0.0.1:1,n2=127.0.0.1:2"})
     assert settings.peer_address == "127.0.0.1:2"
     assert not settings.is_single_node
 
@@ -111,14 +116,14 @@ def test_peer_address_defaults_to_the_entry_in_peers():
 )
 def test_invalid_setting_is_rejected_with_its_name_and_source(flags, setting):
     with pytest.raises(ConfigError) as error:
-        loaded(flags)
+        load_config(flags)
     assert str(error.value).startswith(setting)
     assert "(" in str(error.value)
 
 
 def test_error_names_the_environment_variable():
     with pytest.raises(ConfigError, match="environment variable STATEHOUSE_ADDR"):
-        loaded(environment={"STATEHOUSE_ADDR": "x"})
+        load_config(environment={"STATEHOUSE_ADDR": "x"})
 
 
 @pytest.mark.parametrize(
@@ -134,11 +139,11 @@ def test_error_names_the_environment_variable():
 def test_single_node_on_a_non_loopback_address_generates_certificates(
     flags, generates_certificates
 ):
-    assert loaded(flags).generates_certificates is generates_certificates
+    assert load_config(flags).generates_certificates is generates_certificates
 
 
 def test_insecure_allows_a_non_loopback_address():
-    settings = loaded({"listen": "0.0.0.0:50051", "insecure": True})
+    settings = load_config({"listen": "0.0.0.0:50051", "insecure": True})
     assert settings.listen == "0.0.0.0:50051"
 
 
@@ -155,49 +160,52 @@ def test_insecure_allows_a_non_loopback_address():
 )
 def test_invalid_file_is_rejected(tmp_path, text, message):
     with pytest.raises(ConfigError, match=message):
-        loaded(file=written(tmp_path, text))
+        load_config(file=write_config(tmp_path, text))
 
 
 def test_disk_reserve_is_an_integer(tmp_path):
-    assert loaded(flags={"disk_reserve_mib": "64"}).disk_reserve_mib == 64
-    assert loaded(file=written(tmp_path, "disk_reserve_mib = 3")).disk_reserve_mib == 3
-    for impossible in ("much", "-1", "0.5", "9" * 10, ""):
+    assert load_config(flags={"disk_reserve_mib": "64"}).disk_reserve_mib == 64
+    assert load_config(file=write_config(tmp_path, "disk_reserve_mib = 3")).disk_reserve_mib == 3
+    for invalid in ("much", "-1", "0.5", "9" * 10, ""):
         with pytest.raises(ConfigError, match="disk_reserve_mib"):
-            loaded(flags={"disk_reserve_mib": impossible})
+            load_config(flags={"disk_reserve_mib": invalid})
 
 
 def test_max_stale_read_time_default_and_validation():
-    assert loaded().max_stale_read_time_s == 300
-    assert loaded(flags={"max_stale_read_time_s": "0"}).max_stale_read_time_s == 0
+    assert load_config().max_stale_read_time_s == 300
+    assert load_config(flags={"max_stale_read_time_s": "0"}).max_stale_read_time_s == 0
     with pytest.raises(ConfigError, match="max_stale_read_time_s"):
-        loaded(environment={"STATEHOUSE_MAX_STALE_READ_TIME": "-1"})
+        load_config(environment={"STATEHOUSE_MAX_STALE_READ_TIME": "-1"})
 
 
 def test_consistency_check_interval_sources_and_validation(tmp_path):
-    assert loaded().consistency_check_interval_s == 10
-    assert loaded(flags={"consistency_check_interval_s": "0.5"}).consistency_check_interval_s == 0.5
+    assert load_config().consistency_check_interval_s == 10
     assert (
-        loaded(
+        load_config(flags={"consistency_check_interval_s": "0.5"}).consistency_check_interval_s
+        == 0.5
+    )
+    assert (
+        load_config(
             environment={"STATEHOUSE_CONSISTENCY_CHECK_INTERVAL": "0"}
         ).consistency_check_interval_s
         == 0
     )
     assert (
-        loaded(
-            file=written(tmp_path, "consistency_check_interval_s = 3")
+        load_config(
+            file=write_config(tmp_path, "consistency_check_interval_s = 3")
         ).consistency_check_interval_s
         == 3
     )
-    for impossible in ("soon", "-1", "0.01", "1e9", "nan"):
+    for invalid in ("soon", "-1", "0.01", "1e9", "nan"):
         with pytest.raises(ConfigError, match="consistency_check_interval_s"):
-            loaded(flags={"consistency_check_interval_s": impossible})
+            load_config(flags={"consistency_check_interval_s": invalid})
     with pytest.raises(ConfigError, match="consistency_check_interval_s"):
-        loaded(file=written(tmp_path, "consistency_check_interval_s = true"))
+        load_config(file=write_config(tmp_path, "consistency_check_interval_s = true"))
 
 
 def test_missing_file_is_rejected(tmp_path):
     with pytest.raises(ConfigError, match="cannot be read"):
-        loaded(file=tmp_path / "none.toml")
+        load_config(file=tmp_path / "none.toml")
 
 
 def test_print_config_output_round_trips(tmp_path):
@@ -206,7 +214,7 @@ def test_print_config_output_round_trips(tmp_path):
     output = cli.format_config(effective)
     assert len(output.splitlines()) == len(dataclasses.fields(NodeConfig))
     assert tomllib.loads(output)["name"] == "n2"
-    assert loaded(file=written(tmp_path, output)) == effective.config
+    assert load_config(file=write_config(tmp_path, output)) == effective.config
 
 
 def test_docs_list_every_setting_with_its_flag_variable_and_default():
@@ -227,7 +235,7 @@ def test_docs_list_every_setting_with_its_flag_variable_and_default():
 )
 def test_renamed_variable_is_rejected_rather_than_ignored(former, current):
     with pytest.raises(ConfigError, match=f"renamed to STATEHOUSE_{current}"):
-        loaded(environment={f"STATEHOUSE_{former}": "value"})
+        load_config(environment={f"STATEHOUSE_{former}": "value"})
 
 
 @pytest.mark.parametrize(
@@ -241,7 +249,7 @@ def test_renamed_variable_is_rejected_rather_than_ignored(former, current):
     ],
 )
 def test_wildcard_is_listened_on_but_not_advertised(flags, advertised):
-    settings = loaded({"insecure": True, "peer_listen": "0.0.0.0:51051", **flags})
+    settings = load_config({"insecure": True, "peer_listen": "0.0.0.0:51051", **flags})
     assert settings.peer_address == "0.0.0.0:51051"
     assert settings.advertised_peer_address == advertised
     assert not settings.advertised_client_address().is_wildcard()
@@ -261,4 +269,4 @@ def test_wildcard_is_listened_on_but_not_advertised(flags, advertised):
 )
 def test_unusable_addresses_and_timeouts_are_rejected(flags, message):
     with pytest.raises(ConfigError, match=message):
-        loaded(flags)
+        load_config(flags)

@@ -54,11 +54,11 @@ def test_port_that_stays_in_use_is_a_retryable_error(monkeypatch):
 
 
 def test_unresolvable_host_is_a_retryable_error(monkeypatch):
-    def unknown(*_, **__):
+    def fail_to_resolve(*_, **__):
         raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 
     async def bind():
-        monkeypatch.setattr(socket, "getaddrinfo", unknown)
+        monkeypatch.setattr(socket, "getaddrinfo", fail_to_resolve)
         RpcServer().bind("n1.corp", 50051)
 
     with pytest.raises(BindError, match=r"address of n1\.corp: Temporary") as error:
@@ -78,8 +78,8 @@ def test_waiting_for_a_port_can_be_interrupted():
 
 @pytest.mark.parametrize("option", ["--config=node.toml", "--name=n2", "--print-config"])
 def test_options_before_a_subcommand_are_rejected(option):
-    error = CliRunner().invoke(daemon.main, [option, "recover", "--from", "."])
-    assert (error.exit_code, "options must come after the command recover" in error.output) == (
+    result = CliRunner().invoke(daemon.main, [option, "recover", "--from", "."])
+    assert (result.exit_code, "options must come after the command recover" in result.output) == (
         2,
         True,
     )

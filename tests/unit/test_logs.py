@@ -17,14 +17,14 @@ def _restore_logging():
     node.propagate = before[4]
 
 
-def logged(log_format: str, level: str = "info") -> tuple[logs.Log, io.StringIO]:
+def capture_log(log_format: str, level: str = "info") -> tuple[logs.Log, io.StringIO]:
     stream = io.StringIO()
     logs.configure(level, log_format, stream)
     return logs.Log("test"), stream
 
 
 def test_text_line_has_time_level_message_and_fields():
-    log, stream = logged("text")
+    log, stream = capture_log("text")
     log.info("Bound", address="127.0.0.1:1", count=2, words="two words", empty="")
     line = stream.getvalue()
     assert line.endswith('INFO    Bound address=127.0.0.1:1 count=2 words="two words" empty=""\n')
@@ -32,20 +32,20 @@ def test_text_line_has_time_level_message_and_fields():
 
 
 def test_field_cannot_inject_a_line():
-    log, stream = logged("text")
+    log, stream = capture_log("text")
     log.info("Refused", name="a\nFAKE line")
     assert stream.getvalue().count("\n") == 1
 
 
 def test_untrusted_message_is_escaped():
-    log, stream = logged("text")
+    log, stream = capture_log("text")
     log.info("refused 'n9\n2026-01-01T00:00:00.000Z ERROR forged\x1b[2J\u202e'")
     assert stream.getvalue().count("\n") == 1
     assert r"n9\n2026-01-01T00:00:00.000Z ERROR forged\x1b[2J\u202e" in stream.getvalue()
 
 
 def test_exception_text_cannot_forge_a_log_line():
-    log, stream = logged("text")
+    log, stream = capture_log("text")
     try:
         raise ValueError("boom\nINFO forged\rINFO forged")
     except ValueError as error:
@@ -57,7 +57,7 @@ def test_exception_text_cannot_forge_a_log_line():
 
 
 def test_a_json_line_is_one_object():
-    log, stream = logged("json")
+    log, stream = capture_log("json")
     log.warning("Refused", name='a\n"b"', count=1)
     (line,) = stream.getvalue().splitlines()
     result = json.loads(line)
@@ -70,7 +70,7 @@ def test_a_json_line_is_one_object():
 
 @pytest.mark.parametrize("log_format", logs.FORMATS)
 def test_cause_adds_its_traceback(log_format):
-    log, stream = logged(log_format)
+    log, stream = capture_log(log_format)
     try:
         raise ValueError("boom")
     except ValueError as error:
@@ -79,7 +79,7 @@ def test_cause_adds_its_traceback(log_format):
 
 
 def test_lines_below_the_level_are_dropped():
-    log, stream = logged("text", "warning")
+    log, stream = capture_log("text", "warning")
     log.info("hidden")
     log.debug("hidden")
     assert stream.getvalue() == ""

@@ -49,10 +49,10 @@ def test_tls_1_2_is_rejected_with_every_key_type(tmp_path, kind):
             context = ca.context(None, **changes)
             context.set_alpn_protocols(["h2"])
             with (
-                socket.create_connection(("127.0.0.1", port), 10) as connected,
-                context.wrap_socket(connected) as secured,
+                socket.create_connection(("127.0.0.1", port), 10) as connection,
+                context.wrap_socket(connection) as tls_socket,
             ):
-                return secured.version()
+                return tls_socket.version()
 
         assert version() == "TLSv1.3"
         with pytest.raises(OSError, match=r"EOF|ALERT"):

@@ -17,24 +17,24 @@ def test_new_ca_is_trusted_without_a_restart(tmp_path):
     cas = [CertificateAuthority(tmp_path / name) for name in ("old", "new")]
     issued = [(ca.pair.certificate, ca.make("node/n1")) for ca in cas]
     pems = [(ca, pair.certificate, pair.key) for ca, pair in issued]
-    used, clients = pems[0], []
+    current_pem, clients = pems[0], []
 
     async def status(_, context):
         clients.append(context.peer())
         return cluster_pb2.StatusResponse(name="n1", node_uuid="u1").SerializeToString()
 
     async def scenario():
-        nonlocal used
-        server, channels = grpc.aio.server(), Channels(lambda: used)
+        nonlocal current_pem
+        server, channels = grpc.aio.server(), Channels(lambda: current_pem)
         handlers = {"Status": grpc.unary_unary_rpc_method_handler(status)}
         service = grpc.method_handlers_generic_handler(CLUSTER_SERVICE, handlers)
         server.add_generic_rpc_handlers((service,))
-        port = server.add_secure_port("127.0.0.1:0", server_credentials(lambda: used))
+        port = server.add_secure_port("127.0.0.1:0", server_credentials(lambda: current_pem))
         await server.start()
         member = MemberStatus(Member("n1", "u1", "", f"127.0.0.1:{port}"), True, True, 0)
         try:
             for pem in pems:
-                used = pem
+                current_pem = pem
                 request = cluster_pb2.StatusRequest()
                 response = await channels.unary(member, STATUS, request, timeout_s=20)
                 assert response.name == "n1"

@@ -97,14 +97,14 @@ class FakeChannels:
         return history_pb2.ResolveResponse(commit_ts=at, chain_hash=chain(at, branch))
 
 
-def after(node, channels, rounds=1):
+def run_rounds(node, channels, rounds=1):
     async def compare():
-        comparison = DivergenceCheck(node, channels, 10)
-        return [await comparison.round() for _ in range(rounds)]
+        check = DivergenceCheck(node, channels, 10)
+        return [await check.round() for _ in range(rounds)]
 
-    settled = asyncio.run(compare())
+    outcomes = asyncio.run(compare())
     assert all(view.closed for view in node.views)
-    return settled
+    return outcomes
 
 
 GOOD, BAD, THIRD = b"good", b"bad", b"else"
@@ -113,7 +113,7 @@ GOOD, BAD, THIRD = b"good", b"bad", b"else"
 def test_nodes_are_compared_at_their_last_common_commit():
     node = FakeNode(member(2), member(3))
     channels = FakeChannels(n2=(7, GOOD), n3=(15, GOOD))
-    assert after(node, channels) == [True]
+    assert run_rounds(node, channels) == [True]
     assert sorted(channels.requests) == [("n2", "Status"), ("n3", "Resolve"), ("n3", "Status")]
     assert not node.faults
     assert node.confirmations == 1
@@ -122,7 +122,7 @@ def test_nodes_are_compared_at_their_last_common_commit():
 @pytest.mark.parametrize("peer_commit_ts", [5, 10, 15])
 def test_diverged_node_stops_and_reports_the_commit(peer_commit_ts):
     node = FakeNode(member(2), member(3))
-    after(node, FakeChannels(n2=(peer_commit_ts, BAD), n3=(peer_commit_ts, BAD)))
+    run_rounds(node, FakeChannels(n2=(peer_commit_ts, BAD), n3=(peer_commit_ts, BAD)))
     (fault,) = node.faults
     assert f"commit_ts {min(peer_commit_ts, 10)}" in fault
     assert not node.confirmations
@@ -131,7 +131,7 @@ def test_diverged_node_stops_and_reports_the_commit(peer_commit_ts):
 def test_confirmed_node_continues_and_logs_the_diverged_peer_once(caplog):
     caplog.set_level("WARNING", "statehouse")
     node = FakeNode(member(2), member(3))
-    assert after(node, FakeChannels(n2=(10, GOOD), n3=(12, BAD)), rounds=5) == [True] * 5
+    assert run_rounds(node, FakeChannels(n2=(10, GOOD), n3=(12, BAD)), rounds=5) == [True] * 5
     assert not node.faults
     assert [record.getMessage() for record in caplog.records] == ["A member's history has diverged"]
 
@@ -139,24 +139,24 @@ def test_confirmed_node_continues_and_logs_the_diverged_peer_once(caplog):
 def test_repeated_inconclusive_rounds_stop_the_node():
     node = FakeNode(member(2), member(3))
     channels = FakeChannels(n3=(10, BAD))
-    assert after(node, channels, rounds=INCONCLUSIVE_ROUNDS_MAX - 1) == [False] * (
+    assert run_rounds(node, channels, rounds=INCONCLUSIVE_ROUNDS_MAX - 1) == [False] * (
         INCONCLUSIVE_ROUNDS_MAX - 1
     )
     assert not node.faults
-    after(node, channels, rounds=INCONCLUSIVE_ROUNDS_MAX)
+    run_rounds(node, channels, rounds=INCONCLUSIVE_ROUNDS_MAX)
     assert len(node.faults) == 1
 
 
 def test_conclusive_round_resets_the_inconclusive_count():
     node, channels = FakeNode(member(2), member(3)), FakeChannels(n3=(10, BAD))
-    comparison = DivergenceCheck(node, channels, 10)
+    check = DivergenceCheck(node, channels, 10)
 
     async def rounds():
         for _ in range(INCONCLUSIVE_ROUNDS_MAX):
             for _ in range(INCONCLUSIVE_ROUNDS_MAX - 1):
-                assert not await comparison.round()
+                assert not await check.round()
             channels.nodes["n2"] = (10, GOOD)
-            assert await comparison.round()
+            assert await check.round()
             del channels.nodes["n2"]
 
     asyncio.run(rounds())
@@ -165,12 +165,12 @@ def test_conclusive_round_resets_the_inconclusive_count():
 
 def test_silent_non_voting_and_foreign_nodes_are_ignored():
     silent = FakeNode(member(2), member(3))
-    assert after(silent, FakeChannels()) == [False]
+    assert run_rounds(silent, FakeChannels()) == [False]
     assert not silent.confirmations
     joining = FakeNode(member(2), member(3), member(4, voter=False))
-    assert after(joining, FakeChannels(n2=(10, GOOD), n3=(10, GOOD), n4=(10, BAD))) == [True]
+    assert run_rounds(joining, FakeChannels(n2=(10, GOOD), n3=(10, GOOD), n4=(10, BAD))) == [True]
     moved = FakeNode(member(2), member(3, address=""), member(4, address="n2:1"))
-    assert after(moved, FakeChannels(n2=(10, THIRD), n3=(10, BAD))) == [False]
+    assert run_rounds(moved, FakeChannels(n2=(10, THIRD), n3=(10, BAD))) == [False]
     for node in (silent, joining, moved):
         assert not node.faults
 
@@ -178,13 +178,13 @@ def test_silent_non_voting_and_foreign_nodes_are_ignored():
 @pytest.mark.parametrize("phase", [phase for phase in Phase if phase is not Phase.SERVING])
 def test_node_that_is_not_serving_skips_the_check(phase):
     channels = FakeChannels(n2=(10, BAD), n3=(10, BAD))
-    assert after(FakeNode(member(2), member(3), phase=phase), channels) == [False]
+    assert run_rounds(FakeNode(member(2), member(3), phase=phase), channels) == [False]
     assert not channels.requests
 
 
 def test_single_node_makes_no_calls():
     channels = FakeChannels()
-    assert after(FakeNode(), channels) == [True]
+    assert run_rounds(FakeNode(), channels) == [True]
     assert not channels.requests
 
 
@@ -233,16 +233,16 @@ def test_peer_lagging_behind_the_difference_confirms_nothing():
 
 
 def test_healthy_quorum_never_stops_and_a_diverged_node_always_does():
-    """However peers lag or fail, 3 of 5 nodes are correct, so their verdict is never WRONG."""
+    """However peers lag or fail, 3 of 5 nodes are correct, so their verdict is never DIVERGED."""
     for behaviors in product(("silent", "lags", "reported"), repeat=4):
-        right = [
+        reports = [
             differs(f"n{number}")
             if number > 3
             else agrees(f"n{number}", 10 if behavior == "reported" else 5)
             for number, behavior in enumerate(behaviors, 2)
             if behavior != "silent" and (number <= 3 or behavior == "reported")
         ]
-        assert evaluate(5, right) is not Verdict.DIVERGED
+        assert evaluate(5, reports) is not Verdict.DIVERGED
     all_peers = [differs(f"n{number}") for number in range(2, 5)] + [agrees("n5")]
     assert evaluate(5, all_peers) is Verdict.DIVERGED
 

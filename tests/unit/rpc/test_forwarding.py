@@ -125,10 +125,10 @@ def test_client_can_ask_for_a_redirect_or_a_member_but_not_for_another_host(tmp_
     run(scenario)
 
 
-def test_nodes_that_take_each_other_for_the_leader_do_not_loop(tmp_path):
+def test_nodes_that_consider_each_other_the_leader_do_not_loop(tmp_path):
     async def scenario():
-        async with pair(tmp_path) as (former, follower):
-            follow(former, follower.address)
+        async with pair(tmp_path) as (former_leader, follower):
+            follow(former_leader, follower.address)
             error = await follower.expect_error("state", "Commit", **COMMIT)
             assert (error.code, error.reason) == (Code.UNAVAILABLE, "REASON_NO_LEADER")
 
@@ -243,27 +243,27 @@ def test_replies_are_relayed_although_a_later_call_could_not_be_sent(tmp_path, m
     run(scenario)
 
 
-def test_client_that_stops_reading_holds_back_the_leader_but_no_other_client(tmp_path):
+def test_backpressure_reaches_the_leader_without_blocking_other_clients(tmp_path):
     async def scenario():
-        sent = {}
+        sent_counts = {}
 
         async def handle(_requests, context):
             while True:
                 await context.write(bytes(256 * 1024))
-                sent[context.peer()] = sent.get(context.peer(), 0) + 1
+                sent_counts[context.peer()] = sent_counts.get(context.peer(), 0) + 1
 
         async with scripted_leader(tmp_path, "Scan", handle) as follower:
             options = [("grpc.http2.bdp_probe", 0), ("grpc.use_local_subchannel_pool", 1)]
             channels = [grpc.aio.insecure_channel(follower.address, options) for _ in range(2)]
             path = methods(STATE_SERVICE)["Scan"].path
-            stalled, reading = (
+            stalled_stream, active_stream = (
                 channel.unary_stream(path)(b"", metadata=follower.metadata) for channel in channels
             )
-            await stalled.read()
+            await stalled_stream.read()
             for _ in range(100):
-                await reading.read()
-            slow, fast = sorted(sent.values())
-            assert slow < 20 < fast
+                await active_stream.read()
+            stalled_count, active_count = sorted(sent_counts.values())
+            assert stalled_count < 20 < active_count
             for channel in channels:
                 await channel.close()
 

@@ -14,12 +14,12 @@ def test_quota_error_is_delayed_until_the_quota_refills():
     async def scenario():
         handlers, now_s = Handlers(None, None, None), asyncio.get_running_loop().time
         started_s = now_s()
-        error = [RequestError(Reason.OVERLOADED, "", retry_after_ms=50) for _ in range(3)]
-        await asyncio.gather(*map(handlers._delay, error))
+        errors = [RequestError(Reason.OVERLOADED, "", retry_after_ms=50) for _ in range(3)]
+        await asyncio.gather(*map(handlers._delay, errors))
         # Each waits longer than the one before it.
         assert now_s() - started_s >= 0.15
-        assert {failure.retry_after_ms for failure in error} == {1}
-        # Others do not wait at all.
+        assert {failure.retry_after_ms for failure in errors} == {1}
+        # Errors without a retry delay are returned immediately.
         with pytest.raises(StopIteration):
             handlers._delay(RequestError(Reason.OVERLOADED, "the queue is full")).send(None)
 
@@ -31,8 +31,8 @@ def test_quota_error_of_a_stream_is_delayed_too():
         overloaded = RequestError(Reason.OVERLOADED, "", retry_after_ms=50)
         controller = Mock(caller=AsyncMock(), authorize=Mock(side_effect=overloaded))
         handlers = Handlers(Mock(), Mock(), Counts(), controller)
-        aborted = AsyncMock(side_effect=ConnectionAbortedError)
-        context = Mock(abort=aborted, read=AsyncMock(return_value=b""))
+        abort = AsyncMock(side_effect=ConnectionAbortedError)
+        context = Mock(abort=abort, read=AsyncMock(return_value=b""))
         context.time_remaining.return_value = None
         now_s = asyncio.get_running_loop().time
         started_s = now_s()
@@ -55,8 +55,10 @@ def test_expanding_requests_are_processed_one_at_a_time():
             return method.response()
 
         method = methods(V1_SERVICE)["Write"]
-        large = method.request(key="k" * 100_000).SerializeToString()
-        handlers = Handlers(Mock(large_request=AsyncMock(return_value=large)), Mock(), Counts())
+        large_request = method.request(key="k" * 100_000).SerializeToString()
+        handlers = Handlers(
+            Mock(large_request=AsyncMock(return_value=large_request)), Mock(), Counts()
+        )
         write = handlers.unary(method, respond, is_large=True, expands=True).stream_unary
         context = Mock()
         context.time_remaining.return_value = None

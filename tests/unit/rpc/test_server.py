@@ -33,17 +33,17 @@ def test_clients_with_many_open_calls_do_not_lock_out_others(tmp_path, monkeypat
 
     async def scenario():
         async with serving(tmp_path) as node, AsyncExitStack() as channels:
-            idle = []
+            idle_calls = []
             for count in (15, 4, 4):
                 channel_options = [("grpc.use_local_subchannel_pool", 1)]
                 channel = grpc.aio.insecure_channel(node.address, options=channel_options)
                 await channels.enter_async_context(channel)
-                idle.append([channel.stream_stream(path)() for _ in range(count)])
-            while not any(call.done() for calls in idle for call in calls):
+                idle_calls.append([channel.stream_stream(path)() for _ in range(count)])
+            while not any(call.done() for calls in idle_calls for call in calls):
                 await node.call("cluster", "Status")
             await node.call("cluster", "Status")
-            assert await idle[0][0].code() is grpc.StatusCode.UNAVAILABLE
-            assert not any(call.done() for calls in idle[1:] for call in calls)
+            assert await idle_calls[0][0].code() is grpc.StatusCode.UNAVAILABLE
+            assert not any(call.done() for calls in idle_calls[1:] for call in calls)
 
     run(scenario)
 
@@ -74,14 +74,14 @@ def test_freed_memory_is_returned_to_the_os(tmp_path):
 def test_memory_job_survives_running_out_of_file_descriptors(tmp_path, monkeypatch):
     call_counts = Counter()
 
-    def no_file_is_free():
+    def fail_with_emfile():
         call_counts[sys._getframe(1).f_code.co_filename] += 1
         raise OSError(errno.EMFILE, "Too many open files")
 
     async def scenario():
         async with serving(tmp_path):
             await asyncio.sleep(0)
-            monkeypatch.setattr(process, "memory_bytes", no_file_is_free)
+            monkeypatch.setattr(process, "memory_bytes", fail_with_emfile)
             while len(call_counts) < 2 or min(call_counts.values()) < 2:
                 await asyncio.sleep(0.05)
 

@@ -47,9 +47,9 @@ def test_failing_task_stops_the_load():
     async def fail():
         raise ConnectionError("lost")
 
-    with pytest.raises(ExceptionGroup) as failed:
+    with pytest.raises(ExceptionGroup) as raised:
         asyncio.run(run_in_tasks([fail], Window(60.0, 60.0)))
-    assert failed.group_contains(ConnectionError, match="lost")
+    assert raised.group_contains(ConnectionError, match="lost")
 
 
 def test_threads_call_concurrently():
@@ -102,10 +102,10 @@ def test_cpu_time_of_a_process_is_read_from_the_kernel():
     usage = processes.Usage([os.getpid()])
     usage.read()
     # Wait on both clocks: the kernel's counts in ticks and may run ahead.
-    counts = (time.process_time, lambda: processes.cpu_s([os.getpid()]))
-    started_s = [count() for count in counts]
+    clocks = (time.process_time, lambda: processes.cpu_s([os.getpid()]))
+    started_s = [clock() for clock in clocks]
     deadline_s = time.monotonic() + 10.0
-    while min(count() - start_s for count, start_s in zip(counts, started_s, strict=True)) < 0.03:
+    while min(clock() - start_s for clock, start_s in zip(clocks, started_s, strict=True)) < 0.03:
         assert time.monotonic() < deadline_s
         sum(range(10_000))
     usage.read()

@@ -91,12 +91,12 @@ def test_page_keeps_the_text_around_the_results(results):
 
 
 def test_plots_are_reproducible(results, tmp_path, plots):
-    drawn = plots.draw(results, tmp_path / "one")
-    second = plots.draw(results, tmp_path / "two")
-    assert [path.name for path in drawn] == ["commits.svg", "latency.svg", "ratios.svg"]
-    for first, other in zip(drawn, second, strict=True):
-        assert first.read_bytes() == other.read_bytes()
-    assert "Durable commits per second" in drawn[0].read_text()
+    paths = plots.draw(results, tmp_path / "one")
+    redrawn_paths = plots.draw(results, tmp_path / "two")
+    assert [path.name for path in paths] == ["commits.svg", "latency.svg", "ratios.svg"]
+    for first_path, second_path in zip(paths, redrawn_paths, strict=True):
+        assert first_path.read_bytes() == second_path.read_bytes()
+    assert "Durable commits per second" in paths[0].read_text()
 
 
 def test_performance_page_matches_the_saved_results():

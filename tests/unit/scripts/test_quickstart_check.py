@@ -50,8 +50,12 @@ def test_each_difference_is_reported(quickstart, events, acknowledged, message):
 
 def test_diverged_nodes_fail(quickstart, monkeypatch):
     monkeypatch.setattr(quickstart, "CATCH_UP_TIMEOUT_S", 0)
-    same = json.dumps({"nodes": [{"commit_ts": 3, "chain_head": "aa"}] * 3})
-    cases = [same.replace("aa", "bb", 1), same.replace("3", "2", 1), '{"nodes": []}']
+    matching_status = json.dumps({"nodes": [{"commit_ts": 3, "chain_head": "aa"}] * 3})
+    cases = [
+        matching_status.replace("aa", "bb", 1),
+        matching_status.replace("3", "2", 1),
+        '{"nodes": []}',
+    ]
 
     class Stub:
         def __init__(self, output):
@@ -60,7 +64,7 @@ def test_diverged_nodes_fail(quickstart, monkeypatch):
         def ctl(self, *_):
             return self.output
 
-    quickstart.check_nodes(Stub(same), 3)
+    quickstart.check_nodes(Stub(matching_status), 3)
     for output in cases:
         with pytest.raises(quickstart.StepError, match="differ"):
             quickstart.check_nodes(Stub(output), 3)

@@ -72,8 +72,8 @@ def test_low_coverage_is_a_violation(soak):
 
 
 def test_simulation_summary_is_parsed(soak):
-    text = soak.SIMULATED.search(
+    match = soak.SIMULATED.search(
         "7 seeds, 0.06 virtual hours (18 x real time), 12142 operations (2767 writes acknowledged, "
         "1775 reads), 807 faults, 1 violations"
     )
-    assert text.groups() == ("7", "0.06", "12142", "807")
+    assert match.groups() == ("7", "0.06", "12142", "807")

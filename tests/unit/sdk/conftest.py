@@ -18,9 +18,9 @@ from tests.helpers.served_node import run, serving
 @pytest.fixture
 def fake():
     """Three fake nodes, with n1 as the leader."""
-    running = FakeCluster()
-    yield running
-    running.stop()
+    cluster = FakeCluster()
+    yield cluster
+    cluster.stop()
 
 
 @pytest.fixture(params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
@@ -34,12 +34,12 @@ def no_retries(monkeypatch):
     """Makes calls give up after their first failure, regardless of machine speed."""
 
     @contextmanager
-    def first_is_last():
+    def without_retries():
         with monkeypatch.context() as patched:
             patched.setattr(RetryState, "_give_up_at_s", lambda retry: retry._started_s)
             yield
 
-    return first_is_last
+    return without_retries
 
 
 @pytest.fixture

@@ -147,11 +147,11 @@ class TestMessages:
     ):
         monkeypatch.setattr(exchange_module, "READ_BATCH_SIZE_MIN", 2)
 
-        async def ask_twice():
+        async def get_twice():
             await stream.start_get()
             await stream.start_get()
 
-        tasks = [asyncio.create_task(ask_twice()) for _ in range(6)]
+        tasks = [asyncio.create_task(get_twice()) for _ in range(6)]
         stream.wire.reply(*[call.id for call in await stream.wire.take()])
         sizes = []
         while sum(sizes) < 6:
@@ -168,11 +168,11 @@ class TestMessages:
         clock = SimpleNamespace(thread_time=count().__next__)
         monkeypatch.setattr(exchange_module, "time", clock)
 
-        async def commit_on():
+        async def commit_repeatedly():
             for _ in range(3):
                 await stream.exchange.call("commit", state.CommitRequest(), 20.0)
 
-        tasks = [asyncio.create_task(commit_on()) for _ in range(6)]
+        tasks = [asyncio.create_task(commit_repeatedly()) for _ in range(6)]
         sizes = []
         while sum(sizes) < 18:
             calls = await stream.wire.take()
@@ -215,32 +215,32 @@ class TestTimeoutsAndCancellation:
 
     @with_stream
     async def test_each_call_has_its_own_deadline(self, stream, monkeypatch):
-        longer = stream.start_get(timeout_s=20)
-        late = [stream.start_get(timeout_s=timeout_s) for timeout_s in (0.06, 0.03)]
+        long_call = stream.start_get(timeout_s=20)
+        short_calls = [stream.start_get(timeout_s=timeout_s) for timeout_s in (0.06, 0.03)]
         calls = await stream.wire.take()
-        for future in late:
+        for future in short_calls:
             with pytest.raises(TimeoutError):
                 await future
         stream.wire.reply(*[call.id for call in calls])
-        assert (await longer).id == calls[0].id
+        assert (await long_call).id == calls[0].id
 
     @with_stream
     async def test_cancelled_unsent_call_is_never_sent(self, stream, monkeypatch):
         first = stream.start_get("first")
         await stream.wire.messages.get()
-        cancelled, active = stream.start_get("given up"), stream.start_get("kept")
+        cancelled, active = stream.start_get("cancelled"), stream.start_get("active")
         cancelled.cancel()
         stream.wire.taken.release()
-        assert [call.get.key for call in await stream.wire.take()] == ["kept"]
+        assert [call.get.key for call in await stream.wire.take()] == ["active"]
         assert not first.done()
         assert not active.done()
 
     @with_stream
     async def test_no_message_is_sent_if_all_queued_calls_were_cancelled(self, stream, monkeypatch):
-        stream.start_get("given up").cancel()
+        stream.start_get("cancelled").cancel()
         await asyncio.sleep(0.01)
-        stream.start_get("kept")
-        assert [call.get.key for call in await stream.wire.take()] == ["kept"]
+        stream.start_get("active")
+        assert [call.get.key for call in await stream.wire.take()] == ["active"]
 
     @with_stream
     async def test_reply_to_a_cancelled_call_is_dropped(self, stream, monkeypatch):
@@ -248,18 +248,18 @@ class TestTimeoutsAndCancellation:
         (call,) = await stream.wire.take()
         future.cancel()
         stream.wire.reply(call.id)
-        other = stream.start_get()
+        next_call = stream.start_get()
         (call,) = await stream.wire.take()
         stream.wire.reply(call.id)
-        await other
+        await next_call
 
     @with_stream
     async def test_abandoned_calls_are_eventually_removed(self, stream, monkeypatch):
         for _ in range(3):
             stream.start_get(timeout_s=0.02).cancel()
-        longer = stream.start_get(timeout_s=0.04)
+        long_call = stream.start_get(timeout_s=0.04)
         with pytest.raises(TimeoutError):
-            await longer
+            await long_call
         assert stream.exchange._pending == {}
 
 
@@ -331,21 +331,21 @@ def test_replies_received_before_a_failed_write_are_delivered():
 
     async def scenario(channel):
         exchange = AsyncExchange(channel)
-        may_go_on, receive = asyncio.Event(), exchange._receive
+        may_continue, receive = asyncio.Event(), exchange._receive
 
-        async def late(message):
-            await may_go_on.wait()
+        async def delayed_receive(message):
+            await may_continue.wait()
             await receive(message)
 
-        exchange._receive = late
+        exchange._receive = delayed_receive
         pending = [exchange.call("get", state.GetRequest(), 20.0) for _ in range(3)]
-        lost = []
+        lost_calls = []
         while not exchange._writing.done():
             await asyncio.sleep(0.01)
-            lost.append(exchange.call("get", state.GetRequest(), 20.0))
-        may_go_on.set()
+            lost_calls.append(exchange.call("get", state.GetRequest(), 20.0))
+        may_continue.set()
         assert [(await reply).get.served_at for reply in pending] == [1, 2, 3]
-        for call in lost:
+        for call in lost_calls:
             with pytest.raises(ReplyLost):
                 await call
         await exchange.close()

@@ -152,7 +152,7 @@ class TestCancellation:
         fake.nodes[0].script("Commit", Stall())
         tx = client.begin_transaction()
 
-        async def too_long():
+        async def commit_with_timeout():
             async with asyncio.timeout(None) as limit, tx:
                 expiry = asyncio.create_task(expire(limit))
                 tx.write("a", "k", 2)
@@ -163,7 +163,7 @@ class TestCancellation:
             limit.reschedule(0)
 
         with pytest.raises(TimeoutError):
-            await too_long()
+            await commit_with_timeout()
         assert await tx.commit() == 2
         assert tx.versions == [2]
 
@@ -217,11 +217,11 @@ class TestCancellation:
     async def test_cancelled_list_releases_its_stream(self, client, fake):
         await put(client)
         fake.nodes[0].script("ListKeys", Stall())
-        listing = asyncio.create_task(client.list_keys("a"))
+        list_task = asyncio.create_task(client.list_keys("a"))
         await until(lambda: fake.nodes[0].count("ListKeys") == 1)
-        listing.cancel()
+        list_task.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await listing
+            await list_task
         assert await client.list_keys("a") == ["k"]
 
     @with_client
@@ -243,11 +243,11 @@ class TestReplacedChannel:
     async def test_calls_in_flight_move_to_a_new_channel(self, client, fake):
         await put(client)
         fake.nodes[0].script("Scan", Stall())
-        scanning = asyncio.create_task(client.scan_prefix("a", ""))
+        scan_task = asyncio.create_task(client.scan_prefix("a", ""))
         await until(lambda: fake.nodes[0].count("Scan") == 1)
         channels = client._session._channels
         await channels.end(channels._channels.pop(fake.nodes[0].address))
-        assert [record.key for record in await scanning] == ["k"]
+        assert [record.key for record in await scan_task] == ["k"]
 
 
 class TestIterators:
@@ -263,12 +263,12 @@ class TestIterators:
 
     @with_client
     async def test_follow_survives_a_leader_change(self, client, fake):
-        seen = []
+        received = []
 
         async def follow():
             async for event in client.replay("a", follow=True):
-                seen.append(event.commit_ts)
-                if len(seen) == 20:
+                received.append(event.commit_ts)
+                if len(received) == 20:
                     return
 
         task = asyncio.create_task(follow())
@@ -277,7 +277,7 @@ class TestIterators:
                 fake.elect(fake.nodes[1])
             await put(client, f"k{number}")
         await task
-        assert seen == list(range(1, 21))
+        assert received == list(range(1, 21))
 
     @with_client
     async def test_follow_can_be_cancelled(self, client, fake):
@@ -307,11 +307,11 @@ class TestClosing:
         await until(lambda: {"Get", "Scan"} <= set(fake.nodes[0].calls))
         await until(lambda: fake.nodes[0].count("Commit") == 2)
         await client.close()
-        record, unknown, scanned = await asyncio.gather(*calls, return_exceptions=True)
+        get_error, commit_error, scan_error = await asyncio.gather(*calls, return_exceptions=True)
         message = "this client is closed; create a new AsyncStatehouse()"
-        assert str(record) == str(scanned) == message
-        assert isinstance(unknown, OutcomeUnknownError)
-        assert message in str(unknown)
+        assert str(get_error) == str(scan_error) == message
+        assert isinstance(commit_error, OutcomeUnknownError)
+        assert message in str(commit_error)
 
     @with_client
     async def test_follow_in_flight_fails_with_a_clear_error(self, client, fake):

@@ -83,17 +83,19 @@ def test_tar_and_sha256sum_can_verify_a_backup(tmp_path):
 
 def test_truncation_and_bit_flips_are_detected(tmp_path):
     path = write(tmp_path / "a", b"rows" * 200)
-    complete = path.read_bytes()
-    used = len(complete) - 2 * 512
-    for size in range(0, used, 97):
-        path.write_bytes(complete[:size])
+    archive_bytes = path.read_bytes()
+    used_bytes = len(archive_bytes) - 2 * 512
+    for size in range(0, used_bytes, 97):
+        path.write_bytes(archive_bytes[:size])
         assert "backup" in error_message(path)
-    with tarfile.open(fileobj=io.BytesIO(complete)) as archive:
+    with tarfile.open(fileobj=io.BytesIO(archive_bytes)) as archive:
         contents = [(member.offset_data, member.size) for member in archive]
     for start, size in contents:
         for offset in range(start, start + size, 41):
             path.write_bytes(
-                complete[:offset] + bytes([complete[offset] ^ 1]) + complete[offset + 1 :]
+                archive_bytes[:offset]
+                + bytes([archive_bytes[offset] ^ 1])
+                + archive_bytes[offset + 1 :]
             )
             assert "corrupt" in error_message(path) or "complete" in error_message(path), offset
 
@@ -112,16 +114,16 @@ def test_other_files_and_modified_format_number_are_rejected(tmp_path):
 def test_incremental_backup_requires_its_base(tmp_path):
     with Reader(write(tmp_path / "monday")) as reader:
         table, _ = reader.manifest.files
-    later = tmp_path / "tuesday"
-    with later.open("wb") as file:
+    incremental_path = tmp_path / "tuesday"
+    with incremental_path.open("wb") as file:
         writer = Writer(file)
         current = add(writer, "CURRENT", b"MANIFEST-2")
         writer.finish(Manifest(**MANIFEST_FIELDS, files=(replace(table, backup="monday"), current)))
-    assert verify(later) == 4010
+    assert verify(incremental_path) == 4010
     (tmp_path / "monday").rename(tmp_path / "elsewhere")
-    assert "monday is missing; copy it to that path" in error_message(later)
+    assert "monday is missing; copy it to that path" in error_message(incremental_path)
     write(tmp_path / "monday", b"other rows")
-    assert "not the expected base backup" in error_message(later)
+    assert "not the expected base backup" in error_message(incremental_path)
 
 
 def test_abandoned_entry_in_a_pipe_can_be_rewritten(tmp_path):
@@ -161,7 +163,7 @@ def test_interrupted_backup_resumes_with_its_complete_tables(tmp_path):
 
 def test_resume_ignores_tables_torn_by_power_loss(tmp_path, monkeypatch):
     """After power loss, any part of the unsynced data may have been replaced by zeros."""
-    path, synced, complete = tmp_path / "a", [b""], []
+    path, synced, complete_digests = tmp_path / "a", [b""], []
     monkeypatch.setattr(backup_file, "sync", lambda _: synced.append(path.read_bytes()))
     with path.open("w+b") as file:
         writer, _ = resume(file)
@@ -171,12 +173,12 @@ def test_resume_ignores_tables_torn_by_power_loss(tmp_path, monkeypatch):
             writer.write(content)
             file.flush()
             on_disk = bytearray(path.read_bytes())
-            lost = slice(len(synced[-1]) + 512, len(on_disk) - len(tail))
-            on_disk[lost] = bytes(len(on_disk[lost]))
+            lost_range = slice(len(synced[-1]) + 512, len(on_disk) - len(tail))
+            on_disk[lost_range] = bytes(len(on_disk[lost_range]))
             (tmp_path / "b").write_bytes(on_disk)
-            with (tmp_path / "b").open("r+b") as other:
-                assert [table.sha256 for table in resume(other)[1]] == complete
-            complete.append(writer.end().sha256)
+            with (tmp_path / "b").open("r+b") as torn_file:
+                assert [table.sha256 for table in resume(torn_file)[1]] == complete_digests
+            complete_digests.append(writer.end().sha256)
 
 
 def test_writing_more_than_the_declared_size_fails():

@@ -208,11 +208,11 @@ class TestOneStream:
             exchange.call("get", request, 1.0)
 
     def test_late_reply_is_dropped(self, wire, exchange):
-        late = Caller(exchange, timeout_s=0.05)
+        late_caller = Caller(exchange, timeout_s=0.05)
         (call,) = wire.take()
-        assert isinstance(late.end(), TimeoutError)
+        assert isinstance(late_caller.end(), TimeoutError)
         wire.reply(call.id, 12345)
-        assert isinstance(late.result, TimeoutError)
+        assert isinstance(late_caller.result, TimeoutError)
 
     @pytest.mark.parametrize("code", [grpc.StatusCode.UNAVAILABLE, None], ids=str)
     def test_stream_end_fails_every_call(self, wire, exchange, code):
@@ -220,10 +220,10 @@ class TestOneStream:
         wire.take()
         wire.end(code)
         for caller in callers:
-            lost = caller.end()
-            assert isinstance(lost, ReplyLost)
-            assert (lost.error and lost.error.code()) == code
-            assert not lost.unknown_method
+            error = caller.end()
+            assert isinstance(error, ReplyLost)
+            assert (error.error and error.error.code()) == code
+            assert not error.unknown_method
         with pytest.raises(ExchangeClosed):
             exchange.call("get", state.GetRequest(), 1.0)
 
@@ -243,14 +243,14 @@ class TestOneStream:
         monkeypatch.setattr(exchange_module.framing, "IDLE_S", 0.02)
         caller = Caller(exchange)
         (call,) = wire.take()
-        ended = threading.Thread(target=lambda: next(wire._messages, None))
-        ended.start()
-        ended.join(0.2)
-        assert ended.is_alive()
+        sender = threading.Thread(target=lambda: next(wire._messages, None))
+        sender.start()
+        sender.join(0.2)
+        assert sender.is_alive()
         assert not exchange.ended
         wire.reply(call.id)
         caller.end()
-        ended.join(60)
+        sender.join(60)
         assert exchange.ended
         with pytest.raises(ExchangeClosed):
             exchange.call("get", state.GetRequest(), 1.0)
@@ -283,21 +283,21 @@ class TestThroughTheClient:
         assert stream_to(client, fake.nodes[0]) is first
 
     def test_each_thread_gets_its_own_response(self, client, fake):
-        wrong = []
+        mismatches = []
 
         def work(number):
             for iteration in range(10):
                 put(client, f"k{number}", [number, iteration])
                 record = client.get_state("a", f"k{number}")
                 if (record.value, record.version) != ([number, iteration], iteration + 1):
-                    wrong.append((number, iteration, record))
+                    mismatches.append((number, iteration, record))
 
         threads = [threading.Thread(target=work, args=(number,)) for number in range(16)]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
-        assert wrong == []
+        assert mismatches == []
         assert fake.state.commit_ts == 160
         assert max(fake.state.executed.values()) == 1
 
@@ -323,15 +323,15 @@ class TestThroughTheClient:
         monkeypatch.setattr(RetryState, "_attempt_timeout_s", 30.0)
         put(client)
         fake.nodes[0].script("Get", Stall())
-        stalled = threading.Thread(target=client.get_state, args=("a", "k"))
-        stalled.start()
+        stalled_thread = threading.Thread(target=client.get_state, args=("a", "k"))
+        stalled_thread.start()
         while fake.nodes[0].count("Get") == 0:
             time.sleep(0.001)
         put(client, "j")
-        assert stalled.is_alive()
+        assert stalled_thread.is_alive()
         fake.elect(fake.nodes[1])
         fake.nodes[0].stop()
-        stalled.join()
+        stalled_thread.join()
 
     def test_idle_stream_is_reopened(self, client, fake, monkeypatch):
         monkeypatch.setattr(exchange_module.framing, "IDLE_S", 0.02)

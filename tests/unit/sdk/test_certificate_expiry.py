@@ -1,4 +1,4 @@
-"""Client certificates are announced before they expire, and named as the cause afterwards."""
+"""The client warns before its certificate expires, and reports the expiry afterwards."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -28,7 +28,7 @@ def issue(tmp_path):
 @pytest.mark.parametrize(
     ("days", "days_left", "warnings"), [(365, 13, 1), (365, 15, 0), (3, 2, 0), (36500, 36500, 0)]
 )
-def test_warning_is_logged_once_near_the_end(issue, caplog, days, days_left, warnings):
+def test_warning_is_logged_once_shortly_before_expiry(issue, caplog, days, days_left, warnings):
     file, expiry = issue(days, days_left)
     credentials = resolve(None, None, None, {}, file).credentials
     warn_if_expiring(credentials)

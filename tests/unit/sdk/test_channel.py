@@ -52,10 +52,10 @@ def test_watcher_detects_a_suspended_node(monkeypatch):
 
 
 def test_slow_handshake_is_not_treated_as_a_wrong_address():
-    with socket.create_server(("127.0.0.1", 0)) as busy:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
         transport = Transport(None)
         with pytest.raises(FailedAttempt, match="is the node suspended") as caught:
-            asyncio.run(transport.connect(f"127.0.0.1:{busy.getsockname()[1]}", 60))
+            asyncio.run(transport.connect(f"127.0.0.1:{listener.getsockname()[1]}", 60))
         transport.close()
     # A client that has never reached a node gives up early.
     assert caught.value.reached
@@ -81,22 +81,22 @@ def test_calls_succeed_when_two_threads_reload_credentials_concurrently(tmp_path
     file = tmp_path / "ada.toml"
     file.write_text('url = "n1"\nca = ""\ntoken = "old"\n')
     pool = Pool(resolve(None, None, None, {}, file).credentials)
-    busy = pool.channel("n1:1")
+    old_channel = pool.channel("n1:1")
     file.write_text('url = "n1"\nca = ""\ntoken = "newer"\n')
     read = Credentials.renewed
 
     def read_while_another_thread_is_faster(credentials):
-        loaded = read(credentials)
+        renewed = read(credentials)
         monkeypatch.setattr(Credentials, "renewed", read)
-        other = Thread(target=asyncio.run, args=(pool._reload_credentials(),))
-        other.start()
-        other.join()
-        return loaded
+        other_thread = Thread(target=asyncio.run, args=(pool._reload_credentials(),))
+        other_thread.start()
+        other_thread.join()
+        return renewed
 
     monkeypatch.setattr(Credentials, "renewed", read_while_another_thread_is_faster)
     asyncio.run(pool._reload_credentials())
     assert pool.ended == []
-    assert pool.channel("n1:1") is not busy
+    assert pool.channel("n1:1") is not old_channel
     assert pool.channel("n1:1").metadata == (("authorization", "Bearer newer"),)
 
 

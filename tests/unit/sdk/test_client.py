@@ -229,11 +229,11 @@ class TestTransact:
         runs = []
 
         def increment_with_a_race(tx):
-            seen = tx.get("a", "n")
+            value = tx.get("a", "n")
             if not runs:
                 put(client, "n", 10)
-            runs.append(seen)
-            tx.write("a", "n", (seen or 0) + 1)
+            runs.append(value)
+            tx.write("a", "n", (value or 0) + 1)
 
         client.transact(increment_with_a_race)
         assert runs == [None, 10]

@@ -67,9 +67,9 @@ def test_encoded_commit_matches_the_protobuf_message(
     expected.op_id.sequence = sequence
     expected.op_id.acknowledged_through = acknowledged
     for namespace, agent_id, key, value in writes:
-        added = expected.operations.add(namespace=namespace, agent_id=agent_id, key=key)
+        operation = expected.operations.add(namespace=namespace, agent_id=agent_id, key=key)
         if value is not None:
-            setattr(added.value, "json" if value.is_json else "raw", value.data)
+            setattr(operation.value, "json" if value.is_json else "raw", value.data)
     for namespace, agent_id, key, kind, number in preconditions:
         condition = {kind: True if kind == "absent" else number}
         expected.preconditions.add(namespace=namespace, agent_id=agent_id, key=key, **condition)
@@ -94,10 +94,10 @@ def test_varints_of_every_length():
         assert message.SerializeToString() == (b"\x10" + varint(number) if number else b"")
 
 
-@pytest.mark.parametrize("wrong", ["", 7, None, b"x", [], {}, "\ud800", "x" * 1025])
-def test_names_are_validated_despite_caching(client, wrong):
+@pytest.mark.parametrize("invalid_name", ["", 7, None, b"x", [], {}, "\ud800", "x" * 1025])
+def test_names_are_validated_despite_caching(client, invalid_name):
     tx = client.begin_transaction()
-    for agent_id, key in ((wrong, "k"), ("a", wrong)):
+    for agent_id, key in ((invalid_name, "k"), ("a", invalid_name)):
         with pytest.raises(errors.InvalidRequestError):
             tx.write(agent_id, key, 1)
         with pytest.raises(errors.InvalidRequestError):

@@ -49,9 +49,9 @@ def test_token_requires_a_ca(tmp_path):
     (tmp_path / "ca.crt").write_text("-----BEGIN")
     for ca in ("-----BEGIN", str(tmp_path / "ca.crt")):
         environment = {"STATEHOUSE_TOKEN": "sh_1_x", "STATEHOUSE_CA": ca}
-        proof = resolve(None, None, None, environment).credentials
-        assert (proof.ca, proof.token) == ("-----BEGIN", "sh_1_x")
-        assert "sh_1_x" not in repr(proof)
+        credentials = resolve(None, None, None, environment).credentials
+        assert (credentials.ca, credentials.token) == ("-----BEGIN", "sh_1_x")
+        assert "sh_1_x" not in repr(credentials)
         assert resolve(None, None, None, environment, credentials="").credentials is None
     with pytest.raises(InvalidRequestError, match="tokens require TLS: set STATEHOUSE_CA"):
         resolve(None, None, None, {"STATEHOUSE_TOKEN": "x"})

@@ -61,7 +61,7 @@ def test_recorded_conversations_decode_without_their_frameworks(recorded, agent)
     assert not {"langgraph", "langchain_core", "agents", "pydantic_ai"} & sys.modules.keys()
 
 
-def test_the_asyncio_client_reads_the_same(server, recorded):
+def test_the_asyncio_client_reads_the_same_conversations(server, recorded):
     async def read(agent):
         async with AsyncStatehouse(server.url, namespace=recorded.namespace) as client:
             return await client.conversation(agent)
@@ -98,14 +98,17 @@ def test_a_running_subgraph_is_nested_in_its_pending_step(recorded):
 
 @pytest.mark.parametrize("agent", [*CHATS, *SESSIONS, "refund-delta"])
 @pytest.mark.parametrize("limit", [1, 7])
-def test_pages_add_up_to_the_whole(recorded, agent, limit):
-    whole, page = recorded.conversation(agent), recorded.conversation(agent, limit=limit)
+def test_pages_add_up_to_the_full_conversation(recorded, agent, limit):
+    full_conversation, page = (
+        recorded.conversation(agent),
+        recorded.conversation(agent, limit=limit),
+    )
     steps = page.steps
     while page.earlier:
         page = recorded.conversation(agent, page.commit_ts, limit=limit, before=page.earlier)
         steps = page.steps + steps
     assert [(step.id, len(step.messages)) for step in steps] == [
-        (step.id, len(step.messages)) for step in whole.steps
+        (step.id, len(step.messages)) for step in full_conversation.steps
     ]
 
 
@@ -125,17 +128,17 @@ def test_a_page_does_not_read_earlier_messages(recorded, agent, monkeypatch):
 
 def test_branches_compare_as_conversations(client):
     load_recording(client, "refund-list")
-    whole = client.conversation("refund-list")
-    client.fork("refund-list", "fork", at=whole.steps[1].resume.commit_ts)
-    before_edit = client.conversation("refund-list", whole.steps[-2].resume.commit_ts)
+    full_conversation = client.conversation("refund-list")
+    client.fork("refund-list", "fork", at=full_conversation.steps[1].resume.commit_ts)
+    before_edit = client.conversation("refund-list", full_conversation.steps[-2].resume.commit_ts)
     difference = client.conversation("fork").compare(before_edit)
     assert (len(difference.common), difference.removed) == (2, ())
     assert [message.text for message in difference.added] == ["paid", "refund granted"]
     assert [change.path for change in difference.state] == ["order"]
-    assert not whole.compare(whole)
+    assert not full_conversation.compare(full_conversation)
 
 
-def test_what_is_no_conversation_is_an_error(recorded, client):
+def test_missing_conversation_or_invalid_limit_is_an_error(recorded, client):
     client.put("plain", "record/1", {"a": 1})
     assert client.list_conversations("plain") == []
     with pytest.raises(NotFoundError, match="has no conversation"):
@@ -256,7 +259,7 @@ def test_claude_follows_the_last_branch_and_nests_subagents(client):
     assert texts(conversation.steps[1].subgraphs[0]) == ["inner"]
 
 
-def test_cycles_end(client):
+def test_parent_cycles_terminate(client):
     load_recording(client, "refund-delta", "pydantic-ai")
     first, *_, last = client.scan_prefix("refund-delta", CHECKPOINTS)
     client.put("refund-delta", first.key, first.value | {"parent": last.value["id"]})
@@ -276,10 +279,10 @@ def corrupted(value, random):
         position = random.randrange(len(value))
         return value[:position] + random.randbytes(2) + value[position + random.choice((2, 99)) :]
     if isinstance(value, dict | list) and value and random.random() < 0.9:
-        changed = value.copy()
+        corrupt_copy = value.copy()
         name = random.choice(list(value) if isinstance(value, dict) else range(len(value)))
-        changed[name] = corrupted(value[name], random)
-        return changed
+        corrupt_copy[name] = corrupted(value[name], random)
+        return corrupt_copy
     return random.choice(HOSTILE)
 
 
@@ -291,8 +294,10 @@ def test_corrupt_data_never_raises(recorded, agent):
         copy = f"{prefix}/{name}-{number}".lstrip("/")
         with recorded.begin_transaction() as tx:
             for row in rows:
-                is_kept = random.random() < 0.6 or row.key.startswith(("record/", "langgraph/new"))
-                tx.write(copy, row.key, row.value if is_kept else corrupted(row.value, random))
+                is_intact = random.random() < 0.6 or row.key.startswith(
+                    ("record/", "langgraph/new")
+                )
+                tx.write(copy, row.key, row.value if is_intact else corrupted(row.value, random))
         conversation = recorded.conversation(copy)
         assert json.dumps([run.to_dict() for run in conversation.runs], allow_nan=False)
         assert all(isinstance(line, str) for line in outline(conversation))

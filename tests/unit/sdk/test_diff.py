@@ -50,20 +50,20 @@ def apply(changes, value):
     return value
 
 
-def exact(value):
+def canonical_json(value):
     """A value as text in which 1, 1.0, -0.0 and true differ, and the order of fields does not."""
     return json.dumps(value, sort_keys=True)
 
 
 @given(values, values)
 def test_applying_the_changes_yields_the_new_value(before, after):
-    assert exact(apply(json_diff(before, after), before)) == exact(after)
+    assert canonical_json(apply(json_diff(before, after), before)) == canonical_json(after)
 
 
 @given(values, values)
 def test_there_are_changes_if_and_only_if_the_values_differ(before, after):
-    assert (json_diff(before, after) == ()) == (exact(before) == exact(after))
-    assert same(before, after) == (exact(before) == exact(after))
+    assert (json_diff(before, after) == ()) == (canonical_json(before) == canonical_json(after))
+    assert same(before, after) == (canonical_json(before) == canonical_json(after))
 
 
 @given(values)
@@ -174,8 +174,8 @@ def test_field_order_is_ignored():
 
 
 def test_newline_in_a_key_is_escaped():
-    unusual = KeyChange("a\nb", result({"c\nd": 1}), result({"c\nd": 2}))
-    assert all("\n" not in line for line in diff(unusual).lines())
+    change = KeyChange("a\nb", result({"c\nd": 1}), result({"c\nd": 2}))
+    assert all("\n" not in line for line in diff(change).lines())
 
 
 def test_diff_converts_to_json():

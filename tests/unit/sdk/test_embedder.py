@@ -24,8 +24,8 @@ def test_stored_vectors_are_invisible_to_json_parsers():
 
 def test_whitespace_that_is_not_the_embedding_of_the_text_is_ignored():
     stored = values.encode(EMBEDDER.embed("dog")).data
-    for other in (stored.replace(b"dog", b"cat"), stored[:-4], b"1\n", b"1" + embedding.MARKER):
-        assert embedding.detach(other) == (other, None)
+    for tampered in (stored.replace(b"dog", b"cat"), stored[:-4], b"1\n", b"1" + embedding.MARKER):
+        assert embedding.detach(tampered) == (tampered, None)
 
 
 def test_an_embedded_value_is_a_copy_and_cannot_be_nested():
@@ -65,7 +65,7 @@ def test_an_async_function_is_rejected_in_a_blocking_call():
         Embedder(embed, model="m", dims=1).embed("dog")
 
 
-def test_the_most_similar_text_of_a_value_counts():
+def test_a_value_is_scored_by_its_most_similar_text():
     vectors = {"x": [1e-9, 0], "y": [0.3, 0.4], "zero": [0, 0]}
     embedder = Embedder(lambda texts: [vectors[t] for t in texts], model="m", dims=2, text=list)
     index = VectorIndex(2)

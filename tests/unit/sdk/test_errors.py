@@ -17,7 +17,7 @@ CLASSES = [
 ]
 
 
-def drawn_tree():
+def documented_parents():
     """Map each class name to its parent's, as drawn in docs/sdk/errors.md."""
     parents, trail = {}, []
     for line in PAGE.read_text("utf-8").splitlines():
@@ -30,10 +30,10 @@ def drawn_tree():
 
 
 def test_documented_hierarchy_matches_the_classes():
-    drawn = drawn_tree()
-    assert set(drawn) == {kind.__name__ for kind in CLASSES}
+    parents = documented_parents()
+    assert set(parents) == {kind.__name__ for kind in CLASSES}
     for kind in CLASSES:
-        assert kind.__base__.__name__ == (drawn[kind.__name__] or "Exception")
+        assert kind.__base__.__name__ == (parents[kind.__name__] or "Exception")
 
 
 @pytest.mark.parametrize("kind", CLASSES)

@@ -136,15 +136,15 @@ def test_multi_agent_replay_shows_the_agent_of_each_operation():
 # -- The state after some events
 
 
-def committed(commit_ts, *operations):
+def event_at(commit_ts, *operations):
     return ReplayEvent(f"t{commit_ts}", commit_ts, list(operations), agent_id="a")
 
 
 EVENTS = [
-    committed(3, Operation("b", 1, 1), Operation("a", {"x": [1.0, None]}, 1)),
-    committed(5, Operation("b", 2, 2), Operation("b", 3, 3), Operation("gone", b"\x00", 1)),
-    committed(6, Operation("", None, 1, system_change=LabelChange("then", 5))),
-    committed(8, Operation("gone", None, 2, deleted=True), Operation("ü", b"\xff", 1)),
+    event_at(3, Operation("b", 1, 1), Operation("a", {"x": [1.0, None]}, 1)),
+    event_at(5, Operation("b", 2, 2), Operation("b", 3, 3), Operation("gone", b"\x00", 1)),
+    event_at(6, Operation("", None, 1, system_change=LabelChange("then", 5))),
+    event_at(8, Operation("gone", None, 2, deleted=True), Operation("ü", b"\xff", 1)),
 ]
 
 
@@ -173,7 +173,7 @@ def test_replay_state_applies_writes_and_deletes():
     ],
 )
 def test_replay_state_applies_removals_and_erasures(operation, keys):
-    assert list(replay_state([*EVENTS, committed(9, operation)]).records) == keys
+    assert list(replay_state([*EVENTS, event_at(9, operation)]).records) == keys
 
 
 def test_no_events_give_an_empty_state():
@@ -196,8 +196,8 @@ def one_key(value, version=1, key="k"):
 
 def test_state_hash_is_stable():
     parts = [b"k", b"json", '{"a":"ü"}'.encode(), b"12"]
-    written = b"".join(len(part).to_bytes(8, "big") + part for part in parts)
-    assert state_hash(one_key({"a": "ü"}, version=12)) == sha256(written).digest()
+    encoded = b"".join(len(part).to_bytes(8, "big") + part for part in parts)
+    assert state_hash(one_key({"a": "ü"}, version=12)) == sha256(encoded).digest()
 
 
 @pytest.mark.parametrize(

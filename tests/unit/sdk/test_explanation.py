@@ -29,7 +29,7 @@ def commit(commit_ts, *reads, key="goal", value=1, distance=0, **metadata):
     )
 
 
-def explained(*commits, truncated=False):
+def explanation_of(*commits, truncated=False):
     by_number = {commit.commit_ts: commit for commit in commits}
     root = commits[0] if commits else None
     return Explanation("n", "a", "goal", root, by_number, truncated, 90)
@@ -39,7 +39,7 @@ def read(key, version, commit_ts):
     return Read("n", "a", key, version, commit_ts)
 
 
-EXPLANATION = explained(
+EXPLANATION = explanation_of(
     commit(
         9,
         read("plan", 2, 7),
@@ -69,14 +69,14 @@ def test_a_tree_shows_causes_and_reads_and_each_commit_once():
 def test_only_the_explained_key_is_shown_as_null():
     root = commit(9, value=None, caused_by=(8,))
     omitted = replace(commit(8), operations=(Operation("goal", None, 1, agent_id="other"),))
-    assert [line.rpartition("  ")[2] for line in explained(root, omitted).tree()] == [
+    assert [line.rpartition("  ")[2] for line in explanation_of(root, omitted).tree()] == [
         "a/goal v3 = null",
         "other/goal v1",
     ]
 
 
 def test_omitted_commits_are_reported():
-    truncated = explained(commit(9, caused_by=(8,)), truncated=True)
+    truncated = explanation_of(commit(9, caused_by=(8,)), truncated=True)
     assert truncated.tree()[1:] == [
         "└─ caused by 8 (omitted)",
         "... and earlier commits: set a higher limit to see them",
@@ -84,14 +84,14 @@ def test_omitted_commits_are_reported():
 
 
 def test_a_key_never_written_has_nothing_to_explain():
-    empty = explained()
+    empty = explanation_of()
     assert empty.root is None
     assert empty.tree() == ["a/goal was not written by commit_ts 90"]
 
 
 def test_a_long_chain_of_causes_is_shown():
     links = [commit(number, caused_by=(number - 1,)) for number in range(1500, 1, -1)]
-    assert len(explained(*links, commit(1)).tree()) == 1500
+    assert len(explanation_of(*links, commit(1)).tree()) == 1500
 
 
 def test_large_commit_shows_only_some_keys():
@@ -100,7 +100,7 @@ def test_large_commit_shows_only_some_keys():
     root = ExplainedCommit(
         9, root.committed_at, "t", Metadata(), (*operations, *root.operations), (), 0
     )
-    (line,) = explained(root).tree()
+    (line,) = explanation_of(root).tree()
     assert "a/goal v3 = 1  a/k0 v1  a/k1 v1  a/k2 v1  and 6 more" in line
 
 

@@ -49,7 +49,7 @@ def short_timeout_client(connect, fake):
         yield client
 
 
-def all_times(node, method, step, times=200):
+def script_repeatedly(node, method, step, times=200):
     node.script(method, *[step] * times)
 
 
@@ -167,7 +167,7 @@ class TestFindingTheLeader:
 
 class TestNoReachableNode:
     @pytest.fixture
-    def lost(self, connect):
+    def unreachable_client(self, connect):
         stopped = FakeCluster(1)
         stopped.stop()
         with connect(stopped.url, timeout=0.5) as client:
@@ -181,21 +181,21 @@ class TestNoReachableNode:
         assert str(raised.value).count("no connection to 127") == 2
         assert str(raised.value).count("is statehoused running there") == 1
 
-    def test_reads_raise_connection_error(self, lost):
+    def test_reads_raise_connection_error(self, unreachable_client):
         for read in (
-            lambda: lost.get_state("a", "k"),
-            lambda: lost.list_keys("a"),
-            lambda: list(lost.replay("a")),
+            lambda: unreachable_client.get_state("a", "k"),
+            lambda: unreachable_client.list_keys("a"),
+            lambda: list(unreachable_client.replay("a")),
         ):
             with pytest.raises(NoConnection, match="is statehoused running there"):
                 read()
 
-    def test_commit_is_definitely_aborted(self, lost):
+    def test_commit_is_definitely_aborted(self, unreachable_client):
         with pytest.raises(TransactionAbortedError, match="nothing was committed") as caught:
-            put(lost)
+            put(unreachable_client)
         assert isinstance(caught.value.cause, NoConnection)
 
-    def test_wrong_address_is_reported_long_before_the_timeout(self, connect, lost):
+    def test_wrong_address_is_reported_long_before_the_timeout(self, connect, unreachable_client):
         with connect("127.0.0.1:1", timeout=60) as client:
             started_s = time.monotonic()
             with pytest.raises(NoConnection):
@@ -251,7 +251,7 @@ class TestExactlyOnce:
         tx = short_timeout_client.begin_transaction()
         tx.write("a", "k", 1)
         fake.nodes[0].script("Commit", DropResponse())
-        all_times(fake.nodes[0], "Commit", Break())
+        script_repeatedly(fake.nodes[0], "Commit", Break())
         with pytest.raises(OutcomeUnknownError, match=r"call commit\(\) again"):
             tx.commit()
         for use in (tx.abort, lambda: tx.write("a", "k", 2), lambda: tx.get_state("a", "k")):
@@ -274,7 +274,7 @@ class TestExactlyOnce:
     def test_an_unknown_outcome_in_a_block_is_raised_as_a_transaction_error(
         self, short_timeout_client, fake
     ):
-        all_times(fake.nodes[0], "Commit", DropResponse(grpc.StatusCode.UNKNOWN), times=1)
+        script_repeatedly(fake.nodes[0], "Commit", DropResponse(grpc.StatusCode.UNKNOWN), times=1)
         with (
             pytest.raises(TransactionError) as caught,
             short_timeout_client.begin_transaction() as tx,
@@ -370,19 +370,19 @@ class TestExactlyOnce:
 
 
 class TestExpiredIdentity:
-    def forget(self, fake):
+    def expire_identities(self, fake):
         for client_id, _ in list(fake.state.receipts):
             fake.state.forget_client(client_id)
 
     def test_identity_is_replaced_transparently(self, client, fake):
         put(client)
-        self.forget(fake)
+        self.expire_identities(fake)
         assert put(client) == 2
         assert len({client_id for client_id, _ in fake.state.receipts}) == 2
 
     def test_new_identity_gets_its_commit_ts_from_the_leader(self, client, fake):
         put(client)
-        self.forget(fake)
+        self.expire_identities(fake)
         put(client)
         assert fake.nodes[0].count("GetMany") == 1
 
@@ -404,7 +404,7 @@ class TestExpiredIdentity:
         assert {client_id for client_id, _ in fake.state.receipts} - before
 
     def test_identities_that_always_expire_are_an_error(self, client, fake):
-        all_times(fake.nodes[0], "Commit", Reject(common.REASON_OP_ID_EXPIRED))
+        script_repeatedly(fake.nodes[0], "Commit", Reject(common.REASON_OP_ID_EXPIRED))
         with pytest.raises(TransactionAbortedError, match="too old"):
             put(client)
         assert fake.nodes[0].count("Commit") == 4

@@ -25,7 +25,7 @@ def put(client):
         tx.write("a", "k", 1)
     return tx.commit_ts
 
-async def look():
+async def list_keys():
     async with AsyncStatehouse(url) as client:
         return await client.list_keys("a")
 
@@ -50,7 +50,7 @@ def run(url, before, in_child, after=""):
     return result.stdout.splitlines()
 
 
-@pytest.mark.parametrize("use", ["put(client)", "put(Statehouse(url))", "asyncio.run(look())"])
+@pytest.mark.parametrize("use", ["put(client)", "put(Statehouse(url))", "asyncio.run(list_keys())"])
 def test_no_client_works_in_a_child_forked_with_an_open_client(external_url, use):
     child, parent = run(
         external_url, "client = Statehouse(url); put(client)", use, "print(put(client))"
@@ -78,7 +78,7 @@ def test_closing_an_inherited_client_is_harmless(external_url):
     "before",
     [
         "with Statehouse(url) as client: put(client); client.list_keys('a')",
-        "with Statehouse(url) as client: put(client)\nasyncio.run(look())",
+        "with Statehouse(url) as client: put(client)\nasyncio.run(list_keys())",
         "unused = Statehouse(url)",
         "Statehouse(url).list_keys('a')",
     ],

@@ -63,5 +63,5 @@ def test_results_display_stored_data_escaped(result):
     assert "_repr_pretty_" in vars(type(result))
 
 
-def test_empty_diff_says_so():
+def test_empty_diff_reports_no_differences():
     assert str(Diff("n", "a", "b", 1, 2, ())) == "a at 1 -> b at 2\nno differences"

@@ -114,7 +114,7 @@ def empty(served_at):
     return state.ReplayResponse(served_at=served_at)
 
 
-def watched(session, after, **options):
+def watch_items(session, after, **options):
     """Return what a watch yields until its script ends with a final error."""
     request = requests.watch("n", "a", "", after, stale=False)
     plan = replay.events(session, request, from_now=after is None, **options)
@@ -128,7 +128,7 @@ END = rejected(PointOutOfRangeError("the end of the script"))
 class TestWatch:
     def test_resumes_after_the_last_event(self):
         session = ScriptedSession(Replay=[[events(3), events(5), lost()], [events(5, 7), END]])
-        assert watched(session, 2) == [3, 5, 7]
+        assert watch_items(session, 2) == [3, 5, 7]
         assert [request.start.commit_ts for request in session.requests["Replay"]] == [3, 6]
         assert all(request.follow for request in session.requests["Replay"])
 
@@ -137,7 +137,7 @@ class TestWatch:
             Resolve=[wire.ResolveResponse(commit_ts=9)],
             Replay=[[events(3), lost()], [events(9), lost()], [events(12), END]],
         )
-        assert watched(session, 0) == [3, 9, 12]
+        assert watch_items(session, 0) == [3, 9, 12]
         assert [request.what_is_left for request in session.requests["Replay"]] == [
             True,
             True,
@@ -146,14 +146,14 @@ class TestWatch:
 
     def test_range_reported_as_empty_is_not_requested_again(self):
         session = ScriptedSession(Replay=[[events(3), empty(40), lost()], [events(41), END]])
-        assert watched(session, 2) == [3, 41]
+        assert watch_items(session, 2) == [3, 41]
         assert session.requests["Replay"][1].start.commit_ts == 41
 
     def test_starts_now_by_default(self):
         session = ScriptedSession(
             Resolve=[wire.ResolveResponse(commit_ts=9)], Replay=[[events(10), END]]
         )
-        assert watched(session, None) == [10]
+        assert watch_items(session, None) == [10]
         (request,) = session.requests["Replay"]
         # From here on, trimmed events must not be skipped silently.
         assert (request.start.commit_ts, request.what_is_left) == (10, False)
@@ -195,7 +195,7 @@ class TestWatch:
 
     def test_progress_is_reported_between_events(self):
         session = ScriptedSession(Replay=[[empty(2), events(3, 5, served_at=6), empty(40), END]])
-        assert watched(session, 1, progress=True) == [
+        assert watch_items(session, 1, progress=True) == [
             Progress(2),
             3,
             5,
@@ -271,7 +271,7 @@ class TestVerifyConsistency:
         assert session.requests["Replay"][1].start.commit_ts == 5
 
     @pytest.mark.parametrize(
-        ("items", "bad"),
+        ("items", "bad_commit_ts"),
         [
             (messages(LINKS[2], link(4, b"\x09" * 32)), 4),
             (messages(LINKS[3]), 3),
@@ -279,13 +279,13 @@ class TestVerifyConsistency:
             (messages(LINKS[2], LINKS[4]), 4),
             ([], 3),
         ],
-        ids=["another past", "one left out", "cut short", "one skipped", "nothing"],
+        ids=["different history", "first missing", "truncated", "gap", "empty"],
     )
-    def test_mismatch_names_the_first_bad_commit(self, items, bad):
+    def test_mismatch_names_the_first_bad_commit(self, items, bad_commit_ts):
         session = ScriptedSession(Resolve=[at(6)], Replay=[items])
         with pytest.raises(HistoryRewrittenError) as raised:
             verify_consistency(session, OLD)
-        assert raised.value.commit_ts == bad
+        assert raised.value.commit_ts == bad_commit_ts
 
     def test_different_history_before_the_head_is_detected(self):
         session = ScriptedSession(Resolve=[at(6)], Replay=[messages(*LINKS[2:])])

@@ -65,17 +65,17 @@ def test_expired_identity_is_replaced_once():
 
 def test_threads_never_share_a_sequence_nor_acknowledge_an_open_one():
     op_ids = started_op_ids()
-    sequences, wrong = [], []
+    sequences, violations = [], []
 
     def work(seed):
-        order = random.Random(seed)
+        rng = random.Random(seed)
         for _ in range(200):
-            ops = [op_ids.open() for _ in range(order.randint(1, 4))]
+            ops = [op_ids.open() for _ in range(rng.randint(1, 4))]
             sequences.extend(op.sequence for op in ops)
             lowest = min(op.sequence for op in ops)
             if op_ids.acknowledged_through(ops[0]) >= lowest:
-                wrong.append(lowest)
-            order.shuffle(ops)
+                violations.append(lowest)
+            rng.shuffle(ops)
             for op in ops:
                 op_ids.close(op)
 
@@ -84,6 +84,6 @@ def test_threads_never_share_a_sequence_nor_acknowledge_an_open_one():
         thread.start()
     for thread in threads:
         thread.join()
-    assert not wrong
+    assert not violations
     assert sorted(sequences) == list(range(1, len(sequences) + 1))
     assert op_ids.acknowledged_through(op_ids.open()) == len(sequences)

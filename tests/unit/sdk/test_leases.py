@@ -39,7 +39,7 @@ class SlowSession(ScriptedSession):
         return super()._respond(method, request)
 
 
-def done(commit_ts):
+def commit_response(commit_ts):
     return state.CommitResponse(commit_ts=commit_ts, versions=[1])
 
 
@@ -48,15 +48,20 @@ def lease_of(ttl_s):
 
 
 def test_late_acquisition_is_renewed_before_it_is_returned(clock):
-    session, lease = SlowSession(clock, 3, 0.1, Commit=[done(7), done(7)]), lease_of(2)
+    session, lease = (
+        SlowSession(clock, 3, 0.1, Commit=[commit_response(7), commit_response(7)]),
+        lease_of(2),
+    )
     session.run(leases.acquire(session, lease, 30))
     lease.check()
     assert lease.commit_ts == 7
 
 
 def test_lease_that_expired_before_the_response_is_acquired_again(clock):
-    expired = rejected(LeaseLostError("has ended"))
-    session = SlowSession(clock, 3, 0.1, 0.1, Commit=[done(7), expired, done(9)])
+    expired_error = rejected(LeaseLostError("has expired"))
+    session = SlowSession(
+        clock, 3, 0.1, 0.1, Commit=[commit_response(7), expired_error, commit_response(9)]
+    )
     lease = lease_of(2)
     session.run(leases.acquire(session, lease, 30))
     lease.check()
@@ -64,9 +69,11 @@ def test_lease_that_expired_before_the_response_is_acquired_again(clock):
 
 
 def test_long_wait_for_a_lease_survives_a_leader_failure(clock):
-    held = rejected(LeaseHeldError("held"))
+    held_error = rejected(LeaseHeldError("held"))
     waits = [lost(), state.WaitForLeaseResponse(ended=True)]
-    session = SlowSession(clock, 0.1, 0.1, Commit=[held, done(7)], WaitForLease=waits)
+    session = SlowSession(
+        clock, 0.1, 0.1, Commit=[held_error, commit_response(7)], WaitForLease=waits
+    )
     lease = lease_of(10)
     session.run(leases.acquire(session, lease, 60))
     assert lease.commit_ts == 7
@@ -75,7 +82,9 @@ def test_long_wait_for_a_lease_survives_a_leader_failure(clock):
 def test_interrupted_acquisition_is_released(clock):
     """After Ctrl-C or a cancellation, others would otherwise wait for the lease's TTL."""
     session, lease = (
-        SlowSession(clock, 0, 0, 0, Commit=[KeyboardInterrupt(), done(7), done(8)]),
+        SlowSession(
+            clock, 0, 0, 0, Commit=[KeyboardInterrupt(), commit_response(7), commit_response(8)]
+        ),
         lease_of(3600),
     )
     with pytest.raises(KeyboardInterrupt):
@@ -93,6 +102,6 @@ def test_token_has_the_epoch_of_the_leader():
         cluster.StatusResponse(role=cluster.ROLE_FOLLOWER, epoch=0),
         *[cluster.StatusResponse(role=cluster.ROLE_LEADER, epoch=7)] * 9,
     ]
-    session, lease = ScriptedSession(Status=statuses, Commit=[done(5)]), lease_of(10)
+    session, lease = ScriptedSession(Status=statuses, Commit=[commit_response(5)]), lease_of(10)
     session.run(leases.acquire(session, lease, 0))
     assert lease.token == (7, 5)

@@ -12,11 +12,11 @@ from tests.unit.sdk.test_ancestry import ancestry
 SOURCE, TARGET = ancestry("s", 9, ("t", 3)), ancestry("t", 9)
 
 
-def written(count, value=1):
+def merged_keys(count, value=1):
     return tuple(MergedKey(f"k{number:04}", value, "source") for number in range(count))
 
 
-def planned(*arguments, atomic=True):
+def plan_steps(*arguments, atomic=True):
     return merge_steps.merge_steps(*arguments, namespace="n", atomic=atomic)
 
 
@@ -25,18 +25,18 @@ def labels(step):
 
 
 def test_small_merge_is_one_commit():
-    largest = written(TRANSACTION_OPERATIONS_MAX - 1)
+    largest = merged_keys(TRANSACTION_OPERATIONS_MAX - 1)
     for atomic in (True, False):
-        (step,) = planned(largest[:-1], SOURCE, TARGET, ALL_KEYS, atomic=atomic)
+        (step,) = plan_steps(largest[:-1], SOURCE, TARGET, ALL_KEYS, atomic=atomic)
         assert (step.written, labels(step)) == (largest[:-1], [("merged/s", 9)])
-    assert len(planned(largest, SOURCE, TARGET, ALL_KEYS)) == 1
+    assert len(plan_steps(largest, SOURCE, TARGET, ALL_KEYS)) == 1
 
 
 def test_large_merge_is_rejected_or_split():
-    keys = written(2500)
+    keys = merged_keys(2500)
     with pytest.raises(TooLargeError, match="atomic=False"):
-        planned(keys, SOURCE, TARGET, ALL_KEYS)
-    steps = planned(keys, SOURCE, TARGET, ALL_KEYS, atomic=False)
+        plan_steps(keys, SOURCE, TARGET, ALL_KEYS)
+    steps = plan_steps(keys, SOURCE, TARGET, ALL_KEYS, atomic=False)
     assert sum([step.written for step in steps], ()) == keys
     assert all(len(step.written) + len(step.labels) <= TRANSACTION_OPERATIONS_MAX for step in steps)
     first, second = 'merged-keys/["s","","k1022"]', 'merged-keys/["s","","k2044"]'
@@ -47,28 +47,30 @@ def test_large_merge_is_rejected_or_split():
     ]
 
 
-LARGE = written(5, "x" * (VALUE_BYTES_MAX - 9))
+LARGE = merged_keys(5, "x" * (VALUE_BYTES_MAX - 9))
 
 
 def test_large_values_also_split_a_merge():
-    steps = planned(written(5, "x" * (VALUE_BYTES_MAX - 9)), SOURCE, TARGET, ALL_KEYS, atomic=False)
+    steps = plan_steps(
+        merged_keys(5, "x" * (VALUE_BYTES_MAX - 9)), SOURCE, TARGET, ALL_KEYS, atomic=False
+    )
     assert [len(step.written) for step in steps] == [2, 2, 1]
 
 
 def test_only_new_parts_of_the_source_are_labelled():
     source = ancestry("s", 9, ("r", 5), ("t", 3), x=4, y=4)
-    (step,) = planned((), source, ancestry("t", 9, x=4, y=3), ALL_KEYS)
+    (step,) = plan_steps((), source, ancestry("t", 9, x=4, y=3), ALL_KEYS)
     assert labels(step) == [("merged/s", 9), ("merged/r", 5), ("merged/y", 4)]
 
 
 def test_full_merge_replaces_partial_merge_labels():
     key_range = KeyRange.of_prefix("a")
-    (step,) = planned((), SOURCE, TARGET, key_range)
+    (step,) = plan_steps((), SOURCE, TARGET, key_range)
     ((name, _),) = labels(step)
     assert name == 'merged-keys/["s","a","b"]'
     target = ancestry("t", 9)
     target.merged[name] = target.parts[0]._replace(state=SOURCE.parts[0].state, keys=key_range)
-    (step,) = planned((), SOURCE, target, ALL_KEYS)
+    (step,) = plan_steps((), SOURCE, target, ALL_KEYS)
     assert labels(step) == [("merged/s", 9), (name, 0)]
 
 
@@ -76,4 +78,4 @@ def test_source_with_too_many_merged_agents_is_rejected_with_advice():
     source = ancestry("s", 9, ("t", 3), **{f"x{number}": 5 for number in range(1100)})
     for atomic in (True, False):
         with pytest.raises(TooLargeError, match="source_at="):
-            planned(written(1), source, TARGET, ALL_KEYS, atomic=atomic)
+            plan_steps(merged_keys(1), source, TARGET, ALL_KEYS, atomic=atomic)

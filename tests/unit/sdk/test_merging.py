@@ -23,13 +23,13 @@ def merge_on(tmp_path):
     """Runs a scenario with a client, where `s` is a fork of `t`, which holds a, b and c."""
 
     def start(scenario):
-        async def served():
+        async def run_scenario():
             async with serving(tmp_path) as node, AsyncStatehouse(node.address) as client:
                 await write(client, "t", a=0, b=0, c=0)
                 await client.fork("t", "s")
                 await scenario(client)
 
-        run(served)
+        run(run_scenario)
 
     return start
 
@@ -41,7 +41,7 @@ async def write(client, agent_id, **values):
     return tx.commit_ts
 
 
-async def held(client, agent_id):
+async def state_of(client, agent_id):
     records = (await client.snapshot(agent_id)).records
     return {key: record.value for key, record in records.items()}
 
@@ -56,7 +56,7 @@ def test_a_key_that_the_target_deleted_stays_deleted(merge_on):
         merge = await client.merge("s2", "t")
         assert [write.key for write in merge.written] == ["result"]
         assert (merge.base_agent_id, merge.base_ts) == ("s", 3)
-        assert "wrong" not in await held(client, "t")
+        assert "wrong" not in await state_of(client, "t")
 
     merge_on(scenario)
 
@@ -123,7 +123,7 @@ def test_empty_merge_is_recorded_if_the_source_has_changed(merge_on):
         assert (await client.merge("s", "t")).commit_ts is None
         # The other agent has not seen the deletion of k, but the target has.
         await client.merge("other", "t")
-        assert "k" not in await held(client, "t")
+        assert "k" not in await state_of(client, "t")
 
     merge_on(scenario)
 
@@ -132,11 +132,11 @@ def test_prefix_merge_followed_by_a_full_merge(merge_on):
     async def scenario(client):
         await write(client, "s", a=1, b=1)
         await client.merge("s", "t", prefix="a")
-        assert await held(client, "t") == {"a": 1, "b": 0, "c": 0}
+        assert await state_of(client, "t") == {"a": 1, "b": 0, "c": 0}
         await write(client, "t", a=0)
         merge = await client.merge("s", "t")
         assert [write.key for write in merge.written] == ["b"]
-        assert await held(client, "t") == {"a": 0, "b": 1, "c": 0}
+        assert await state_of(client, "t") == {"a": 0, "b": 1, "c": 0}
         assert [label.name for label in await client.list_labels("t")] == ["merged/s"]
 
     merge_on(scenario)
@@ -147,10 +147,10 @@ def test_source_at_merges_a_past_state(merge_on):
         point = await write(client, "s", a=1)
         await write(client, "s", a=2, b=2)
         assert (await client.merge("s", "t", source_at=point)).source_ts == point
-        assert await held(client, "t") == {"a": 1, "b": 0, "c": 0}
+        assert await state_of(client, "t") == {"a": 1, "b": 0, "c": 0}
         assert (await client.merge("s", "t", source_at=point)).commit_ts is None
         await client.merge("s", "t")
-        assert await held(client, "t") == {"a": 2, "b": 2, "c": 0}
+        assert await state_of(client, "t") == {"a": 2, "b": 2, "c": 0}
 
     merge_on(scenario)
 
@@ -161,22 +161,22 @@ def test_non_atomic_merge_resumes_after_an_interruption(merge_on, monkeypatch):
             await write(client, "s", **{f"k{batch}{number:03}": 1 for number in range(1000)})
         commit, commits = merging.committed, []
 
-        async def interrupted(*arguments):
+        async def commit_or_interrupt(*arguments):
             if len(commits) == 2:
                 raise KeyboardInterrupt
             commits.append(await commit(*arguments))
             return commits[-1]
 
         with monkeypatch.context() as patched:
-            patched.setattr(merging, "committed", interrupted)
+            patched.setattr(merging, "committed", commit_or_interrupt)
             with pytest.raises(KeyboardInterrupt):
                 await client.merge("s", "t", atomic=False)
-        assert 2000 < len(await held(client, "t")) < 2100
+        assert 2000 < len(await state_of(client, "t")) < 2100
         # The merged keys now belong to the target, and the rest is still pending.
         await write(client, "t", k0001=None)
         merge = await client.merge("s", "t", atomic=False)
         assert len(merge.written) < 1000
-        assert len(await held(client, "t")) == 3002
+        assert len(await state_of(client, "t")) == 3002
         assert [label.name for label in await client.list_labels("t")] == ["merged/s"]
 
     merge_on(scenario)
@@ -209,17 +209,17 @@ def test_agent_name_too_long_for_a_label_is_rejected(merge_on):
 def test_merge_restarts_when_the_target_changes(merge_on, monkeypatch):
     async def scenario(client):
         await write(client, "s", a=1)
-        commit, others = merging.committed, []
+        commit, racing_commits = merging.committed, []
 
-        async def beaten(*arguments):
-            if not others:
-                others.append(await write(client, "t", a=5))
+        async def commit_after_a_race(*arguments):
+            if not racing_commits:
+                racing_commits.append(await write(client, "t", a=5))
             return await commit(*arguments)
 
-        monkeypatch.setattr(merging, "committed", beaten)
+        monkeypatch.setattr(merging, "committed", commit_after_a_race)
         with pytest.raises(MergeConflictError, match="nothing was merged"):
             await client.merge("s", "t")
-        assert await held(client, "t") == {"a": 5, "b": 0, "c": 0}
+        assert await state_of(client, "t") == {"a": 5, "b": 0, "c": 0}
 
     merge_on(scenario)
 
@@ -227,16 +227,16 @@ def test_merge_restarts_when_the_target_changes(merge_on, monkeypatch):
 def test_concurrent_merges_keep_the_later_label(merge_on, monkeypatch):
     async def scenario(client):
         await write(client, "s", a=1)
-        commit, others = merging.committed, []
+        commit, racing_commits = merging.committed, []
 
-        async def beaten(*arguments):
-            if not others:
-                others.append(0)
+        async def commit_after_a_race(*arguments):
+            if not racing_commits:
+                racing_commits.append(0)
                 await write(client, "s", b=1)
                 await client.merge("s", "t")
             return await commit(*arguments)
 
-        monkeypatch.setattr(merging, "committed", beaten)
+        monkeypatch.setattr(merging, "committed", commit_after_a_race)
         assert (await client.merge("s", "t", prefix="a")).commit_ts is None
         (label,) = await client.list_labels("t")
         assert (label.name, label.commit_ts) == ("merged/s", 4)
@@ -271,10 +271,10 @@ def test_persistent_conflict_is_raised(merge_on, monkeypatch):
     async def scenario(client):
         await write(client, "s", a=1)
 
-        async def beaten(*_):
+        async def always_conflict(*_):
             raise ConflictError("no")
 
-        monkeypatch.setattr(merging, "committed", beaten)
+        monkeypatch.setattr(merging, "committed", always_conflict)
         monkeypatch.setattr(merging, "TRANSACT_ATTEMPTS", 2)
         with pytest.raises(ConflictError):
             await client.merge("s", "t")

@@ -29,11 +29,11 @@ stored = common.Value(json=values.encode(value).data)
 request.operations.append(state.Operation(namespace="n", agent_id="a", key="k", value=stored))
 request.op_id.sequence = 7
 request.metadata.extra["x"] = "y"
-again = state.CommitRequest.FromString(request.SerializeToString())
-assert again == request
-assert decode.value_of(again.operations[0].value) == value
-assert decode.metadata_of(again.metadata).extra == {"x": "y"}
-assert again.operations[0].value.WhichOneof("kind") == "json"
+parsed = state.CommitRequest.FromString(request.SerializeToString())
+assert parsed == request
+assert decode.value_of(parsed.operations[0].value) == value
+assert decode.metadata_of(parsed.metadata).extra == {"x": "y"}
+assert parsed.operations[0].value.WhichOneof("kind") == "json"
 assert set(status_codes.REASONS) == set(common.Reason.values()) - {0}
 assert decode._enum_name(common.ErrorDetails(reason=3), "reason") == "not_leader"
 for service in (V1_SERVICE, STATE_SERVICE, CLUSTER_SERVICE):
@@ -45,14 +45,14 @@ with statehouse.Statehouse("127.0.0.1:1", timeout=0.2) as client:
     except statehouse.ConnectionError as error:
         print("no connection" in str(error))
 
-async def awaited():
+async def check_async_client():
     async with statehouse.AsyncStatehouse("127.0.0.1:1", timeout=0.2) as client:
         try:
             await client.health()
         except statehouse.ConnectionError as error:
             print("no connection" in str(error))
 
-asyncio.run(awaited())
+asyncio.run(check_async_client())
 """
 
 

@@ -156,10 +156,10 @@ def test_recent_activity_is_paginated_and_grouped(run_with_client):
         async with client.begin_transaction() as tx:
             tx.delete("a", "k")
         recent = await client.recent_agents(delimiter="/")
-        actual = [
+        summaries = [
             (agent.agent_id, agent.agents, agent.is_live, agent.events) for agent in recent.agents
         ]
-        assert actual == [("a", 0, False, 2), ("b", 0, True, 1), ("chat/", 2, True, 0)]
+        assert summaries == [("a", 0, False, 2), ("b", 0, True, 1), ("chat/", 2, True, 0)]
         assert recent.next is None
         assert recent.agents[1].last.metadata.actor == "me"
         assert recent.agents[1].to_dict()["last"]["commit_ts"] == 4
@@ -184,12 +184,16 @@ def test_activity_counts_the_events_of_an_agent_over_time(run_with_client):
         for _ in range(30):
             await client.put("a", "k", 1)
             await client.put("b", "k", 1)
-        complete = await client.activity("a", columns=7)
-        assert (sum(complete.counts), len(complete.counts), len(complete.points)) == (30, 7, 8)
-        assert (complete.events, complete.points[0], complete.points[-1]) == (30, 0, 59)
-        assert complete.start < complete.end
-        part = await client.activity("a", 11, 20, columns=1)
-        assert (part.counts, part.events) == ((5,), 10)
+        full_range = await client.activity("a", columns=7)
+        assert (sum(full_range.counts), len(full_range.counts), len(full_range.points)) == (
+            30,
+            7,
+            8,
+        )
+        assert (full_range.events, full_range.points[0], full_range.points[-1]) == (30, 0, 59)
+        assert full_range.start < full_range.end
+        partial_range = await client.activity("a", 11, 20, columns=1)
+        assert (partial_range.counts, partial_range.events) == ((5,), 10)
         empty = await client.activity("nobody")
         assert (empty.counts, empty.start, empty.events) == ((), None, 0)
         for columns in (0, 1001):
@@ -209,16 +213,16 @@ def test_verified_reads_reject_data_modified_on_disk(tmp_path):
             head = await client.head()
             assert (await client.get_state("a", "goal", verified=head)).value == "water"
             forged_head = Head(head.commit_ts, bytes(32))
-            with pytest.raises(HistoryRewrittenError, match="differs from the commit") as rejected:
+            with pytest.raises(HistoryRewrittenError, match="differs from the commit") as raised:
                 await client.get_state("b", "goal", verified=forged_head)
-            assert rejected.value.commit_ts == 2
-            lagging = {"commit_ts": 9, "chain_hash": bytes(32)}
+            assert raised.value.commit_ts == 2
+            future_head = {"commit_ts": 9, "chain_hash": bytes(32)}
             names = {"namespace": "default", "agent_id": "a", "key": "goal"}
             rejection = await node.expect_error(
-                "state", "Get", **names, consistency=1, verified=lagging
+                "state", "Get", **names, consistency=1, verified=future_head
             )
             assert rejection.reason == "REASON_NOT_READY"  # Another node may have that commit.
-            rejection = await node.expect_error("state", "Get", **names, verified=lagging)
+            rejection = await node.expect_error("state", "Get", **names, verified=future_head)
             assert rejection.reason == "REASON_REWRITTEN"
             database = node.files.store._database
             agent = agent_key("default", "a")
@@ -232,7 +236,7 @@ def test_verified_reads_reject_data_modified_on_disk(tmp_path):
                     client.read(Get("b", "goal"), Scan(agent_id), **verified),
                 ]
 
-            def past(agent_id, **verified):
+            def read_past(agent_id, **verified):
                 return client.read(Get("b", "goal"), Get(agent_id, "goal", at=1), **verified)
 
             async def history(agent_id, **verified):
@@ -244,7 +248,7 @@ def test_verified_reads_reject_data_modified_on_disk(tmp_path):
                     client.get_state(agent_id, "goal", **verified),
                     client.get_state(agent_id, "goal", stale=True, **verified),
                     client.snapshot(agent_id, **verified),
-                    past(agent_id, **verified),
+                    read_past(agent_id, **verified),
                     *reads(client, agent_id, **verified),
                 ]
 
@@ -256,9 +260,9 @@ def test_verified_reads_reject_data_modified_on_disk(tmp_path):
                 *reads(tx, "a"),
                 tx.get_state("a", "goal"),
             ]:
-                with pytest.raises(HistoryRewrittenError, match="what was committed") as rejected:
+                with pytest.raises(HistoryRewrittenError, match="what was committed") as raised:
                     await read
-                assert rejected.value.commit_ts == 1
+                assert raised.value.commit_ts == 1
 
     run(scenario)
 

@@ -25,34 +25,34 @@ def ten_commits(client):
     return client
 
 
-def numbers(events):
+def commit_timestamps(events):
     return [event.commit_ts for event in events]
 
 
 class TestBounds:
     def test_unbounded(self, ten_commits):
-        assert numbers(ten_commits.replay("a")) == list(range(1, 11))
+        assert commit_timestamps(ten_commits.replay("a")) == list(range(1, 11))
 
     def test_both_bounds_are_inclusive(self, ten_commits):
-        assert numbers(ten_commits.replay("a", 3, 5)) == [3, 4, 5]
-        assert numbers(ten_commits.replay("a", start_ts=0, end_ts=2)) == [1, 2]
+        assert commit_timestamps(ten_commits.replay("a", 3, 5)) == [3, 4, 5]
+        assert commit_timestamps(ten_commits.replay("a", start_ts=0, end_ts=2)) == [1, 2]
 
     def test_limit_and_last(self, ten_commits):
-        assert numbers(ten_commits.replay("a", limit=3)) == [1, 2, 3]
-        assert numbers(ten_commits.replay("a", last=3)) == [8, 9, 10]
+        assert commit_timestamps(ten_commits.replay("a", limit=3)) == [1, 2, 3]
+        assert commit_timestamps(ten_commits.replay("a", last=3)) == [8, 9, 10]
 
     def test_zero_count_returns_nothing(self, ten_commits):
-        assert numbers(ten_commits.replay("a", limit=0)) == []
-        assert numbers(ten_commits.replay("a", last=0)) == []
+        assert commit_timestamps(ten_commits.replay("a", limit=0)) == []
+        assert commit_timestamps(ten_commits.replay("a", last=0)) == []
 
     def test_end_beyond_the_latest_commit_is_allowed(self, ten_commits):
-        assert numbers(ten_commits.replay("a", 9, 10**9)) == [9, 10]
-        assert numbers(ten_commits.replay("a", 10**9)) == []
+        assert commit_timestamps(ten_commits.replay("a", 9, 10**9)) == [9, 10]
+        assert commit_timestamps(ten_commits.replay("a", 10**9)) == []
 
     def test_mutually_exclusive_options_are_rejected(self, ten_commits):
-        for wrong in ({"limit": 1}, {"last": 0}, {"end_ts": 3}):
+        for options in ({"limit": 1}, {"last": 0}, {"end_ts": 3}):
             with pytest.raises(InvalidRequestError):
-                ten_commits.replay("a", follow=True, **wrong)
+                ten_commits.replay("a", follow=True, **options)
         with pytest.raises(InvalidRequestError):
             ten_commits.replay("a", limit=1, last=1)
 
@@ -97,25 +97,25 @@ class TestFailures:
     )
     def test_interrupted_replay_resumes(self, ten_commits, fake, step):
         fake.nodes[0].script("Replay", step, step)
-        assert numbers(ten_commits.replay("a")) == list(range(1, 11))
+        assert commit_timestamps(ten_commits.replay("a")) == list(range(1, 11))
 
     def test_limit_holds_across_a_failure(self, ten_commits, fake):
         fake.nodes[0].script("Replay", BreakAfter(4))
-        assert numbers(ten_commits.replay("a", limit=6)) == [1, 2, 3, 4, 5, 6]
+        assert commit_timestamps(ten_commits.replay("a", limit=6)) == [1, 2, 3, 4, 5, 6]
         fake.nodes[0].script("Replay", BreakAfter(3))
-        assert numbers(ten_commits.replay("a", limit=3)) == [1, 2, 3]
+        assert commit_timestamps(ten_commits.replay("a", limit=3)) == [1, 2, 3]
 
     def test_zero_count_returns_nothing(self, ten_commits):
-        assert numbers(ten_commits.replay("a", limit=0)) == []
-        assert numbers(ten_commits.replay("a", last=0)) == []
+        assert commit_timestamps(ten_commits.replay("a", limit=0)) == []
+        assert commit_timestamps(ten_commits.replay("a", last=0)) == []
 
     def test_end_beyond_the_latest_commit_is_allowed(self, ten_commits):
-        assert numbers(ten_commits.replay("a", 9, 10**9)) == [9, 10]
-        assert numbers(ten_commits.replay("a", 10**9)) == []
+        assert commit_timestamps(ten_commits.replay("a", 9, 10**9)) == [9, 10]
+        assert commit_timestamps(ten_commits.replay("a", 10**9)) == []
 
     def test_last_holds_across_a_failure(self, ten_commits, fake):
         fake.nodes[0].script("Replay", BreakAfter(2))
-        assert numbers(ten_commits.replay("a", last=5)) == [6, 7, 8, 9, 10]
+        assert commit_timestamps(ten_commits.replay("a", last=5)) == [6, 7, 8, 9, 10]
 
     def test_interrupted_list_restarts(self, ten_commits, fake):
         fake.nodes[0].script("ListKeys", BreakAfter(2))
@@ -133,14 +133,14 @@ class TestFailures:
     def test_stalled_replay_moves_to_another_node(self, ten_commits, fake, monkeypatch):
         monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.3)
         fake.nodes[0].script("Replay", Stall())
-        assert numbers(ten_commits.replay("a")) == list(range(1, 11))
+        assert commit_timestamps(ten_commits.replay("a")) == list(range(1, 11))
 
     def test_a_slow_reader_misses_nothing(self, ten_commits, fake, monkeypatch):
         monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.2)
         events = ten_commits.replay("a")
         seen = [next(events).commit_ts]
         time.sleep(0.4)
-        assert seen + numbers(events) == list(range(1, 11))
+        assert seen + commit_timestamps(events) == list(range(1, 11))
 
 
 class Watcher:
@@ -172,20 +172,20 @@ class Watcher:
 
 class TestFollow:
     def test_continues_with_new_commits(self, ten_commits):
-        follower = Watcher(ten_commits)
-        follower.wait_for(10)
+        watcher = Watcher(ten_commits)
+        watcher.wait_for(10)
         put(ten_commits, "more")
-        assert follower.wait_for(11) == list(range(1, 12))
+        assert watcher.wait_for(11) == list(range(1, 12))
 
     def test_starts_at_the_given_commit(self, ten_commits):
-        follower = Watcher(ten_commits, start_ts=11)
+        watcher = Watcher(ten_commits, start_ts=11)
         put(ten_commits, "more")
-        assert follower.wait_for(1) == [11]
-        follower = Watcher(ten_commits, last=2)
-        assert follower.wait_for(2) == [10, 11]
+        assert watcher.wait_for(1) == [11]
+        watcher = Watcher(ten_commits, last=2)
+        assert watcher.wait_for(2) == [10, 11]
 
     def test_no_gaps_or_duplicates_across_leader_changes(self, ten_commits, fake):
-        follower = Watcher(ten_commits)
+        watcher = Watcher(ten_commits)
         for number in range(60):
             if number % 10 == 5:
                 fake.elect(fake.nodes[(number // 10) % 3])
@@ -194,28 +194,28 @@ class TestFollow:
             if number == 42:
                 fake.nodes[1].start()
             put(ten_commits, f"more{number}")
-        assert follower.wait_for(70) == list(range(1, 71))
+        assert watcher.wait_for(70) == list(range(1, 71))
 
     def test_idle_watcher_reconnects_and_misses_nothing(self, ten_commits, fake, monkeypatch):
         monkeypatch.setattr(sessions, "STREAM_S_MAX", 0.3)
-        follower = Watcher(ten_commits)
-        follower.wait_for(10)
+        watcher = Watcher(ten_commits)
+        watcher.wait_for(10)
         eventually(lambda: fake.nodes[0].count("Replay") >= 3)
         put(ten_commits, "late")
-        assert follower.wait_for(11) == list(range(1, 12))
+        assert watcher.wait_for(11) == list(range(1, 12))
 
     def test_gives_up_when_no_node_responds_within_the_timeout(self, ten_commits, fake):
         ten_commits._session.timeout_s = 0.5
-        follower = Watcher(ten_commits)
-        follower.wait_for(10)
+        watcher = Watcher(ten_commits)
+        watcher.wait_for(10)
         for node in fake.nodes:
             node.stop()
-        follower.join()
-        assert isinstance(follower.error, UnavailableError)
+        watcher.join()
+        assert isinstance(watcher.error, UnavailableError)
 
     def test_closing_the_client_ends_it(self, ten_commits):
-        follower = Watcher(ten_commits)
-        follower.wait_for(10)
+        watcher = Watcher(ten_commits)
+        watcher.wait_for(10)
         ten_commits.close()
-        follower.join()
-        assert "closed" in str(follower.error)
+        watcher.join()
+        assert "closed" in str(watcher.error)

@@ -24,7 +24,7 @@ BUSY = FailedAttempt(errors.OverloadedError("busy"), True, Certainty.ATTEMPT)
 LOST = FailedAttempt(errors.UnavailableError("lost"), True, Certainty.NONE)
 SILENT = FailedAttempt(errors.DeadlineExceededError("silent"), True, Certainty.NONE, timed_out=True)
 UNREACHABLE = FailedAttempt(errors.ConnectionError("away"), True, Certainty.ATTEMPT, reached=False)
-WRONG = FailedAttempt(errors.InvalidRequestError("wrong"), False, Certainty.ATTEMPT)
+INVALID = FailedAttempt(errors.InvalidRequestError("wrong"), False, Certainty.ATTEMPT)
 BROKEN = FailedAttempt(errors.ServerError("broken"), False, Certainty.NONE)
 CONFLICT = FailedAttempt(errors.ConflictError("conflict"), False, Certainty.OPERATION)
 
@@ -34,7 +34,7 @@ def retry_state(rule, **options):
     return RetryState(rule, **options)
 
 
-def final(retry, *failures, now_s=0.0):
+def final_error(retry, *failures, now_s=0.0):
     for failure in failures[:-1]:
         retry.next_delay_s(failure, 0.0)
     with pytest.raises(errors.StatehouseError) as caught:
@@ -62,12 +62,12 @@ def test_waits_are_jittered_downwards_by_at_most_half():
 
 def test_attempt_timeout_grows_after_each_timeout():
     retry = retry_state(Rule.READ)
-    seen = []
+    timeouts_s = []
     for _ in range(6):
-        seen.append(retry.timeout_s(0.0))
+        timeouts_s.append(retry.timeout_s(0.0))
         retry.next_delay_s(SILENT, 0.0)
-    assert seen[:2] == [ATTEMPT_TIMEOUT_S, 2 * ATTEMPT_TIMEOUT_S]
-    assert seen[-1] == ATTEMPT_TIMEOUT_MAX_S
+    assert timeouts_s[:2] == [ATTEMPT_TIMEOUT_S, 2 * ATTEMPT_TIMEOUT_S]
+    assert timeouts_s[-1] == ATTEMPT_TIMEOUT_MAX_S
 
 
 def test_no_attempt_outlives_the_deadline():
@@ -80,7 +80,7 @@ def test_non_retryable_call_gets_the_full_timeout():
 
 
 def test_at_the_deadline_a_read_raises_its_last_error_with_the_count():
-    error = final(retry_state(Rule.READ), LOST, BUSY, now_s=30.0)
+    error = final_error(retry_state(Rule.READ), LOST, BUSY, now_s=30.0)
     assert isinstance(error, errors.OverloadedError)
     assert str(error) == "gave up after 30.0 s and 2 attempts; last: busy"
 
@@ -89,15 +89,15 @@ def test_shortened_last_attempt_does_not_hide_the_previous_error():
     retry = retry_state(Rule.READ)
     retry.next_delay_s(BUSY, 0.0)
     retry.timeout_s(29.9)
-    assert isinstance(final(retry, SILENT, now_s=30.0), errors.OverloadedError)
+    assert isinstance(final_error(retry, SILENT, now_s=30.0), errors.OverloadedError)
     retry = retry_state(Rule.READ)
     retry.next_delay_s(BUSY, 0.0)
     retry.timeout_s(20.0)
-    assert isinstance(final(retry, SILENT, now_s=30.0), errors.DeadlineExceededError)
+    assert isinstance(final_error(retry, SILENT, now_s=30.0), errors.DeadlineExceededError)
 
 
 def test_invalid_request_is_not_retried():
-    assert final(retry_state(Rule.READ), WRONG) is WRONG.error
+    assert final_error(retry_state(Rule.READ), INVALID) is INVALID.error
 
 
 @pytest.mark.parametrize("failure", [LOST, SILENT])
@@ -107,17 +107,17 @@ def test_read_with_an_unknown_outcome_is_retried(failure):
 
 class TestCommits:
     def test_unknown_attempts_make_an_unknown_outcome(self):
-        error = final(retry_state(Rule.OP_ID), LOST, BUSY, now_s=30.0)
+        error = final_error(retry_state(Rule.OP_ID), LOST, BUSY, now_s=30.0)
         assert isinstance(error, errors.OutcomeUnknownError)
 
     def test_only_definite_failures_make_a_definite_abort(self):
-        error = final(retry_state(Rule.OP_ID), BUSY, UNREACHABLE, now_s=30.0)
+        error = final_error(retry_state(Rule.OP_ID), BUSY, UNREACHABLE, now_s=30.0)
         assert isinstance(error, errors.TransactionAbortedError)
         assert isinstance(error.cause, errors.ConnectionError)
 
     def test_no_short_last_attempt_puts_a_known_outcome_in_doubt(self):
         near_deadline_s = 30.0 - LAST_ATTEMPT_S / 2
-        error = final(retry_state(Rule.OP_ID), BUSY, now_s=near_deadline_s)
+        error = final_error(retry_state(Rule.OP_ID), BUSY, now_s=near_deadline_s)
         assert type(error) is errors.TransactionAbortedError
 
     def test_commit_in_doubt_is_retried_until_the_deadline(self):
@@ -125,21 +125,23 @@ class TestCommits:
         assert retry_state(Rule.OP_ID).next_delay_s(LOST, near_deadline_s) >= 0
 
     def test_conflict_resolves_an_unknown_outcome(self):
-        assert final(retry_state(Rule.OP_ID), LOST, CONFLICT) is CONFLICT.error
+        assert final_error(retry_state(Rule.OP_ID), LOST, CONFLICT) is CONFLICT.error
 
     def test_rejection_does_not_resolve_an_unknown_outcome(self):
-        assert isinstance(final(retry_state(Rule.OP_ID), LOST, WRONG), errors.OutcomeUnknownError)
+        assert isinstance(
+            final_error(retry_state(Rule.OP_ID), LOST, INVALID), errors.OutcomeUnknownError
+        )
 
     def test_immediate_rejection_is_an_abort_with_its_cause(self):
-        error = final(retry_state(Rule.OP_ID), WRONG)
+        error = final_error(retry_state(Rule.OP_ID), INVALID)
         assert isinstance(error, errors.TransactionAbortedError)
-        assert error.cause is WRONG.error
+        assert error.cause is INVALID.error
 
     def test_unspecified_server_failure_is_an_unknown_outcome(self):
-        assert isinstance(final(retry_state(Rule.OP_ID), BROKEN), errors.OutcomeUnknownError)
+        assert isinstance(final_error(retry_state(Rule.OP_ID), BROKEN), errors.OutcomeUnknownError)
 
     def test_unknown_outcome_carries_over_from_an_earlier_call(self):
-        error = final(retry_state(Rule.OP_ID, uncertain=True), BUSY, now_s=30.0)
+        error = final_error(retry_state(Rule.OP_ID, uncertain=True), BUSY, now_s=30.0)
         assert isinstance(error, errors.OutcomeUnknownError)
 
 
@@ -148,7 +150,7 @@ class TestNonIdempotentCalls:
         assert retry_state(Rule.NEVER).next_delay_s(BUSY, 0.0) >= 0
 
     def test_unknown_outcome_is_not_retried(self):
-        error = final(retry_state(Rule.NEVER), LOST)
+        error = final_error(retry_state(Rule.NEVER), LOST)
         assert isinstance(error, errors.UnavailableError)
         assert "may or may not" in str(error)
 
@@ -157,7 +159,9 @@ class TestFirstContact:
     def test_a_client_that_never_reached_a_node_gives_up_early(self):
         retry = retry_state(Rule.READ, contacted=False)
         assert retry.next_delay_s(UNREACHABLE, 1.0) >= 0
-        assert isinstance(final(retry, UNREACHABLE, now_s=FIRST_CONTACT_S), errors.ConnectionError)
+        assert isinstance(
+            final_error(retry, UNREACHABLE, now_s=FIRST_CONTACT_S), errors.ConnectionError
+        )
 
     def test_any_contact_allows_the_full_timeout(self):
         retry = retry_state(Rule.READ, contacted=False)
@@ -180,9 +184,9 @@ def test_no_pause_after_the_last_attempt():
 
 
 def test_pauses_double_up_to_a_bound_and_keep_their_jitter():
-    reported = pauses(ConflictRetry(99, 1e9), 12, jitter=0.5)
-    assert reported[:3] == [CONFLICT_PAUSE_FIRST_S * factor for factor in (0.5, 1, 2)]
-    assert reported[-1] == CONFLICT_PAUSE_MAX_S / 2
+    pauses_s = pauses(ConflictRetry(99, 1e9), 12, jitter=0.5)
+    assert pauses_s[:3] == [CONFLICT_PAUSE_FIRST_S * factor for factor in (0.5, 1, 2)]
+    assert pauses_s[-1] == CONFLICT_PAUSE_MAX_S / 2
 
 
 def test_no_attempt_starts_after_the_deadline():

@@ -52,7 +52,7 @@ def test_a_query_finds_its_text_first(query, key):
 
 
 @given(st.text(st.characters(), max_size=30))
-def test_any_text_is_a_query_that_finds_itself(text):
+def test_any_text_is_a_valid_query_that_matches_itself(text):
     storable = text.encode(errors="replace").decode()
     index = index_of({"key": storable})
     ranked(index, text)

@@ -24,8 +24,8 @@ def test_concurrent_loops_commit_exactly_once(fake):
         return await asyncio.gather(*[client.put("a", "k", 1) for _ in range(10)])
 
     with ThreadPoolExecutor(4) as pool:
-        others = [pool.submit(asyncio.run, write()) for _ in range(4)]
-        commits = asyncio.run(write()) + [ts for other in others for ts in other.result()]
+        futures = [pool.submit(asyncio.run, write()) for _ in range(4)]
+        commits = asyncio.run(write()) + [ts for future in futures for ts in future.result()]
     asyncio.run(client.close())
     assert sorted(commits) == list(range(1, 51))
 
@@ -67,11 +67,11 @@ def test_cancelled_call_leaves_the_client_usable(fake):
         async with AsyncStatehouse(fake.url) as client:
             await client.put("a", "k", 1)
             fake.leader.script("Replay", Stall())
-            reading = asyncio.ensure_future(anext(client.replay("a")))
+            read_task = asyncio.ensure_future(anext(client.replay("a")))
             await asyncio.to_thread(eventually, lambda: fake.leader.count("Replay"))
-            reading.cancel()
+            read_task.cancel()
             with pytest.raises(asyncio.CancelledError):
-                await reading
+                await read_task
             return await client.get("a", "k")
 
     assert in_thread(asyncio.run, main()) == 1

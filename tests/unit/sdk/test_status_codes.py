@@ -20,9 +20,9 @@ ONE_CLIENT = pytest.mark.parametrize("connect", [Statehouse], indirect=True, ids
 
 @pytest.fixture(scope="module")
 def single_node():
-    running = FakeCluster(1)
-    yield running
-    running.stop()
+    cluster = FakeCluster(1)
+    yield cluster
+    cluster.stop()
 
 
 @pytest.fixture(scope="module", params=[Statehouse, BlockingAdapter], ids=["threads", "asyncio"])
@@ -69,8 +69,8 @@ def test_a_read_raises_the_class_of_the_reason(
 ):
     client = no_retry_client if status_codes.REASONS[reason].retry else retrying_client
     single_node.nodes[0]._scripts.clear()
-    single_node.nodes[0].script("Get", *[Reject(reason, "in its own words")] * 50)
-    with pytest.raises(status_codes.REASONS[reason].error, match="in its own words"):
+    single_node.nodes[0].script("Get", *[Reject(reason, "the server message")] * 50)
+    with pytest.raises(status_codes.REASONS[reason].error, match="the server message"):
         client.get_state("a", "k")
 
 

@@ -27,12 +27,12 @@ RECEIPT_EXPIRED = FailedAttempt(
 INITIAL_STATUS = [cluster.StatusResponse()]
 
 
-def stored(**fields):
-    result = {"name": "c", "through": 5, "agent_id": "a", "version": 3, "exists": True}
-    return wire.GetCursorResponse(cursor=wire.Cursor(**(result | fields)))
+def cursor_response(**fields):
+    defaults = {"name": "c", "through": 5, "agent_id": "a", "version": 3, "exists": True}
+    return wire.GetCursorResponse(cursor=wire.Cursor(**(defaults | fields)))
 
 
-def done(version, commit_ts=50):
+def commit_response(version, commit_ts=50):
     return state.CommitResponse(commit_ts=commit_ts, versions=[version])
 
 
@@ -41,8 +41,12 @@ def started_reader(session, start=None, **scope):
     return session.run(reader._start(session, start))
 
 
-def existing(*commits, **script):
-    script |= {"Status": INITIAL_STATUS * 9, "GetCursor": [stored()], "Commit": list(commits)}
+def existing_subscription(*commits, **script):
+    script |= {
+        "Status": INITIAL_STATUS * 9,
+        "GetCursor": [cursor_response()],
+        "Commit": list(commits),
+    }
     session = ScriptedSession(**script)
     return session, started_reader(session)
 
@@ -53,7 +57,7 @@ def cursor_of(request, operation=0):
 
 class TestStart:
     def test_existing_cursor_is_resumed(self):
-        session, reader = existing()
+        session, reader = existing_subscription()
         assert (reader.position, reader.version) == (5, 3)
         assert session.requests["Commit"] == []
 
@@ -62,7 +66,7 @@ class TestStart:
             Status=INITIAL_STATUS * 9,
             GetCursor=[wire.GetCursorResponse()],
             Resolve=[wire.ResolveResponse(commit_ts=8)],
-            Commit=[done(1)],
+            Commit=[commit_response(1)],
         )
         reader = started_reader(session)
         assert (reader.position, reader.version) == (8, 1)
@@ -72,14 +76,16 @@ class TestStart:
 
     def test_deleted_cursor_is_recreated_at_its_version(self):
         deleted = wire.GetCursorResponse(cursor=wire.Cursor(name="c", version=4))
-        session = ScriptedSession(Status=INITIAL_STATUS * 9, GetCursor=[deleted], Commit=[done(5)])
+        session = ScriptedSession(
+            Status=INITIAL_STATUS * 9, GetCursor=[deleted], Commit=[commit_response(5)]
+        )
         assert started_reader(session, start=0).version == 5
         assert cursor_of(session.requests["Commit"][0]).if_version == 4
 
     def test_loser_of_a_creation_race_adopts_the_cursor(self):
         session = ScriptedSession(
             Status=INITIAL_STATUS * 9,
-            GetCursor=[wire.GetCursorResponse(), stored(through=2, version=1)],
+            GetCursor=[wire.GetCursorResponse(), cursor_response(through=2, version=1)],
             Commit=[MOVED],
         )
         assert started_reader(session, start=0).position == 2
@@ -87,12 +93,12 @@ class TestStart:
     @pytest.mark.parametrize("scope", [{"agent_id": "b"}, {"prefix": "x"}, {"agent_id": ""}])
     def test_cursor_with_another_scope_is_rejected(self, scope):
         with pytest.raises(InvalidRequestError, match="belongs to agent 'a'"):
-            started_reader(ScriptedSession(GetCursor=[stored()]), **scope)
+            started_reader(ScriptedSession(GetCursor=[cursor_response()]), **scope)
 
 
 class TestAcknowledging:
     def test_ack_requires_the_known_cursor_version(self):
-        session, reader = existing(done(4), done(5))
+        session, reader = existing_subscription(commit_response(4), commit_response(5))
         assert session.run(reader._acknowledge_event(session, 7)) == 7
         event = ReplayEvent("t", 9, [])
         assert session.run(reader._acknowledge_event(session, event)) == 9
@@ -103,18 +109,18 @@ class TestAcknowledging:
         ]
 
     def test_repeated_ack_is_ignored(self):
-        session, reader = existing()
+        session, reader = existing_subscription()
         assert session.run(reader._acknowledge_event(session, 4)) == 5
         assert session.requests["Commit"] == []
 
     def test_concurrent_subscriber_is_detected(self):
-        session, reader = existing(MOVED)
+        session, reader = existing_subscription(MOVED)
         with pytest.raises(CursorMovedError, match="'c'"):
             session.run(reader._acknowledge_event(session, 7))
         assert reader.position == 5
 
     def test_next_ack_resolves_an_unknown_outcome(self, monkeypatch):
-        session, reader = existing(lost(), done(4), done(5))
+        session, reader = existing_subscription(lost(), commit_response(4), commit_response(5))
         deadline_s = session.deadline_s
         monkeypatch.setattr(session, "timeout_s", 0.0)
         with pytest.raises(OutcomeUnknownError, match="acknowledge again"):
@@ -126,7 +132,9 @@ class TestAcknowledging:
         assert cursor_of(last).if_version == 4
 
     def test_interrupted_ack_is_not_mistaken_for_another_subscriber(self):
-        session, reader = existing(KeyboardInterrupt(), done(4), done(5))
+        session, reader = existing_subscription(
+            KeyboardInterrupt(), commit_response(4), commit_response(5)
+        )
         with pytest.raises(KeyboardInterrupt):
             session.run(reader._acknowledge_event(session, 7))
         assert session.run(reader._acknowledge_event(session, 9)) == 9
@@ -135,8 +143,12 @@ class TestAcknowledging:
         assert cursor_of(last).if_version == 4
 
     def test_ack_with_an_expired_receipt_does_not_block_later_ones(self):
-        session, reader = existing(
-            lost(), RECEIPT_EXPIRED, RECEIPT_EXPIRED, done(4), GetMany=[state.GetManyResponse()]
+        session, reader = existing_subscription(
+            lost(),
+            RECEIPT_EXPIRED,
+            RECEIPT_EXPIRED,
+            commit_response(4),
+            GetMany=[state.GetManyResponse()],
         )
         with pytest.raises(OutcomeUnknownError, match="acknowledge again") as raised:
             session.run(reader._acknowledge_event(session, 7))
@@ -145,19 +157,21 @@ class TestAcknowledging:
         assert cursor_of(session.requests["Commit"][-1]).if_version == 3
 
     def test_rejected_position_leaves_the_cursor_unchanged(self):
-        session, reader = existing(rejected(InvalidRequestError("future")), done(4))
+        session, reader = existing_subscription(
+            rejected(InvalidRequestError("future")), commit_response(4)
+        )
         with pytest.raises(InvalidRequestError, match="future"):
             session.run(reader._acknowledge_event(session, 999))
         assert session.run(reader._acknowledge_event(session, 7)) == 7
 
-    @pytest.mark.parametrize("wrong", [-1, "7", None, True])
-    def test_invalid_event_is_rejected(self, wrong):
-        session, reader = existing()
+    @pytest.mark.parametrize("invalid", [-1, "7", None, True])
+    def test_invalid_event_is_rejected(self, invalid):
+        session, reader = existing_subscription()
         with pytest.raises(InvalidRequestError):
-            session.run(reader._acknowledge_event(session, wrong))
+            session.run(reader._acknowledge_event(session, invalid))
 
     def test_closed_subscription_raises(self):
-        session, reader = existing()
+        session, reader = existing_subscription()
         reader.closed = True
         with pytest.raises(StatehouseError, match="closed"):
             session.run(reader._acknowledge_event(session, 7))
@@ -167,7 +181,7 @@ class TestAcknowledging:
 
 class TestInATransaction:
     def test_cursor_moves_with_the_commit(self):
-        session, reader = existing(state.CommitResponse(commit_ts=50, versions=[1, 4]))
+        session, reader = existing_subscription(state.CommitResponse(commit_ts=50, versions=[1, 4]))
         tx = BaseTransaction("other", None, None)
         tx.write("a", "k", 1)
         tx.acknowledge(reader, 7)
@@ -178,14 +192,14 @@ class TestInATransaction:
         assert (operation.namespace, operation.agent_id) == ("n", "")
 
     def test_cursor_does_not_move_on_abort(self):
-        _, reader = existing()
+        _, reader = existing_subscription()
         tx = BaseTransaction("n", None, None)
         tx.acknowledge(reader, 7)
         tx.abort()
         assert reader.position == 5
 
     def test_several_acks_are_combined(self):
-        session, reader = existing(state.CommitResponse(commit_ts=50, versions=[4, 5]))
+        session, reader = existing_subscription(state.CommitResponse(commit_ts=50, versions=[4, 5]))
         tx = BaseTransaction("n", None, None)
         tx.acknowledge(reader, 7)
         tx.acknowledge(reader, 9)
@@ -199,7 +213,7 @@ class TestInATransaction:
         assert positions == [7, 9]
 
     def test_concurrent_subscriber_is_detected(self):
-        session, reader = existing(MOVED)
+        session, reader = existing_subscription(MOVED)
         tx = BaseTransaction("n", None, None)
         tx.write("a", "k", 1)
         tx.acknowledge(reader, 7)
@@ -209,7 +223,7 @@ class TestInATransaction:
 
     def test_other_conflicts_are_reported_as_conflicts(self):
         other = Conflict("n", "b", "cursor c", 1, actual_version=2)
-        session, reader = existing(rejected(ConflictError("no", (other,))))
+        session, reader = existing_subscription(rejected(ConflictError("no", (other,))))
         tx = BaseTransaction("n", None, None)
         tx.acknowledge(reader, 7)
         with pytest.raises(ConflictError) as raised:
@@ -232,15 +246,15 @@ def test_transact_does_not_retry_when_the_cursor_moved(blocking):
 def test_a_label_in_a_transaction_needs_a_number(blocking):
     tx = blocking.begin_transaction()
     assert isinstance(tx, Transaction)
-    for wrong in (0, -1, "then", True):
+    for invalid in (0, -1, "then", True):
         with pytest.raises(InvalidRequestError):
-            tx.label("a", "name", wrong)
+            tx.label("a", "name", invalid)
     with pytest.raises(InvalidRequestError, match="reserved for merge"):
         tx.label("a", "merged/b", 1)
     tx.label("a", "name", 1)
 
 
 def test_repr_shows_the_position():
-    _, reader = existing()
+    _, reader = existing_subscription()
     assert repr(reader) == "<SubscriptionReader 'c' of a: through 5>"
     assert reader._change_to(7) == CursorChange("c", 7, "a", "")

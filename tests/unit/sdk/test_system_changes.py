@@ -20,14 +20,14 @@ from statehouse import Quota, Statehouse
 from tests.fakes.scripted_session import ScriptedSession, lost, rejected
 
 STATUS = [cluster.StatusResponse()]
-DONE = state.CommitResponse(commit_ts=50, versions=[1])
+COMMIT_RESPONSE = state.CommitResponse(commit_ts=50, versions=[1])
 
 
 def transaction():
     return BaseTransaction("n", None, None)
 
 
-def resolved(commit_ts):
+def resolve_response(commit_ts):
     return wire.ResolveResponse(commit_ts=commit_ts)
 
 
@@ -36,7 +36,9 @@ class TestLabels:
         return session.run(labels.set_label(session, transaction(), "a", name, at))
 
     def test_defaults_to_the_latest_commit(self):
-        session = ScriptedSession(Status=STATUS, Resolve=[resolved(9)], Commit=[DONE])
+        session = ScriptedSession(
+            Status=STATUS, Resolve=[resolve_response(9)], Commit=[COMMIT_RESPONSE]
+        )
         assert self.set_label(session) == 9
         assert not session.requests["Resolve"][0].HasField("at")
         (operation,) = session.requests["Commit"][0].operations
@@ -44,7 +46,7 @@ class TestLabels:
 
     def test_commit_ts_zero_cannot_be_labelled(self):
         with pytest.raises(InvalidRequestError, match="empty state"):
-            self.set_label(ScriptedSession(Resolve=[resolved(0)]), 0)
+            self.set_label(ScriptedSession(Resolve=[resolve_response(0)]), 0)
 
     @pytest.mark.parametrize("name", ["", "12", "-1", "2024-01-01", "20240101T120000Z", 5, None])
     def test_name_that_parses_as_a_point_is_rejected(self, name):
@@ -53,7 +55,9 @@ class TestLabels:
 
     def test_cause_of_a_rejected_commit_is_raised_directly(self):
         session = ScriptedSession(
-            Status=STATUS, Resolve=[resolved(9)], Commit=[rejected(InvalidRequestError("no"))]
+            Status=STATUS,
+            Resolve=[resolve_response(9)],
+            Commit=[rejected(InvalidRequestError("no"))],
         )
         with pytest.raises(InvalidRequestError, match="no"):
             self.set_label(session)
@@ -72,12 +76,14 @@ class TestLabels:
 
 
 class TestForks:
-    def forked(self, session, at=None):
+    def fork(self, session, at=None):
         return session.run(forks.fork(session, transaction(), "a", "b", at))
 
     def test_fork_is_one_commit_of_the_new_agent(self):
-        session = ScriptedSession(Status=STATUS, Resolve=[resolved(9)], Commit=[DONE])
-        point = self.forked(session, "then")
+        session = ScriptedSession(
+            Status=STATUS, Resolve=[resolve_response(9)], Commit=[COMMIT_RESPONSE]
+        )
+        point = self.fork(session, "then")
         assert (point.agent_id, point.parent_id, point.commit_ts) == ("b", "a", 9)
         assert point.forked_at == 50
         assert session.requests["Resolve"][0].agent_id == "a"
@@ -86,16 +92,18 @@ class TestForks:
 
     def test_existing_agent_is_rejected(self):
         session = ScriptedSession(
-            Status=STATUS, Resolve=[resolved(9)], Commit=[rejected(AgentExistsError("there"))]
+            Status=STATUS,
+            Resolve=[resolve_response(9)],
+            Commit=[rejected(AgentExistsError("there"))],
         )
         with pytest.raises(AgentExistsError):
-            self.forked(session)
+            self.fork(session)
 
     def test_unknown_outcome_suggests_lineage(self, monkeypatch):
-        session = ScriptedSession(Status=STATUS, Resolve=[resolved(9)], Commit=[lost()])
+        session = ScriptedSession(Status=STATUS, Resolve=[resolve_response(9)], Commit=[lost()])
         monkeypatch.setattr(session, "timeout_s", 0.0)
         with pytest.raises(OutcomeUnknownError, match=r"lineage\('b'\)"):
-            self.forked(session)
+            self.fork(session)
 
 
 def test_deleting_a_missing_cursor_raises():

@@ -53,11 +53,11 @@ def test_side_must_equal_both_bases_to_be_unchanged(source, target):
 
 
 @given(sides, st.sampled_from(["source", "target"]))
-def test_choosing_a_side_resolves_every_conflict(side, word):
-    value, in_conflict = merged(side, word)
+def test_choosing_a_side_resolves_every_conflict(side, strategy):
+    value, in_conflict = merged(side, strategy)
     assert not in_conflict
     if merged(side)[1]:
-        assert same(value, getattr(side, word))
+        assert same(value, getattr(side, strategy))
 
 
 @given(items, items, items)
@@ -121,10 +121,10 @@ def test_error_strategy_overrides_the_resolver():
     assert merged(CONFLICT, {"plan/": "error"}, lambda *_: 1)[1]
 
 
-@pytest.mark.parametrize("wrong", ["ours", {"": "theirs"}, {1: "source"}, {"a": None}, 5])
-def test_invalid_strategy_is_rejected(wrong):
+@pytest.mark.parametrize("strategy", ["ours", {"": "theirs"}, {1: "source"}, {"a": None}, 5])
+def test_invalid_strategy_is_rejected(strategy):
     with pytest.raises(InvalidRequestError):
-        Choices(wrong, None)
+        Choices(strategy, None)
 
 
 def test_invalid_resolver_is_rejected():

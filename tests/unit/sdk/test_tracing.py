@@ -181,8 +181,8 @@ def test_lease_renewals_have_no_span():
     renewal = state.Operation(namespace="n", agent_id="a", mark={"lease": {"renew": 7}})
     acquire = state.Operation(namespace="n", agent_id="a", mark={"lease": {"ttl_us": 7}})
     assert tracing._attributes("Commit", state.CommitRequest(operations=[renewal])) is None
-    recorded = tracing._attributes("Commit", state.CommitRequest(operations=[acquire]))
-    assert tracing.OPERATION not in recorded
+    attributes = tracing._attributes("Commit", state.CommitRequest(operations=[acquire]))
+    assert tracing.OPERATION not in attributes
 
 
 def test_only_tracing_needs_opentelemetry(monkeypatch):

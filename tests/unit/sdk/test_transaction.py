@@ -185,22 +185,22 @@ class TestPreconditions:
     @pytest.fixture(autouse=True)
     def _one_key(self, client):
         with client.begin_transaction() as tx:
-            tx.write("a", "there", 1)
+            tx.write("a", "existing", 1)
 
     @pytest.mark.parametrize(
         ("key", "condition"),
         [
-            ("there", {"version": 1}),
-            ("gone", {"version": 0}),
-            ("gone", {"absent": True}),
-            ("there", {"unchanged_since": 1}),
+            ("existing", {"version": 1}),
+            ("missing", {"version": 0}),
+            ("missing", {"absent": True}),
+            ("existing", {"unchanged_since": 1}),
         ],
     )
     def test_satisfied_precondition_commits(self, client, key, condition):
         tx = client.begin_transaction()
         tx.require("a", key, **condition)
         tx.write("a", "k", 1, **{f"if_{name}": value for name, value in condition.items()})
-        if key == "there" or "version" in condition:
+        if key == "existing" or "version" in condition:
             tx = client.begin_transaction()
             tx.require("a", key, **condition)
         tx.commit()
@@ -216,17 +216,17 @@ class TestPreconditions:
     @pytest.mark.parametrize("verb", ["write", "delete"])
     def test_failed_precondition_is_reported(self, client, tx, verb, condition, expected):
         value = [2] if verb == "write" else []
-        getattr(tx, verb)("a", "there", *value, **condition)
+        getattr(tx, verb)("a", "existing", *value, **condition)
         with pytest.raises(ConflictError, match=expected):
             tx.commit()
-        assert client.get_state("a", "there").version == 1
+        assert client.get_state("a", "existing").version == 1
 
     def test_require_without_a_condition_is_rejected(self, tx):
         with pytest.raises(InvalidRequestError, match="needs"):
             tx.require("a", "k")
 
     def test_conflict_aborts_the_transaction(self, tx):
-        tx.require("a", "there", absent=True)
+        tx.require("a", "existing", absent=True)
         with pytest.raises(ConflictError):
             tx.commit()
         with pytest.raises(TransactionFinishedError, match="aborted"):

@@ -12,12 +12,12 @@ from statehouse import AsyncStatehouse, check_events
 
 def test_results_are_in_operation_order(run_with_client):
     async def scenario(client):
-        await client.put("a", "there", 1)
+        await client.put("a", "existing", 1)
         async with client.begin_transaction() as tx:
             tx.write("a", "k", 1)
             tx.append("a", "log/", b"raw")
             tx.increment("a", "n", 5)
-            tx.create("a", "there", 2)
+            tx.create("a", "existing", 2)
             tx.create("a", "new", 3)
             tx.delete("a", "k")
             assert tx.results == []
@@ -25,18 +25,18 @@ def test_results_are_in_operation_order(run_with_client):
         assert tx.results == [None, key, 5, False, True, None]
         assert tx.versions == [1, 1, 1, 1, 1, 2]
         assert await client.get("a", key) == b"raw"
-        assert await client.get("a", "there") == 1
+        assert await client.get("a", "existing") == 1
 
     run_with_client(scenario)
 
 
 def test_delete_keeps_history(run_with_client):
     async def scenario(client):
-        written = await client.put("a", "k", 1)
-        deleted = await client.delete("a", "k", reason="over")
+        write_ts = await client.put("a", "k", 1)
+        delete_ts = await client.delete("a", "k", reason="over")
         assert await client.get("a", "k") is None
-        assert (await client.get_state("a", "k", at=written)).value == 1
-        (event,) = [event async for event in client.replay("a", deleted)]
+        assert (await client.get_state("a", "k", at=write_ts)).value == 1
+        (event,) = [event async for event in client.replay("a", delete_ts)]
         assert event.metadata.reason == "over"
         async with client.claim("a") as claim:
             await claim.put("mine", 1)

@@ -79,7 +79,7 @@ def test_all_kinds_of_read_share_one_snapshot(run_with_client):
 def test_only_the_range_that_was_read_is_validated(run_with_client):
     async def scenario(client):
         await put(client, a=1, c=1, e=1, g=1)
-        for page, keys, inside in (
+        for page, keys, keys_in_range in (
             ({"limit": 2}, "ac", "abc"),
             ({"limit": 2, "reverse": True}, "ge", "efgh"),
             ({"limit": 1, "after": "a"}, "c", "bc"),
@@ -94,7 +94,7 @@ def test_only_the_range_that_was_read_is_validated(run_with_client):
                     other.write("room", key, 2)
                     if key in "bdfh":
                         other.delete("room", key)
-                if key in inside:
+                if key in keys_in_range:
                     with pytest.raises(ConflictError):
                         await tx.commit()
                 else:

@@ -82,21 +82,21 @@ def encoded(body):
 @given(bodies)
 def test_body_decodes_as_the_server_encoded_it(body):
     data = encoded(body)
-    read = body_of(data)
-    assert (read.commit_ts, read.committed_at_us, read.txn_id) == (
+    decoded = body_of(data)
+    assert (decoded.commit_ts, decoded.committed_at_us, decoded.txn_id) == (
         body.commit_ts,
         body.committed_at_us,
         body.txn_id,
     )
-    assert read.metadata[:4] == (
+    assert decoded.metadata[:4] == (
         body.metadata.actor,
         body.metadata.reason,
         body.metadata.run_id,
         body.metadata.tool_call_id,
     )
-    assert tuple(read.metadata[4]) == body.metadata.caused_by
-    assert [tuple(pair) for pair in read.metadata[5]] == list(body.metadata.extra)
-    assert [tuple(operation) for operation in read.operations] == [
+    assert tuple(decoded.metadata[4]) == body.metadata.caused_by
+    assert [tuple(pair) for pair in decoded.metadata[5]] == list(body.metadata.extra)
+    assert [tuple(operation) for operation in decoded.operations] == [
         (row.namespace, row.agent_id, row.key, row.version, row.kind, row.digest)
         for row in body.operations
     ]
@@ -106,18 +106,18 @@ def test_body_decodes_as_the_server_encoded_it(body):
 
 @given(st.binary(max_size=80))
 def test_invalid_body_is_rejected_with_a_clear_error(data):
-    for wrong in (data, b"\x01" + data, b"\x01\x98" + data):
+    for invalid_body in (data, b"\x01" + data, b"\x01\x98" + data):
         with pytest.raises(BodyError):
-            body_of(wrong)
+            body_of(invalid_body)
 
 
 @given(bodies, st.data())
 def test_truncated_body_is_rejected(body, data):
-    complete = encoded(body)
+    body_bytes = encoded(body)
     with pytest.raises(BodyError):
-        body_of(complete[: data.draw(st.integers(0, len(complete) - 1))])
+        body_of(body_bytes[: data.draw(st.integers(0, len(body_bytes) - 1))])
     with pytest.raises(BodyError):
-        body_of(complete + b"\x00")
+        body_of(body_bytes + b"\x00")
 
 
 def test_bogus_length_allocates_nothing():
@@ -147,7 +147,7 @@ WRITTEN = [
 STORED = {0: (b'{"find":"water"}', b"\x00")}
 
 
-def recorded(operation, stored, salt):
+def operation_row(operation, stored, salt):
     """Return the operation as it appears in the server's log."""
     change = operation.system_change
     if isinstance(change, LabelChange):
@@ -173,7 +173,7 @@ def recorded(operation, stored, salt):
     )
 
 
-def record(level=2):
+def make_history(level=2):
     """All events with their proofs, in order."""
     salt = b"s" * 16 if level > 1 else b""
     events, previous = [], codec.GENESIS
@@ -182,7 +182,7 @@ def record(level=2):
         metadata = Metadata(
             actor="x", caused_by=tuple(range(1, number)), extra={"b": "1", "a": "2"}
         )
-        rows = tuple(map(recorded, operations, stored, repeat(salt)))
+        rows = tuple(map(operation_row, operations, stored, repeat(salt)))
         salts = tuple(salt if row.kind else b"" for row in rows)
         body = encoded(
             model.EventBody(
@@ -218,20 +218,20 @@ def record(level=2):
 
 @pytest.mark.parametrize("level", [1, 2])
 def test_intact_history_verifies(level):
-    events = record(level)
-    checked = check_events(events, complete=True)
-    assert checked.ok, checked
-    assert (checked.events, checked.through, checked.chain_hash) == (8, 8, events[-1].hash)
+    events = make_history(level)
+    result = check_events(events, complete=True)
+    assert result.ok, result
+    assert (result.events, result.through, result.chain_hash) == (8, 8, events[-1].hash)
 
 
 def test_events_of_one_agent_need_not_be_consecutive():
-    assert check_events(record()[::2]).ok
-    assert check_events(record()[::2], complete=True).bad_commit_ts == 3
-    assert check_events(record()[2:], complete=True).ok
+    assert check_events(make_history()[::2]).ok
+    assert check_events(make_history()[::2], complete=True).bad_commit_ts == 3
+    assert check_events(make_history()[2:], complete=True).ok
 
 
 def test_omitted_operation_is_detected():
-    events = record()
+    events = make_history()
     assert not any(map(omits_operations, events))
     (first, *_), proof = events[0].operations, events[0].proof
     proof = replace(proof, stored=proof.stored[:1], salts=proof.salts[:1])
@@ -276,16 +276,16 @@ FORGERIES = {
 
 @pytest.mark.parametrize("forgery", FORGERIES)
 def test_a_forged_event_is_the_first_bad_one(forgery):
-    events = record()
+    events = make_history()
     events[0] = FORGERIES[forgery](events[0])
     assert check_event(events[0])
-    checked = check_events(events)
-    assert (checked.ok, checked.bad_commit_ts, checked.events) == (False, 1, 0)
+    result = check_events(events)
+    assert (result.ok, result.bad_commit_ts, result.events) == (False, 1, 0)
 
 
 @pytest.mark.parametrize("number", range(2, 7))
 def test_forged_system_record_is_detected(number):
-    events = record()
+    events = make_history()
     changes = {"version": 9} if number == 5 else {}
     change = events[number].operations[0].system_change
     field = "parent_id" if isinstance(change, ForkChange) else "name"
@@ -295,43 +295,47 @@ def test_forged_system_record_is_detected(number):
 
 
 def test_body_of_another_event_is_detected():
-    events = record()
-    wrong = replace(events[1], proof=events[2].proof, hash=events[2].hash)
-    assert "commit_ts 3" in check_event(wrong)
+    events = make_history()
+    mismatched_event = replace(events[1], proof=events[2].proof, hash=events[2].hash)
+    assert "commit_ts 3" in check_event(mismatched_event)
 
 
 def test_malformed_body_with_a_valid_hash_is_detected():
     body = b"\x01\x98"
-    event = replace(record()[0], proof=Proof(GENESIS, body), hash=codec.event_hash(GENESIS, body))
+    event = replace(
+        make_history()[0], proof=Proof(GENESIS, body), hash=codec.event_hash(GENESIS, body)
+    )
     assert "malformed" in check_event(event)
 
 
 def test_reordered_or_repeated_events_are_detected():
-    events = record()
+    events = make_history()
     assert check_events([events[1], events[0]]).bad_commit_ts == 1
     assert check_events([events[0], events[0]]).bad_commit_ts == 1
 
 
 def test_spliced_history_is_detected():
-    events = record()
+    events = make_history()
     assert check_events([events[0], *events[2:]], complete=True).bad_commit_ts == 3
     body = events[1].proof.body
-    joined = replace(
+    spliced_event = replace(
         events[1],
         proof=replace(events[1].proof, previous_hash=GENESIS),
         hash=codec.event_hash(GENESIS, body),
     )
-    assert check_events([events[0], joined]).bad_commit_ts == 2
+    assert check_events([events[0], spliced_event]).bad_commit_ts == 2
 
 
 class TestChain:
     def links(self):
-        return [(event.proof.previous_hash, event.proof.body, event.hash) for event in record()]
+        return [
+            (event.proof.previous_hash, event.proof.body, event.hash) for event in make_history()
+        ]
 
     def test_advances_event_by_event(self):
         chain = Chain()
         assert [chain.advance(*link) for link in self.links()] == [None] * 8
-        assert (chain.commit_ts, chain.chain_hash) == (8, record()[-1].hash)
+        assert (chain.commit_ts, chain.chain_hash) == (8, make_history()[-1].hash)
 
     def test_starts_from_any_head(self):
         links = self.links()
@@ -377,6 +381,6 @@ def test_every_system_record_type_verifies_in_a_full_replay():
         with client.claim("a"):
             client.erase("a", key="k", reason="she asked for it")
         client.remove_agent("b")
-        checked = check_events(client.replay(everything=True, with_proof=True), complete=True)
-        assert checked.ok, checked
-        assert checked.through == client.head().commit_ts > 10
+        result = check_events(client.replay(everything=True, with_proof=True), complete=True)
+        assert result.ok, result
+        assert result.through == client.head().commit_ts > 10

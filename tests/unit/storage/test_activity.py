@@ -85,11 +85,11 @@ def test_agent_has_its_details_and_group_its_size(store, writer):
     commit(store, writer, system_operation(Fork("a", 1), agent="chat/2"))
     commit(store, writer, delete("k", agent="a"))
     with store.view() as view:
-        directory, fork, a = (
+        agent_group, fork, a = (
             next(row for row in view.activity.agents("default", prefix, "/", 4, 9) if row)
             for prefix in ("ch", "chat/2", "a")
         )
-    assert (directory.agent_id, directory.agents) == ("chat/", 2)
+    assert (agent_group.agent_id, agent_group.agents) == ("chat/", 2)
     assert (fork.parent_id, fork.events, fork.first_commit_ts, fork.is_live) == ("a", 2, 2, True)
     assert (a.agents, a.events, a.is_live) == (0, 2, False)
     assert [row.key for row in a.last.rows] == ["k"]

@@ -24,7 +24,7 @@ def database(tmp_path):
 
 
 @pytest.fixture(scope="module")
-def database_once(tmp_path_factory):
+def shared_database(tmp_path_factory):
     database = Database(tmp_path_factory.mktemp("once") / "db", create=True)
     yield database
     database.release()
@@ -48,7 +48,7 @@ def test_tables_are_independent(database):
     assert database.first(Table.RECORDS, b"") is None
 
 
-def test_seeks_find_the_nearest(database):
+def test_seeks_find_the_nearest_key(database):
     put(database, b"b", b"d")
     assert database.first(Table.EVENTS, b"b") == (b"b", b"row of b")
     assert database.first(Table.EVENTS, b"c")[0] == b"d"
@@ -73,8 +73,8 @@ def test_batches_contain_the_rows_of_the_scan(database, prefix, rest):
     start = prefix + rest
     put(database, *[b"a/%02d" % number for number in range(20)], b"b1", b"b2")
     batches = database.batches(Table.EVENTS, start, prefix)
-    walk = database.forward(Table.EVENTS, start, prefix)
-    assert list(chain.from_iterable(batches)) == list(walk)
+    scan = database.forward(Table.EVENTS, start, prefix)
+    assert list(chain.from_iterable(batches)) == list(scan)
 
 
 @given(
@@ -82,13 +82,13 @@ def test_batches_contain_the_rows_of_the_scan(database, prefix, rest):
     requested=st.sets(st.integers(0, 60)),
     backward=st.booleans(),
 )
-def test_get_many_matches_individual_gets(database_once, stored, requested, backward):
-    deletes = [(Table.EVENTS, key) for key, _ in database_once.forward(Table.EVENTS, b"", b"")]
-    database_once.write([], deletes)
-    put(database_once, *[b"%02d" % number for number in stored])
+def test_get_many_matches_individual_gets(shared_database, stored, requested, backward):
+    deletes = [(Table.EVENTS, key) for key, _ in shared_database.forward(Table.EVENTS, b"", b"")]
+    shared_database.write([], deletes)
+    put(shared_database, *[b"%02d" % number for number in stored])
     keys = [b"%02d" % number for number in sorted(requested, reverse=backward)]
-    actual = list(database_once.get_many(Table.EVENTS, keys, backward))
-    assert actual == [database_once.get(Table.EVENTS, key) for key in keys]
+    actual = list(shared_database.get_many(Table.EVENTS, keys, backward))
+    assert actual == [shared_database.get(Table.EVENTS, key) for key in keys]
 
 
 def test_database_with_other_tables_is_rejected(tmp_path):
@@ -149,17 +149,17 @@ def test_last_release_closes_the_database(database):
 
 def test_open_scan_keeps_the_files_readable(database):
     put(database, *[b"%03d" % number for number in range(300)])
-    walk = database.forward(Table.EVENTS, b"", b"")
-    next(walk)
+    scan = database.forward(Table.EVENTS, b"", b"")
+    next(scan)
     batches = database.batches(Table.EVENTS, b"", b"")
     assert len(next(batches)) == 1
     database.release()
-    assert len(list(walk)) == 299
+    assert len(list(scan)) == 299
     assert sum(map(len, batches)) == 299
 
 
 def test_corrupt_row_fails_a_scan_instead_of_ending_it(tmp_path):
-    with closing(_Released(Database(tmp_path / "db", create=True))) as database:
+    with closing(_ClosableDatabase(Database(tmp_path / "db", create=True))) as database:
         for number in range(2000):
             put(database.database, b"%06d" % number)
         database.database._tables[Table.EVENTS].flush()
@@ -168,16 +168,16 @@ def test_corrupt_row_fails_a_scan_instead_of_ending_it(tmp_path):
         if len(content) > 10_000:
             content[len(content) // 3] ^= 0xFF
             table.write_bytes(content)
-    with closing(_Released(Database(tmp_path / "db", create=False))) as database:
+    with closing(_ClosableDatabase(Database(tmp_path / "db", create=False))) as database:
         with pytest.raises(StoreFailedError, match="cannot read"):
             list(database.database.forward(Table.EVENTS, b"", b""))
         with pytest.raises(StoreFailedError, match="cannot read"):
             list(database.database.batches(Table.EVENTS, b"", b""))
-        observed = []
-        database.database.on_failure(observed.append)
+        failures = []
+        database.database.on_failure(failures.append)
         with pytest.raises(StoreFailedError, match="cannot read") as raised:
             list(database.database.backward(Table.EVENTS, b"\xff", b""))
-        assert observed == [raised.value]
+        assert failures == [raised.value]
         for backward in (False, True):
             keys = [b"%06d" % number for number in range(2000)]
             with pytest.raises(StoreFailedError, match="cannot read"):
@@ -188,7 +188,7 @@ def test_corrupt_row_fails_a_scan_instead_of_ending_it(tmp_path):
                 )
 
 
-class _Released:
+class _ClosableDatabase:
     def __init__(self, database):
         self.database = database
 

@@ -62,19 +62,19 @@ def test_a_missing_value_is_an_error_when_its_event_is_read(lost):
     records = store.rows.tables[Table.RECORDS]
     events = store.view().events("default", "a")
     (operation,) = [event.operations[0] for event in events if event.commit_ts == lost]
-    deletes = [key for key in records if _is_of(key, operation.key, operation.version)]
+    deletes = [key for key in records if _is_row_of(key, operation.key, operation.version)]
     assert len(deletes) == 1
     del records[deletes[0]]
-    observed = filter(None, store.view().events("default", "a", read_ahead=512))
+    replayed_events = filter(None, store.view().events("default", "a", read_ahead=512))
     for commit_ts in range(1, lost):
-        assert next(observed).commit_ts == commit_ts
+        assert next(replayed_events).commit_ts == commit_ts
     with pytest.raises(
         MissingRowError, match=f"version {operation.version} of key '{operation.key}'"
     ):
-        next(observed)
+        next(replayed_events)
 
 
-def _is_of(row_key, name, version):
+def _is_row_of(row_key, name, version):
     return name.encode() in row_key and row_key.endswith((2**64 - 1 - version).to_bytes(8, "big"))
 
 

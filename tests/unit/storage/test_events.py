@@ -28,14 +28,14 @@ def commits_of(view, *scope, **filters):
 
 
 # Dense, sparse, then nearly dense: the scan strategy changes in between.
-mixed = st.lists(
+agent_sequences = st.lists(
     st.tuples(st.sampled_from(["a", "b", "ab", "aaaaaaaab"]), st.integers(1, 2 * _WINDOW_MAX)),
     min_size=1,
     max_size=4,
 ).map(lambda parts: "".join((pattern * count)[:count] for pattern, count in parts))
 
 
-@given(agents=mixed, first=st.integers(1, 50), skipped=st.integers(0, 50))
+@given(agents=agent_sequences, first=st.integers(1, 50), skipped=st.integers(0, 50))
 def test_each_event_appears_once_in_dense_and_sparse_ranges(agents, first, skipped):
     view = store_of(agents).view()
     last = len(agents) - skipped

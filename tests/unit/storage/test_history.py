@@ -17,7 +17,7 @@ class TestVersions:
         store.commit(writer.submit(write("j")), writer.submit(delete("k")), at_us=START_US + 9)
         return store
 
-    def shown(self, view, *range_, **options):
+    def summarize(self, view, *range_, **options):
         rows = view.versions("default", "a", "k", *range_, **options)
         return [(row.record.commit_ts, row.record.version, row.record.value) for row in rows]
 
@@ -33,12 +33,12 @@ class TestVersions:
     def test_both_orders_and_any_range(self, versioned):
         all_versions = [(1, 1, b"1"), (2, 2, b"2"), (2, 3, b"3"), (4, 4, b"")]
         with versioned.view() as view:
-            assert self.shown(view) == all_versions
-            assert self.shown(view, newest_first=True) == all_versions[::-1]
-            assert self.shown(view, 2, 3) == all_versions[1:3]
-            assert self.shown(view, 2, 3, newest_first=True) == all_versions[2:0:-1]
-            assert self.shown(view, -7, 99) == all_versions
-            assert self.shown(view, 3, 2) == self.shown(view, 5) == []
+            assert self.summarize(view) == all_versions
+            assert self.summarize(view, newest_first=True) == all_versions[::-1]
+            assert self.summarize(view, 2, 3) == all_versions[1:3]
+            assert self.summarize(view, 2, 3, newest_first=True) == all_versions[2:0:-1]
+            assert self.summarize(view, -7, 99) == all_versions
+            assert self.summarize(view, 3, 2) == self.summarize(view, 5) == []
 
     def test_an_earlier_view_has_no_later_version(self, versioned, writer):
         with versioned.view() as view:
@@ -69,8 +69,8 @@ class TestBlame:
 
     def test_each_field_has_the_commit_that_set_it(self, store, writer):
         for number, value in enumerate((b'{"x":1,"y":1}', b'{"x":1,"y":2}', b'{"z":[],"x":1}')):
-            submitted = writer.submit(write("k", value), metadata=Metadata(f"{number}"), txn_id="t")
-            store.commit(submitted, at_us=START_US + number)
+            command = writer.submit(write("k", value), metadata=Metadata(f"{number}"), txn_id="t")
+            store.commit(command, at_us=START_US + number)
         with store.view() as view:
             (row,) = view.blame("default", "a", fields=True)
             actual = [
@@ -107,7 +107,7 @@ class TestBlame:
 
 
 class TestExplain:
-    def shown(self, view, key="k", **options):
+    def summarize(self, view, key="k", **options):
         rows = view.explain("default", options.pop("agent", "a"), key, **options)
         return [(row.event.commit_ts, row.distance) for row in rows]
 
@@ -124,24 +124,24 @@ class TestExplain:
             expect("x", Expectation.ABSENT, agent="q"),
         ]
         preconditions.append(expect("y", Expectation.UNCHANGED_SINCE, 3))
-        submitted = writer.submit(
+        command = writer.submit(
             write("k", b"5"),
-            write("beside", b"5"),
+            write("sibling", b"5"),
             preconditions=preconditions,
             metadata=Metadata(caused_by=(4,)),
         )
-        store.commit(submitted)
+        store.commit(command)
         store.commit(writer.submit(write("j")), writer.submit(write("k")))
         return store
 
     def test_explanation_reaches_the_root_causes(self, causal_store):
         with causal_store.view() as view:
-            assert self.shown(view, at=5) == [(5, 0), (4, 1), (2, 1), (3, 2), (1, 2)]
-            assert self.shown(view, version=1) == self.shown(view, at=6)
-            assert self.shown(view) == [(7, 0)]
-            assert self.shown(view, at=5, limit=2) == [(5, 0), (4, 1)]
-            assert self.shown(view, "none") == self.shown(view, at=4) == []
-            assert self.shown(view, version=3) == []
+            assert self.summarize(view, at=5) == [(5, 0), (4, 1), (2, 1), (3, 2), (1, 2)]
+            assert self.summarize(view, version=1) == self.summarize(view, at=6)
+            assert self.summarize(view) == [(7, 0)]
+            assert self.summarize(view, at=5, limit=2) == [(5, 0), (4, 1)]
+            assert self.summarize(view, "none") == self.summarize(view, at=4) == []
+            assert self.summarize(view, version=3) == []
 
     def test_reads_have_the_commits_that_wrote_them(self, causal_store):
         with causal_store.view() as view:
@@ -158,7 +158,7 @@ class TestExplain:
                 [(operation.key, operation.value) for operation in row.event.operations]
                 for row in rows
             ]
-            assert first == [("k", b"5"), ("beside", b"")]
+            assert first == [("k", b"5"), ("sibling", b"")]
             assert (cause, read) == ([("cause", b"1")], [("j", b"1")])
             assert rows[0].event.hash == view.chain_hash_at(5)
 
@@ -167,7 +167,7 @@ class TestExplain:
         preconditions = [version_is("k", 1, agent="f")]
         causal_store.commit(writer.submit(write("own", agent="f"), preconditions=preconditions))
         with causal_store.view() as view:
-            assert self.shown(view, agent="f") == self.shown(view, at=5)
+            assert self.summarize(view, agent="f") == self.summarize(view, at=5)
             rows = list(view.explain("default", "f", "own"))
             assert rows[0].reads == (ReadRow("default", "f", "k", 1, 5),)
             assert [(row.event.commit_ts, row.distance) for row in rows[:2]] == [(9, 0), (5, 1)]
@@ -177,16 +177,16 @@ class TestExplain:
     def test_explanation_continues_through_a_merge(self, store, writer):
         store.commit(writer.submit(write("goal"), write("other")))
         store.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
-        decided = [version_is("goal", 1, agent="f")]
-        store.commit(writer.submit(write("k", b"3", agent="f"), preconditions=decided))
+        preconditions = [version_is("goal", 1, agent="f")]
+        store.commit(writer.submit(write("k", b"3", agent="f"), preconditions=preconditions))
         store.commit(writer.submit(write("other", b"4", agent="f")))
         extra = (("merge.source", "f"), ("merge.source_ts", "4"))
         operations = write("k", b"3"), write("other", b"4")
         store.commit(writer.submit(*operations, metadata=Metadata(extra=extra)))
         store.commit(writer.submit(write("x"), preconditions=[version_is("k", 1)]))
         with store.view() as view:
-            assert self.shown(view) == [(5, 0), (3, 1), (1, 2)]
-            assert self.shown(view, "x") == [(6, 0), (5, 1), (3, 2), (1, 3)]
+            assert self.summarize(view) == [(5, 0), (3, 1), (1, 2)]
+            assert self.summarize(view, "x") == [(6, 0), (5, 1), (3, 2), (1, 3)]
             merge, source, _ = view.explain("default", "a", "k")
             assert merge.reads == (ReadRow("default", "f", "k", 1, 3),)
             assert [operation.value for operation in source.event.operations] == [b"3"]
@@ -196,7 +196,7 @@ class TestExplain:
             extra = (("merge.source", source), ("merge.source_ts", str(number)))
             store.commit(writer.submit(write("k"), metadata=Metadata(extra=extra)))
         with store.view() as view:
-            assert self.shown(view) == [(3, 0)]
+            assert self.summarize(view) == [(3, 0)]
 
     def test_system_records_have_values_and_are_not_reads(self, store, writer):
         store.commit(writer.submit(write("k")))
@@ -211,7 +211,7 @@ class TestExplain:
 
 
 class TestDiff:
-    def shown(self, rows):
+    def summarize(self, rows):
         return [(row.key, row.a and row.a.value, row.b and row.b.value) for row in rows]
 
     def test_added_removed_and_changed_keys(self, store, writer):
@@ -219,37 +219,37 @@ class TestDiff:
         store.commit(writer.submit(write("changed", b"2"), write("added", b"2"), delete("removed")))
         with store.view() as view:
             expected = [("added", None, b"2"), ("changed", b"1", b"2"), ("removed", b"1", None)]
-            assert self.shown(view.diff("default", "a", 1, "a", 2)) == expected
+            assert self.summarize(view.diff("default", "a", 1, "a", 2)) == expected
             swapped = [(key, b, a) for key, a, b in expected]
-            assert self.shown(view.diff("default", "a", 2, "a", 1)) == swapped
-            assert self.shown(view.diff("default", "a", 1, "a", 2, "c")) == expected[1:2]
-            assert self.shown(view.diff("default", "a", 2, "a", 2)) == []
-            assert len(self.shown(view.diff("default", "a", 0, "a", 99))) == 3
+            assert self.summarize(view.diff("default", "a", 2, "a", 1)) == swapped
+            assert self.summarize(view.diff("default", "a", 1, "a", 2, "c")) == expected[1:2]
+            assert self.summarize(view.diff("default", "a", 2, "a", 2)) == []
+            assert len(self.summarize(view.diff("default", "a", 0, "a", 99))) == 3
 
     def test_rewritten_value_does_not_differ_but_another_kind_does(self, store, writer):
         store.commit(writer.submit(write("k", b"1"), write("j", b"1")))
         store.commit(writer.submit(write("k", b"1"), write("j", b"1", kind=Kind.BYTES)))
         with store.view() as view:
-            assert self.shown(view.diff("default", "a", 1, "a", 2)) == [("j", b"1", b"1")]
+            assert self.summarize(view.diff("default", "a", 1, "a", 2)) == [("j", b"1", b"1")]
 
     def test_two_agents_are_compared_by_value(self, store, writer):
         store.commit(writer.submit(write("k", b"1"), write("k", b"1", agent="b"), write("z")))
         store.commit(writer.submit(write("\uffff", agent="b"), write("\U0001f600")))
         with store.view() as view:
-            actual = self.shown(view.diff("default", "a", 2, "b", 2))
+            actual = self.summarize(view.diff("default", "a", 2, "b", 2))
             assert [key for key, _, _ in actual] == ["z", "\uffff", "\U0001f600"]
-            assert self.shown(view.diff("default", "a", 2, "nobody", 2))[0] == ("k", b"1", None)
+            assert self.summarize(view.diff("default", "a", 2, "nobody", 2))[0] == ("k", b"1", None)
 
     def test_a_fork_and_its_parent(self, store, writer):
         store.commit(writer.submit(write("k", b"1"), write("j", b"1")))
         store.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
         store.commit(writer.submit(write("k", b"3", agent="f")), writer.submit(delete("j")))
         with store.view() as view:
-            actual = self.shown(view.diff("default", "a", 4, "f", 4))
+            actual = self.summarize(view.diff("default", "a", 4, "f", 4))
             assert actual == [("j", None, b"1"), ("k", b"1", b"3")]
 
     def test_an_earlier_view_shows_no_later_difference(self, store, writer):
         store.commit(writer.submit(write("k", b"1")))
         with store.view() as view:
             store.commit(writer.submit(write("k", b"2")))
-            assert self.shown(view.diff("default", "a", 1, "a", 99)) == []
+            assert self.summarize(view.diff("default", "a", 1, "a", 99)) == []

@@ -19,16 +19,16 @@ def history(tmp_path):
     store.close()
 
 
-def observing(encoded, version, read_at):
+def with_observation(encoded, version, read_at):
     provenance = Provenance((Observation("default", "a", "limit", version, read_at),))
     submission = structs.replace(codec.decode_submission(encoded), provenance=provenance)
     return codec.encode_submission(submission)
 
 
 def test_below_its_level_provenance_does_not_change_the_chain(tmp_path):
-    plain, hashes = Writer().submit(write("k")), []
+    without_provenance, hashes = Writer().submit(write("k")), []
     for level in (PROVENANCE_LEVEL - 1, PROVENANCE_LEVEL):
-        for submission in (plain, observing(plain, 0, 0)):
+        for submission in (without_provenance, with_observation(without_provenance, 0, 0)):
             store = Dictionaries(tmp_path)
             store.apply(structs.replace(group(submission), level=level))
             with store.view() as view:
@@ -38,8 +38,10 @@ def test_below_its_level_provenance_does_not_change_the_chain(tmp_path):
 
 
 def test_a_retry_matches_although_the_leader_kept_other_observations(history):
-    plain = history.writer.submit(write("k"))
-    assert history.store.commit(plain) == history.store.commit(observing(plain, 0, 0))
+    without_provenance = history.writer.submit(write("k"))
+    assert history.store.commit(without_provenance) == history.store.commit(
+        with_observation(without_provenance, 0, 0)
+    )
 
 
 def test_readers_of_a_trimmed_version_are_found_by_its_number(history):
@@ -48,7 +50,7 @@ def test_readers_of_a_trimmed_version_are_found_by_its_number(history):
     for version in (1, 2, 3, 4):
         written_at = history.commit(write("limit"))
         decision = history.writer.submit(write(f"decision-{version}", agent="clerk"))
-        history.store.commit(observing(decision, version, written_at), at_us=history.now_us)
+        history.store.commit(with_observation(decision, version, written_at), at_us=history.now_us)
         readers[version] = written_at + 1
     history.trim()
     with history.view() as view:

@@ -15,7 +15,7 @@ from statehouse_server.storage.provenance import (
 JSON = Kind.JSON.value
 
 
-def blamed(*values, kinds=None):
+def field_origins(*values, kinds=None):
     """Returns each field of the last version, with the version (from 1) that set it."""
     numbered = [*zip(kinds or [JSON] * len(values), values, range(1, len(values) + 1), strict=True)]
     origins = FieldOrigins(*numbered[-1])
@@ -61,24 +61,24 @@ def test_only_objects_have_fields():
 
 def test_field_is_blamed_on_the_version_that_introduced_its_value():
     versions = [b'{"x":1}', b'{"x":2}', b'{"x":2,"y":1}', b'{"y":2,"x":2}']
-    assert blamed(*versions) == [("y", 4), ("x", 2)]
+    assert field_origins(*versions) == [("y", 4), ("x", 2)]
 
 
 def test_restored_value_is_blamed_on_the_restoring_version():
-    assert blamed(b'{"x":1}', b'{"x":2}', b'{"x":1}') == [("x", 3)]
-    assert blamed(b'{"x":1}', b"{}", b'{"x":1}') == [("x", 3)]
+    assert field_origins(b'{"x":1}', b'{"x":2}', b'{"x":1}') == [("x", 3)]
+    assert field_origins(b'{"x":1}', b"{}", b'{"x":1}') == [("x", 3)]
 
 
 def test_intervening_delete_or_other_kind_resets_all_fields():
     others = [(Kind.TOMBSTONE.value, b""), (Kind.BYTES.value, b'{"x":1}'), (JSON, b"1")]
     for kind, between in others:
-        actual = blamed(b'{"x":1}', between, b'{"x":1}', kinds=[JSON, kind, JSON])
+        actual = field_origins(b'{"x":1}', between, b'{"x":1}', kinds=[JSON, kind, JSON])
         assert actual == [("x", 3)]
 
 
 def test_unchanged_field_is_blamed_on_the_first_version():
-    assert blamed(b'{"x":1}') == [("x", 1)]
-    assert blamed(b'{"x":1}', b'{ "x": 1 }', b'{"x":1}') == [("x", 1)]
+    assert field_origins(b'{"x":1}') == [("x", 1)]
+    assert field_origins(b'{"x":1}', b'{ "x": 1 }', b'{"x":1}') == [("x", 1)]
 
 
 def test_search_stops_once_all_fields_are_resolved():
@@ -93,13 +93,13 @@ def test_search_stops_once_all_fields_are_resolved():
 
 
 def test_last_duplicate_field_wins():
-    assert blamed(b'{"x":1,"x":2}', b'{"x":2}') == [("x", 1)]
+    assert field_origins(b'{"x":1,"x":2}', b'{"x":2}') == [("x", 1)]
 
 
 # -- Searching for causes
 
 
-def walked(start, causes, limit=1000):
+def walk_causes(start, causes, limit=1000):
     search = CauseSearch(start, "k", limit)
     actual = []
     while (cause := search.next()) is not None:
@@ -110,23 +110,23 @@ def walked(start, causes, limit=1000):
 
 
 def test_commit_without_causes_yields_only_itself():
-    assert walked(7, {}) == [(7, 0)]
+    assert walk_causes(7, {}) == [(7, 0)]
 
 
 def test_causes_are_ordered_by_distance_then_latest_first():
     causes = {9: [3, 5], 5: [4, 1], 3: [2], 4: [2]}
-    assert walked(9, causes) == [(9, 0), (5, 1), (3, 1), (4, 2), (2, 2), (1, 2)]
+    assert walk_causes(9, causes) == [(9, 0), (5, 1), (3, 1), (4, 2), (2, 2), (1, 2)]
 
 
 def test_each_commit_appears_once_at_its_shortest_distance():
     causes = {9: [8, 1, 8], 8: [7, 1], 7: [1]}
-    assert walked(9, causes) == [(9, 0), (8, 1), (1, 1), (7, 2)]
+    assert walk_causes(9, causes) == [(9, 0), (8, 1), (1, 1), (7, 2)]
 
 
 @pytest.mark.parametrize("limit", range(6))
 def test_limit_truncates_the_result(limit):
     causes = {9: [3, 5], 5: [4, 1], 3: [2], 4: [2]}
-    assert walked(9, causes, limit) == walked(9, causes)[:limit]
+    assert walk_causes(9, causes, limit) == walk_causes(9, causes)[:limit]
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -136,15 +136,15 @@ def test_memory_is_bounded_and_no_cause_is_missed(seed):
         commit_ts: random.sample(range(1, commit_ts), min(commit_ts - 1, random.randint(0, 40)))
         for commit_ts in range(1, 200)
     }
-    everything = walked(199, causes)
-    assert everything == sorted(everything, key=lambda step: (step[1], -step[0]))
+    all_causes = walk_causes(199, causes)
+    assert all_causes == sorted(all_causes, key=lambda step: (step[1], -step[0]))
     search, actual = CauseSearch(199, "k", 30), []
     while (cause := search.next()) is not None:
         actual.append((cause.commit_ts, cause.distance))
         for commit_ts in causes[cause.commit_ts]:
             search.add(commit_ts)
             assert len(search._next_frontier) <= 60
-    assert actual == everything[:30]
+    assert actual == all_causes[:30]
 
 
 def test_cause_lists_the_keys_read_unless_all_are_relevant():

@@ -40,13 +40,13 @@ class Log:
         return self.store.apply([entry], Position(index, 3), configuration)[0]
 
 
-def opened(path, now_us=lambda: START_US):
+def open_store(path, now_us=lambda: START_US):
     return StateStore(path / "state", now_us=now_us)
 
 
 @pytest.fixture
 def store(tmp_path):
-    with closing(opened(tmp_path)) as store:
+    with closing(open_store(tmp_path)) as store:
         yield store
 
 
@@ -89,7 +89,7 @@ def test_entry_indexes_must_ascend(store):
 
 def test_group_timestamp_uses_the_local_clock_and_never_decreases(tmp_path):
     now_us = [START_US]
-    with closing(opened(tmp_path, lambda: now_us[0])) as store:
+    with closing(open_store(tmp_path, lambda: now_us[0])) as store:
         Log(store).commit(write("k"))
         now_us[0] -= 500
         assert codec.decode_group(store.group([])).committed_at_us == START_US
@@ -98,12 +98,12 @@ def test_group_timestamp_uses_the_local_clock_and_never_decreases(tmp_path):
 
 
 def test_reopening_resumes_at_the_same_position(tmp_path):
-    with closing(opened(tmp_path)) as store:
+    with closing(open_store(tmp_path)) as store:
         log = Log(store)
         log.commit(write("k"))
         log.entry([], configuration=b"members")
         before, position = store.head, store.position()
-    with closing(opened(tmp_path)) as store:
+    with closing(open_store(tmp_path)) as store:
         assert (store.head, store.position()) == (before, position)
         assert store.configuration() == b"members"
         assert Log(store, log.writer).commit(write("k")) == Committed(2, START_US, (2,))
@@ -113,9 +113,9 @@ def test_reopening_resumes_at_the_same_position(tmp_path):
 
 def test_receipts_survive_a_restart(tmp_path):
     command = Writer().submit(write("k"))
-    with closing(opened(tmp_path)) as store:
+    with closing(open_store(tmp_path)) as store:
         first = Log(store).entry([command])
-    with closing(opened(tmp_path)) as store:
+    with closing(open_store(tmp_path)) as store:
         assert Log(store).entry([command]) == first
 
 
@@ -157,7 +157,7 @@ while True:
         rest = process.stdout.read().split()
         process.wait()
         process.stdout.close()
-        with closing(opened(tmp_path)) as store:
+        with closing(open_store(tmp_path)) as store:
             # What the process wrote is in the page cache, and that survives a kill.
             assert store.position().index >= int(rest[-1] if rest else acknowledged)
             assert store.head.commit_ts == store.position().index
@@ -169,7 +169,7 @@ while True:
 
 class TestDurable:
     def test_database_that_lost_durable_data_is_rejected(self, tmp_path):
-        with closing(opened(tmp_path)) as store:
+        with closing(open_store(tmp_path)) as store:
             log = Log(store)
             log.commit(write("k"))
             store.checkpoint(tmp_path / "earlier")
@@ -178,38 +178,38 @@ class TestDurable:
         shutil.rmtree(tmp_path / "state" / "db-1")
         os.rename(tmp_path / "earlier", tmp_path / "state" / "db-1")
         with pytest.raises(StoreOpenError, match="at log index 1, but index 2 was durable before"):
-            opened(tmp_path)
+            open_store(tmp_path)
 
     def test_recovery_rewrites_the_wal_into_new_files(self, tmp_path):
         # After a failed fsync the log may be only in memory: Linux marks its pages as clean.
         crashed, truncated = tmp_path / "crashed", tmp_path / "cut"
-        with closing(opened(tmp_path)) as store:
+        with closing(open_store(tmp_path)) as store:
             Log(store).commit(write("k", b"1"))
             shutil.copytree(tmp_path / "state", crashed / "state")
         (log,) = wal_of(crashed / "state")
         assert log.stat().st_size > 0
-        with closing(opened(crashed)) as store:
+        with closing(open_store(crashed)) as store:
             assert store.position().index == 1
             shutil.copytree(crashed / "state", truncated / "state")
         for log in wal_of(truncated / "state"):
             log.write_bytes(b"")
-        with closing(opened(truncated)) as store:
+        with closing(open_store(truncated)) as store:
             assert store.position().index == 1
 
     def test_missing_database_is_rejected_and_not_recreated(self, tmp_path):
-        opened(tmp_path).close()
+        open_store(tmp_path).close()
         shutil.rmtree(tmp_path / "state" / "db-1")
         with pytest.raises(StoreOpenError, match="cannot be read"):
-            opened(tmp_path)
+            open_store(tmp_path)
 
     def test_second_open_is_rejected(self, store, tmp_path):
         with pytest.raises(StoreOpenError, match="cannot be opened"):
-            opened(tmp_path)
+            open_store(tmp_path)
 
 
 class TestFormat:
-    def break_row(self, tmp_path, key, row):
-        with closing(opened(tmp_path)) as store:
+    def corrupt_row(self, tmp_path, key, row):
+        with closing(open_store(tmp_path)) as store:
             Log(store).commit(write("k"))
             puts = [(Table.META, key, row)] if row is not None else []
             store._database.write(puts, [] if puts else [(Table.META, key)])
@@ -229,18 +229,18 @@ class TestFormat:
         ],
     )
     def test_foreign_database_is_rejected(self, tmp_path, key, row, expected):
-        self.break_row(tmp_path, key, row)
+        self.corrupt_row(tmp_path, key, row)
         with pytest.raises(StoreOpenError, match=expected) as caught:
-            opened(tmp_path)
+            open_store(tmp_path)
         assert str(tmp_path) in str(caught.value)
 
     def test_event_that_does_not_match_the_head_is_rejected(self, tmp_path):
-        with closing(opened(tmp_path)) as store:
+        with closing(open_store(tmp_path)) as store:
             Log(store).commit(write("k"))
             row = store._database.get(Table.EVENTS, u64(1))
             store._database.write([(Table.EVENTS, u64(1), b"\x00" * 32 + row[32:])], [])
         with pytest.raises(StoreOpenError, match="ends at commit_ts 1"):
-            opened(tmp_path)
+            open_store(tmp_path)
 
 
 def wal_of(directory):
@@ -277,23 +277,23 @@ class TestCheckpoint:
         """Tables are flushed one by one, so the WAL must be complete and synced first."""
         log = Log(store)
         log.commit(*[write(f"k{n:03d}") for n in range(500)])
-        prepared, synced = store.position(), {}
-        original = store._database.sync
+        prepared_position, synced_sizes = store.position(), {}
+        real_sync = store._database.sync
 
         def sync():
-            original()
-            synced.update({p.name: p.stat().st_size for p in wal_of(tmp_path / "state")})
+            real_sync()
+            synced_sizes.update({p.name: p.stat().st_size for p in wal_of(tmp_path / "state")})
 
         monkeypatch.setattr(store._database, "sync", sync)
         only_events = [store._database._tables[Table.EVENTS]]
         monkeypatch.setattr(store._database, "_tables", only_events)
         eventually(store.prepare_checkpoint, description="the events on disk")
-        shutil.copytree(tmp_path / "state", tmp_path / "left")
-        for path in wal_of(tmp_path / "left"):
-            os.truncate(path, synced.get(path.name, 0))
-        with closing(StateStore(tmp_path / "left", now_us=lambda: 1)) as left:
-            assert left.position() == prepared
-            with left.view() as view:
+        shutil.copytree(tmp_path / "state", tmp_path / "crashed")
+        for path in wal_of(tmp_path / "crashed"):
+            os.truncate(path, synced_sizes.get(path.name, 0))
+        with closing(StateStore(tmp_path / "crashed", now_us=lambda: 1)) as recovered:
+            assert recovered.position() == prepared_position
+            with recovered.view() as view:
                 check_chain(view)
                 assert len(list(view.keys("default", "a"))) == 500
 
@@ -350,7 +350,7 @@ class TestCheckpoint:
     def test_versions_continue_from_the_installed_checkpoint(self, store, tmp_path):
         """The cached version of a key differs from the one in the checkpoint."""
         Log(store).commit(write("k"))
-        with closing(opened(tmp_path / "other")) as other:
+        with closing(open_store(tmp_path / "other")) as other:
             log = Log(other, Writer(client=2))
             for _ in range(5):
                 log.commit(write("k"))
@@ -394,7 +394,7 @@ class TestCrashDuringInstall:
         pass
 
     def test_the_old_or_the_new_state_is_found(self, tmp_path, monkeypatch):
-        with closing(opened(tmp_path)) as store:
+        with closing(open_store(tmp_path)) as store:
             Log(store).commit(write("k", b"1"))
             store.checkpoint(tmp_path / "copy")
         for step in range(1, 200, 2):
@@ -412,13 +412,13 @@ class TestCrashDuringInstall:
         remaining = [step]
 
         def crashing(call):
-            def stepping(*arguments, **options):
+            def call_or_crash(*arguments, **options):
                 remaining[0] -= 1
                 if remaining[0] == 0:
                     raise self.Crash
                 return call(*arguments, **options)
 
-            return stepping
+            return call_or_crash
 
         with monkeypatch.context() as patch:
             for name in ("rename", "replace", "fsync", "open", "close", "walk"):
@@ -464,7 +464,7 @@ def test_readers_on_other_threads_never_see_half_a_commit(store):
 
 
 def test_a_closed_store_gives_no_views(tmp_path):
-    store = opened(tmp_path)
+    store = open_store(tmp_path)
     store.close()
     store.close()
     with pytest.raises(StoreFailedError, match="is closed"):

@@ -31,20 +31,20 @@ def rows_of(store):
 @pytest.fixture(scope="module")
 def intact_store(tmp_path_factory):
     """A store with SST files and a WAL, and all its rows at each index."""
-    path = tmp_path_factory.mktemp("whole")
-    writer, known = Writer(), {}
+    path = tmp_path_factory.mktemp("intact")
+    writer, rows_by_index = Writer(), {}
     with closing(StateStore(path / "state", now_us=lambda: START_US)) as store:
         for index in range(1, COMMITS + 1):
             value = b'"%s"' % (b"%d" % index * 40)
             command = writer.submit(*[write(f"k{index}.{n}", value) for n in range(10)])
             store.apply([Entry(index, 1, store.group([command]))], Position(index, 1), b"m")
-            known[index] = rows_of(store)
+            rows_by_index[index] = rows_of(store)
             if index == COMMITS // 2:
                 for table in store._database._tables:
                     table.flush()
         # After a sync an earlier state would be rejected, but this test needs one.
         shutil.copytree(path / "state", path / "copy")
-    return path / "copy", known
+    return path / "copy", rows_by_index
 
 
 def files(path, pattern):
@@ -76,7 +76,7 @@ def test_flip_at_the_start_of_the_last_manifest_record_is_rejected_or_harmless(
 
 
 def flip_and_open(intact_store, tmp_path, name, offset, bits):
-    source, known = intact_store
+    source, rows_by_index = intact_store
     path = tmp_path / "state"
     shutil.rmtree(path, ignore_errors=True)
     shutil.copytree(source, path)
@@ -90,7 +90,7 @@ def flip_and_open(intact_store, tmp_path, name, offset, bits):
             index = store.position().index
             assert COMMITS // 2 <= index <= COMMITS
             assert index == COMMITS or pattern == "*.log"
-            assert rows_of(store) == known[index]
+            assert rows_of(store) == rows_by_index[index]
             with store.view() as view:
                 check_chain(view)
     except (StoreOpenError, StoreFailedError):
@@ -98,7 +98,7 @@ def flip_and_open(intact_store, tmp_path, name, offset, bits):
 
 
 def test_truncated_wal_gives_an_earlier_state(intact_store, tmp_path):
-    source, known = intact_store
+    source, rows_by_index = intact_store
     for fraction in (0.2, 0.5, 0.9):
         path = tmp_path / str(fraction)
         shutil.copytree(source, path)
@@ -108,4 +108,4 @@ def test_truncated_wal_gives_an_earlier_state(intact_store, tmp_path):
         with closing(StateStore(path, now_us=lambda: START_US)) as store:
             index = store.position().index
             assert COMMITS // 2 <= index < COMMITS
-            assert rows_of(store) == known[index]
+            assert rows_of(store) == rows_by_index[index]

@@ -33,19 +33,19 @@ def test_written_version_is_cached():
 
 
 def test_other_versions_come_from_the_database():
-    stored = MemoryRows()
-    stored.write([(Table.LATEST, b"k", encode_latest(*OLD))], [])
-    assert LastVersions(stored).get(b"k") == OLD
+    rows = MemoryRows()
+    rows.write([(Table.LATEST, b"k", encode_latest(*OLD))], [])
+    assert LastVersions(rows).get(b"k") == OLD
 
 
 def test_versions_that_are_read_stay_cached(monkeypatch):
     monkeypatch.setattr(table_rows, "VERSIONS_MAX", 4)
     versions = LastVersions(NoRows())
-    versions.update({b"asked for": OLD, b"left alone": OLD})
+    versions.update({b"hot": OLD, b"cold": OLD})
     for number in range(20):
         versions.update({b"%d" % number: OLD})
-        assert versions.get(b"asked for") == OLD
-    assert versions.get(b"left alone") is None
+        assert versions.get(b"hot") == OLD
+    assert versions.get(b"cold") is None
 
 
 def test_newer_version_replaces_the_cached_one(monkeypatch):
@@ -57,19 +57,19 @@ def test_newer_version_replaces_the_cached_one(monkeypatch):
 
 
 def test_a_queue_is_read_in_order_while_it_grows_and_shrinks():
-    stored = MemoryRows()
-    queue = QueuedRows(stored, Table.RECEIPT_GROUPS)
+    rows = MemoryRows()
+    queue = QueuedRows(rows, Table.RECEIPT_GROUPS)
     assert queue.first(u64(0)) is None
     for number in range(100):
-        stored.write([(Table.RECEIPT_GROUPS, u64(3 * number), b"%d" % number)], [])
+        rows.write([(Table.RECEIPT_GROUPS, u64(3 * number), b"%d" % number)], [])
     for number in range(100):
         assert queue.first(u64(3 * number - 2 if number else 0)) == (
             u64(3 * number),
             b"%d" % number,
         )
-        stored.write([], [(Table.RECEIPT_GROUPS, u64(3 * number))])
+        rows.write([], [(Table.RECEIPT_GROUPS, u64(3 * number))])
     assert queue.first(u64(298)) is None
-    stored.write([(Table.RECEIPT_GROUPS, u64(300), b"more")], [])
+    rows.write([(Table.RECEIPT_GROUPS, u64(300), b"more")], [])
     assert queue.first(u64(298)) == (u64(300), b"more")
 
 

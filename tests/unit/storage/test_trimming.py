@@ -316,15 +316,15 @@ def test_timestamp_shared_with_a_retained_event_is_resolved(history):
         for _ in range(3):
             history.commit(write("hb", agent="beat"))
     history.commit(system_operation(Rule("beat", "", versions=1)))
-    again_us = at_us + 3 * 60_000_000
+    second_write_us = at_us + 3 * 60_000_000
     history.trim()
     with history.view() as view:
         assert [event.commit_ts for event in view.events(end_ts=8) if event] == [1, 6]
         assert view.first_committed_at_us == at_us
-        for time_us, version in (at_us, 1), (again_us - 1, 1), (again_us, 2):
+        for time_us, version in (at_us, 1), (second_write_us - 1, 1), (second_write_us, 2):
             at = view.resolve_time(time_us)
             assert view.get("default", "a", "notes", at=at).version == version, time_us
-        assert view.resolve_time(again_us, first=True) == 6
+        assert view.resolve_time(second_write_us, first=True) == 6
 
 
 def test_explanations_report_trimmed_commits(history):
@@ -415,14 +415,14 @@ def test_verification_passes_when_a_rule_is_set_concurrently(history, monkeypatc
     monkeypatch.setattr("statehouse_server.storage.table_rows.YIELD_AFTER_ROWS", 1)
     history.commit(system_operation(Rule("a", "k", versions=1)))
     for pause in range(0, 24, 4):
-        later = f"l{pause}"
+        new_key = f"l{pause}"
         for number in range(4):
-            history.commit(write("k", str(number).encode()), write(later, str(number).encode()))
+            history.commit(write("k", str(number).encode()), write(new_key, str(number).encode()))
         history.trim()
         with history.view() as view:
             checks = view.verify()
             rows = [next(checks, None) for _ in range(pause)]
-            history.commit(system_operation(Rule("a", later, versions=1)))
+            history.commit(system_operation(Rule("a", new_key, versions=1)))
             history.trim()
             last = [row for row in [*rows, *checks] if row is not None][-1]
             assert not last.fault

@@ -57,7 +57,7 @@ class CountedRows:
         return sum(self.count.values()) - before
 
 
-def counted(store):
+def counting_view(store):
     rows = CountedRows(store.rows)
     return rows, StateView(rows, store.head, lambda: None)
 
@@ -97,13 +97,13 @@ def test_fork_cost_is_independent_of_the_parents_size():
 def test_historical_read_takes_one_seek(at):
     for versions in (60, 120):
         store, _ = store_of(1, versions)
-        rows, view = counted(store)
+        rows, view = counting_view(store)
         assert rows.rows_read_by(lambda: view.get("default", "a", "k00000", at)) == 1  # noqa: B023  # called at once
 
 
 def test_current_read_takes_two_reads():
     store, _ = store_of(1, 100)
-    rows, view = counted(store)
+    rows, view = counting_view(store)
     assert rows.rows_read_by(lambda: view.get("default", "a", "k00000")) == 2
 
 
@@ -111,7 +111,7 @@ def test_fork_read_takes_one_more_seek_per_ancestor():
     store, writer = store_of(1, 50)
     store.apply(group(writer.submit(system_operation(Fork("a", 40), agent="f"))))
     store.apply(group(writer.submit(system_operation(Fork("f", 51), agent="g"))))
-    rows, view = counted(store)
+    rows, view = counting_view(store)
     # The lineage, the erasures of both forks, then the segments.
     assert rows.rows_read_by(lambda: view.get("default", "g", "k00000")) == 3 + 2 + 3
     assert rows.rows_read_by(lambda: view.get("default", "g", "k00000")) == 3
@@ -121,7 +121,7 @@ def test_key_listing_cost_is_independent_of_versions():
     costs = set()
     for versions in (2, 20):
         store, _ = store_of(50, versions)
-        rows, view = counted(store)
+        rows, view = counting_view(store)
         costs.add(rows.rows_read_by(lambda: view.keys("default", "a")))  # noqa: B023  # called at once
     assert costs == {1 + 50 + 1}  # whether the agent was removed since; the keys; the end
 
@@ -131,7 +131,7 @@ def test_first_keys_cost_the_same_however_many_follow(reverse):
     costs = set()
     for keys in (10, 300):
         store, _ = store_of(keys, 1)
-        rows, view = counted(store)
+        rows, view = counting_view(store)
         costs.add(rows.rows_read_by(lambda: islice(view.keys("default", "a", reverse=reverse), 3)))  # noqa: B023  # called at once
     assert len(costs) == 1
 
@@ -141,7 +141,7 @@ def test_an_emptied_prefix_costs_nothing():
     for keys in (10, 300):
         store, writer = store_of(keys, 1)
         store.apply(group(writer.submit(*[delete(f"k{number:05}") for number in range(keys)])))
-        rows, view = counted(store)
+        rows, view = counting_view(store)
         costs.add(rows.rows_read_by(lambda: view.keys("default", "a", "k")))  # noqa: B023  # called at once
     assert len(costs) == 1
 
@@ -152,7 +152,7 @@ def test_diff_cost_depends_on_keys_and_changes_not_history():
         store, writer = store_of(200, versions)
         before = store.head.commit_ts
         store.apply(group(writer.submit(write("k00007", b'"new"'))))
-        rows, view = counted(store)
+        rows, view = counting_view(store)
         costs.add(rows.rows_read_by(lambda: view.diff("default", "a", before, "a", before + 1)))  # noqa: B023  # called at once
     (cost,) = costs
     assert cost <= 2 * 200 + 8
@@ -162,7 +162,7 @@ def test_diff_does_not_read_values_shared_by_fork_and_parent():
     store, writer = store_of(200, 5)
     store.apply(group(writer.submit(system_operation(Fork("a", store.head.commit_ts), agent="f"))))
     store.apply(group(writer.submit(write("k00007", b'"new"', agent="f"))))
-    rows, view = counted(store)
+    rows, view = counting_view(store)
     last = store.head.commit_ts
     rows.rows_read_by(lambda: view.diff("default", "a", last, "f", last))
     assert rows.count[Table.RECORDS] == 2 + 1  # both values, and a seek for the fork's erasures
@@ -172,7 +172,7 @@ def test_blame_stops_reading_once_all_fields_are_known():
     store, writer = MemoryStore(), Writer()
     for number in range(100):
         store.apply(group(writer.submit(write("k", b'{"n":%d}' % number))))
-    rows, view = counted(store)
+    rows, view = counting_view(store)
     rows.rows_read_by(lambda: view.blame("default", "a", fields=True))
     assert rows.count[Table.RECORDS] <= 4
 
@@ -181,7 +181,7 @@ def test_blame_decodes_a_commit_once_for_all_the_keys_it_wrote():
     store, writer = MemoryStore(), Writer()
     keys = [write(f"k{number}", b"{}") for number in range(500)]
     store.apply(group(writer.submit(*keys)))
-    rows, view = counted(store)
+    rows, view = counting_view(store)
     rows.rows_read_by(lambda: view.blame("default", "a", fields=True))
     assert rows.count[Table.EVENTS] == 1
 
@@ -195,11 +195,11 @@ def test_blame_does_not_retain_the_values_of_old_versions():
     view = store.view()
     tracemalloc.start()
     try:
-        (observed,) = [row for row in view.blame("default", "a", fields=True) if row is not None]
+        (blame_row,) = [row for row in view.blame("default", "a", fields=True) if row is not None]
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert [field.version for field in observed.fields] == [1, *range(1, 101)]
+    assert [field.version for field in blame_row.fields] == [1, *range(1, 101)]
     assert peak_bytes < 3_000_000
 
 

@@ -99,10 +99,10 @@ class TestProofs:
 def test_a_single_event_comes_without_its_values(store, writer):
     precondition, metadata = version_is("j", 0), Metadata("me", caused_by=(1,))
     store.commit(writer.submit())
-    submitted = writer.submit(
+    command = writer.submit(
         write("k", b"7"), delete("j"), preconditions=[precondition], metadata=metadata
     )
-    store.commit(submitted)
+    store.commit(command)
     with store.view() as view:
         event = view.event(2)
         assert (event.commit_ts, event.txn_id, event.metadata) == (2, "t", metadata)

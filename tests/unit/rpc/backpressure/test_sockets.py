@@ -40,7 +40,7 @@ def test_clients_holding_the_last_file_descriptors_are_disconnected(tmp_path):
             pass
         count = sockets.disconnect_surplus(port)
         assert 0 < count < len(accepted)
-        # The server closes the ended connections, which frees their descriptors.
+        # The server closes the disconnected sockets, which frees their descriptors.
         closed, _, _ = select.select(accepted, [], [], 0)
         assert len(closed) == count
         for connection in closed:

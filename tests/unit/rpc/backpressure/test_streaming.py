@@ -16,7 +16,7 @@ def build(keys):
     return state_pb2.ListKeysResponse(keys=keys, served_at=7)
 
 
-def sent(rows):
+def sent_chunks(rows):
     """The keys in each message when streaming this many rows."""
 
     async def gather():
@@ -31,26 +31,26 @@ def sent(rows):
 
 @pytest.mark.parametrize("rows", [[], [None, None]])
 def test_empty_result_is_one_empty_message(rows):
-    assert sent(rows) == [[]]
+    assert sent_chunks(rows) == [[]]
 
 
 def test_all_rows_are_sent_in_order():
     rows = ["x" * (n % 7) for n in range(3 * limits.CHUNK_ROWS_MAX + 1)]
-    chunks = sent(rows)
+    chunks = sent_chunks(rows)
     assert [row for chunk in chunks for row in chunk] == rows
     assert all(0 < len(chunk) <= limits.CHUNK_ROWS_MAX for chunk in chunks)
 
 
 def test_a_message_ends_with_the_row_that_fills_it():
     big = "x" * limits.CHUNK_BYTES_MAX
-    assert [len(chunk) for chunk in sent(["", big, "", big, big])] == [2, 2, 1]
+    assert [len(chunk) for chunk in sent_chunks(["", big, "", big, big])] == [2, 2, 1]
 
 
 def test_read_yields_by_time_regardless_of_row_count():
     now_s, rounds = 0.0, 0
 
     async def scenario():
-        async def other():
+        async def other_task():
             nonlocal rounds
             while True:
                 rounds += 1
@@ -62,7 +62,7 @@ def test_read_yields_by_time_regardless_of_row_count():
                 now_s += TURN_S
                 yield str(number)
 
-        task = asyncio.create_task(other())
+        task = asyncio.create_task(other_task())
         pacer = Pacer(lambda: False, ResponseBudget(print), now_s=lambda: now_s)
         async for _ in messages(pacer, slow_rows(), len, build):
             pass
@@ -73,10 +73,10 @@ def test_read_yields_by_time_regardless_of_row_count():
 
 
 def test_oversized_row_is_encoded_in_a_thread():
-    threads = []
+    on_main_thread = []
 
     def encode(keys):
-        threads.append(threading.current_thread() is threading.main_thread())
+        on_main_thread.append(threading.current_thread() is threading.main_thread())
         return build(keys)
 
     async def scenario():
@@ -85,16 +85,16 @@ def test_oversized_row_is_encoded_in_a_thread():
         return [message async for message in messages(pacer, rows, len, encode)]
 
     assert len(asyncio.run(scenario())) == 2
-    assert threads == [False, True]
+    assert on_main_thread == [False, True]
 
 
 def test_long_search_sends_partial_results(monkeypatch):
     monkeypatch.setattr(streaming, "KEEPALIVE_INTERVAL_S", 0.0)
     monkeypatch.setattr("statehouse_server.rpc.backpressure.scheduler.TURN_S", 0.0)
-    assert sent([None, "a", None]) == [[], ["a"], []]
+    assert sent_chunks([None, "a", None]) == [[], ["a"], []]
 
 
-def test_at_most_ignores_none_and_zero_means_all():
+def test_limit_rows_ignores_none_and_zero_means_all():
     rows = [None, 1, None, 2, 3]
     assert list(limit_rows(rows, 2)) == [None, 1, None, 2]
     assert list(limit_rows(rows, 0)) == rows

@@ -150,7 +150,8 @@ def test_health_reflects_ability_to_serve(tmp_path):
                     for name in names
                 ]
                 return [
-                    health_pb2.HealthCheckResponse.ServingStatus.Name(a.status) for a in responses
+                    health_pb2.HealthCheckResponse.ServingStatus.Name(response.status)
+                    for response in responses
                 ]
 
             names = ["", *(SERVICES[name] for name in ("v1", "state", "history", "cluster"))]
@@ -175,8 +176,10 @@ def test_reflection_lists_the_services_and_unknown_methods_are_unimplemented(tmp
             reflection = reflection_pb2_grpc.ServerReflectionStub(node.channel)
             request = reflection_pb2.ServerReflectionRequest(list_services="")
             async for response in reflection.ServerReflectionInfo(iter([request])):
-                listed = {result.name for result in response.list_services_response.service}
-            assert set(SERVICES.values()) | {"grpc.health.v1.Health"} <= listed
+                service_names = {
+                    service.name for service in response.list_services_response.service
+                }
+            assert set(SERVICES.values()) | {"grpc.health.v1.Health"} <= service_names
             with pytest.raises(grpc.aio.AioRpcError) as error:
                 await node.channel.unary_unary("/statehouse.v2.StateService/Nothing")(b"")
             assert error.value.code() is Code.UNIMPLEMENTED

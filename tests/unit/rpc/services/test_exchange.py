@@ -87,23 +87,23 @@ def reason(reply):
 def test_each_call_gets_a_reply_with_its_id(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (_, stream):
-            response = await stream.round_trip(commit(1, "1", key="k"), commit(2, "2", key="j"))
-            assert {response[1].commit.commit_ts, response[2].commit.commit_ts} == {1, 2}
-            response = await stream.round_trip(
+            replies = await stream.round_trip(commit(1, "1", key="k"), commit(2, "2", key="j"))
+            assert {replies[1].commit.commit_ts, replies[2].commit.commit_ts} == {1, 2}
+            replies = await stream.round_trip(
                 get(7),
                 get(8, key="j"),
                 get(9, version=1),
                 get(10, consistency="CONSISTENCY_STALE"),
                 {"id": 11, "get_many": {"namespace": "ns", "agent_id": "a", "keys": ["j", "k"]}},
             )
-            assert [response[n].get.record.value.json for n in (7, 8, 9, 10)] == [
+            assert [replies[n].get.record.value.json for n in (7, 8, 9, 10)] == [
                 b"1",
                 b"2",
                 b"1",
                 b"1",
             ]
-            assert [record.value.json for record in response[11].get_many.records] == [b"2", b"1"]
-            assert {response[7].get.served_at, response[11].get_many.served_at} == {2}
+            assert [record.value.json for record in replies[11].get_many.records] == [b"2", b"1"]
+            assert {replies[7].get.served_at, replies[11].get_many.served_at} == {2}
 
     run(scenario)
 
@@ -111,11 +111,14 @@ def test_each_call_gets_a_reply_with_its_id(tmp_path):
 def test_reads_of_a_message_share_a_barrier_and_commits_one_wakeup(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
-            groups = []
-            original = node.consensus.propose_all
-            node.consensus.propose_all = lambda batch: (groups.append(len(batch)), original(batch))
+            batch_sizes = []
+            propose_all = node.consensus.propose_all
+            node.consensus.propose_all = lambda batch: (
+                batch_sizes.append(len(batch)),
+                propose_all(batch),
+            )
             await stream.round_trip(*[commit(n) for n in range(1, 21)])
-            assert groups == [20]
+            assert batch_sizes == [20]
             before = node.consensus.barriers
             await stream.round_trip(*[get(n) for n in range(1, 21)])
             assert node.consensus.barriers == before + 1
@@ -128,7 +131,7 @@ def test_reads_of_a_message_share_a_barrier_and_commits_one_wakeup(tmp_path):
 def test_failing_call_does_not_affect_others(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (_, stream):
-            response = await stream.round_trip(
+            replies = await stream.round_trip(
                 commit(1),
                 commit(2, preconditions=[{**KEY, "version": 9}]),
                 commit(3, text='"' + "x" * limits.VALUE_BYTES_MAX + '"'),
@@ -141,11 +144,11 @@ def test_failing_call_does_not_affect_others(tmp_path):
                 commit(10, key="j"),
                 get(11),
             )
-            assert response[1].commit.commit_ts == 1
-            assert response[10].commit.commit_ts == 2
-            assert response[11].HasField("get")
-            results = {n: reason(response[n]).removeprefix("REASON_") for n in range(2, 10)}
-            assert results == {
+            assert replies[1].commit.commit_ts == 1
+            assert replies[10].commit.commit_ts == 2
+            assert replies[11].HasField("get")
+            reasons = {n: reason(replies[n]).removeprefix("REASON_") for n in range(2, 10)}
+            assert reasons == {
                 2: "CONFLICT",
                 3: "TOO_LARGE",
                 4: "INVALID_ARGUMENT",
@@ -155,9 +158,9 @@ def test_failing_call_does_not_affect_others(tmp_path):
                 8: "INVALID_ARGUMENT",
                 9: "TOO_LARGE",
             }
-            assert response[2].error.conflicts[0].actual_version == 1
-            assert response[3].error.limit.name == "value_bytes_max"
-            assert response[2].code == grpc.StatusCode.ABORTED.value[0]
+            assert replies[2].error.conflicts[0].actual_version == 1
+            assert replies[3].error.limit.name == "value_bytes_max"
+            assert replies[2].code == grpc.StatusCode.ABORTED.value[0]
 
     run(scenario)
 
@@ -166,11 +169,11 @@ def test_repeated_op_id_returns_the_first_result(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
             node.consensus.drop_responses = 1
-            response = await stream.round_trip(commit(1, sequence=5))
-            assert reason(response[1]) == "REASON_OUTCOME_UNKNOWN"
-            response = await stream.round_trip(commit(2, sequence=5), commit(3, "2", sequence=5))
-            assert response[2].commit.commit_ts == 1
-            assert reason(response[3]) == "REASON_OP_ID_REUSED"
+            replies = await stream.round_trip(commit(1, sequence=5))
+            assert reason(replies[1]) == "REASON_OUTCOME_UNKNOWN"
+            replies = await stream.round_trip(commit(2, sequence=5), commit(3, "2", sequence=5))
+            assert replies[2].commit.commit_ts == 1
+            assert reason(replies[3]) == "REASON_OP_ID_REUSED"
 
     run(scenario)
 
@@ -180,13 +183,13 @@ def test_follower_redirects_each_call(tmp_path):
         async with open_exchange(tmp_path) as (node, stream):
             await stream.round_trip(commit(1))
             node.consensus.follow(node.consensus.other)
-            response = await stream.round_trip(
+            replies = await stream.round_trip(
                 commit(2), get(3), get(4, consistency="CONSISTENCY_STALE")
             )
             for number in (2, 3):
-                assert reason(response[number]) == "REASON_NOT_LEADER"
-                assert response[number].error.leader.address == "127.0.0.1:22"
-            assert response[4].get.record.version == 1
+                assert reason(replies[number]) == "REASON_NOT_LEADER"
+                assert replies[number].error.leader.address == "127.0.0.1:22"
+            assert replies[4].get.record.version == 1
 
     run(scenario)
 
@@ -199,9 +202,9 @@ def test_bug_is_reported_as_internal_without_details(tmp_path):
                 raise LookupError("secret inside")
 
             node.node.view = broken
-            response = await stream.round_trip(get(1))
-            assert reason(response[1]) == "REASON_INTERNAL"
-            assert "secret" not in response[1].error.message
+            replies = await stream.round_trip(get(1))
+            assert reason(replies[1]) == "REASON_INTERNAL"
+            assert "secret" not in replies[1].error.message
 
     run(scenario)
 
@@ -213,9 +216,9 @@ def test_full_queue_rejects_only_the_excess(tmp_path, monkeypatch):
         async with open_exchange(tmp_path) as (node, stream):
             node.consensus.hold = True
             await stream.send(*[commit(n) for n in range(1, 5)])
-            response = await stream.replies(2)
-            assert {reason(reply) for reply in response.values()} == {"REASON_OVERLOADED"}
-            assert set(response) == {3, 4}
+            replies = await stream.replies(2)
+            assert {reason(reply) for reply in replies.values()} == {"REASON_OVERLOADED"}
+            assert set(replies) == {3, 4}
             node.consensus.release()
             assert set(await stream.replies(2)) == {1, 2}
 
@@ -227,9 +230,9 @@ def test_reading_pauses_at_the_limit_of_calls_in_flight(tmp_path, monkeypatch):
 
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
-            arrived = []
+            payloads = []
             node.server._request_budget.record_delivery = lambda client, payload, **_: (
-                arrived.append(payload)
+                payloads.append(payload)
             )
             node.consensus.hold = True
             for number in range(1, 8):
@@ -239,7 +242,7 @@ def test_reading_pauses_at_the_limit_of_calls_in_flight(tmp_path, monkeypatch):
             await asyncio.sleep(0.05)
             assert node.consensus.proposed == 4
             # Waiting calls must not be buffered: thousands of streams may each hold megabytes.
-            assert sum(map(bool, arrived)) == 4
+            assert sum(map(bool, payloads)) == 4
             node.consensus.release()
             assert set(await stream.replies(7)) == set(range(1, 8))
 
@@ -253,24 +256,24 @@ def test_reading_pauses_while_replies_are_unread(tmp_path, monkeypatch):
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
             may_write, response_budget = asyncio.Event(), node.server._response_budget
-            original = response_budget.write
+            real_write = response_budget.write
 
             async def write(*arguments):
                 await may_write.wait()
-                await original(*arguments)
+                await real_write(*arguments)
 
             monkeypatch.setattr(response_budget, "write", write)
-            sent = 0
+            sent_count = 0
             while response_budget.unsent_bytes <= 100:
-                sent += 1
-                await stream.send(commit(sent))
+                sent_count += 1
+                await stream.send(commit(sent_count))
                 await asyncio.sleep(0.001)
-            for number in range(sent + 1, sent + 21):
+            for number in range(sent_count + 1, sent_count + 21):
                 await stream.send(commit(number))
             await asyncio.sleep(0.05)
-            assert node.consensus.proposed <= sent + 1
+            assert node.consensus.proposed <= sent_count + 1
             may_write.set()
-            assert set(await stream.replies(sent + 20)) == set(range(1, sent + 21))
+            assert set(await stream.replies(sent_count + 20)) == set(range(1, sent_count + 21))
             while response_budget.unsent_bytes:
                 await asyncio.sleep(0.001)
 
@@ -280,14 +283,14 @@ def test_reading_pauses_while_replies_are_unread(tmp_path, monkeypatch):
 def test_malformed_call_does_not_affect_others(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (_, stream):
-            valid = state_pb2.Call(**get(2)).SerializeToString()
+            valid_call = state_pb2.Call(**get(2)).SerializeToString()
             # Call 3 holds a malformed commit.
-            calls = [b"\xff\xff", b"\x08\x03\x12\x01\xff", valid]
+            calls = [b"\xff\xff", b"\x08\x03\x12\x01\xff", valid_call]
             request = state_pb2.EncodedExchangeRequest(calls=calls)
             await stream.call.write(request.SerializeToString())
-            response = await stream.replies(3)
-            assert {reason(response[0]), reason(response[3])} == {"REASON_INVALID_ARGUMENT"}
-            assert response[2].HasField("get")
+            replies = await stream.replies(3)
+            assert {reason(replies[0]), reason(replies[3])} == {"REASON_INVALID_ARGUMENT"}
+            assert replies[2].HasField("get")
 
     run(scenario)
 
@@ -340,18 +343,18 @@ def test_half_closed_stream_still_gets_its_replies(tmp_path):
 def test_stopping_node_completes_accepted_calls_and_ends_streams(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
-            idle = Stream(node)
-            await idle.round_trip(get(1))
+            idle_stream = Stream(node)
+            await idle_stream.round_trip(get(1))
             node.consensus.hold = True
             await stream.send(commit(1))
             while not node.consensus.held:
                 await asyncio.sleep(0.001)
-            stopping = asyncio.create_task(node.server.stop(100))
-            assert await idle.end() == (grpc.StatusCode.OK, None)
+            stop_task = asyncio.create_task(node.server.stop(100))
+            assert await idle_stream.end() == (grpc.StatusCode.OK, None)
             node.consensus.release()
             assert (await stream.replies(1))[1].commit.commit_ts == 1
             assert await stream.end() == (grpc.StatusCode.OK, None)
-            await asyncio.wait_for(stopping, 50)
+            await asyncio.wait_for(stop_task, 50)
 
     run(scenario)
 
@@ -361,8 +364,8 @@ def test_draining_node_rejects_new_calls(tmp_path):
         async with open_exchange(tmp_path) as (node, stream):
             await stream.round_trip(commit(1))
             await node.node.drain()
-            response = await stream.round_trip(commit(2), get(3))
-            assert {reason(reply) for reply in response.values()} == {"REASON_SHUTTING_DOWN"}
+            replies = await stream.round_trip(commit(2), get(3))
+            assert {reason(reply) for reply in replies.values()} == {"REASON_SHUTTING_DOWN"}
 
     run(scenario)
 
@@ -378,9 +381,9 @@ def test_disconnected_client_leaks_nothing(tmp_path):
             with contextlib.suppress(asyncio.CancelledError):
                 await stream.call.wait_for_connection()
             node.consensus.release()
-            other = Stream(node)
-            response = await other.round_trip(commit(1), commit(2, key="j"))
-            assert (response[1].commit.commit_ts, response[2].commit.commit_ts) == (1, 2)
+            other_stream = Stream(node)
+            replies = await other_stream.round_trip(commit(1), commit(2, key="j"))
+            assert (replies[1].commit.commit_ts, replies[2].commit.commit_ts) == (1, 2)
 
     run(scenario)
 
@@ -409,11 +412,11 @@ def test_stale_read_does_not_wait_for_another_reads_minimum_commit(tmp_path):
         async with open_exchange(tmp_path) as (_, stream):
             await stream.round_trip(commit(1))
             stale = {"consistency": "CONSISTENCY_STALE"}
-            response = await stream.round_trip(
+            replies = await stream.round_trip(
                 get(1, **stale, at_least=1), get(2, **stale, at_least=99)
             )
-            assert response[1].get.record.version == 1
-            assert reason(response[2]) == "REASON_NOT_READY"
+            assert replies[1].get.record.version == 1
+            assert reason(replies[2]) == "REASON_NOT_READY"
 
     run(scenario)
 
@@ -430,11 +433,11 @@ def test_verified_reads_share_a_view_and_a_slow_one_blocks_no_other(tmp_path, mo
 
             monkeypatch.setattr(StateView, "verify_agent", verify_agent)
             before = node.consensus.barriers
-            long = get(2, agent_id="long", verified={})
-            await stream.send(long, get(3, verified={}), get(4, verified={}))
-            response = await stream.replies(2)
-            assert [response[n].get.record.version for n in (3, 4)] == [1, 1]
-            assert response[3].get.verified
+            slow_call = get(2, agent_id="long", verified={})
+            await stream.send(slow_call, get(3, verified={}), get(4, verified={}))
+            replies = await stream.replies(2)
+            assert [replies[n].get.record.version for n in (3, 4)] == [1, 1]
+            assert replies[3].get.verified
             assert node.consensus.barriers <= before + 2
             may_end.set()
             assert not (await stream.replies(1))[2].get.record.version
@@ -463,10 +466,8 @@ def test_large_replies_are_split_across_messages(tmp_path):
             for number in (1, 2, 3):
                 await stream.round_trip(commit(number, text, key=f"k{number}"))
             fields = {"namespace": "ns", "agent_id": "a", "keys": ["k1", "k2", "k3"]}
-            response = await stream.round_trip(
-                *[{"id": n, "get_many": fields} for n in range(1, 6)]
-            )
-            for reply in response.values():
+            replies = await stream.round_trip(*[{"id": n, "get_many": fields} for n in range(1, 6)])
+            for reply in replies.values():
                 assert [len(record.value.json) for record in reply.get_many.records] == [
                     len(text)
                 ] * 3
@@ -488,8 +489,8 @@ def test_commit_replies_with_many_versions_are_split(tmp_path, monkeypatch):
             while len(node.consensus.held) < 8:
                 await asyncio.sleep(0)
             node.consensus.release()
-            response = await stream.replies(8)
-            assert [response[n].commit.versions for n in range(1, 8)] == [
+            replies = await stream.replies(8)
+            assert [replies[n].commit.versions for n in range(1, 8)] == [
                 [n] * 3 for n in range(1, 8)
             ]
 
@@ -510,8 +511,8 @@ def test_commit_replies_with_long_keys_are_split(tmp_path):
             while len(node.consensus.held) < 45:
                 await asyncio.sleep(0)
             node.consensus.release()
-            response = await stream.replies(45)
-            assert {len(reply.commit.results) for reply in response.values()} == {100}
+            replies = await stream.replies(45)
+            assert {len(reply.commit.results) for reply in replies.values()} == {100}
 
     run(scenario)
 
@@ -521,16 +522,16 @@ def test_large_message_yields_to_the_event_loop(tmp_path, monkeypatch):
 
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
-            submitted, submit = [], node.node.submit
+            batch_sizes, submit = [], node.node.submit
 
             def spy(commits):
-                submitted.append(len(commits))
+                batch_sizes.append(len(commits))
                 submit(commits)
 
             node.node.submit = spy
             replies = await stream.round_trip(*[commit(number) for number in range(1, 21)])
             assert [replies[number].commit.commit_ts for number in replies] == list(range(1, 21))
-            assert submitted == [1] * 20
+            assert batch_sizes == [1] * 20
 
     run(scenario)
 
@@ -543,7 +544,7 @@ def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
         await asyncio.sleep(60)
 
     class BlockedContext:
-        """A context whose writes never end."""
+        """A context whose writes block forever."""
 
         error = None
         requests = one_message()
@@ -589,11 +590,11 @@ def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
 def test_idle_stream_does_not_retain_its_last_message(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
-            large = get(1, key="k" * 3_000_000)
-            await stream.round_trip(large)
-            before_bytes, idle = allocated_bytes(), [Stream(node) for _ in range(8)]
-            for other in idle:
-                assert reason((await other.round_trip(large))[1]) == "REASON_TOO_LARGE"
+            large_call = get(1, key="k" * 3_000_000)
+            await stream.round_trip(large_call)
+            before_bytes, idle_streams = allocated_bytes(), [Stream(node) for _ in range(8)]
+            for other_stream in idle_streams:
+                assert reason((await other_stream.round_trip(large_call))[1]) == "REASON_TOO_LARGE"
             assert allocated_bytes() - before_bytes < 6_000_000
 
     run(scenario)

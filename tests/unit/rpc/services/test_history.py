@@ -44,7 +44,7 @@ async def query(node, name, /, **fields):
 
 
 def version_pairs(versions):
-    return [(response.record.version, response.record.commit_ts) for response in versions]
+    return [(version.record.version, version.record.commit_ts) for version in versions]
 
 
 def test_every_method_works_on_an_empty_store_and_reports_served_at(tmp_path):
@@ -92,12 +92,12 @@ def test_versions_include_their_metadata(tmp_path):
             await node.commit(("a", "other", "1"))
             await node.commit(("a", "k", None))
             await node.commit(("a", "k", b"raw"), metadata={"run_id": "r"})
-            response = (await query(node, "Versions", **KEY)).versions
-            assert version_pairs(response) == [(1, 1), (2, 3), (3, 4)]
-            assert [version.record.exists for version in response] == [True, False, True]
-            assert (response[0].txn_id, response[0].metadata.actor) == ("first", "me")
-            assert (response[2].record.value.raw, response[2].metadata.run_id) == (b"raw", "r")
-            assert {version.agent_id for version in response} == {"a"}
+            versions = (await query(node, "Versions", **KEY)).versions
+            assert version_pairs(versions) == [(1, 1), (2, 3), (3, 4)]
+            assert [version.record.exists for version in versions] == [True, False, True]
+            assert (versions[0].txn_id, versions[0].metadata.actor) == ("first", "me")
+            assert (versions[2].record.value.raw, versions[2].metadata.run_id) == (b"raw", "r")
+            assert {version.agent_id for version in versions} == {"a"}
             for expected, fields in (
                 ([3, 2, 1], {"newest_first": True}),
                 ([3], {"newest_first": True, "limit": 1}),
@@ -106,8 +106,8 @@ def test_versions_include_their_metadata(tmp_path):
                 ([2, 3], {"start": {"commit_ts": 2}, "end": {"commit_ts": 99}}),
                 ([], {"start": {"commit_ts": 99}}),
             ):
-                response = (await query(node, "Versions", **KEY, **fields)).versions
-                assert [version.record.version for version in response] == expected
+                versions = (await query(node, "Versions", **KEY, **fields)).versions
+                assert [version.record.version for version in versions] == expected
 
     run(scenario)
 
@@ -141,7 +141,7 @@ def test_version_pages_stay_in_one_generation(tmp_path):
             await node.commit({"namespace": "ns", "agent_id": "a", "mark": {"removal": {}}})
             await node.commit(fork("a", "p", 4))
             for end, commits in ({}, [4, 3]), ({"end": {"commit_ts": 2}}, [2, 1]):
-                results, after = [], 0
+                commit_timestamps, after = [], 0
                 while page := (
                     await query(
                         node,
@@ -153,9 +153,9 @@ def test_version_pages_stay_in_one_generation(tmp_path):
                         after_version=after,
                     )
                 ).versions:
-                    results.append(page[0].record.commit_ts)
+                    commit_timestamps.append(page[0].record.commit_ts)
                     after = page[0].record.version
-                assert results == commits
+                assert commit_timestamps == commits
 
     run(scenario)
 
@@ -192,17 +192,17 @@ def test_blame_names_the_commit_of_each_key_and_of_each_field(tmp_path):
             await node.commit(("a", "j", "[1]"))
             await node.commit(("a", "gone", "1"))
             await node.commit(("a", "gone", None))
-            response = (await query(node, "Blame", **AGENT, fields=True)).keys
-            assert [(key.last.record.key, key.last.record.commit_ts) for key in response] == [
+            keys = (await query(node, "Blame", **AGENT, fields=True)).keys
+            assert [(key.last.record.key, key.last.record.commit_ts) for key in keys] == [
                 ("j", 3),
                 ("k", 2),
             ]
-            assert not response[0].fields
+            assert not keys[0].fields
             assert [
-                (field.field, field.commit_ts, field.metadata.actor) for field in response[1].fields
+                (field.field, field.commit_ts, field.metadata.actor) for field in keys[1].fields
             ] == [("x", 1, "one"), ("y", 2, "two")]
-            plain = (await query(node, "Blame", **AGENT, prefix="k")).keys
-            assert [(key.last.record.key, len(key.fields)) for key in plain] == [("k", 0)]
+            without_fields = (await query(node, "Blame", **AGENT, prefix="k")).keys
+            assert [(key.last.record.key, len(key.fields)) for key in without_fields] == [("k", 0)]
             earlier = await query(node, "Blame", **AGENT, at={"commit_ts": 1})
             assert [key.last.record.version for key in earlier.keys] == [1]
             assert earlier.served_at == 1
@@ -285,8 +285,10 @@ def test_explain_reports_truncation(tmp_path):
             await write_causal_history(node)
             for limit, expected, truncated in ((1, [4], True), (3, [4, 3, 2], True), (4, 4, False)):
                 pages = await node.call("history", "Explain", **KEY, limit=limit)
-                response = [commit.event.commit_ts for page in pages for commit in page.commits]
-                assert response == ([4, 3, 2, 1] if expected == 4 else expected)
+                commit_timestamps = [
+                    commit.event.commit_ts for page in pages for commit in page.commits
+                ]
+                assert commit_timestamps == ([4, 3, 2, 1] if expected == 4 else expected)
                 assert pages[-1].truncated is truncated
             missing = await query(node, "Explain", **{**KEY, "key": "never"})
             assert not missing.commits
@@ -360,16 +362,18 @@ def test_labels_are_listed_with_the_commit_that_set_them(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"), ("b", "k", "1"))
-            set_at = await node.commit(label("a", "z", 1), label("a", "b", 1), label("b", "x", 1))
+            committed = await node.commit(
+                label("a", "z", 1), label("a", "b", 1), label("b", "x", 1)
+            )
             await node.commit(label("a", "z", 2))
             await node.commit(label("a", "gone", 1))
             await node.commit(label("a", "gone", 0))
-            response = (await query(node, "ListLabels", **AGENT)).labels
-            assert [(row.name, row.commit_ts, row.version, row.set_at) for row in response] == [
+            labels = (await query(node, "ListLabels", **AGENT)).labels
+            assert [(row.name, row.commit_ts, row.version, row.set_at) for row in labels] == [
                 ("b", 1, 1, 2),
                 ("z", 2, 2, 3),
             ]
-            assert response[0].set_at_us == set_at.committed_at_us
+            assert labels[0].set_at_us == committed.committed_at_us
 
     run(scenario)
 
@@ -411,7 +415,7 @@ def test_lineage_reports_ancestry_and_forks(tmp_path):
             assert not parent.ancestry
             assert [point.agent_id for point in parent.forks] == ["b"]
             versions = (await query(node, "Versions", **{**KEY, "agent_id": "b"})).versions
-            assert [(response.agent_id, response.record.version) for response in versions] == [
+            assert [(version.agent_id, version.record.version) for version in versions] == [
                 ("a", 1),
                 ("b", 2),
             ]
@@ -440,10 +444,8 @@ def test_cursor_reports_position_existence_and_version(tmp_path):
                 0,
             )
             assert deleted.served_at == 3
-            listed = await query(node, "ListCursors", namespace="ns")
-            assert [(response.name, response.exists) for response in listed.cursors] == [
-                ("other", True)
-            ]
+            listing = await query(node, "ListCursors", namespace="ns")
+            assert [(row.name, row.exists) for row in listing.cursors] == [("other", True)]
 
     run(scenario)
 
@@ -451,20 +453,20 @@ def test_cursor_reports_position_existence_and_version(tmp_path):
 def test_acknowledged_cursor_does_not_wake_watchers(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            follow = node.stream("state", "Replay", namespace="ns", follow=True)
-            await follow.read()
+            watch = node.stream("state", "Replay", namespace="ns", follow=True)
+            await watch.read()
             await node.commit(cursor("mine", 0))
             await node.commit(("a", "k", "1"))
             events = []
             while not events:
-                events = (await follow.read()).events
+                events = (await watch.read()).events
             assert [event.commit_ts for event in events] == [2]
-            follow.cancel()
+            watch.cancel()
 
     run(scenario)
 
 
-def test_verify_everything_a_suffix_or_one_agent(tmp_path):
+def test_verify_covers_all_events_a_suffix_or_one_agent(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             for _ in range(5):
@@ -570,8 +572,8 @@ def test_small_client_clock_skew_is_tolerated(tmp_path):
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
             time_us = time.time_ns() // 1000 + 100_000
-            results = await node.call("history", "Resolve", at={"time_us": time_us})
-            assert results.commit_ts == 1
+            response = await node.call("history", "Resolve", at={"time_us": time_us})
+            assert response.commit_ts == 1
             assert time.time_ns() // 1000 > time_us
             error = await node.expect_error("history", "Resolve", at={"time_us": time_us + 10**9})
             assert error.reason == "REASON_FUTURE_POINT"

@@ -13,7 +13,7 @@ from statehouse import AsyncStatehouse, TrimmedError
 from tests.helpers.served_node import CallError, run, serving
 
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
-SEEN = {**KEY, "version": 1, "read_at": 1}
+OBSERVATION = {**KEY, "version": 1, "read_at": 1}
 
 
 def test_the_client_continues_a_long_scan_and_reports_progress(tmp_path, monkeypatch):
@@ -23,7 +23,9 @@ def test_the_client_continues_a_long_scan_and_reports_progress(tmp_path, monkeyp
         async with serving(tmp_path) as node, AsyncStatehouse(node.address) as client:
             await node.commit(("a", "k", b"1"))
             for number in range(7):
-                await node.commit(("b", "k", b"1"), observations=[SEEN] if number % 6 == 0 else [])
+                await node.commit(
+                    ("b", "k", b"1"), observations=[OBSERVATION] if number % 6 == 0 else []
+                )
             reports = []
             impact = await client.impact(
                 "a", "k", namespace="ns", progress=lambda *report: reports.append(report)
@@ -42,7 +44,9 @@ def test_during_an_upgrade_a_transaction_commits_without_its_provenance(tmp_path
             consensus._status = replace(consensus._status, level=PROVENANCE_LEVEL - 1)
             group = consensus.machine.group
             consensus.machine.group = lambda *entry: proposed.append(entry) or group(*entry)
-            response = await node.commit(("b", "k", b"1"), observations=[SEEN | {"key": "input"}])
+            response = await node.commit(
+                ("b", "k", b"1"), observations=[OBSERVATION | {"key": "input"}]
+            )
             assert response.commit_ts == 2
             (((command,), _),) = proposed
             assert b"input" not in command
@@ -53,11 +57,11 @@ def test_during_an_upgrade_a_transaction_commits_without_its_provenance(tmp_path
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
-        ({"observations": [SEEN | {"key": "\0label"}]}, "INVALID_ARGUMENT"),
-        ({"observations": [SEEN | {"read_at": 2**64 - 1}]}, "INVALID_ARGUMENT"),
+        ({"observations": [OBSERVATION | {"key": "\0label"}]}, "INVALID_ARGUMENT"),
+        ({"observations": [OBSERVATION | {"read_at": 2**64 - 1}]}, "INVALID_ARGUMENT"),
         ({"links": [{"namespace": "ns", "agent_id": "a"}]}, "INVALID_ARGUMENT"),
-        ({"observations": [SEEN] * 1025}, "TOO_LARGE"),
-        ({"observations": [SEEN | {"key": "k" * 1000}] * 300}, "TOO_LARGE"),
+        ({"observations": [OBSERVATION] * 1025}, "TOO_LARGE"),
+        ({"observations": [OBSERVATION | {"key": "k" * 1000}] * 300}, "TOO_LARGE"),
     ],
 )
 def test_invalid_provenance_is_rejected(tmp_path, fields, reason):

@@ -49,27 +49,27 @@ def test_few_concurrent_large_reads_hold_memory(monkeypatch):
 
 def test_many_previews_of_large_values_do_not_block_the_loop(monkeypatch):
     monkeypatch.setattr(reads, "TURN_S", 0.0)
-    done = []
+    order = []
 
     class View:
         commit_ts = 7
 
         def get(self, *names):
-            done.append("key")
+            order.append("key")
 
-    async def other():
-        done.append("other")
+    async def other_task():
+        order.append("other")
 
     async def scenario():
         request = state_pb2.GetManyRequest(namespace="ns", agent_id="a", keys=["k"] * 1000)
         response = state_pb2.GetManyResponse()
         pacer = Pacer(lambda: False, ResponseBudget(print))
         coroutine = Reads(None, pacer, lambda: 0).fill_get_many(response, View(), request)
-        await asyncio.gather(coroutine, other())
+        await asyncio.gather(coroutine, other_task())
         assert len(response.records) == 1000
 
     asyncio.run(scenario())
-    assert done[:3] == ["key", "other", "key"]
+    assert order[:3] == ["key", "other", "key"]
 
 
 def test_concurrent_verified_reads_share_one_verification():
@@ -89,12 +89,12 @@ def test_concurrent_verified_reads_share_one_verification():
     async def scenario():
         request = state_pb2.GetRequest(namespace="ns", agent_id="a", key="k", verified={})
         reader = Reads(None, Pacer(lambda: False, ResponseBudget(print)), lambda: 0)
-        first = asyncio.create_task(reader.verify_read(View(), request))
+        first_task = asyncio.create_task(reader.verify_read(View(), request))
         await asyncio.sleep(0)
-        others = [asyncio.create_task(reader.verify_read(View(), request)) for _ in range(20)]
+        other_tasks = [asyncio.create_task(reader.verify_read(View(), request)) for _ in range(20)]
         await asyncio.sleep(0)
-        first.cancel()  # Its client disconnected; another caller takes over.
-        await asyncio.gather(*others)
+        first_task.cancel()  # Its client disconnected; another caller takes over.
+        await asyncio.gather(*other_tasks)
         assert not reader._verifying
 
     asyncio.run(scenario())

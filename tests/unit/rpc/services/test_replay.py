@@ -137,12 +137,12 @@ def test_watcher_gets_every_event_once_under_concurrent_writes(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "0"))
-            follow = node.stream("state", "Replay", **AGENT, follow=True)
+            watcher = node.stream("state", "Replay", **AGENT, follow=True)
             received = []
 
             async def read():
                 while len(received) < 101:
-                    page = await follow.read()
+                    page = await watcher.read()
                     received.extend(event.commit_ts for event in page.events)
 
             reader = asyncio.create_task(read())
@@ -152,7 +152,7 @@ def test_watcher_gets_every_event_once_under_concurrent_writes(tmp_path):
                     await asyncio.sleep(0.001)
             await reader
             assert received == list(range(1, 102))
-            follow.cancel()
+            watcher.cancel()
 
     run(scenario)
 
@@ -162,19 +162,19 @@ def test_hundreds_of_watchers_do_not_starve_other_calls(tmp_path):
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "0"))
             streams = [node.stream("state", "Replay", **AGENT, follow=True) for _ in range(300)]
-            for follow in streams:
-                await follow.read()
+            for watcher in streams:
+                await watcher.read()
             # Each waits for the next commit; commits and reads must get through in between.
             async with asyncio.timeout(60):
                 for number in range(1, 6):
                     await node.commit(("a", "k", str(number)))
                     await node.call("state", "Get", namespace="ns", agent_id="a", key="k")
-                for follow in streams:
+                for watcher in streams:
                     received = [1]
                     while received[-1] < 6:
-                        received += [event.commit_ts for event in (await follow.read()).events]
+                        received += [event.commit_ts for event in (await watcher.read()).events]
                     assert received == [1, 2, 3, 4, 5, 6]
-                    follow.cancel()
+                    watcher.cancel()
 
     run(scenario)
 
@@ -183,7 +183,7 @@ def test_watcher_may_start_after_the_end_or_with_the_last_events(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await write_history(node)
-            later = node.stream(
+            future_watcher = node.stream(
                 "state",
                 "Replay",
                 **AGENT,
@@ -191,21 +191,21 @@ def test_watcher_may_start_after_the_end_or_with_the_last_events(tmp_path):
                 start={"commit_ts": 8},
                 consistency="CONSISTENCY_STALE",
             )
-            tail = node.stream("state", "Replay", **AGENT, follow=True, last=1)
-            assert [event.commit_ts for event in (await tail.read()).events] == [5]
-            await later.read()
+            tail_watcher = node.stream("state", "Replay", **AGENT, follow=True, last=1)
+            assert [event.commit_ts for event in (await tail_watcher.read()).events] == [5]
+            await future_watcher.read()
             await node.commit(("a", "k", "7"))
             await node.commit(("a", "k", "8"))
             received = []
             while not received:
-                received = [event.commit_ts for event in (await later.read()).events]
+                received = [event.commit_ts for event in (await future_watcher.read()).events]
             assert received == [8]
-            rest = []
-            while len(rest) < 2:
-                rest += [event.commit_ts for event in (await tail.read()).events]
-            assert rest == [7, 8]
-            later.cancel()
-            tail.cancel()
+            tail_received = []
+            while len(tail_received) < 2:
+                tail_received += [event.commit_ts for event in (await tail_watcher.read()).events]
+            assert tail_received == [7, 8]
+            future_watcher.cancel()
+            tail_watcher.cancel()
 
     run(scenario)
 
@@ -233,18 +233,18 @@ def test_range_without_matching_events_reports_progress_promptly(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            follow = node.stream("state", "Replay", **AGENT, follow=True, start={"commit_ts": 2})
-            await follow.read()
+            watcher = node.stream("state", "Replay", **AGENT, follow=True, start={"commit_ts": 2})
+            await watcher.read()
             for _ in range(20):
                 await node.commit(("b", "k", "1"))
             clock = asyncio.get_running_loop().time
             committed_at_s = clock()
-            page = await follow.read()
+            page = await watcher.read()
             while page.served_at < 21:
-                page = await follow.read()
+                page = await watcher.read()
             assert not page.events
             assert clock() - committed_at_s < 3
-            follow.cancel()
+            watcher.cancel()
 
     run(scenario)
 
@@ -255,14 +255,14 @@ def test_idle_watcher_gets_progress_reports(tmp_path, monkeypatch):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            follow = node.stream("state", "Replay", **AGENT, follow=True, start={"commit_ts": 2})
-            await follow.read()
+            watcher = node.stream("state", "Replay", **AGENT, follow=True, start={"commit_ts": 2})
+            await watcher.read()
             await node.commit(("b", "k", "1"))
-            page = await follow.read()
+            page = await watcher.read()
             while page.served_at < 2:
-                page = await follow.read()
+                page = await watcher.read()
             assert not page.events
-            follow.cancel()
+            watcher.cancel()
 
     run(scenario)
 
@@ -284,11 +284,11 @@ def test_watcher_started_before_a_fork_gets_inherited_events(tmp_path, monkeypat
             await node.commit(("f", "k", "1"))
             late = node.stream("state", "Replay", **scope, start={"commit_ts": after})
             for stream in (early, late):
-                results = []
-                while 6 not in results:
+                received = []
+                while 6 not in received:
                     message = await stream.read()
-                    results += [event.commit_ts for event in message.events]
-                assert results == [*range(after, 3), 5, 6]  # 5 is the fork's system record
+                    received += [event.commit_ts for event in message.events]
+                assert received == [*range(after, 3), 5, 6]  # 5 is the fork's system record
                 stream.cancel()
 
     run(scenario)
@@ -305,17 +305,17 @@ def test_resumed_watcher_sees_the_end_of_the_previous_generation(tmp_path):
                 await node.commit(("a", "new", "1"))
             assert commit_timestamps(await node.call("state", "Replay", **AGENT)) == [7]
             stream = node.stream("state", "Replay", **AGENT, follow=True, start={"commit_ts": 3})
-            results = []
-            while 7 not in results:
-                results += commit_timestamps([await stream.read()])
-            assert results == [3, 4, 5, 6, 7]
-            # Both are read at once, because the watcher's node was busy.
+            received = []
+            while 7 not in received:
+                received += commit_timestamps([await stream.read()])
+            assert received == [3, 4, 5, 6, 7]
+            # The watcher reads both commits in one batch, as it would on a busy node.
             async with asyncio.TaskGroup() as group:
                 group.create_task(node.commit(removal))
                 group.create_task(node.commit(("a", "new", "2")))
-            while 9 not in results:
-                results += commit_timestamps([await stream.read()])
-            assert results == [3, 4, 5, 6, 7, 8, 9]
+            while 9 not in received:
+                received += commit_timestamps([await stream.read()])
+            assert received == [3, 4, 5, 6, 7, 8, 9]
             stream.cancel()
 
     run(scenario)
@@ -325,15 +325,15 @@ def test_linearizable_watcher_is_redirected_on_leadership_loss(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            follow = node.stream("state", "Replay", **AGENT, follow=True)
+            watcher = node.stream("state", "Replay", **AGENT, follow=True)
             stale = node.stream(
                 "state", "Replay", **AGENT, follow=True, consistency="CONSISTENCY_STALE"
             )
-            await follow.read()
+            await watcher.read()
             assert (await stale.read()).events
             node.consensus.follow(node.consensus.other)
             with pytest.raises(grpc.aio.AioRpcError) as caught:
-                await drain(follow)
+                await drain(watcher)
             assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
             stale.cancel()
 
@@ -399,14 +399,14 @@ def test_invalid_filters_are_rejected(tmp_path, fields):
 def test_watcher_of_a_prefix_gets_commits_under_it(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            follow = node.stream("state", "Replay", namespace="ns", prefix="x/", follow=True)
-            await follow.read()
+            watcher = node.stream("state", "Replay", namespace="ns", prefix="x/", follow=True)
+            await watcher.read()
             await write_runs(node)
             received = []
             while len(received) < 4:
-                received += [event.commit_ts for event in (await follow.read()).events]
+                received += [event.commit_ts for event in (await watcher.read()).events]
             assert received == [1, 2, 3, 4]
-            follow.cancel()
+            watcher.cancel()
 
     run(scenario)
 
@@ -450,8 +450,8 @@ def test_proof_only_covers_all_events_without_their_content(tmp_path):
             assert [link for page in pages for link in page.events] == links[1:3]
             first = await node.call("state", "Replay", proof_only=True, limit=1)
             assert [link for page in first for link in page.events] == links[:1]
-            for narrowed in (AGENT, {"prefix": "a"}, {"caused_by": 1}, {"last": 1}):
-                error = await node.expect_error("state", "Replay", proof_only=True, **narrowed)
+            for filters in (AGENT, {"prefix": "a"}, {"caused_by": 1}, {"last": 1}):
+                error = await node.expect_error("state", "Replay", proof_only=True, **filters)
                 assert error.reason == "REASON_INVALID_ARGUMENT"
             error = await node.expect_error("state", "Replay", proof_only=True, follow=True)
             assert "omit" in error.text
@@ -531,36 +531,36 @@ def test_scan_for_the_last_events_sends_keepalives(tmp_path, monkeypatch):
 
 
 def test_slow_reader_holds_no_resources(tmp_path, monkeypatch):
-    held = set()
-    make, close = StateStore.view, StateView.close
+    open_views = set()
+    open_view, close = StateStore.view, StateView.close
 
     def tracking_view(store):
-        view = make(store)
-        held.add(id(view))
+        view = open_view(store)
+        open_views.add(id(view))
         return view
 
-    def closed(view):
-        held.discard(id(view))
+    def tracking_close(view):
+        open_views.discard(id(view))
         close(view)
 
     monkeypatch.setattr(StateStore, "view", tracking_view)
-    monkeypatch.setattr(StateView, "close", closed)
+    monkeypatch.setattr(StateView, "close", tracking_close)
 
     async def scenario():
         async with serving(tmp_path) as node:
-            follow = node.stream("state", "Replay", **AGENT, follow=True)
-            await follow.read()
+            watcher = node.stream("state", "Replay", **AGENT, follow=True)
+            await watcher.read()
             # Much more than gRPC buffers for a client that is not reading.
             for _ in range(300):
                 await node.commit(("a", "k", b"x" * 100_000))
-            assert not held
+            assert not open_views
             for _ in range(100):
                 await node.commit(("b", "k", "1"))
-            assert not held
+            assert not open_views
             received = []
             while len(received) < 300:
-                received += [event.commit_ts for event in (await follow.read()).events]
+                received += [event.commit_ts for event in (await watcher.read()).events]
             assert received == list(range(1, 301))
-            follow.cancel()
+            watcher.cancel()
 
     run(scenario)

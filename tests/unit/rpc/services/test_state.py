@@ -341,8 +341,8 @@ def test_follower_returns_a_leader_hint(tmp_path):
                 await node.commit(("a", "k", "2"))
             assert error.value.code is Code.FAILED_PRECONDITION
             assert error.value.details.leader.address == "127.0.0.1:22"
-            linear = await node.expect_error("state", "Get", **KEY)
-            assert linear.reason == "REASON_NOT_LEADER"
+            read_error = await node.expect_error("state", "Get", **KEY)
+            assert read_error.reason == "REASON_NOT_LEADER"
             stale = await node.call("state", "Get", **KEY, consistency="CONSISTENCY_STALE")
             assert (stale.record.value.json, stale.served_at) == (b"1", 1)
             node.consensus.follow(None)
@@ -471,11 +471,11 @@ def test_bug_is_reported_as_internal_without_details(tmp_path, caplog):
 def test_draining_node_rejects_new_calls_and_ends_watches(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            follow = node.stream("state", "Replay", follow=True)
-            await follow.read()
+            watcher = node.stream("state", "Replay", follow=True)
+            await watcher.read()
             await node.node.drain()
             with pytest.raises(grpc.aio.AioRpcError) as caught:
-                await drain(follow)
+                await drain(watcher)
             assert caught.value.code() is Code.UNAVAILABLE
             with pytest.raises(CallError) as error:
                 await node.commit(("a", "k", "1"))
@@ -517,15 +517,15 @@ def test_stale_read_waits_for_at_least_with_a_timeout(tmp_path, name):
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
             fields = KEY if name == "Get" else AGENT
-            stale = {**fields, "consistency": "CONSISTENCY_STALE"}
-            await node.call("state", name, **stale, at_least=1)
-            task = asyncio.create_task(node.call("state", name, **stale, at_least=2))
+            stale_fields = {**fields, "consistency": "CONSISTENCY_STALE"}
+            await node.call("state", name, **stale_fields, at_least=1)
+            task = asyncio.create_task(node.call("state", name, **stale_fields, at_least=2))
             await asyncio.sleep(0.05)
             assert not task.done()
             await node.commit(("a", "k", "2"))
             response = await task
             assert (response if name == "Get" else response[0]).served_at == 2
-            error = await node.expect_error("state", name, **stale, at_least=2**64 - 1)
+            error = await node.expect_error("state", name, **stale_fields, at_least=2**64 - 1)
             assert error.reason == "REASON_NOT_READY"
             assert "applied commit_ts 2" in error.text
             # A leader is always up to date.

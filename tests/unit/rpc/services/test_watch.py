@@ -20,20 +20,20 @@ WATCHERS = 40
 
 async def read_through(stream, commit_ts):
     """The commit_ts of all events up to the given one."""
-    seen = []
-    while not seen or seen[-1] < commit_ts:
-        seen += [event.commit_ts for event in (await stream.read()).events]
-    return seen
+    received = []
+    while not received or received[-1] < commit_ts:
+        received += [event.commit_ts for event in (await stream.read()).events]
+    return received
 
 
 def test_event_is_encoded_once_for_all_watchers(tmp_path, monkeypatch):
     encoded, encode = [], watch.event_field
 
-    def counting(event):
+    def spy(event):
         encoded.append(event.commit_ts)
         return encode(event)
 
-    monkeypatch.setattr(watch, "event_field", counting)
+    monkeypatch.setattr(watch, "event_field", spy)
 
     async def scenario():
         async with serving(tmp_path) as node:
@@ -43,8 +43,8 @@ def test_event_is_encoded_once_for_all_watchers(tmp_path, monkeypatch):
             await asyncio.gather(*[stream.read() for stream in streams])
             for number in range(1, 6):
                 await node.commit(("a", "k", str(number)))
-            seen = await asyncio.gather(*[read_through(stream, 5) for stream in streams])
-            assert seen == [[1, 2, 3, 4, 5]] * WATCHERS
+            received = await asyncio.gather(*[read_through(stream, 5) for stream in streams])
+            assert received == [[1, 2, 3, 4, 5]] * WATCHERS
             assert sorted(encoded) == [1, 2, 3, 4, 5]
             for stream in streams:
                 stream.cancel()
@@ -53,10 +53,10 @@ def test_event_is_encoded_once_for_all_watchers(tmp_path, monkeypatch):
 
 
 def test_a_commit_reads_only_the_feeds_of_the_agents_it_writes_to(tmp_path, monkeypatch):
-    read, read_feed = [], watch.WatchHub._read_feed
+    agents_read, read_feed = [], watch.WatchHub._read_feed
 
     async def spy(self, feed, view):
-        read.append(feed.scope.agent_id)
+        agents_read.append(feed.scope.agent_id)
         await read_feed(self, feed, view)
 
     monkeypatch.setattr(watch.WatchHub, "_read_feed", spy)
@@ -70,10 +70,10 @@ def test_a_commit_reads_only_the_feeds_of_the_agents_it_writes_to(tmp_path, monk
             await asyncio.gather(*[stream.read() for stream in streams])
             await node.commit(("a0", "k", "0"))
             assert await read_through(streams[0], 1) == [1]
-            read.clear()
+            agents_read.clear()
             await node.commit(("a7", "k", "1"))
             assert await read_through(streams[7], 2) == [2]
-            assert set(read) == {"a7"}
+            assert set(agents_read) == {"a7"}
             for stream in streams:
                 stream.cancel()
 
@@ -85,30 +85,30 @@ def test_slow_watcher_still_gets_every_event(tmp_path, monkeypatch):
 
     async def scenario():
         async with serving(tmp_path) as node:
-            quick = node.stream("state", "Replay", namespace="ns", follow=True)
-            slow = node.stream("state", "Replay", namespace="ns", follow=True)
-            await asyncio.gather(quick.read(), slow.read())
-            task = asyncio.create_task(read_through(quick, 60))
+            fast_watcher = node.stream("state", "Replay", namespace="ns", follow=True)
+            slow_watcher = node.stream("state", "Replay", namespace="ns", follow=True)
+            await asyncio.gather(fast_watcher.read(), slow_watcher.read())
+            task = asyncio.create_task(read_through(fast_watcher, 60))
             for _ in range(60):
                 await node.commit(("a", "k", b"x" * 50_000))
             assert await task == list(range(1, 61))
-            assert await read_through(slow, 60) == list(range(1, 61))
-            quick.cancel()
-            slow.cancel()
+            assert await read_through(slow_watcher, 60) == list(range(1, 61))
+            fast_watcher.cancel()
+            slow_watcher.cancel()
 
     run(scenario)
 
 
 def test_total_memory_of_all_feeds_is_bounded(tmp_path, monkeypatch):
     monkeypatch.setattr(watch, "_FEEDS_BYTES_MAX", 1_000_000)
-    feeds, held, add = set(), [], watch._Feed.add
+    feeds, total_sizes, add = set(), [], watch._Feed.add
 
-    def counting(feed, commit_ts, field):
+    def spy(feed, commit_ts, field):
         add(feed, commit_ts, field)
         feeds.add(feed)
-        held.append(sum(feed.size_bytes for feed in feeds))
+        total_sizes.append(sum(feed.size_bytes for feed in feeds))
 
-    monkeypatch.setattr(watch._Feed, "add", counting)
+    monkeypatch.setattr(watch._Feed, "add", spy)
 
     async def scenario():
         async with serving(tmp_path) as node:
@@ -120,9 +120,9 @@ def test_total_memory_of_all_feeds_is_bounded(tmp_path, monkeypatch):
             await asyncio.gather(*[stream.read() for stream in streams])
             for _ in range(2):
                 await node.commit(("a", "k", bytes(300_000)))
-            seen = await asyncio.gather(*[read_through(stream, 2) for stream in streams])
-            assert seen == [[1, 2]] * 20
-            assert max(held) < 1_700_000
+            received = await asyncio.gather(*[read_through(stream, 2) for stream in streams])
+            assert received == [[1, 2]] * 20
+            assert max(total_sizes) < 1_700_000
             for stream in streams:
                 stream.cancel()
 
@@ -135,8 +135,8 @@ def test_watchers_at_many_positions_use_bounded_memory():
         feed.add(commit_ts, b"\x0a\x00")
     for through in range(100):
         message, reached = feed.message_after(through)
-        results = state_pb2.ReplayResponse.FromString(message)
-        assert (len(results.events), reached) == (100 - through, 100)
+        response = state_pb2.ReplayResponse.FromString(message)
+        assert (len(response.events), reached) == (100 - through, 100)
     assert len(feed._messages) <= 16
 
 
@@ -144,23 +144,23 @@ def test_watcher_gets_commits_made_while_it_replayed_history(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             pacer = Pacer(lambda: False, ResponseBudget(print))
-            served = watch.WatchHub(node.node, pacer)
-            running = asyncio.create_task(served.run())
+            hub = watch.WatchHub(node.node, pacer)
+            hub_task = asyncio.create_task(hub.run())
             for number in range(1, 4):
                 await node.commit(("a", "k", str(number)))
 
             async def first_events(scope, applied):
-                stream = served.follow(scope, applied, applied=applied, stale=False)
+                stream = hub.follow(scope, applied, applied=applied, stale=False)
                 async with aclosing(stream), asyncio.timeout(60):
                     async for message in stream:
                         events = state_pb2.ReplayResponse.FromString(message).events
                         if events:
                             return [event.commit_ts for event in events]
 
-            # Nothing is committed meanwhile that would wake the second one.
+            # Nothing is committed meanwhile that would wake the second watcher.
             assert await first_events(EventScope("ns"), 2) == [3]
             assert await first_events(EventScope("ns", "a"), 1) == [2, 3]
-            running.cancel()
+            hub_task.cancel()
 
     run(scenario)
 
@@ -182,17 +182,17 @@ def test_unreadable_events_end_only_the_affected_streams(tmp_path, monkeypatch):
 
     async def scenario():
         async with serving(tmp_path) as node:
-            await node.commit(("broken", "k", "0"), ("sound", "k", "0"))
+            await node.commit(("broken", "k", "0"), ("healthy", "k", "0"))
             broken, healthy = (
                 node.stream("state", "Replay", namespace="ns", agent_id=agent_id, follow=True)
-                for agent_id in ("broken", "sound")
+                for agent_id in ("broken", "healthy")
             )
             assert [len((await stream.read()).events) for stream in (broken, healthy)] == [1, 1]
-            while set(scopes) != {"broken", "sound"}:
+            while set(scopes) != {"broken", "healthy"}:
                 await asyncio.sleep(0.01)
-            await node.commit(("sound", "k", "1"))
+            await node.commit(("healthy", "k", "1"))
             assert await read_through(healthy, 2) == [2]
-            await node.commit(("broken", "k", "2"), ("sound", "k", "2"))
+            await node.commit(("broken", "k", "2"), ("healthy", "k", "2"))
             with pytest.raises(grpc.aio.AioRpcError, match="being erased"):
                 await read_through(broken, 3)
             assert await read_through(healthy, 3) == [3]
@@ -214,18 +214,16 @@ def test_watchers_are_throttled_by_cpu_time_and_bytes_under_write_load(tmp_path,
             pacer = Pacer(
                 lambda: True, ResponseBudget(print), cpu_time_s=lambda: next(calls) / 1000
             )
-            served = watch.WatchHub(node.node, pacer)
-            running = asyncio.create_task(served.run())
+            hub = watch.WatchHub(node.node, pacer)
+            hub_task = asyncio.create_task(hub.run())
             monkeypatch.setattr(asyncio, "sleep", spy)
-            async with aclosing(
-                served.follow(EventScope("ns"), 0, applied=0, stale=False)
-            ) as batches:
+            async with aclosing(hub.follow(EventScope("ns"), 0, applied=0, stale=False)) as batches:
                 await node.commit(("a", "k", bytes(size_bytes)))
                 while not state_pb2.ReplayResponse.FromString(await anext(batches)).events:
                     pass
                 while not has_paused():  # `run` has a timeout
                     await sleep(0.01)
-            running.cancel()
+            hub_task.cancel()
 
     run(scenario, 1, lambda: 0.001 * watch._THROTTLE_FACTOR in slept_s)
     run(
@@ -239,11 +237,9 @@ def test_watchers_pause_while_too_much_is_unread(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             response_budget = ResponseBudget(print)
-            served = watch.WatchHub(node.node, Pacer(lambda: False, response_budget))
-            running = asyncio.create_task(served.run())
-            async with aclosing(
-                served.follow(EventScope("ns"), 0, applied=0, stale=False)
-            ) as batches:
+            hub = watch.WatchHub(node.node, Pacer(lambda: False, response_budget))
+            hub_task = asyncio.create_task(hub.run())
+            async with aclosing(hub.follow(EventScope("ns"), 0, applied=0, stale=False)) as batches:
                 response_budget.unsent_bytes = limits.UNSENT_BYTES_MAX + 1
                 await node.commit(("a", "k", "1"))
                 message = asyncio.create_task(anext(batches))
@@ -251,6 +247,6 @@ def test_watchers_pause_while_too_much_is_unread(tmp_path):
                 assert not message.done()
                 response_budget.unsent_bytes = 0
                 assert state_pb2.ReplayResponse.FromString(await message).served_at == 1
-            running.cancel()
+            hub_task.cancel()
 
     run(scenario)

@@ -24,7 +24,7 @@ async def write(node, txn_id, key, value, **names):
     return await node.call("v1", "Write", txn_id=txn_id, key=key, value=value, **names)
 
 
-async def committed(node, **values):
+async def commit_values(node, **values):
     txn_id = await begin(node)
     for key, value in values.items():
         await write(node, txn_id, key, value)
@@ -56,7 +56,7 @@ def test_transaction_is_invisible_until_it_commits_atomically(tmp_path):
 def test_integral_numbers_are_integers_in_v2(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            await committed(node, k={"n": 3, "half": 0.5})
+            await commit_values(node, k={"n": 3, "half": 0.5})
             response = await node.call("state", "Get", **KEY)
             assert response.record.value.json == b'{"half":0.5,"n":3}'
 
@@ -66,8 +66,8 @@ def test_integral_numbers_are_integers_in_v2(tmp_path):
 def test_versions_are_readable_and_unknown_ones_are_not_errors(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            await committed(node, k={"n": 1})
-            await committed(node, k={"n": 2})
+            await commit_values(node, k={"n": 1})
+            await commit_values(node, k={"n": 2})
             for version, number in ((1, 1), (2, 2)):
                 response = await node.call("v1", "GetStateAtVersion", **KEY, version=version)
                 assert response.value["n"] == number
@@ -86,7 +86,7 @@ def test_scans_and_replays_return_only_what_was_requested(tmp_path):
             await write(node, txn_id, "p/2", {"n": 2}, agent_id="b")
             await node.call("v1", "Delete", txn_id=txn_id, namespace="ns", agent_id="a", key="p/0")
             await node.call("v1", "Commit", txn_id=txn_id)
-            await committed(node, q={"n": 3})
+            await commit_values(node, q={"n": 3})
             scan = await node.call("v1", "ScanPrefix", **AGENT, prefix="p/")
             assert [(entry.key, entry.value["n"]) for entry in scan.entries] == [("p/1", 1)]
             events = await node.call("v1", "Replay", **AGENT)
@@ -119,10 +119,10 @@ def test_v1_omits_system_records_and_reads_forks_as_agents(tmp_path):
             await node.commit(fork("b", "a", 2))
             for agent_id in ("a", "b"):
                 events = await node.call("v1", "Replay", namespace="ns", agent_id=agent_id)
-                response = [
+                keys_by_commit = [
                     (event.commit_ts, [o.key for o in event.operations]) for event in events
                 ]
-                assert response == [(1, ["k"]), (2, ["j"])]
+                assert keys_by_commit == [(1, ["k"]), (2, ["j"])]
             assert (await node.call("v1", "GetState", **{**KEY, "agent_id": "b"})).exists
 
     run(scenario)
@@ -144,8 +144,8 @@ def test_an_empty_namespace_is_the_default_one(tmp_path):
 def test_an_empty_transaction_commits(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
-            assert await committed(node) == 1
-            assert await committed(node, k={}) == 2
+            assert await commit_values(node) == 1
+            assert await commit_values(node, k={}) == 2
 
     run(scenario)
 
@@ -202,8 +202,8 @@ def test_lost_response_is_retried_without_a_duplicate(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             node.consensus.drop_responses = 3
-            assert await committed(node, k={"n": 1}) == 1
-            assert await committed(node, k={"n": 2}) == 2
+            assert await commit_values(node, k={"n": 1}) == 1
+            assert await commit_values(node, k={"n": 2}) == 2
             assert (await node.call("v1", "GetState", **KEY)).version == 2
 
     run(scenario)
@@ -271,14 +271,14 @@ def test_no_leader_is_a_definite_error_and_the_transaction_stays_open(tmp_path, 
 def test_expired_identity_is_replaced(tmp_path, monkeypatch):
     async def scenario():
         async with serving(tmp_path) as node:
-            assert await committed(node, k={"n": 1}) == 1
+            assert await commit_values(node, k={"n": 1}) == 1
             # An hour later by the store's clock, the session and its receipts are gone.
             store = node.consensus.machine._machine
-            real, hour = store._now_us, limits.RECEIPT_WINDOW_US
-            store._now_us = lambda: real() + hour + 10**6
+            real_now_us, hour_us = store._now_us, limits.RECEIPT_WINDOW_US
+            store._now_us = lambda: real_now_us() + hour_us + 10**6
             for _ in range(3):
                 await node.commit(("b", "x", "1"))
-            assert await committed(node, k={"n": 2}) == 5
+            assert await commit_values(node, k={"n": 2}) == 5
             assert (await node.call("v1", "GetState", **KEY)).version == 2
 
     run(scenario)
@@ -405,21 +405,21 @@ def test_expired_transactions_are_swept(tmp_path, monkeypatch):
         async with serving(tmp_path) as node:
             abandoned = await begin(node, timeout_ms=1000)
             await write(node, abandoned, "k", {"x": "y" * 50})
-            fits = await begin(node)
+            txn_id = await begin(node)
             async with asyncio.timeout(60):
-                while not await is_accepted(node, fits):
+                while not await is_accepted(node, txn_id):
                     await asyncio.sleep(0.01)
 
     run(scenario)
 
 
 def test_large_events_awaiting_conversion_do_not_block_other_reads(tmp_path, monkeypatch):
-    may_convert, convert, arrived = threading.Event(), gateway._event, []
-    converted = gateway.V1Gateway._converted
+    may_convert, convert, conversions = threading.Event(), gateway._event, []
+    real_converted = gateway.V1Gateway._converted
 
-    async def counting(*arguments):
-        arrived.append(1)
-        return await converted(*arguments)
+    async def spy(*arguments):
+        conversions.append(1)
+        return await real_converted(*arguments)
 
     def convert_later(event):
         assert may_convert.wait(100)
@@ -427,17 +427,17 @@ def test_large_events_awaiting_conversion_do_not_block_other_reads(tmp_path, mon
 
     monkeypatch.setattr(leader_route, "_GIVE_UP_S", 100)
     monkeypatch.setattr(gateway, "_event", convert_later)
-    monkeypatch.setattr(gateway.V1Gateway, "_converted", counting)
+    monkeypatch.setattr(gateway.V1Gateway, "_converted", spy)
 
     async def scenario():
         async with serving(tmp_path) as node:
-            large = '{"text":"%s"}' % ("x" * 1_000_000)
-            await node.commit(*[("a", key, large) for key in "ijk"])
+            large_value = '{"text":"%s"}' % ("x" * 1_000_000)
+            await node.commit(*[("a", key, large_value) for key in "ijk"])
             # Together they would exceed the memory budget for unread responses.
             calls = [node.call("v1", "Replay", timeout=100, **AGENT) for _ in range(13)]
             replays = [asyncio.ensure_future(call) for call in calls]
             try:
-                while len(arrived) < len(replays):
+                while len(conversions) < len(replays):
                     await asyncio.sleep(0.01)
                 (page,) = await node.call("state", "ListKeys", **AGENT)
                 assert list(page.keys) == ["i", "j", "k"]

@@ -32,7 +32,7 @@ async def pair(tmp_path):
         yield leader, follower
 
 
-async def staged(node, value):
+async def stage_write(node, value):
     txn_id = (await node.call("v1", "BeginTransaction")).txn_id
     await node.call("v1", "Write", txn_id=txn_id, **KEY, value=value)
     return txn_id
@@ -41,7 +41,7 @@ async def staged(node, value):
 def test_follower_forwards_commits_and_reads_to_the_leader(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
-            txn_id = await staged(follower, {"n": 1})
+            txn_id = await stage_write(follower, {"n": 1})
             assert (await follower.call("v1", "Commit", txn_id=txn_id)).commit_ts == 1
             assert (await leader.call("v1", "GetState", **KEY)).value["n"] == 1
             assert (await follower.call("v1", "GetState", **KEY)).value["n"] == 1
@@ -72,7 +72,7 @@ def test_lost_response_is_retried_under_the_same_op_id(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
             leader.consensus.drop_responses = 2
-            txn_id = await staged(follower, {"n": 1})
+            txn_id = await stage_write(follower, {"n": 1})
             assert (await follower.call("v1", "Commit", txn_id=txn_id)).commit_ts == 1
             assert leader.consensus.proposed == 3
             assert (await follower.call("v1", "GetState", **KEY)).version == 1
@@ -85,9 +85,9 @@ def test_stalled_leader_is_abandoned_for_the_next_one(tmp_path, monkeypatch):
 
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
-            await staged(follower, {"n": 0})
-            txn_id = await staged(follower, {"n": 1})
-            first = await staged(follower, {"n": 0})
+            await stage_write(follower, {"n": 0})
+            txn_id = await stage_write(follower, {"n": 1})
+            first = await stage_write(follower, {"n": 0})
             await follower.call("v1", "Commit", txn_id=first)
             leader.consensus.hold = True
             commit = asyncio.create_task(follower.call("v1", "Commit", txn_id=txn_id))
@@ -102,9 +102,9 @@ def test_stalled_leader_is_abandoned_for_the_next_one(tmp_path, monkeypatch):
 def test_dead_leader_is_an_unknown_outcome_after_the_retry_timeout(tmp_path, monkeypatch):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
-            first = await staged(follower, {"n": 0})
+            first = await stage_write(follower, {"n": 0})
             await follower.call("v1", "Commit", txn_id=first)
-            txn_id = await staged(follower, {"n": 1})
+            txn_id = await stage_write(follower, {"n": 1})
             monkeypatch.setattr(leader_route, "_GIVE_UP_S", 0.3)
             leader.consensus.hold = True
             commit = asyncio.create_task(follower.expect_error("v1", "Commit", txn_id=txn_id))
@@ -123,7 +123,7 @@ def test_definite_error_of_the_leader_is_passed_through(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
             leader.consensus.set_full_disks("n1")
-            txn_id = await staged(follower, {"n": 1})
+            txn_id = await stage_write(follower, {"n": 1})
             error = await follower.expect_error("v1", "Commit", txn_id=txn_id)
             assert (error.code, error.reason) == (
                 Code.RESOURCE_EXHAUSTED,

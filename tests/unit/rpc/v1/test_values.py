@@ -17,12 +17,12 @@ def struct(**fields):
     return message
 
 
-def stored(text, kind=Kind.JSON):
+def stored_struct(text, kind=Kind.JSON):
     return struct_of(kind, text.encode(), "k")
 
 
 doubles = st.floats(allow_nan=False, allow_infinity=False)
-plain = st.recursive(
+json_values = st.recursive(
     st.none() | st.booleans() | doubles | st.text(st.characters(exclude_categories=["Cs"])),
     lambda inner: (
         st.lists(inner, max_size=3)
@@ -33,11 +33,11 @@ plain = st.recursive(
 
 
 @settings(deadline=None)
-@given(st.dictionaries(st.text(st.characters(exclude_categories=["Cs"])), plain, max_size=4))
+@given(st.dictionaries(st.text(st.characters(exclude_categories=["Cs"])), json_values, max_size=4))
 def test_v1_values_round_trip(value):
-    written = struct_pb2.Struct()
-    written.update(value)
-    assert struct_of(Kind.JSON, json_of(written), "k") == written
+    message = struct_pb2.Struct()
+    message.update(value)
+    assert struct_of(Kind.JSON, json_of(message), "k") == message
 
 
 def test_integral_number_is_stored_as_an_integer():
@@ -48,15 +48,15 @@ def test_integral_number_is_stored_as_an_integer():
 
 
 def test_double_of_at_least_2_pow_53_stays_a_float():
-    response = json.loads(json_of(struct(below=2.0**53 - 1, at=2.0**53)))
-    assert response["below"] == 2**53 - 1
-    assert isinstance(response["below"], int)
-    assert isinstance(response["at"], float)
+    value = json.loads(json_of(struct(below=2.0**53 - 1, at=2.0**53)))
+    assert value["below"] == 2**53 - 1
+    assert isinstance(value["below"], int)
+    assert isinstance(value["at"], float)
 
 
 def test_minus_zero_keeps_its_sign():
-    response = stored(json_of(struct(x=-0.0)).decode())
-    assert math.copysign(1, response.fields["x"].number_value) == -1
+    message = stored_struct(json_of(struct(x=-0.0)).decode())
+    assert math.copysign(1, message.fields["x"].number_value) == -1
 
 
 def test_arrays_of_objects_round_trip():
@@ -81,16 +81,16 @@ def test_a_missing_value_is_an_empty_object():
 )
 def test_value_a_struct_cannot_represent_is_rejected_with_its_key(text):
     with pytest.raises(RequestError, match=r'key "k".*v2'):
-        stored(text)
+        stored_struct(text)
 
 
 def test_raw_bytes_are_rejected_with_their_key():
     with pytest.raises(RequestError, match="raw bytes"):
-        stored("x", Kind.BYTES)
+        stored_struct("x", Kind.BYTES)
 
 
 def test_big_integer_that_fits_a_double_exactly_is_returned():
-    assert stored('{"a":9007199254740994}').fields["a"].number_value == 2**53 + 2
+    assert stored_struct('{"a":9007199254740994}').fields["a"].number_value == 2**53 + 2
 
 
 def nested(levels, opening, closing):
@@ -99,8 +99,8 @@ def nested(levels, opening, closing):
 
 @pytest.mark.parametrize(("opening", "closing"), [('{"v":', "}"), ("[", "]")])
 def test_every_accepted_nesting_depth_can_be_parsed_by_a_client(opening, closing):
-    value = stored(nested(NESTING_MAX, opening, closing))
+    value = stored_struct(nested(NESTING_MAX, opening, closing))
     event = v1.ReplayEvent(operations=[v1.Operation(key="k", value=value)])
     assert v1.ReplayEvent.FromString(event.SerializeToString()) == event
     with pytest.raises(RequestError, match="nested"):
-        stored(nested(NESTING_MAX + 1, opening, closing))
+        stored_struct(nested(NESTING_MAX + 1, opening, closing))

@@ -19,8 +19,8 @@ def error_from(*, json=None, raw=None, **fields):
         operation.value.json = json
     if raw is not None:
         operation.value.raw = raw
-    valid = state_pb2.Operation(namespace="n", agent_id="a", key="k")
-    request = state_pb2.CommitRequest(operations=[valid, operation])
+    valid_operation = state_pb2.Operation(namespace="n", agent_id="a", key="k")
+    request = state_pb2.CommitRequest(operations=[valid_operation, operation])
     request.op_id.client_id, request.op_id.sequence = b"c" * 16, 1
     with pytest.raises(RequestError) as failure:
         validation.check_transaction(*transaction_from_wire(request))
@@ -81,5 +81,5 @@ def test_response_includes_results_where_present():
         OperationResult(3),  # a sum that was erased since
     )
     response = committed_to_wire(Committed(7, 1, (1, 1, 1, 1), results))
-    result = [(action.operation, action.WhichOneof("result")) for action in response.results]
-    assert result == [(0, "key"), (1, "sum"), (2, "skipped")]
+    kinds = [(action.operation, action.WhichOneof("result")) for action in response.results]
+    assert kinds == [(0, "key"), (1, "sum"), (2, "skipped")]

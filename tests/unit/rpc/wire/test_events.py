@@ -88,8 +88,8 @@ events_with_proofs = st.builds(
 
 @given(st.lists(events | events_with_proofs, max_size=3), numbers)
 def test_direct_encoding_equals_message_encoding(replayed, served_at):
-    by_objects = state_pb2.ReplayResponse(served_at=served_at)
+    message = state_pb2.ReplayResponse(served_at=served_at)
     for event in replayed:
-        state.fill_event(by_objects.events.add(), event)
-    by_hand = replay_response([event_field(event) for event in replayed], served_at)
-    assert state_pb2.ReplayResponse.FromString(by_hand) == by_objects
+        state.fill_event(message.events.add(), event)
+    encoded = replay_response([event_field(event) for event in replayed], served_at)
+    assert state_pb2.ReplayResponse.FromString(encoded) == message

@@ -30,7 +30,7 @@ def test_the_largest_transaction_is_decoded_whole():
 
 
 def nested(*tags):
-    """Two megabytes of empty messages, as a field within others."""
+    """Two megabytes of empty messages, nested under the given field numbers."""
     payload = bytes((tags[-1] << 3 | 2, 0)) * (1 << 20)
     for tag in reversed(tags[:-1]):
         size = len(payload)

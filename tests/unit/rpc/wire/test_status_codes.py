@@ -63,8 +63,8 @@ def test_conflict_on_a_system_record_is_described():
             for agent_id, key in (("a", "\0label\0x"), ("\0cursors", "mine"), ("b", "\0fork"))
         ),
     )
-    result = status_codes.details_message(failure).conflicts
-    assert [(conflict.agent_id, conflict.key) for conflict in result] == [
+    conflicts = status_codes.details_message(failure).conflicts
+    assert [(conflict.agent_id, conflict.key) for conflict in conflicts] == [
         ("a", "label x"),
         ("", "cursor mine"),
         ("b", "fork"),
@@ -72,9 +72,10 @@ def test_conflict_on_a_system_record_is_described():
 
 
 def test_conflicts_fit_into_headers_and_include_the_first():
-    long = "ä" * 512
+    long_name = "ä" * 512
     conflicts = tuple(
-        Conflict(Precondition(long, long, long, 0, 1), 3, 9, True) for _ in range(1000)
+        Conflict(Precondition(long_name, long_name, long_name, 0, 1), 3, 9, True)
+        for _ in range(1000)
     )
     details = status_codes.details_of(
         RequestError(Reason.CONFLICT, "ü" * 5000, conflicts=conflicts)

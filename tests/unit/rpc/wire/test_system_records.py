@@ -35,8 +35,8 @@ def test_system_records_appear_in_events_without_a_key(tmp_path):
             await node.commit(fork("b", "a", 1))
             await node.commit(cursor("mine", 2, agent_id="a", prefix="k"))
             await node.commit(cursor("mine", deleted=True))
-            result = system_operations(await node.call("state", "Replay"))
-            assert [(agent, key, version) for agent, key, version, _ in result] == [
+            operations = system_operations(await node.call("state", "Replay"))
+            assert [(agent, key, version) for agent, key, version, _ in operations] == [
                 ("a", "", 1),
                 ("a", "", 1),
                 ("a", "", 2),
@@ -45,7 +45,7 @@ def test_system_records_appear_in_events_without_a_key(tmp_path):
                 ("", "", 2),
             ]
             first, _, deleted, forked, moved, dropped = [
-                system_record for *_, system_record in result
+                system_record for *_, system_record in operations
             ]
             assert (first.label.name, first.label.commit_ts) == ("before", 1)
             assert (deleted.label.name, deleted.label.commit_ts) == ("before", 0)
@@ -125,17 +125,17 @@ def test_system_record_that_cannot_be_set_is_rejected_with_a_reason(
     run(scenario)
 
 
-def changed(system_op, **fields):
+def with_fields(system_op, **fields):
     return {**system_op, **fields}
 
 
 @pytest.mark.parametrize(
     ("system_op", "message"),
     [
-        (changed(label("a", "x", 1), key="k"), "leave it empty"),
-        (changed(label("a", "x", 1), value={"json": b"1"}), "a value and a mark"),
-        (changed(label("a", "x", 1), mark={}), "is empty; set one of its fields"),
-        (changed(label("a", "x", 1), namespace=""), "namespace is empty"),
+        (with_fields(label("a", "x", 1), key="k"), "leave it empty"),
+        (with_fields(label("a", "x", 1), value={"json": b"1"}), "a value and a mark"),
+        (with_fields(label("a", "x", 1), mark={}), "is empty; set one of its fields"),
+        (with_fields(label("a", "x", 1), namespace=""), "namespace is empty"),
         (label("", "x", 1), "agent_id is empty"),
         (label("a", "", 1), "label.name is empty"),
         (label("a", "x\0y", 1), "control character"),
@@ -154,7 +154,7 @@ def changed(system_op, **fields):
         (lease("", "x", "me", 10**7), "agent_id is empty"),
         (cursor("\x01", 1), "control character"),
         (cursor("mine", 1, agent_id="\n"), "control character"),
-        (changed(cursor("mine", 1), agent_id="a"), "belongs to its namespace"),
+        (with_fields(cursor("mine", 1), agent_id="a"), "belongs to its namespace"),
     ],
 )
 def test_invalid_system_record_is_rejected(tmp_path, system_op, message):
@@ -202,7 +202,7 @@ def test_lease_renewal_needs_its_token_and_its_own_transaction(tmp_path):
             error = await commit_error(node, lease("a", "x", renew=token), ("a", "k", "1"))
             assert error.reason == "REASON_INVALID_ARGUMENT"
             (page,) = await node.call("state", "ListLeases", namespace="ns")
-            assert [(held.name, held.holder) for held in page.leases] == [("x", "me")]
+            assert [(row.name, row.holder) for row in page.leases] == [("x", "me")]
 
     run(scenario)
 

@@ -79,9 +79,9 @@ def test_unknown_format_is_rejected(existing, path):
     from msgspec import structs
 
     current = existing._current
-    later = structs.replace(current, format=3)
+    newer_format = structs.replace(current, format=3)
     fields = json.loads((path / "current.json").read_bytes())
-    fields |= {"format": 3, "checksum": later.sum()}
+    fields |= {"format": 3, "checksum": newer_format.sum()}
     (path / "current.json").write_text(json.dumps(fields))
     with pytest.raises(StoreOpenError, match="format 3, and this release supports only 2"):
         StoreDirectory(path)

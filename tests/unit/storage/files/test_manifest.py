@@ -86,9 +86,9 @@ def test_every_flip_before_the_last_record_is_corruption(file):
     last = records(content)[-1]
     random = Random(1)
     for offset in random.sample(range(last), 200):
-        broken = bytearray(content)
-        broken[offset] ^= 1 << random.randrange(8)
-        file.write_bytes(broken)
+        corrupt = bytearray(content)
+        corrupt[offset] ^= 1 << random.randrange(8)
+        file.write_bytes(corrupt)
         with pytest.raises(StoreOpenError, match=r"MANIFEST-\d+ is corrupt"):
             manifest_is_complete(file.parent)
 

@@ -32,7 +32,7 @@ SECOND_US = 1_000_000
 DAY_US = 86_400 * SECOND_US
 SEEDS = (*range(6), 125)
 """In the last seed, a removal deletes a value that has a TTL."""
-EXACT = (
+EXACT_TABLES = (
     *(Table.EVENTS, Table.RECORDS, Table.LATEST, Table.AGENT_EVENTS, Table.TIMES, Table.AGENTS),
     *(Table.NAMESPACES, Table.FORKS, Table.RUNS, Table.CAUSES, Table.LIVE, Table.GENERATIONS),
 )
@@ -74,12 +74,14 @@ def due_expirations(view, random):
 
 def rows(database):
     """The tables that must be restored exactly, with only the timers that are still valid."""
-    tables = {table: dict(database.forward(table, b"", b"")) for table in EXACT}
+    tables = {table: dict(database.forward(table, b"", b"")) for table in EXACT_TABLES}
     latest = {key: codec.decode_latest(row)[1] for key, row in tables[Table.LATEST].items()}
-    removed = {agent: decode_agent(row).removed_at for agent, row in tables[Table.AGENTS].items()}
+    removed_at = {
+        agent: decode_agent(row).removed_at for agent, row in tables[Table.AGENTS].items()
+    }
 
     def is_alive(key):
-        return latest[key] > removed[agent_key(*names(key)[:2])]
+        return latest[key] > removed_at[agent_key(*names(key)[:2])]
 
     leases = database.forward(Table.LEASES, b"", b"")
     tables[Table.LEASES] = {key for key, _ in leases if is_alive(key)}
@@ -87,12 +89,12 @@ def rows(database):
     tables[Table.EXPIRIES] = {
         row_key for row_key, key, row in expiries if is_alive(key) and u64(latest[key]) == row
     }
-    needed = [
+    pins = [
         (row_key, row_key[len(agent_of(row_key)) + 8 :], row)
         for row_key, row in database.forward(Table.PINS, b"", b"")
     ]
     tables[Table.PINS] = {
-        row_key for row_key, key, row in needed if is_alive(key) and u64(latest[key]) == row
+        row_key for row_key, key, row in pins if is_alive(key) and u64(latest[key]) == row
     }
     return tables
 
@@ -134,16 +136,16 @@ def make_history(directory, random):
 
 def check(copy, head, expected_state):
     database = Database(copy)
-    now, state = rows(database), codec.decode_state(database.get(Table.META, META_STATE))
+    actual_rows, state = rows(database), codec.decode_state(database.get(Table.META, META_STATE))
     database.release()
     for table, expected in expected_state.items():
-        assert now[table] == expected, (copy, table)
+        assert actual_rows[table] == expected, (copy, table)
     for name in ("commit_ts", "committed_at_us", "chain_hash", "claims"):
         assert getattr(state.head, name) == getattr(head, name), (copy, name)
 
 
 def test_ttls_and_skipped_writes_are_restored(tmp_path):
-    """The last write of a transaction to a key decides when it expires; some write nothing."""
+    """The last write of a transaction to a key sets its TTL, and a skipped create sets none."""
     writer, run = Writer(), Metadata(run_id="r")
     ttl_overwritten = write("k", ttl_us=SECOND_US), write("k")
     transactions = (
@@ -271,7 +273,7 @@ def sweep(store, time_us):
         store.apply(group(at_us=time_us, trims=True))
 
 
-def visible(store):
+def visible_state(store):
     """The state that clients can read at the last commit, and the pending expirations."""
     with store.view() as view:
         agents = [agent.agent_id for agent in view.agents("default") if agent]
@@ -279,9 +281,9 @@ def visible(store):
         keys = [view.get("default", name, key) for name in "abc" for key in ("k", "l", "m/1")]
         faults = [row.fault for row in view.verify() if row and row.fault]
     tables = rows(store._database)
-    same = (Table.AGENTS, Table.GENERATIONS, Table.FORKS, Table.LEASES, Table.EXPIRIES)
+    compared_tables = (Table.AGENTS, Table.GENERATIONS, Table.FORKS, Table.LEASES, Table.EXPIRIES)
     head = store.head.chain_hash, store.head.claims
-    return state, keys, faults, head, {table: tables[table] for table in same}
+    return state, keys, faults, head, {table: tables[table] for table in compared_tables}
 
 
 def make_trimmed_history(directory, random):
@@ -314,7 +316,7 @@ def make_trimmed_history(directory, random):
         store.commit(command, at_us=time_us)
         while store.store.head.erasures:
             store.apply(group(at_us=time_us, erases=True))
-        expected.setdefault(store.store.head.commit_ts, visible(store.store))
+        expected.setdefault(store.store.head.commit_ts, visible_state(store.store))
         if client < 55 and random.random() < 0.15:
             time_us += 2 * limits.RECEIPT_WINDOW_US
             sweep(store, time_us)
@@ -346,10 +348,10 @@ def test_trimmed_history_is_restored_exactly_or_the_point_is_rejected(tmp_path, 
         try:
             with rewound(tmp_path, at) as restored:
                 if restored.store.head.commit_ts == at:
-                    assert visible(restored.store) == expected[at], at
-                before = visible(restored.store)
+                    assert visible_state(restored.store) == expected[at], at
+                before = visible_state(restored.store)
                 sweep(restored, restored.store.head.committed_at_us + 100 * DAY_US)
-                assert visible(restored.store) == before, at
+                assert visible_state(restored.store) == before, at
                 restored_points += 1
         except StoreOpenError as error:
             if not re.search("retention rule trimmed|were erased", str(error)):
@@ -358,7 +360,7 @@ def test_trimmed_history_is_restored_exactly_or_the_point_is_rejected(tmp_path, 
 
 
 def commit_all(directory, *operations, key_prefix=""):
-    """Commits each operation a day after the previous one, then trims all that no rule keeps."""
+    """Commits each operation a day after the previous one, then trims what no rule retains."""
     store = OnRocksDB(directory)
     for day, operation in enumerate(
         (system_operation(system_records.Rule("", key_prefix, versions=1)), *operations)
@@ -374,7 +376,7 @@ def test_removed_agent_that_was_trimmed_and_written_again(tmp_path):
     removal = system_operation(system_records.Removal())
     commit_all(tmp_path, write("k"), removal, write("k", agent="b"), write("k", b"2"))
     with rewound(tmp_path, 4) as restored:
-        state, _, faults, *_ = visible(restored.store)
+        state, _, faults, *_ = visible_state(restored.store)
     assert ([name for name, records in state.items() if records], faults) == (["b"], [])
 
 

@@ -58,7 +58,7 @@ class History:
         self.commit(system_operation(Removal()))
 
     def reuse_name(self):
-        self.commit(write("k", b'"anew"'), write("other", b'"anew"'))
+        self.commit(write("k", b'"new"'), write("other", b'"new"'))
 
     def faults(self):
         """The errors from `verify`, overall and per agent, and from verified reads."""
@@ -113,8 +113,8 @@ def test_history_verifies_with_erasures_around_a_removal(history):
 def test_verification_stays_on_the_fast_path_during_trimming(history, monkeypatch):
     """Records are looked up one by one, which is much slower, only if the two sums differ."""
     monkeypatch.setattr("statehouse_server.storage.table_rows.YIELD_AFTER_ROWS", 1)
-    looked_up = []
-    monkeypatch.setattr(Verification, "_check_record", lambda *args: looked_up.append(args) or 0)
+    lookups = []
+    monkeypatch.setattr(Verification, "_check_record", lambda *args: lookups.append(args) or 0)
     with history.store.view() as view:
         checks = view.verify()
         rows = [next(checks), next(checks)]
@@ -123,7 +123,7 @@ def test_verification_stays_on_the_fast_path_during_trimming(history, monkeypatc
     assert last.finished
     assert not last.fault
     assert history.store.store.head.trimmed > 1
-    assert looked_up == []
+    assert lookups == []
 
 
 @pytest.mark.parametrize("parent", ["a", "f", "p"])
@@ -137,9 +137,9 @@ def test_history_verifies_when_a_removed_name_is_reused_for_a_fork(history, pare
     history.commit(write("k", b"10"), write("k", b"10", agent="f"))
     assert history.faults() == []
     with history.store.view() as view:
-        observed = [event.commit_ts for event in view.events("default", "a") if event]
+        commit_timestamps = [event.commit_ts for event in view.events("default", "a") if event]
         assert (
-            observed
+            commit_timestamps
             == {"a": [1, 2, 3, 5, 6, 9, 10], "f": [1, 2, 3, 4, 5, 6, 9, 10], "p": [6, 9, 10]}[
                 parent
             ]
@@ -184,7 +184,7 @@ def test_value_without_a_rule_cannot_pass_as_trimmed(history, with_digest):
         assert any(row.fault for row in view.verify() if row)
 
 
-def test_forged_rule_does_not_excuse_missing_values(history):
+def test_forged_rule_does_not_mask_missing_values(history):
     """Also when verifying one agent whose events are not adjacent to the forged one."""
     for _ in range(3):
         history.commit(write("k", agent="other"))
@@ -218,7 +218,7 @@ def test_missing_event_is_reported_if_no_rule_ever_existed(history):
     assert fault == "events are missing, and no retention rule was ever set"
 
 
-def test_erasure_does_not_excuse_a_forged_delete_outside_its_scope(history):
+def test_erasure_does_not_mask_a_forged_delete_outside_its_scope(history):
     history.erase(before=3)
     key, at_us = latest_key("default", "a", "k"), history.now_us
     deleted = codec.encode_record_header(Kind.TOMBSTONE.value, at_us, salted=False)

@@ -29,31 +29,31 @@ def store(request, tmp_path):
         yield store
 
 
-def last(rows):
+def final_report(rows):
     rows = list(rows)
     assert [row.finished for row in rows if row is not None] == [False] * (len(rows) - 1) + [True]
     return rows[-1]
 
 
-def of_agent(view, agent):
-    return last(view.verify(namespace="default", agent_id=agent))
+def agent_report(view, agent):
+    return final_report(view.verify(namespace="default", agent_id=agent))
 
 
 def test_intact_history_verifies(store):
     with store.view() as view:
-        assert last(view.verify()) == VerifyRow(5, 5, view.chain_head, finished=True)
-        assert last(view.verify(after=3)) == VerifyRow(2, 5, view.chain_head, finished=True)
-        assert last(view.verify(after=5)) == VerifyRow(0, 5, view.chain_head, finished=True)
-        assert of_agent(view, "a") == VerifyRow(2, 3, view.chain_hash_at(3), finished=True)
-        assert of_agent(view, "f") == VerifyRow(3, 5, view.chain_head, finished=True)
-        assert of_agent(view, "nobody") == VerifyRow(0, 0, bytes(32), finished=True)
+        assert final_report(view.verify()) == VerifyRow(5, 5, view.chain_head, finished=True)
+        assert final_report(view.verify(after=3)) == VerifyRow(2, 5, view.chain_head, finished=True)
+        assert final_report(view.verify(after=5)) == VerifyRow(0, 5, view.chain_head, finished=True)
+        assert agent_report(view, "a") == VerifyRow(2, 3, view.chain_hash_at(3), finished=True)
+        assert agent_report(view, "f") == VerifyRow(3, 5, view.chain_head, finished=True)
+        assert agent_report(view, "nobody") == VerifyRow(0, 0, bytes(32), finished=True)
 
 
 def test_view_verifies_only_up_to_its_commit(store):
     with store.view() as view:
         store.commit(Writer(2).submit(write("k")))
         store.rows.write([(Table.EVENTS, u64(6), b"\x00" * 40)], [])
-        assert not last(view.verify()).fault
+        assert not final_report(view.verify()).fault
 
 
 def test_invalid_arguments_are_rejected(store):
@@ -71,15 +71,17 @@ def test_invalid_arguments_are_rejected(store):
 def test_altered_event_is_reported(store):
     row = store.rows.get(Table.EVENTS, u64(3))
     for offset in (0, 40, len(row) - 1):
-        changed = row[:offset] + bytes([row[offset] ^ 1]) + row[offset + 1 :]
-        store.rows.write([(Table.EVENTS, u64(3), changed)], [])
+        corrupt_row = row[:offset] + bytes([row[offset] ^ 1]) + row[offset + 1 :]
+        store.rows.write([(Table.EVENTS, u64(3), corrupt_row)], [])
         with store.view() as view:
-            report = last(view.verify())
+            report = final_report(view.verify())
             assert (report.bad_commit_ts, report.events, report.through) == (3, 2, 2)
             assert report.chain_hash == view.chain_hash_at(2)
             assert "commit_ts 3 has the wrong hash" in report.fault
-            assert of_agent(view, "a").bad_commit_ts == of_agent(view, "b").bad_commit_ts == 3
-            assert not last(view.verify(after=3)).fault or offset < 32
+            assert (
+                agent_report(view, "a").bad_commit_ts == agent_report(view, "b").bad_commit_ts == 3
+            )
+            assert not final_report(view.verify(after=3)).fault or offset < 32
 
 
 def test_rewritten_event_breaks_the_link_to_the_next(store):
@@ -88,26 +90,25 @@ def test_rewritten_event_breaks_the_link_to_the_next(store):
     forged = event_hash(previous[:32], body) + body
     store.rows.write([(Table.EVENTS, u64(2), forged)], [])
     with store.view() as view:
-        report = last(view.verify())
-        # The value that it describes is missing; if that were forged too, the chain would break at
-        # 3.
+        report = final_report(view.verify())
+        # Commit 2 fails because its value is missing. Starting after it exposes the broken link.
         assert (report.bad_commit_ts, report.through) == (2, 1)
-        assert last(view.verify(after=2)).bad_commit_ts == 3
-        assert of_agent(view, "a").bad_commit_ts == 3
+        assert final_report(view.verify(after=2)).bad_commit_ts == 3
+        assert agent_report(view, "a").bad_commit_ts == 3
 
 
 def test_missing_event_is_reported(store):
     store.rows.write([], [(Table.EVENTS, u64(2))])
     with store.view() as view:
-        assert last(view.verify()).fault == "the event of commit_ts 2 is missing"
-        report = of_agent(view, "a")
+        assert final_report(view.verify()).fault == "the event of commit_ts 2 is missing"
+        report = agent_report(view, "a")
         assert (report.bad_commit_ts, report.through) == (2, 1)
         assert "commit_ts 2 is not in the database" in report.fault
-        assert "commit_ts 2 is not in the database" in last(view.verify(after=2)).fault
+        assert "commit_ts 2 is not in the database" in final_report(view.verify(after=2)).fault
     store.rows.write([], [(Table.EVENTS, u64(number)) for number in (3, 4, 5)])
     with store.view() as view:
-        assert last(view.verify()).bad_commit_ts == 2
-        assert "ends before commit_ts 5" in last(view.verify()).fault
+        assert final_report(view.verify()).bad_commit_ts == 2
+        assert "ends before commit_ts 5" in final_report(view.verify()).fault
 
 
 def test_altered_or_missing_value_is_reported(store):
@@ -115,14 +116,14 @@ def test_altered_or_missing_value_is_reported(store):
     row = store.rows.get(Table.RECORDS, key)
     store.rows.write([(Table.RECORDS, key, row[:-1] + b"4")], [])
     with store.view() as view:
-        report = last(view.verify())
+        report = final_report(view.verify())
         text = "the value of version 2 of key 'k' has the wrong hash"
         assert (report.bad_commit_ts, report.fault) == (3, text)
-        assert not of_agent(view, "a").fault
-        assert of_agent(view, "b").bad_commit_ts == 3
+        assert not agent_report(view, "a").fault
+        assert agent_report(view, "b").bad_commit_ts == 3
     store.rows.write([], [(Table.RECORDS, key)])
     with store.view() as view:
-        assert "version 2 of key 'k' is not in the database" in last(view.verify()).fault
+        assert "version 2 of key 'k' is not in the database" in final_report(view.verify()).fault
 
 
 def test_values_are_checked_in_an_incremental_verification(store):
@@ -130,28 +131,28 @@ def test_values_are_checked_in_an_incremental_verification(store):
     row = store.rows.get(Table.RECORDS, key)
     store.rows.write([(Table.RECORDS, key, row[:-1] + b"4")], [])
     with store.view() as view:
-        assert last(view.verify(after=2)).bad_commit_ts == 3
-        assert not last(view.verify(after=3)).fault
+        assert final_report(view.verify(after=2)).bad_commit_ts == 3
+        assert not final_report(view.verify(after=3)).fault
 
 
 @pytest.mark.parametrize("offset", [0, 8])
 def test_record_with_wrong_kind_or_time_is_reported(store, offset):
     key = record_key(latest_key("default", "b", "k"), 3, 2)
     row = store.rows.get(Table.RECORDS, key)
-    changed = row[:offset] + bytes([row[offset] ^ 1]) + row[offset + 1 :]
-    store.rows.write([(Table.RECORDS, key, changed)], [])
+    corrupt_row = row[:offset] + bytes([row[offset] ^ 1]) + row[offset + 1 :]
+    store.rows.write([(Table.RECORDS, key, corrupt_row)], [])
     with store.view() as view:
-        report = last(view.verify())
+        report = final_report(view.verify())
         text = "version 2 of key 'k' has a different kind or timestamp than its event"
         assert (report.bad_commit_ts, report.fault) == (3, text)
-        assert of_agent(view, "b").bad_commit_ts == 3
+        assert agent_report(view, "b").bad_commit_ts == 3
 
 
 def test_missing_tombstone_is_reported(store):
     """Without its tombstone, the deleted value would reappear in historical reads."""
     store.rows.write([], [(Table.RECORDS, record_key(latest_key("default", "f", "k"), 5, 2))])
     with store.view() as view:
-        report = last(view.verify())
+        report = final_report(view.verify())
         assert (report.bad_commit_ts, report.through) == (5, 4)
         assert "version 2 of key 'k' is not in the database" in report.fault
 
@@ -164,24 +165,24 @@ def test_swapped_values_are_detected(store):
     assert first != other
     store.rows.write([(Table.RECORDS, keys[0], other), (Table.RECORDS, keys[1], first)], [])
     with store.view() as view:
-        report = last(view.verify())
+        report = final_report(view.verify())
         assert "the value of version 1 of key 'k'" in report.fault
         assert report.bad_commit_ts == 1
 
 
-def test_a_record_without_an_event_is_found(store):
+def test_a_record_without_an_event_is_detected(store):
     row = store.rows.get(Table.RECORDS, record_key(latest_key("default", "b", "k"), 3, 2))
     for commit_ts, agent in ((4, "a"), (2, "z")):
         stray = record_key(latest_key("default", agent, "k"), commit_ts, 3)
         store.rows.write([(Table.RECORDS, stray, row)], [])
     with store.view() as view:
-        report = last(view.verify())
+        report = final_report(view.verify())
         assert (report.bad_commit_ts, report.events) == (2, 5)
         assert report.fault == "there is a version 3 without an event"
-        assert of_agent(view, "a").bad_commit_ts == 4
-        assert not of_agent(view, "b").fault
+        assert agent_report(view, "a").bad_commit_ts == 4
+        assert not agent_report(view, "b").fault
         # It came after the fork.
-        assert not of_agent(view, "f").fault
+        assert not agent_report(view, "f").fault
 
 
 @pytest.mark.parametrize("event", [None, b"\x00" * 40], ids=["lost", "corrupt"])
@@ -192,7 +193,7 @@ def test_a_stray_record_is_found_when_the_event_it_names_cannot_be_read(store, e
     if event is not None:
         store.rows.write([(Table.EVENTS, u64(5), event)], [])
     with store.view() as view:
-        report = of_agent(view, "a")
+        report = agent_report(view, "a")
         assert report.bad_commit_ts == 5
         assert report.fault == "there is a version 3 without an event"
 
@@ -203,13 +204,13 @@ def test_stray_record_does_not_hide_an_altered_value(store):
     stray = record_key(latest_key("default", "a", "k"), 1, 3)
     store.rows.write([(Table.RECORDS, stray, row), (Table.RECORDS, key, row[:-1] + b"4")], [])
     with store.view() as view:
-        assert "the value of version 2 of key 'k'" in last(view.verify()).fault
+        assert "the value of version 2 of key 'k'" in final_report(view.verify()).fault
 
 
 def test_head_with_the_wrong_hash_is_reported(store):
     with store.view() as view:
         view.chain_head = bytes(32)
-        report = last(view.verify())
+        report = final_report(view.verify())
         assert (report.bad_commit_ts, "head of the chain" in report.fault) == (5, True)
 
 
@@ -218,28 +219,28 @@ def test_a_fork_is_checked_with_what_it_inherits(store):
     row = store.rows.get(Table.RECORDS, key)
     store.rows.write([(Table.RECORDS, key, row[:-1] + b"4")], [])
     with store.view() as view:
-        assert of_agent(view, "f").bad_commit_ts == 1
+        assert agent_report(view, "f").bad_commit_ts == 1
 
 
 def test_a_missing_event_of_an_agent_is_reported(store):
     store.rows.write([(Table.AGENT_EVENTS, agent_key("default", "q") + u64(4), b"")], [])
     store.rows.write([], [(Table.EVENTS, u64(4))])
     with store.view() as view:
-        assert of_agent(view, "q").bad_commit_ts == 4
+        assert agent_report(view, "q").bad_commit_ts == 4
 
 
-def test_it_reports_progress(store, monkeypatch):
+def test_verification_reports_progress(store, monkeypatch):
     monkeypatch.setattr(table_rows, "YIELD_AFTER_ROWS", 1)
     monkeypatch.setattr(verification, "_PROGRESS_YIELDS", 2)
     with store.view() as view:
         rows = list(view.verify())
-        observed = [
+        progress = [
             None if row is None else (row.events, row.through, row.finished) for row in rows
         ]
         # Five events, then the records of six operations.
         chain = [None, (2, 2, False), None, (4, 4, False), None]
-        assert observed[:5] == chain
-        assert observed[5:] == [(5, 5, False), None] * 3 + [(5, 5, True)]
+        assert progress[:5] == chain
+        assert progress[5:] == [(5, 5, False), None] * 3 + [(5, 5, True)]
         agent = list(view.verify(namespace="default", agent_id="a"))
         assert [row is None for row in agent] == [True, False, True, False, False]
 
@@ -272,26 +273,26 @@ def populated_store():
     return store
 
 
-def test_every_changed_byte_and_every_lost_row_is_found(populated_store):
+def test_every_changed_byte_and_every_lost_row_is_detected(populated_store):
     store = populated_store
     with store.view() as view:
-        assert not last(view.verify()).fault
+        assert not final_report(view.verify()).fault
     for table in (Table.EVENTS, Table.RECORDS):
         for key, row in list(store.rows.tables[table].items()):
             for offset in range(len(row)):
-                changed = row[:offset] + bytes([row[offset] ^ 4]) + row[offset + 1 :]
-                store.rows.write([(table, key, changed)], [])
+                corrupt_row = row[:offset] + bytes([row[offset] ^ 4]) + row[offset + 1 :]
+                store.rows.write([(table, key, corrupt_row)], [])
                 with store.view() as view:
-                    assert last(view.verify()).fault, (table, key, offset)
+                    assert final_report(view.verify()).fault, (table, key, offset)
             store.rows.write([], [(table, key)])
             with store.view() as view:
-                assert last(view.verify()).fault, (table, key)
+                assert final_report(view.verify()).fault, (table, key)
             store.rows.write([(table, key, row)], [])
     with store.view() as view:
-        assert not last(view.verify()).fault
+        assert not final_report(view.verify()).fault
 
 
-def test_every_misplaced_row_is_found(populated_store):
+def test_every_misplaced_row_is_detected(populated_store):
     store = populated_store
     records = dict(store.rows.tables[Table.RECORDS])
     for key, row in records.items():
@@ -299,5 +300,5 @@ def test_every_misplaced_row_is_found(populated_store):
             if row != other_row:
                 store.rows.write([(Table.RECORDS, other, row), (Table.RECORDS, key, other_row)], [])
                 with store.view() as view:
-                    assert last(view.verify()).fault, (key, other)
+                    assert final_report(view.verify()).fault, (key, other)
                 store.rows.write([(Table.RECORDS, key, row), (Table.RECORDS, other, other_row)], [])

@@ -40,10 +40,10 @@ def read(store, agent="a", known=(0, b""), at=None):
 
 
 def fault(store, **options):
-    with pytest.raises(RequestError) as rejected:
+    with pytest.raises(RequestError) as raised:
         read(store, **options)
-    assert rejected.value.reason is Reason.REWRITTEN
-    return rejected.value.earliest, str(rejected.value)
+    assert raised.value.reason is Reason.REWRITTEN
+    return raised.value.earliest, str(raised.value)
 
 
 def latest(version, commit_ts, kind=Kind.JSON):
@@ -56,7 +56,7 @@ def test_intact_history_is_read(store):
     assert read(store, "nobody") == {}
 
 
-def change(store, commit_ts=4, agent="a"):
+def tamper_with_value(store, commit_ts=4, agent="a"):
     """Changes the value of k that a commit wrote."""
     key = record_key(latest_key("default", agent, "k"), commit_ts, commit_ts if agent == "a" else 1)
     row = store.rows.get(Table.RECORDS, key)
@@ -67,7 +67,7 @@ def change(store, commit_ts=4, agent="a"):
 def test_altered_value_is_rejected_on_read(store, is_confirmed):
     if is_confirmed:
         read(store)
-    change(store)
+    tamper_with_value(store)
     at, text = fault(store)
     assert at == 4
     assert "agent 'a'" in text
@@ -95,16 +95,16 @@ def test_key_missing_from_the_live_index_is_rejected(store):
     assert "'k' is not indexed" in fault(store)[1]
 
 
-@pytest.mark.parametrize("is_thorough", [False, True])
-def test_removed_commit_is_detected(store, is_thorough):
+@pytest.mark.parametrize("is_unindexed", [False, True])
+def test_removed_commit_is_detected(store, is_unindexed):
     """Even if it is also removed from the agent's index, because versions are consecutive."""
     deletes = [(Table.RECORDS, record_key(latest_key("default", "a", "once"), 2, 1))]
     deletes += [(Table.RECORDS, record_key(LATEST, 2, 2))]
     deletes += [(table, latest_key("default", "a", "once")) for table in (Table.LATEST, Table.LIVE)]
-    if is_thorough:
+    if is_unindexed:
         deletes.append((Table.AGENT_EVENTS, agent_key("default", "a") + u64(2)))
     store.rows.write([], deletes)
-    expected = "version 2 of key 'k' is missing" if is_thorough else "is not in the database"
+    expected = "version 2 of key 'k' is missing" if is_unindexed else "is not in the database"
     assert expected in fault(store)[1]
 
 
@@ -164,11 +164,11 @@ def test_removed_past_version_is_detected(store, is_confirmed):
 def events_read(store, *keys):
     """Returns how many events a verified read of an agent examines."""
     with store.view() as view:
-        checked = []
+        commits_read = []
         event = view._events.row
-        view._events.row = lambda commit_ts: checked.append(commit_ts) or event(commit_ts)
+        view._events.row = lambda commit_ts: commits_read.append(commit_ts) or event(commit_ts)
         assert not any(view.verify_agent("default", "a", keys))
-        return len(set(checked))
+        return len(set(commits_read))
 
 
 def test_agent_is_verified_once_and_a_recent_key_cheaply(store):
@@ -189,7 +189,7 @@ def test_name_reused_for_a_fork_is_verified_with_its_new_history(store):
     assert read(store) == {}
     store.commit(store.writer.submit(system_operation(Fork("b", 5))))
     assert read(store) == {"k": b"5"}
-    change(store, 5, "b")
+    tamper_with_value(store, 5, "b")
     assert fault(store)[0] == 5
 
 
@@ -211,7 +211,7 @@ def test_history_read_verifies_each_version(store, newest_first):
             return {row.record.value for row in rows}
 
     assert values() == {b"1", b"2", b"3", b"4"}
-    change(store, 2)
+    tamper_with_value(store, 2)
     with pytest.raises(RequestError, match="version 2 of key 'k' is not what was committed"):
         values()
     store.rows.write([], [(Table.RECORDS, record_key(LATEST, 2, 2))])

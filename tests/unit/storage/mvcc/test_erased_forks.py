@@ -137,9 +137,10 @@ def test_a_removed_merge_target_is_named_after_retention_has_dropped_its_pin():
     history.commit(write("other"))
     for agent in ("source", "target"):
         history.fork("a", agent)
-    merged = history.commit(write("k", agent="source")).commit_ts
+    merged_ts = history.commit(write("k", agent="source")).commit_ts
     history.commit(
-        write("k", agent="target"), system_operation(Label("merged/source", merged), agent="target")
+        write("k", agent="target"),
+        system_operation(Label("merged/source", merged_ts), agent="target"),
     )
     history.commit(system_operation(Removal(), agent="target"))
     history.commit(write("k", agent="source"))

@@ -40,7 +40,7 @@ def erase(store, writer, agent="a", **scope):
     return finish_erasures(store)
 
 
-def holds(store, secret):
+def any_row_contains(store, secret):
     return any(secret in row for rows in store.tables().values() for row in rows.values())
 
 
@@ -61,8 +61,8 @@ def test_no_row_contains_the_erased_value(store, writer):
     store.commit(writer.submit(write("k", b'"secret"'), write("other", b'"open"')))
     store.commit(writer.submit(write("k", b'"secret too"')))
     assert erase(store, writer, key="k") == 1
-    assert not holds(store, b"secret")
-    assert holds(store, b"open")
+    assert not any_row_contains(store, b"secret")
+    assert any_row_contains(store, b"open")
     with store.view() as view:
         check_chain(view)
         assert keys(view) == ["other"]
@@ -80,7 +80,7 @@ def test_prefix_or_agent_is_erased_in_steps(store, writer, scope, monkeypatch):
     store.commit(writer.submit(*[write(f"p/{number}", b'"secret"') for number in range(9)]))
     store.commit(writer.submit(write("q", b'"open"')))
     assert erase(store, writer, **scope) >= 3
-    assert not holds(store, b"secret")
+    assert not any_row_contains(store, b"secret")
     with store.view() as view:
         check_chain(view)
         assert keys(view) == (["q"] if scope else [])
@@ -90,7 +90,7 @@ def test_versions_after_the_cutoff_are_kept(store, writer):
     store.commit(writer.submit(write("k", b'"secret"')))
     store.commit(writer.submit(write("k", b'"kept"')))
     erase(store, writer, before=2)
-    assert not holds(store, b"secret")
+    assert not any_row_contains(store, b"secret")
     with store.view() as view:
         check_chain(view)
         assert view.get("default", "a", "k").value == b'"kept"'
@@ -118,8 +118,8 @@ def test_agent_is_unavailable_during_erasure_and_the_op_id_can_be_retried(store,
     for attempt in attempts:
         (result,) = store.commit(attempt)
         assert result.reason == Reason.OVERLOADED
-    caused = writer.submit(write("k", agent="b"), metadata=Metadata(caused_by=(1,)))
-    assert isinstance(store.commit(caused)[0], Committed)
+    dependent_commit = writer.submit(write("k", agent="b"), metadata=Metadata(caused_by=(1,)))
+    assert isinstance(store.commit(dependent_commit)[0], Committed)
     with store.view() as view:
         with pytest.raises(RequestError, match="being erased"):
             list(view.explain("default", "b", "k"))
@@ -168,7 +168,7 @@ def test_erased_values_of_a_removed_agent_are_not_listed(store, writer):
     store.commit(writer.submit(system_operation(Fork("a", 1), agent="f")))
     store.commit(writer.submit(system_operation(Removal())))
     erase(store, writer, key="k")
-    assert not holds(store, b"secret")
+    assert not any_row_contains(store, b"secret")
     with store.view() as view:
         check_chain(view)
         assert view.get("default", "a", "k", 1).erased
@@ -211,8 +211,8 @@ def test_reused_name_does_not_repeat_versions(store, writer):
     store.commit(writer.submit(write("k")))
     erase(store, writer)
     with store.view() as view:
-        erased = view.get("default", "a", "k").version
+        erased_version = view.get("default", "a", "k").version
     store.commit(writer.submit(system_operation(Removal())))
     store.commit(writer.submit(write("k")))
     with store.view() as view:
-        assert view.get("default", "a", "k").version > erased
+        assert view.get("default", "a", "k").version > erased_version

@@ -59,7 +59,7 @@ def test_removed_agent_has_no_keys_but_keeps_its_history(store, writer):
         assert events == [1, 2], "its last generation can be replayed"
 
 
-def test_an_earlier_view_still_lists_it(store, writer):
+def test_an_earlier_view_still_lists_a_removed_agent(store, writer):
     store.commit(writer.submit(write("k")))
     with store.view() as before:
         store.commit(writer.submit(remove()))
@@ -121,7 +121,7 @@ def test_removed_name_can_be_reused_for_a_fork(store, writer):
     assert min(result.versions) > 1
 
 
-def test_the_highest_version_of_the_cluster_does_not_survive_a_removal(store, writer):
+def test_precondition_on_the_clusters_highest_version_fails_after_a_removal(store, writer):
     store.commit(writer.submit(write("k"), write("k")))
     store.commit(writer.submit(remove()))
     stale = expect("k", Expectation.VERSION, 2)
@@ -129,17 +129,17 @@ def test_the_highest_version_of_the_cluster_does_not_survive_a_removal(store, wr
     assert result.reason == Reason.CONFLICT
 
 
-def test_a_key_changed_with_the_removal_even_if_a_fork_inherits_an_older_value(store, writer):
-    a_fork_under_a_removed_name(store, writer)
-    for since, holds in (4, False), (6, True):
+def test_removal_counts_as_a_change_even_if_a_fork_inherits_an_older_value(store, writer):
+    fork_under_a_removed_name(store, writer)
+    for since, should_commit in (4, False), (6, True):
         unchanged = expect("k", Expectation.UNCHANGED_SINCE, since)
         (result,) = store.commit(writer.submit(write("k"), preconditions=[unchanged]))
-        assert isinstance(result, Committed) == holds
+        assert isinstance(result, Committed) == should_commit
 
 
 def test_a_skipped_create_reports_the_version_written_before_it(store, writer):
     store.commit(writer.submit(*[write("busy", agent="b")] * 5))
-    a_fork_under_a_removed_name(store, writer)
+    fork_under_a_removed_name(store, writer)
     (result,) = store.commit(writer.submit(write("k"), create("k", b"2")))
     assert result.versions == (7, 7)
 
@@ -190,10 +190,12 @@ def test_removing_a_missing_agent_is_rejected(store, writer):
 def test_removal_ends_the_claim(store, writer):
     store.commit(writer.submit(write("k")))
     (claim,) = store.commit(writer.submit(system_operation(Lease("", "me", 5_000_000), agent="a")))
-    for others in (write("k"), remove()):
-        assert store.commit(writer.submit(others))[0].reason == Reason.STALE_OWNER
-    held = expect(LEASE, Expectation.HELD, claim.commit_ts)
-    assert isinstance(store.commit(writer.submit(remove(), preconditions=[held]))[0], Committed)
+    for operation in (write("k"), remove()):
+        assert store.commit(writer.submit(operation))[0].reason == Reason.STALE_OWNER
+    holds_claim = expect(LEASE, Expectation.HELD, claim.commit_ts)
+    assert isinstance(
+        store.commit(writer.submit(remove(), preconditions=[holds_claim]))[0], Committed
+    )
     assert isinstance(store.commit(writer.submit(write("k")))[0], Committed)
     assert store.store.head.claims == 0
 
@@ -217,27 +219,29 @@ def random_history(random, store, writer):
     states, generations = [{}], [{}]
     removed_at = {}
     for _ in range(30):
-        now, point = deepcopy(states[-1]), random.randrange(len(states))
+        next_state, point = deepcopy(states[-1]), random.randrange(len(states))
         agent, parent = random.choice("abc"), random.choice("abc")
         key, value = random.choice("kl"), b"%d" % len(states)
         step = random.choice(["write", "write", "delete", "remove", "fork"])
-        alive = dict(generations[-1])
-        generation = alive.setdefault(agent, Generation({}, removed_at.get(agent, 0)))
+        live_generations = dict(generations[-1])
+        generation = live_generations.setdefault(agent, Generation({}, removed_at.get(agent, 0)))
         if step == "write":
             operation = write(key, value, agent=agent)
-            now.setdefault(agent, {})[key] = value
+            next_state.setdefault(agent, {})[key] = value
         elif step == "delete":
             operation = delete(key, agent=agent)
-            now.setdefault(agent, {}).pop(key, None)
+            next_state.setdefault(agent, {}).pop(key, None)
         elif step == "remove":
             operation = remove(agent)
-            is_rejected = now.pop(agent, None) is None
-            del alive[agent]
+            is_rejected = next_state.pop(agent, None) is None
+            del live_generations[agent]
         else:
             operation = system_operation(Fork(parent, point), agent=agent)
             origin = generations[point].get(parent)
-            is_rejected = agent in now or parent not in states[point] or origin.reused_at > point
-            now[agent] = dict(states[point].get(parent, {}))
+            is_rejected = (
+                agent in next_state or parent not in states[point] or origin.reused_at > point
+            )
+            next_state[agent] = dict(states[point].get(parent, {}))
         (result,) = store.commit(writer.submit(operation))
         if not isinstance(result, Committed):
             assert step in ("remove", "fork")
@@ -252,10 +256,10 @@ def random_history(random, store, writer):
                     if at >= generation.removed_at:
                         states[at][agent] = dict(generation.past[at])
                         generations[at][agent] = generation
-        for name, incarnation in alive.items():
-            incarnation.past[len(states)] = dict(now[name])
-        states.append(now)
-        generations.append(alive)
+        for name, incarnation in live_generations.items():
+            incarnation.past[len(states)] = dict(next_state[name])
+        states.append(next_state)
+        generations.append(live_generations)
         if step == "remove":
             removed_at[agent] = len(states) - 1
     return states
@@ -277,7 +281,7 @@ def test_every_past_state_is_readable():
             check_chain(view)
 
 
-def a_fork_under_a_removed_name(store, writer):
+def fork_under_a_removed_name(store, writer):
     """Commits 1 and 2 write the earlier agent, 3 and 4 the parent; 5 removes, 6 forks."""
     store.commit(writer.submit(write("k", b'{"x":1,"old":1}')))
     store.commit(writer.submit(write("k", b'{"x":1,"old":2}')))
@@ -288,7 +292,7 @@ def a_fork_under_a_removed_name(store, writer):
 
 
 def test_fork_under_a_removed_name_has_only_its_parents_history(store, writer):
-    a_fork_under_a_removed_name(store, writer)
+    fork_under_a_removed_name(store, writer)
     key = "default", "a", "k"
     with store.view() as view:
         for version, commit_ts in (1, 3), (2, 4):
@@ -298,8 +302,8 @@ def test_fork_under_a_removed_name_has_only_its_parents_history(store, writer):
             assert first.event.values == [view.get_version(*key, version).value]
         (commit, *_) = view.explain(*key)
         assert commit.event.values == [b'{"x":1,"y":2}']
-        (blamed,) = view.blame("default", "a", fields=True)
-        assert [(field.field, field.commit_ts, field.agent_id) for field in blamed.fields] == [
+        (blame_row,) = view.blame("default", "a", fields=True)
+        assert [(field.field, field.commit_ts, field.agent_id) for field in blame_row.fields] == [
             ("x", 3, "p"),
             ("y", 4, "p"),
         ]
@@ -311,8 +315,8 @@ def test_blame_ignores_writes_of_an_earlier_generation(store, writer):
     store.commit(writer.submit(remove()))
     store.commit(writer.submit(write("k", b'{"x":1}')))
     with store.view() as view:
-        (blamed,) = view.blame("default", "a", fields=True)
-        assert [(field.field, field.commit_ts) for field in blamed.fields] == [("x", 3)]
+        (blame_row,) = view.blame("default", "a", fields=True)
+        assert [(field.field, field.commit_ts) for field in blame_row.fields] == [("x", 3)]
 
 
 def test_read_of_a_removed_key_is_explained_after_the_name_is_reused(store, writer):
@@ -328,7 +332,7 @@ def test_read_of_a_removed_key_is_explained_after_the_name_is_reused(store, writ
 
 
 def test_events_up_to_a_point_belong_to_the_generation_at_that_point(store, writer):
-    a_fork_under_a_removed_name(store, writer)
+    fork_under_a_removed_name(store, writer)
     store.commit(writer.submit(remove()))
     store.commit(writer.submit(write("k")))
 
@@ -371,14 +375,23 @@ def test_events_versions_and_explanations_match_the_state_across_generations():
             for at, agent in product(range(1, len(states)), "abc"):
                 if agent not in states[at]:
                     continue
-                later = [
+                later_events = [
                     event for event in view.events("default", agent, at + 1, follows=True) if event
                 ]
-                until = [event for event in view.events("default", agent, end_ts=at) if event]
-                assert list(view.activity.counts("default", agent, [at])) == [len(until)]
-                assert view.activity.commit_range("default", agent, at)[1] == until[-1].commit_ts
-                now = states[-1].get(agent, {})
-                assert state_from(later, view, dict(states[at][agent])) == now, (seed, at, agent)
+                earlier_events = [
+                    event for event in view.events("default", agent, end_ts=at) if event
+                ]
+                assert list(view.activity.counts("default", agent, [at])) == [len(earlier_events)]
+                assert (
+                    view.activity.commit_range("default", agent, at)[1]
+                    == earlier_events[-1].commit_ts
+                )
+                final_state = states[-1].get(agent, {})
+                assert state_from(later_events, view, dict(states[at][agent])) == final_state, (
+                    seed,
+                    at,
+                    agent,
+                )
                 for key, value in states[at][agent].items():
                     record = view.get("default", agent, key, at)
                     *_, last = view.versions("default", agent, key, end_ts=at)

@@ -74,7 +74,7 @@ class TestForks:
     def test_events_are_the_ancestors_followed_by_its_own(self, forked):
         with forked.view() as view:
             actual = [
-                (event.commit_ts, [observed.agent_id for observed in event.operations])
+                (event.commit_ts, [operation.agent_id for operation in event.operations])
                 for event in view.events("default", "g")
             ]
             assert actual == [(1, ["a", "a"]), (3, ["f"]), (5, ["f", "f"]), (6, ["g"])]

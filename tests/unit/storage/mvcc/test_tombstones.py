@@ -20,7 +20,7 @@ MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 KEYS = [f"{first}{second}" for first in "ab" for second in "012345678"]
 
 ROW_KEYS = [bytes([number]) for number in range(1, 12)]
-STEPS = st.lists(st.tuples(st.sampled_from(["put", "delete", "look"]), st.sampled_from(ROW_KEYS)))
+STEPS = st.lists(st.tuples(st.sampled_from(["put", "delete", "seek"]), st.sampled_from(ROW_KEYS)))
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ class Steps:
 
     def __init__(self, store, seed):
         self.store, self.random, self.writer = store, Random(seed), Writer()
-        self.held = {"p": {}, "f": {}, "g": {}}
+        self.live_keys = {"p": {}, "f": {}, "g": {}}
         self.exists = set()
         self.views = []
         self.past = [{"p": {}, "f": {}, "g": {}}]
@@ -53,27 +53,27 @@ class Steps:
             operations = [
                 system_operation(Fork(parent, self.store.store.head.commit_ts), agent=agent)
             ]
-            self.held[agent] = dict(self.held[parent])
+            self.live_keys[agent] = dict(self.live_keys[parent])
             since, *_ = self.generations[agent].pop()
             point = len(self.past) - 1
             self.generations[agent].append((since, point + 1, parent, point))
         elif agent in self.exists and agent != "p" and self.random.random() < 0.04:
             operations = [system_operation(Removal(), agent=agent)]
-            self.held[agent] = {}
+            self.live_keys[agent] = {}
             self.exists.discard(agent)
             self.generations[agent].append((len(self.past), 0, "", 0))
         else:
             keys = self.random.sample(KEYS, self.random.choice((1, 3, 9)))
-            drops = self.random.random() < 0.7
-            operations = [(delete if drops else write)(key, agent=agent) for key in keys]
+            is_delete = self.random.random() < 0.7
+            operations = [(delete if is_delete else write)(key, agent=agent) for key in keys]
             for key in keys:
-                self.held[agent].pop(key, None)
-                if not drops:
-                    self.held[agent][key] = True
+                self.live_keys[agent].pop(key, None)
+                if not is_delete:
+                    self.live_keys[agent][key] = True
         if not operations[0].key.startswith("\x00removed"):
             self.exists.add(agent)
         self.store.commit(self.writer.submit(*operations))
-        self.past.append({agent: dict(keys) for agent, keys in self.held.items()})
+        self.past.append({agent: dict(keys) for agent, keys in self.live_keys.items()})
 
     def at(self, agent, commit_ts):
         """The state of an agent, or of its parent before the fork."""
@@ -91,12 +91,12 @@ class Steps:
                 key for key in self.at(agent, at) if key[0] == "a"
             )
 
-    def check(self, view, held):
+    def check(self, view, live_keys):
         agent, prefix = self.random.choice("pfg"), self.random.choice(("", "a", "b", "a3"))
         reverse, after = self.random.random() < 0.5, self.random.choice(("", prefix + "4"))
         expected = [
             key
-            for key in sorted(held[agent], reverse=reverse)
+            for key in sorted(live_keys[agent], reverse=reverse)
             if key.startswith(prefix) and (not after or (key < after if reverse else key > after))
         ]
         assert list_keys(view, agent, prefix, after=after, reverse=reverse) == expected
@@ -108,8 +108,8 @@ def test_every_scan_returns_exactly_the_live_keys(store, monkeypatch, deleted_ma
     steps = Steps(store, deleted_max)
     for _ in range(150):
         steps.step()
-        held = {agent: dict(keys) for agent, keys in steps.held.items()}
-        steps.views.append((store.view(), held))
+        live_keys = {agent: dict(keys) for agent, keys in steps.live_keys.items()}
+        steps.views.append((store.view(), live_keys))
         for view, expected_state in steps.views:
             steps.check(view, expected_state)
             steps.check(view, expected_state)
@@ -132,23 +132,23 @@ def test_drained_prefix_is_scanned_once(store, monkeypatch, case):
         store.commit(writer.submit(system_operation(Removal())))
         store.commit(writer.submit(write("z")))
     agent = "f" if case == "fork" else "a"
-    walked = []
+    lookups = []
     find = records.Records._find_from
     monkeypatch.setattr(
-        records.Records, "_find_from", lambda *names: walked.append(names) or find(*names)
+        records.Records, "_find_from", lambda *names: lookups.append(names) or find(*names)
     )
     for reverse in (False, True):
         for prefix in ("job/", ""):
             with store.view() as view:
                 list_keys(view, agent, prefix, reverse=reverse)
-    assert len(walked) > 1000
+    assert len(lookups) > 1000
     for number in range(20):
         # Keys that are created and deleted in the middle stay cheap.
         store.commit(writer.submit(write(f"job/{number * 40:04}", agent=agent)))
-        del walked[:]
+        del lookups[:]
         with store.view() as view:
             assert list_keys(view, agent, "job/") == [f"job/{number * 40:04}"]
-        assert len(walked) < 60
+        assert len(lookups) < 60
         store.commit(writer.submit(delete(f"job/{number * 40:04}", agent=agent)))
 
 
