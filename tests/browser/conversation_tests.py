@@ -7,6 +7,8 @@ from urllib.parse import urlencode
 
 import pytest
 from playwright.sync_api import expect
+from statehouse.recorder import record
+from statehouse.recorder.calls import MODEL, CallRequest
 
 from statehouse import Statehouse
 from tests.browser.layout import check_layout
@@ -182,15 +184,34 @@ graph.store.put(POLICIES, "refunds", {{"limit": 1000}})
     expect(fork).to_contain_text(WRONG_ANSWER)
 
 
+def check_inert(page):
+    expect(page.locator("main")).to_contain_text("<script>window.hacked = 1</script>")
+    expect(page.locator("main :is(script, img, a[href^=javascript])")).to_have_count(0)
+    assert page.evaluate("window.hacked") is None
+    assert "\u202e" not in page.locator("main").inner_text()
+
+
+def test_hostile_text_in_a_recorded_call_is_inert(open_console, directory, tmp_path):
+    function = {"name": HOSTILE, "description": HOSTILE, "arguments": HOSTILE}
+    tools = [{"type": "function", "id": HOSTILE, "function": function}]
+    messages = [{"role": role, "name": HOSTILE, "content": HOSTILE} for role in ("user", HOSTILE)]
+    body = {"model": HOSTILE, "messages": messages, "tools": tools, HOSTILE: HOSTILE}
+    request = CallRequest(MODEL, HOSTILE, {"target": "POST /chat/completions", "body": body})
+    answer = {"role": "assistant", "content": HOSTILE, "tool_calls": tools}
+    with (
+        Statehouse(directory / "refund-data", namespace="calls") as client,
+        record("desk", "one", client=client) as recorder,
+    ):
+        call = recorder.begin_call(request, lambda: None)
+        recorder.wait(call.end({"status": 200, "body": {"choices": [{"message": answer}]}}))
+    paths = {"run": "/run?ns=calls&run=one", "call": "/call?ns=calls&id=desk&run=one&call=1"}
+    for path in paths.values():
+        check_inert(open_console(path))
+    check_layout(open_console(), paths, tmp_path)
+
+
 def test_hostile_text_is_inert(open_console, directory):
     run_with_frameworks(directory, "-c", HOSTILE_THREAD, HOSTILE)
-
-    def check(page):
-        expect(page.locator("main")).to_contain_text("<script>window.hacked = 1</script>")
-        expect(page.locator("main :is(script, img, a[href^=javascript])")).to_have_count(0)
-        assert page.evaluate("window.hacked") is None
-        assert "\u202e" not in page.locator("main").inner_text()
-
     query = urlencode({"id": HOSTILE, "ns": "hostile"})
     page = open_console(f"/agent?{query}")
     for node in page.locator(".node").all():
@@ -198,14 +219,14 @@ def test_hostile_text_is_inert(open_console, directory):
         expect(page.locator(".event")).to_have_attribute(
             "data-step", node.get_attribute("data-step")
         )
-        check(page)
+        check_inert(page)
     expect(page.locator(".origin q")).to_contain_text("{{ 7 * 7 }}")
     page.get_by_role("link", name="Who read this version?").click()
     expect(page.locator(".reader")).to_have_count(1)
-    check(page)
+    check_inert(page)
     for path in ("/?ns=hostile", "/runs?ns=hostile", f"/compare?{query}"):
         page.goto(path)
-        check(page)
+        check_inert(page)
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
@@ -214,7 +235,9 @@ def test_pages_fit_the_window_and_have_enough_contrast(
 ):
     """The screenshots stay in pytest's temporary directory for manual review."""
     with Statehouse(directory / "refund-data", namespace=scheme) as recorded:
-        load_recording(recorded, "nested", "refund-list")
+        load_recording(
+            recorded, "nested", "refund-list", "google-adk/shop/ada/refund", "pydantic-ai"
+        )
     writer = client.written_by("store/policies", ":refunds")
     paths = {
         "agents": "/",
@@ -223,6 +246,8 @@ def test_pages_fit_the_window_and_have_enough_contrast(
         "failure": "/agent?id=dave",
         "approval": "/agent?id=erin",
         "subgraph": f"/agent?id=nested&ns={scheme}",
+        "google-adk": f"/agent?id=google-adk/shop/ada/refund&ns={scheme}",
+        "pydantic-ai": f"/agent?id=pydantic-ai&ns={scheme}",
         "edits": f"/agent?id=refund-list&ns={scheme}",
         "raw": "/agent?id=ben&raw=1",
         "branches": "/compare?id=mallory&other=ben",

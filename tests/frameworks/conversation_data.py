@@ -6,10 +6,11 @@
 import asyncio
 import json
 import operator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
+from functools import partial
 from tempfile import TemporaryDirectory
 from typing import Annotated, TypedDict
 
@@ -267,7 +268,9 @@ class FixedSession(StatehouseSessionStore):
         await super().append(key | {"project_key": "shop", "session_id": "refund"}, entries)
 
 
-async def write_claude(client):
+@contextmanager
+def claude_options():
+    """Yields a constructor of options with which Claude Code talks to a scripted provider."""
     with Provider() as provider, TemporaryDirectory() as home:
         provider.RequestHandlerClass = ToolCallingHandler
         environment = {
@@ -277,10 +280,13 @@ async def write_claude(client):
             "CLAUDE_CONFIG_DIR": home,
             "HOME": home,
         }
-        options = ClaudeAgentOptions(
-            session_store=FixedSession(client), model="m", tools=[], cwd=home, env=environment
-        )
-        async for _ in query(prompt="parcel is lost", options=options):
+        yield partial(ClaudeAgentOptions, model="m", tools=[], cwd=home, env=environment)
+
+
+async def write_claude(client):
+    with claude_options() as options:
+        store = FixedSession(client)
+        async for _ in query(prompt="parcel is lost", options=options(session_store=store)):
             pass
 
 

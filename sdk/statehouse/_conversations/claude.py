@@ -50,13 +50,17 @@ class ClaudeDecoder(SessionDecoder):
     def parts_prefix(self, key: str) -> str:
         return f"part/{key.split('/')[1]}/"
 
-    def resume_point(self, agent_id: str, path: str, commit_ts: int) -> ResumePoint:
+    def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
         prefix = f"{agent_id.rpartition('/')[0]}/"
+        # A subagent's entries are not in the session's own transcript.
+        uuid = "" if path else as_text(as_dict(entry.item).get("uuid"))
         code = (
             "query(prompt=new_input, options=ClaudeAgentOptions(session_store=store, resume=",
-            "))",
+            f", resume_session_at={uuid!r}))" if uuid else "))",
         )
-        return ResumePoint(commit_ts, agent_prefix=prefix, code_parts=code, escapes_name=True)
+        return ResumePoint(
+            entry.row.commit_ts, agent_prefix=prefix, code_parts=code, requires_uuid=True
+        )
 
     def step(self, item: dict[str, Any], blank: Step) -> Step | None:
         if item.get("type") not in ("user", "assistant"):

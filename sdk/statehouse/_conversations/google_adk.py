@@ -46,11 +46,13 @@ class GoogleAdkDecoder(SessionDecoder):
     def items_prefix(self, path: str) -> str:
         return "event/"
 
-    def resume_point(self, agent_id: str, path: str, commit_ts: int) -> ResumePoint:
+    def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
         prefix = agent_id.rpartition("/")[0]
         user = unquote(prefix.rpartition("/")[2])
         code = f"runner.run_async(user_id={user!r}, session_id=", ", new_message=new_input)"
-        return ResumePoint(commit_ts, agent_prefix=f"{prefix}/", code_parts=code, escapes_name=True)
+        return ResumePoint(
+            entry.row.commit_ts, agent_prefix=f"{prefix}/", code_parts=code, escapes_name=True
+        )
 
     def step(self, item: dict[str, Any], blank: Step) -> Step:
         author, messages = as_text(item.get("author")), _messages_of(item)

@@ -4,7 +4,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from statehouse._conversations.content import as_text, role_of, text_of, tool_call
-from statehouse._conversations.sessions import SessionDecoder
+from statehouse._conversations.sessions import Entry, SessionDecoder
 from statehouse._conversations.source import Source
 from statehouse.models.conversation import (
     Framework,
@@ -35,9 +35,9 @@ class OpenAIAgentsDecoder(SessionDecoder):
     def items_prefix(self, path: str) -> str:
         return "item/"
 
-    def resume_point(self, agent_id: str, path: str, commit_ts: int) -> ResumePoint:
+    def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
         code = "await Runner.run(agent, new_input, session=StatehouseSession(", ", client))"
-        return ResumePoint(commit_ts, agent_prefix=_AGENTS, code_parts=code)
+        return ResumePoint(entry.row.commit_ts, agent_prefix=_AGENTS, code_parts=code)
 
     def step(self, item: dict[str, Any], blank: Step) -> Step:
         message = replace(message_of(item), id=as_text(item.get("id")))

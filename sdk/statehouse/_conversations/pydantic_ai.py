@@ -57,9 +57,15 @@ class PydanticAIDecoder(SessionDecoder):
         # Conversations share entries, so an entry does not belong to any one of them.
         return "" if _ENTRY_KEY.fullmatch(key) else None
 
-    def resume_point(self, agent_id: str, path: str, commit_ts: int) -> ResumePoint:
-        code = "await StatehouseConversationStore(client, ", f").load({path!r})"
-        return ResumePoint(commit_ts, code_parts=code)
+    def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
+        entry_id = as_text(as_dict(entry.item).get("id"))
+        load = f")\nconversation = await store.load({path!r})"
+        branch = (
+            f"\nconversation = await store.branch({path!r}, from_entry={entry_id!r},"
+            " expected_revision=conversation.revision)"
+        )
+        code = "store = StatehouseConversationStore(client, ", load + (branch if entry_id else "")
+        return ResumePoint(entry.row.commit_ts, code_parts=code)
 
     def step(self, item: dict[str, Any], blank: Step) -> Step:
         body = as_dict(item.get("message"))

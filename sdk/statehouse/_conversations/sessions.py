@@ -43,8 +43,8 @@ class SessionDecoder(ABC):
         """Fill in the step for an item, or return None if it is bookkeeping."""
 
     @abstractmethod
-    def resume_point(self, agent_id: str, path: str, commit_ts: int) -> ResumePoint:
-        """Return how to continue a fork."""
+    def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
+        """Return how to continue a fork after an entry, whose commit may also have later ones."""
 
     def path_of(self, key: str) -> str | None:
         """Return the conversation of an item's key, or None for any other key."""
@@ -158,7 +158,7 @@ class SessionDecoder(ABC):
             started_at=row.committed_at,
             ended_at=row.committed_at,
             path=path,
-            resume=self.resume_point(source.agent_id, path, row.commit_ts),
+            resume=self.resume_point(source.agent_id, path, entry),
         )
         if isinstance(item, dict):
             step = self.step(item, blank)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import uuid
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
@@ -194,6 +195,8 @@ class ResumePoint(_Part):
         agent_prefix: The prefix that the framework's integration gives to agent names.
         code_parts: The code before and after the name.
         escapes_name: Whether the integration percent-encodes the name in the agent's name.
+        requires_uuid: Whether the framework only resumes sessions that are named by a UUID. Any
+            other name is then replaced with a UUID that is derived from it.
     """
 
     commit_ts: int
@@ -201,6 +204,7 @@ class ResumePoint(_Part):
     agent_prefix: str = ""
     code_parts: tuple[str, str] = ("", "")
     escapes_name: bool = False
+    requires_uuid: bool = False
 
     def agent_id(self, name: str) -> str:
         """Return the agent to fork into.
@@ -208,15 +212,24 @@ class ResumePoint(_Part):
         Args:
             name: The new thread, session or store.
         """
+        name = self._accepted(name)
         return self.agent_prefix + (quote(name, safe="") if self.escapes_name else name)
 
     def code(self, name: str) -> str:
-        """Return the line of Python that continues the fork.
+        """Return the Python code that continues the fork.
 
         Args:
             name: The new thread, session or store.
         """
-        return json.dumps(name, ensure_ascii=False).join(self.code_parts)
+        return json.dumps(self._accepted(name), ensure_ascii=False).join(self.code_parts)
+
+    def _accepted(self, name: str) -> str:
+        if not self.requires_uuid:
+            return name
+        try:
+            return str(uuid.UUID(name))
+        except ValueError:
+            return str(uuid.uuid5(uuid.NAMESPACE_URL, self.agent_prefix + name))
 
 
 @dataclass(frozen=True, slots=True)

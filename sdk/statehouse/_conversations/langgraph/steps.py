@@ -1,5 +1,6 @@
 """Turns a graph's checkpoints and task results into steps."""
 
+import json
 import re
 from collections import defaultdict, deque
 from collections.abc import Sequence
@@ -173,7 +174,7 @@ class StepBuilder:
             if name != self._channel and is_state(name, child or parent)
         }
         if status == "completed" and child is not None:
-            resume = self._resume_point(child.commit_ts, child)
+            resume = self._resume_point(child.commit_ts, child, reruns=True)
         else:
             resume = self._resume_point(max(task.commit_ts, parent.commit_ts), parent, status)
         return Step(
@@ -212,7 +213,7 @@ class StepBuilder:
             path=self._path,
             starts_run=starts_run,
             run_id=as_text(child.metadata.get("run_id")),
-            resume=self._resume_point(child.commit_ts, child),
+            resume=self._resume_point(child.commit_ts, child, reruns=True),
         )
 
     def _attribute(
@@ -294,15 +295,27 @@ class StepBuilder:
         ]
 
     def _resume_point(
-        self, commit_ts: int, checkpoint: Checkpoint, status: Status = "completed"
+        self,
+        commit_ts: int,
+        checkpoint: Checkpoint,
+        status: Status = "completed",
+        *,
+        reruns: bool = False,
     ) -> ResumePoint:
+        """Return how to continue from a checkpoint.
+
+        With asynchronous durability, the results of the next nodes can be committed before the
+        checkpoint, so a fork has them. LangGraph reuses them unless the call names the checkpoint.
+        """
         _, sends, _ = checkpoint.descriptors.get(SENDS, ("", "", ()))
         has_work = self._path or next_nodes(checkpoint) or sends not in ("", "90")
         if status == "interrupted":
             argument = "Command(resume=...)"
         else:
             argument = "None" if has_work or status == "failed" else "new_input"
-        code = f'graph.invoke({argument}, {{"configurable": {{"thread_id": ', "}})"
+        names_checkpoint = reruns and has_work and not self._path
+        option = f', "checkpoint_id": {json.dumps(checkpoint.id)}' if names_checkpoint else ""
+        code = f'graph.invoke({argument}, {{"configurable": {{"thread_id": ', option + "}})"
         return ResumePoint(commit_ts, checkpoint.id, code_parts=code)
 
 
