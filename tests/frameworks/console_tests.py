@@ -88,6 +88,20 @@ def test_a_store_write_appears_once_in_its_thread(browser, storage, durability, 
     assert re.findall(r"wrote <b>(.*?)</b> v1", page) == [f"notes/{thread}"]
 
 
+def test_a_step_does_not_show_what_a_parallel_branch_read(browser, client, storage):
+    graph = StateGraph(MessagesState).add_node("join", lambda _: None)
+    for name in ("left", "right"):
+        storage["store"].put(("sides",), name, {})
+        graph.add_node(name, lambda _, store, key=name: store.get(("sides",), key) and None)
+        graph.add_edge(START, name).add_edge(name, "join")
+    ask(graph.compile(**storage), "parallel", durability="sync")
+    known = {}
+    for step in client.conversation("parallel").steps:
+        page = get(browser, f"/agent?id=parallel&at={step.commit_ts}")
+        known[step.name] = sorted(re.findall(r"<b>sides/(\w+)</b></a>", page))
+    assert known == {"input": [], "left": ["left"], "right": ["right"], "join": ["left", "right"]}
+
+
 def test_an_erased_memory_is_labelled(browser, client, storage):
     storage["store"].put(("secrets",), "ada", {"allergy": "nuts"})
     app = one_node(lambda _, store: store.get(("secrets",), "ada") and None).compile(**storage)

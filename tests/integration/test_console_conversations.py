@@ -86,6 +86,7 @@ def test_subgraphs_nest_and_their_messages_appear_once(browser):
         "found it" in page.partition('aria-label="Subgraph of research"')[2].partition("</ol>")[0]
     )
     assert page.count("hello") == 1
+    assert page.count("found it") == 1, "it was said before the subgraph was interrupted"
 
 
 def test_unreadable_messages_are_labelled(browser):

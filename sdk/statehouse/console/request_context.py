@@ -67,7 +67,6 @@ def _templates() -> Environment:
         transcript.has_content,
         transcript.last_text,
         transcript.own_interrupts,
-        transcript.own_messages,
     ):
         environment.globals[function.__name__] = function
     return environment

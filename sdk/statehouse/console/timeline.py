@@ -1,5 +1,6 @@
 """Lay out an agent's history as a timeline of columns, with idle periods collapsed. No I/O."""
 
+import math
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -75,15 +76,21 @@ class Timeline:
         for kind, name, at in markers:
             column = self.column(at)
             groups.setdefault((kind, column), Flag(kind, [], at, "")).names.append(name)
-        flags, next_free_column = [], {kind: 0.0 for kind, _ in groups}
+        flags, next_free_column = [], {kind: -math.inf for kind, _ in groups}
         for (kind, column), flag in groups.items():
             more = len(flag.names) - 1
             text = f"{flag.names[0]} and {more} more" if more else flag.names[0]
-            fits = column >= next_free_column[kind]
+            width = len(text) * CHARACTER_COLUMNS
+            left = column - width if self.is_near_end(flag.at) else column
+            fits = left >= next_free_column[kind]
             if fits:
-                next_free_column[kind] = column + len(text) * CHARACTER_COLUMNS
+                next_free_column[kind] = left + width
             flags.append(Flag(kind, flag.names, flag.at, text if fits else ""))
         return flags
+
+    def is_near_end(self, commit_ts: int) -> bool:
+        """Return whether the text of a flag at this commit is drawn to the left of it."""
+        return self.column(commit_ts) > self.columns * 0.8
 
     def percent(self, column: float) -> str:
         """Convert a column to a percentage of the width."""

@@ -69,6 +69,18 @@ class Transcript:
                 previous = step
         return replace(self, selected=selected, hidden=frozenset(hidden))
 
+    def own_messages(self, step: Step) -> list[Message]:
+        """Return a step's messages, except those that its subgraphs show, in any attempt."""
+        task_id = step.id.partition("@")[0]
+        shown = {
+            message.id
+            for attempt in (self.steps if step.subgraphs else ())
+            if attempt.id.partition("@")[0] == task_id
+            for inner in nested_steps(attempt)
+            for message in inner.messages
+        }
+        return [message for message in step.messages if not message.id or message.id not in shown]
+
     def neighbor(self, offset: int) -> Step | None:
         """Return the step at this distance from the selected one, if it is on the page."""
         steps = self.steps
@@ -99,12 +111,6 @@ def own_interrupts(step: Step) -> list[Interrupt]:
     """Return the interrupts of a step, except those that it passes on from its subgraphs."""
     nested = [interrupt for inner in nested_steps(step) for interrupt in inner.interrupts]
     return [interrupt for interrupt in step.interrupts if interrupt not in nested]
-
-
-def own_messages(step: Step) -> list[Message]:
-    """Return the messages of a step, except those that it passes on from its subgraphs."""
-    ids = {message.id for inner in nested_steps(step) for message in inner.messages if message.id}
-    return [message for message in step.messages if message.id not in ids]
 
 
 def last_text(steps: Iterable[Step], *roles: str) -> str:

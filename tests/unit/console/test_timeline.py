@@ -73,3 +73,7 @@ def test_flags_of_one_bar_share_a_text_and_none_overlap():
     result = line.flags([("label", "first", 1), *forks])
     assert [flag.text for flag in result] == ["first", "retry and 1 more", "", "far"]
     assert result[1].names == ["retry", "again"]
+    # The text of the last flag extends to the left, into that of the one before it.
+    name, middle, last = "x" * (line.columns // 5), line.bars[len(line.bars) // 2], line.bars[-1]
+    result = line.flags([("fork", name, middle.at), ("fork", name, last.at)])
+    assert [flag.text for flag in result] == [name, ""]

@@ -1,10 +1,11 @@
 """The conversation view of an agent that a framework wrote: a transcript, and the selected step."""
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from statehouse import NotFoundError, ReplayEvent, StateResult, TrimmedError
+from statehouse import NotFoundError, ReplayEvent, StateResult, Step, TrimmedError
 from statehouse._conversations.decoders import is_framework_key
 from statehouse.console.memory import Access, Memory, accesses, read_memory
 from statehouse.console.queries import NamespaceView
@@ -101,11 +102,28 @@ def _reads_up_to(transcript: Transcript, entries: list[Access]) -> list[Access]:
     last = [transcript.selected, *nested_steps(transcript.selected)][-1]
     order = [step.id for step in flatten(transcript.conversation.steps)]
     earlier_ids = set(order[: order.index(last.id) + 1])
+    if transcript.conversation.framework == "langgraph":
+        earlier_ids -= _parallel_steps(transcript.conversation.steps, transcript.selected)
     for access in reversed(entries):
         read = access.target
         if access.step.id in earlier_ids and not access.is_write:
             latest.setdefault((read.namespace, read.agent_id, read.key, read.version), access)
     return list(latest.values())
+
+
+def _parallel_steps(steps: Sequence[Step], selected: Step) -> set[str]:
+    """Return the ids of the steps on other branches of a graph that ran alongside a step."""
+    for outer in steps:
+        if any(step is selected for step in flatten([outer])):
+            # The tasks of a superstep share their start.
+            siblings = [
+                step
+                for step in steps
+                if step is not outer and step.started_at and step.started_at == outer.started_at
+            ]
+            inner = (_parallel_steps(subgraph.steps, selected) for subgraph in outer.subgraphs)
+            return {step.id for step in flatten(siblings)}.union(*inner)
+    return set()
 
 
 async def _memories(view: NamespaceView, entries: list[Access]) -> list[tuple[Access, Memory]]:
