@@ -4,9 +4,9 @@ import json
 import secrets
 import shutil
 import subprocess
-import sys
 from contextlib import contextmanager
 
+import psutil
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
 from statehouse.testing.processes import free_base_port
@@ -18,9 +18,7 @@ BUCKET = "backups"
 
 
 def _bound_hosts(pid):
-    """Asks another process, because importing pysyncobj breaks `socket.inet_ntop` in this one."""
-    code = f"import psutil; print(*(s.laddr.ip for s in psutil.Process({pid}).net_connections()))"
-    return set(subprocess.check_output([sys.executable, "-c", code], text=True).split())
+    return {connection.laddr.ip for connection in psutil.Process(pid).net_connections()}
 
 
 @contextmanager

@@ -1,6 +1,7 @@
 """Only the audited pysyncobj is accepted, and it behaves as RaftNode assumes."""
 
 import re
+import socket
 from pathlib import Path
 
 import pytest
@@ -151,3 +152,7 @@ def test_the_constructor_takes_term_vote_and_commit_from_an_injected_journal():
     assert node._SyncObj__votedForNodeId == "b"
     assert node._SyncObj__raftCommitIndex == 5
     node.destroy()
+
+
+def test_importing_the_library_leaves_the_socket_module_working():
+    assert socket.inet_ntop(socket.AF_INET, b"\x7f\x00\x00\x01") == "127.0.0.1"
