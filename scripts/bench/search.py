@@ -39,7 +39,7 @@ class Conversation(NamedTuple):
     name: str
     turns: dict[str, str]
     questions: list[tuple[str, set[str]]]
-    """Each with the ids of the turns that answer it."""
+    """The questions, each with the ids of the turns that answer it."""
 
 
 def load(path: Path) -> list[Conversation]:
@@ -101,7 +101,7 @@ def report_recall(url: str, conversations: list[Conversation], cache: Path | Non
     with Statehouse(url, timeout=600) as client:
         for name, turns, _ in conversations:
             fill(client, name, turns.items(), embedder)
-        for mode in ("words", "semantic", "hybrid") if embedder else ("words",):
+        for mode in ("keyword", "semantic", "hybrid") if embedder else ("keyword",):
             tuning, held_out = [], []
             for position, (name, _, questions) in enumerate(conversations):
                 recalls = tuning if position < TUNING_CONVERSATIONS else held_out
@@ -158,18 +158,18 @@ def report_cost(url: str, conversations: list[Conversation], sizes: list[int]) -
     texts = [text for item in conversations for text in item.turns.values()]
     questions = [question for item in conversations for question, _ in item.questions][::15]
     print(
-        "memories  mode    scan ms  first ms  repeated ms (/scan)  after a write ms (/scan)"
+        "memories  mode     scan ms  first ms  repeated ms (/scan)  after a write ms (/scan)"
         "  cache MiB  RSS MiB"
     )
     for size in sizes:
-        for mode in ("words", "hybrid"):
+        for mode in ("keyword", "hybrid"):
             agent, is_hybrid = f"{mode}-{size}", mode == "hybrid"
             items = zip((f"{number:07}" for number in range(size)), cycle(texts))
             with Statehouse(url, timeout=600) as client:
                 fill(client, agent, items, random_model() if is_hybrid else None)
             with ProcessPoolExecutor(1, get_context("spawn")) as worker:
                 row = worker.submit(measure, url, agent, is_hybrid, questions).result()
-            print(f"{size:8}  {mode:6}{row}", flush=True)
+            print(f"{size:8}  {mode:7}{row}", flush=True)
 
 
 def main() -> None:

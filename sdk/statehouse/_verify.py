@@ -122,8 +122,8 @@ class Chain:
         """Verify the next event and move to it. Returns a description of the mismatch, or None."""
         commit_ts = self.commit_ts + 1
         if previous_hash != self.chain_hash:
-            expected = f"commit_ts {self.commit_ts} is {self.chain_hash.hex()}"
-            return f"it follows {previous_hash.hex()}, and {expected}"
+            expected = f"the hash of commit_ts {self.commit_ts} is {self.chain_hash.hex()}"
+            return f"its previous hash is {previous_hash.hex()}, but {expected}"
         if _hash(previous_hash, body) != event_hash:
             return f"its hash {event_hash.hex()} does not match its body"
         if not has_commit_ts(body, commit_ts):
@@ -246,8 +246,8 @@ def _check_order(
         return f"the events between commit_ts {through} and it are missing"
     has_previous_hash = is_consecutive and (not first or event.commit_ts == 1)
     if has_previous_hash and event.proof is not None and event.proof.previous_hash != chain_hash:
-        follows_hash = event.proof.previous_hash.hex()
-        return f"it follows {follows_hash}, but the previous event's hash is {chain_hash.hex()}"
+        actual = event.proof.previous_hash.hex()
+        return f"its previous hash is {actual}, but the previous event has {chain_hash.hex()}"
     return None
 
 

@@ -18,14 +18,14 @@ from statehouse import errors
 ENDPOINTS = ("127.0.0.1:1", "127.0.0.1:2")
 
 
-def lost(certainty=Certainty.NONE):
+def lost(certainty=Certainty.MAYBE_APPLIED):
     """Return a broken-connection failure."""
     return FailedAttempt(errors.UnavailableError("lost"), True, certainty, broken=True)
 
 
 def rejected(error):
     """Return a non-retryable rejection."""
-    return FailedAttempt(error, False, Certainty.OPERATION)
+    return FailedAttempt(error, False, Certainty.NEVER_APPLIED)
 
 
 class ScriptedSession(Session):

@@ -94,7 +94,7 @@ class Steps:
 
     def point(self, agent):
         last = self.model.commit_ts
-        first = self.random.choice([1, self.model.generation(agent).begun, last - 10])
+        first = self.random.choice([1, self.model.generation(agent).first_commit_ts, last - 10])
         return self.random.randint(max(first, 1), last)
 
     def text(self):

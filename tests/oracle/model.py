@@ -53,7 +53,7 @@ class Generation:
     def __init__(self, after=0, version=0):
         self.after = after  # the commit_ts of the previous removal
         self.version = version  # the version of every key after that removal
-        self.begun = 0  # the commit_ts of the first write, or of the fork
+        self.first_commit_ts = 0  # the commit_ts of the first write, or of the fork
         self.fork = None  # (parent, point)
         self.versions = []  # written by the agent, or inherited
 
@@ -132,9 +132,9 @@ class Model:
             name = (operation.namespace, operation.agent_id, operation.key)
             generations = self.generations_by_agent.setdefault(name[:2], [Generation()])
             generation = generations[-1]
-            if operation.key == system_records.ERASED and not generation.begun:
+            if operation.key == system_records.ERASED and not generation.first_commit_ts:
                 generation = generations[-2]  # A removed agent stays removed.
-            generation.begun = generation.begun or commit_ts
+            generation.first_commit_ts = generation.first_commit_ts or commit_ts
             if operation.key == system_records.FORK:
                 generation.fork = parent, point = json.loads(operation.value)
                 inherited = self.agent(name[0], parent, point, self.commit_ts)
@@ -187,7 +187,9 @@ class Model:
             if record.commit_ts < before and record.key == (key or record.key)
         ]
         generations = {
-            generation for generation in self.generations_by_agent[agent] if generation.begun
+            generation
+            for generation in self.generations_by_agent[agent]
+            if generation.first_commit_ts
         }
         self.erasures.append((self.versions[-1], generations, (key, prefix, before)))
         for generation in chain.from_iterable(self.generations_by_agent.values()):
@@ -231,12 +233,12 @@ class Model:
         return [generation for generation in generations if generation.after <= at][-1]
 
     def agent_exists(self, namespace, agent_id):
-        return self.generation_at(namespace, agent_id, self.commit_ts).begun > 0
+        return self.generation_at(namespace, agent_id, self.commit_ts).first_commit_ts > 0
 
     def agent(self, namespace, agent_id, at, last=None):
         """The versions that an agent has at a commit_ts, each with the name of its writer."""
         generation = self.generation_at(namespace, agent_id, at)
-        if generation.begun > (at if last is None else last):
+        if generation.first_commit_ts > (at if last is None else last):
             return []
         return [version for version in generation.versions if version.commit_ts <= at]
 
@@ -244,17 +246,17 @@ class Model:
         """The generation that contains a commit_ts, or the previous one if it has not started."""
         generation = self.generation_at(namespace, agent_id, at)
         # A fork has its parent's history, back to the removal.
-        is_begun = 0 < generation.begun <= (last if generation.fork else at)
+        has_started = 0 < generation.first_commit_ts <= (last if generation.fork else at)
         return (
             generation
-            if is_begun or not generation.after
+            if has_started or not generation.after
             else self.generation_at(namespace, agent_id, generation.after - 1)
         )
 
     def last_versions(self, namespace, agent_id, at, last):
         """The versions of that generation up to a commit_ts, including its removal."""
         generation = self._last_generation(namespace, agent_id, at, last)
-        if at < generation.begun:
+        if at < generation.first_commit_ts:
             return self.agent(namespace, agent_id, at, last)
         return [version for version in generation.versions if version.commit_ts <= at]
 
@@ -308,7 +310,7 @@ class Model:
 
     def agents(self, namespace, at):
         agent_ids = {
-            agent: self.generation_at(agent_namespace, agent, at).begun
+            agent: self.generation_at(agent_namespace, agent, at).first_commit_ts
             for agent_namespace, agent in self.generations_by_agent
             if agent_namespace == namespace and agent[:1] != "\x00"
         }
@@ -358,10 +360,10 @@ class Model:
     def lineage(self, namespace, agent_id, last, at=None):
         at = last if at is None else at
         generation = self.generation_at(namespace, agent_id, at)
-        if not generation.fork or generation.begun > last:
+        if not generation.fork or generation.first_commit_ts > last:
             return ()
         fork, (parent, point) = (
-            ForkRow(agent_id, *generation.fork, generation.begun),
+            ForkRow(agent_id, *generation.fork, generation.first_commit_ts),
             generation.fork,
         )
         return (fork, *self.lineage(namespace, parent, last, point))
@@ -374,11 +376,11 @@ class Model:
             if agent_namespace == namespace
         }
         forks = [
-            ForkRow(agent, *generation.fork, generation.begun)
+            ForkRow(agent, *generation.fork, generation.first_commit_ts)
             for agent, generation in generations.items()
             if generation.fork
             and generation.fork[0] == agent_id
-            and generation.begun <= last
+            and generation.first_commit_ts <= last
             # Other generations of this name have their own forks.
             and self.generation_at(namespace, agent_id, generation.fork[1]) is parent
         ]

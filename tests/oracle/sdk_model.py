@@ -91,7 +91,7 @@ class SdkModel(Model):
         return [
             generation
             for generation in self.generations_by_agent.get((NAMESPACE, agent), [])
-            if generation.begun
+            if generation.first_commit_ts
         ]
 
     def exists(self, agent):
@@ -158,14 +158,14 @@ class SdkModel(Model):
             version.name[2].removeprefix(system_records.LEASE): version
             for version in generation.versions
             if version.name[2].startswith(system_records.LEASE)
-            and version.commit_ts >= generation.begun
+            and version.commit_ts >= generation.first_commit_ts
         }
         return {name: version.commit_ts for name, version in latest.items() if version.kind}
 
     def has_ttl(self, agent, key, at=None):
         """Whether the agent itself wrote this value with a ttl. Forks inherit none."""
         record = self.record(agent, key, at)
-        is_own = record and record.commit_ts >= self.generation(agent, at).begun
+        is_own = record and record.commit_ts >= self.generation(agent, at).first_commit_ts
         return bool(is_own and record.kind and (agent, key, record.commit_ts) in self.with_ttl)
 
     # -- Retention
@@ -191,7 +191,7 @@ class SdkModel(Model):
                 own_versions = [
                     version
                     for version in generation.versions
-                    if version.commit_ts >= generation.begun
+                    if version.commit_ts >= generation.first_commit_ts
                 ]
                 for version in own_versions:
                     rule = next((rule for rule in rules if rule.holds(*version.name[1:])), None)
@@ -215,7 +215,7 @@ class SdkModel(Model):
         # The label of a merge names a point of its source.
         own_labels = [label for label in labels if not label.name.startswith("merged")]
         if any(
-            label.commit_ts == at and label.set_at >= self.generation(agent).begun
+            label.commit_ts == at and label.set_at >= self.generation(agent).first_commit_ts
             for label in own_labels
         ):
             return False
@@ -231,7 +231,7 @@ class SdkModel(Model):
     # -- Merges
 
     def _cells_at(self, generation, at):
-        if at < generation.begun and generation.fork:
+        if at < generation.first_commit_ts and generation.fork:
             return self._cells_at(self.generation(*generation.fork), min(at, generation.fork[1]))
         states = [cells for commit_ts, cells in self.cells.get(generation, []) if commit_ts <= at]
         return states[-1].copy() if states else merge_model.Agent()

@@ -146,7 +146,7 @@ class Run:
 
     def compare(self, agent, at):
         query, prefix = self.text(), self.random.choice(PREFIXES)
-        mode = self.random.choice(["words", "semantic", "hybrid"])
+        mode = self.random.choice(["keyword", "semantic", "hybrid"])
         # Retention and expiry run in the background, so a result counts only if it is stable.
         while True:
             expected = self.outcome(self.from_scratch, agent, query, prefix, at, mode)
@@ -173,7 +173,7 @@ class Run:
             if EMBEDDER.matches(record.embedding):
                 record.embedding = EMBEDDER.embed(record.value).embedding
             index.update(record, values.encode(record.value))
-        vector = b"" if mode == "words" else EMBEDDER.embed(query).embedding.data
+        vector = b"" if mode == "keyword" else EMBEDDER.embed(query).embedding.data
         return islice(index.rank(query, vector, mode), 6)
 
 

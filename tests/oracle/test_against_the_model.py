@@ -150,7 +150,7 @@ class Histories(RuleBasedStateMachine):
 
     @initialize()
     def start(self):
-        self.home = Path(tempfile.mkdtemp(dir=MEMORY))
+        self.directory = Path(tempfile.mkdtemp(dir=MEMORY))
         self.clock_us = START_US
         self.model, self.memory = Model(), MemoryStore()
         self.store = self._open()
@@ -164,10 +164,10 @@ class Histories(RuleBasedStateMachine):
             view.close()
         if hasattr(self, "store"):
             self.store.close()
-            shutil.rmtree(self.home)
+            shutil.rmtree(self.directory)
 
     def _open(self):
-        return StateStore(self.home / "state", now_us=lambda: self.clock_us)
+        return StateStore(self.directory / "state", now_us=lambda: self.clock_us)
 
     @rule(groups=st.lists(st.tuples(st.lists(attempts, max_size=4), steps_us), max_size=3))
     def commit(self, groups):
@@ -227,8 +227,8 @@ class Histories(RuleBasedStateMachine):
 
     @rule()
     def install_checkpoint(self):
-        self.store.checkpoint(self.home / "copy")
-        self.store.install(self.home / "copy")
+        self.store.checkpoint(self.directory / "copy")
+        self.store.install(self.directory / "copy")
 
     @rule()
     def hold_a_view(self):

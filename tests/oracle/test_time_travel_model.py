@@ -340,7 +340,7 @@ def _blamed(row):
     return row.last.record, fields
 
 
-def test_any_log_on_dictionaries():
+def test_random_logs_in_memory():
     for seed in range(40):
         with failure_context(f"seed {seed}"):
             store = MemoryStore()
@@ -348,12 +348,12 @@ def test_any_log_on_dictionaries():
             assert store.rows.tables == rows
 
 
-def test_any_log_on_rocksdb():
+def test_random_logs_on_rocksdb():
     for seed in range(100, 110):
         with ExitStack() as stack:
             stack.enter_context(failure_context(f"seed {seed}"))
-            home = stack.enter_context(tempfile.TemporaryDirectory(dir=MEMORY))
-            store = stack.enter_context(closing(OnRocksDB(Path(home))))
+            directory = stack.enter_context(tempfile.TemporaryDirectory(dir=MEMORY))
+            store = stack.enter_context(closing(OnRocksDB(Path(directory))))
             rows = compare_log(seed, store)
             assert store.tables() == rows
 
@@ -377,17 +377,21 @@ def test_generated_logs_cover_the_interesting_cases():
                 outcome if isinstance(outcome, Reason) else type(outcome).__name__
                 for outcome in results
             )
-            step = [outcome.commit_ts for outcome in results if isinstance(outcome, Committed)]
+            commits = [outcome.commit_ts for outcome in results if isinstance(outcome, Committed)]
             for generation in itertools.chain(*generator.model.generations_by_agent.values()):
-                is_new = generation.begun in step and generation.fork and generation.fork[1] in step
-                coverage["fork of what the same step wrote"] += bool(is_new)
-                coverage["name reused"] += generation.after > 0 and generation.begun > 0
+                is_new = (
+                    generation.first_commit_ts in commits
+                    and generation.fork
+                    and generation.fork[1] in commits
+                )
+                coverage["fork of what the same batch wrote"] += bool(is_new)
+                coverage["name reused"] += generation.after > 0 and generation.first_commit_ts > 0
         last = generator.model.commit_ts
         coverage["erased"] += len(generator.model.erased)
         for namespace, agent in generator.model.generations_by_agent:
             coverage[len(generator.model.lineage(namespace, agent, last)), "deep"] += 1
     assert coverage["Committed"] > 300, coverage
-    rare = "fork of what the same step wrote", "name reused", "erased", (2, "deep"), (3, "deep")
+    rare = "fork of what the same batch wrote", "name reused", "erased", (2, "deep"), (3, "deep")
     assert min(coverage[case] for case in rare) > 5, coverage
     reasons = (Reason.FUTURE_POINT, Reason.LABEL_NOT_FOUND, Reason.AGENT_EXISTS)
     for reason in (*reasons, Reason.AGENT_NOT_FOUND, "tuple"):

@@ -749,8 +749,8 @@ class AsyncStatehouse:
             at: A commit_ts, timezone-aware datetime or label. Defaults to now.
             limit: The maximum number of hits.
             embedder: The model whose vectors to compare with the query's.
-            mode: "words", "semantic" or "hybrid". Defaults to "hybrid" with an embedder, and to
-                "words" without one. Only "semantic" omits the records without a vector.
+            mode: "keyword", "semantic" or "hybrid". Defaults to "hybrid" with an embedder, and to
+                "keyword" without one. Only "semantic" omits the records without a vector.
             where: A filter on the matching records, applied before `limit`. It must not search.
             text: Maps a record to its searchable text, or to None to leave it out. Defaults to the
                 key and the value's field names, strings and numbers. The index is cached per

@@ -250,7 +250,7 @@ class AsyncTransaction(BaseTransaction):
             prefix: Search only the keys with this prefix.
             limit: The maximum number of hits.
             embedder: The model whose vectors to compare with the query's.
-            mode: "words", "semantic" or "hybrid".
+            mode: "keyword", "semantic" or "hybrid".
             where: A filter on the matching records.
             text: Maps a record to its searchable text.
             namespace: Overrides the transaction's namespace.

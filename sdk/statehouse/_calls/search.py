@@ -61,9 +61,9 @@ class Search:
             raise InvalidRequestError(f"query must be a string, got {self.query!r:.60}")
         if self.mode not in (None, *get_args(SearchMode)):
             raise InvalidRequestError(
-                f"mode must be 'words', 'semantic' or 'hybrid', got {self.mode!r:.60}"
+                f"mode must be 'keyword', 'semantic' or 'hybrid', got {self.mode!r:.60}"
             )
-        if self.embedder is not None or self.mode not in (None, "words"):
+        if self.embedder is not None or self.mode not in (None, "keyword"):
             check_embedder(self.embedder)
 
     @cached_property
@@ -123,7 +123,7 @@ async def search(session: Session, query: Search, at: At | None) -> tuple[list[S
 
 async def _query_vector(session: Session, query: Search) -> bytes:
     embedder = query.embedder
-    if embedder is None or query.mode == "words" or not query.query.strip():
+    if embedder is None or query.mode == "keyword" or not query.query.strip():
         return b""
     if session.is_blocking:
         return embedder._vectors([query.query], is_query=True)[0]
@@ -160,7 +160,7 @@ async def _rank(
 
 
 def _top_hits(index: Index, query: Search, vector: bytes) -> list[SearchHit]:
-    ranked = index.rank(query.query, vector, query.mode or ("hybrid" if vector else "words"))
+    ranked = index.rank(query.query, vector, query.mode or ("hybrid" if vector else "keyword"))
     selected = (SearchHit(*hit) for hit in ranked if not query.where or query.where(hit[0]))
     return list(islice(selected, query.limit))
 

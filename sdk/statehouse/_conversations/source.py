@@ -102,7 +102,7 @@ class Source:
             try:
                 return await self.read(*queries)
             except (TrimmedError, InvalidRequestError, TooLargeError) as error:
-                # Stored data names the keys, so it can also make a query invalid.
+                # The keys come from stored data, so malformed data can make a query invalid.
                 if len(queries) == 1:
                     is_trimmed = isinstance(error, TrimmedError)
                     return [Placeholder.of("trimmed" if is_trimmed else "malformed")]

@@ -260,7 +260,7 @@ class AsyncSession(Session):
             return
         with self._lock:
             if self._is_closed:
-                raise self._channels.client_closed(Certainty.ATTEMPT).error
+                raise self._channels.client_closed(Certainty.NOT_APPLIED).error
             if self._loop is None and threading.current_thread() is threading.main_thread():
                 self._loop = loop
             elif self._shared is None:

@@ -120,9 +120,9 @@ class RetryState:
         """Return the delay before the next attempt, or raise the final error."""
         self._failures += 1
         self._contacted = self._contacted or failure.reached
-        if failure.certainty is Certainty.NONE:
+        if failure.certainty is Certainty.MAYBE_APPLIED:
             self.uncertain = True
-        elif failure.certainty is Certainty.OPERATION:
+        elif failure.certainty is Certainty.NEVER_APPLIED:
             self.uncertain = False
         if failure.timed_out:
             self._attempt_timeout_s = min(2 * self._attempt_timeout_s, ATTEMPT_TIMEOUT_MAX_S)
@@ -152,7 +152,7 @@ class RetryState:
         return True
 
     def _may_have_executed(self, failure: FailedAttempt) -> bool:
-        return self._rule is Rule.NEVER and failure.certainty is Certainty.NONE
+        return self._rule is Rule.NEVER and failure.certainty is Certainty.MAYBE_APPLIED
 
     def _give_up_at_s(self) -> float:
         if self._contacted:

@@ -105,5 +105,5 @@ class AsyncTransport(ChannelPool[AsyncNodeChannel]):
         if task is None or task.cancelling():
             return asyncio.CancelledError()
         if self._closed:
-            return self.client_closed(Certainty.NONE)
+            return self.client_closed(Certainty.MAYBE_APPLIED)
         return status_codes.connection_replaced()

@@ -316,7 +316,7 @@ class ChannelPool(Generic[C]):
                 )
             # The cluster id is still unverified, and the actual call was not sent.
             channel.used_s = -math.inf
-            failure.certainty = Certainty.ATTEMPT
+            failure.certainty = Certainty.NOT_APPLIED
             raise failure from None
         is_alone = len(status.members) == 1 and status.role == cluster.ROLE_LEADER
         channel.is_unresolved = False
@@ -385,7 +385,7 @@ class ChannelPool(Generic[C]):
     def failure(self, channel: C, error: grpc.RpcError) -> FailedAttempt:
         """Translate a gRPC error on this channel."""
         if self._closed:
-            return self.client_closed(Certainty.NONE)
+            return self.client_closed(Certainty.MAYBE_APPLIED)
         failure = status_codes.rpc_failure(error, channel.address)
         if not failure.broken:
             channel.used_s = time.monotonic()
@@ -403,14 +403,14 @@ class ChannelPool(Generic[C]):
         if error.error is not None:
             return self.failure(channel, error.error)
         if self._closed:
-            return self.client_closed(Certainty.NONE)
+            return self.client_closed(Certainty.MAYBE_APPLIED)
         channel.used_s = -math.inf
         return status_codes.stream_ended(channel.address)
 
     def closed_during_call(self, error: Exception) -> Exception:
         """Translate the non-RpcError exceptions that gRPC raises on a closed channel."""
         if self._closed:
-            return self.client_closed(Certainty.NONE)
+            return self.client_closed(Certainty.MAYBE_APPLIED)
         return status_codes.connection_replaced() if "closed" in str(error).lower() else error
 
     def channel(self, address: str) -> C:
@@ -423,7 +423,7 @@ class ChannelPool(Generic[C]):
         with self._lock:
             if self._closed:
                 forked_process.closed(self)
-                raise self.client_closed(Certainty.ATTEMPT)
+                raise self.client_closed(Certainty.NOT_APPLIED)
             channel = self._channels.get(address)
             if channel is None:
                 channel = self.open(address, self._grpc_credentials)

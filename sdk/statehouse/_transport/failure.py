@@ -8,9 +8,9 @@ from statehouse.errors import StatehouseError
 class Certainty(Enum):
     """What a failure proves about the effect of the call."""
 
-    NONE = "this attempt may have taken effect"
-    ATTEMPT = "this attempt had no effect"
-    OPERATION = "no attempt under this op id had an effect, or ever will"
+    MAYBE_APPLIED = "this attempt may have taken effect"
+    NOT_APPLIED = "this attempt had no effect"
+    NEVER_APPLIED = "no attempt under this op id had an effect, or ever will"
 
 
 class FailedAttempt(Exception):

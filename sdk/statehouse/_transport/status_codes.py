@@ -24,9 +24,9 @@ class ErrorMapping:
     certainty: Certainty
 
 
-_UNCERTAIN = Certainty.NONE
-_ATTEMPT = Certainty.ATTEMPT
-_OPERATION = Certainty.OPERATION
+_UNCERTAIN = Certainty.MAYBE_APPLIED
+_ATTEMPT = Certainty.NOT_APPLIED
+_OPERATION = Certainty.NEVER_APPLIED
 
 REASONS: Final[dict[int, ErrorMapping]] = {
     common.REASON_INVALID_ARGUMENT: ErrorMapping(errors.InvalidRequestError, False, _ATTEMPT),
@@ -133,7 +133,7 @@ def not_connected(
     return FailedAttempt(
         error,
         True,
-        Certainty.ATTEMPT,
+        Certainty.NOT_APPLIED,
         reached=_NO_HANDSHAKE in details,
         timed_out=timed_out,
         broken=True,
@@ -154,19 +154,19 @@ def other_cluster(
         f" and reread the state you depend on; otherwise remove {address} from STATEHOUSE_URL",
         *origin,
     )
-    return FailedAttempt(error, True, Certainty.ATTEMPT)
+    return FailedAttempt(error, True, Certainty.NOT_APPLIED)
 
 
 def timed_out(address: str) -> FailedAttempt:
     """The node did not respond in time."""
     error = errors.DeadlineExceededError(f"{address} did not respond in time")
-    return FailedAttempt(error, True, Certainty.NONE, timed_out=True)
+    return FailedAttempt(error, True, Certainty.MAYBE_APPLIED, timed_out=True)
 
 
 def stream_ended(address: str) -> FailedAttempt:
     """The node closed a stream, as it does at shutdown. Calls on it may have taken effect."""
     error = errors.UnavailableError(f"{address} ended the stream")
-    return FailedAttempt(error, True, Certainty.NONE, broken=True)
+    return FailedAttempt(error, True, Certainty.MAYBE_APPLIED, broken=True)
 
 
 def not_leader(address: str, status: StatusResponse) -> FailedAttempt:
@@ -175,7 +175,7 @@ def not_leader(address: str, status: StatusResponse) -> FailedAttempt:
     return FailedAttempt(
         error,
         True,
-        Certainty.ATTEMPT,
+        Certainty.NOT_APPLIED,
         leader_address=status.leader_address,
         leader_term=status.term,
     )
@@ -184,7 +184,7 @@ def not_leader(address: str, status: StatusResponse) -> FailedAttempt:
 def connection_replaced() -> FailedAttempt:
     """The client closed the connection during the call, after replacing it."""
     error = errors.UnavailableError("the connection was replaced during the call")
-    return FailedAttempt(error, True, Certainty.NONE)
+    return FailedAttempt(error, True, Certainty.MAYBE_APPLIED)
 
 
 def exchange_failure(details: common.ErrorDetails, code_number: int, address: str) -> FailedAttempt:

@@ -5,8 +5,8 @@ from typing import Any, Literal
 
 from statehouse.models.state import Model, StateResult
 
-SearchMode = Literal["words", "semantic", "hybrid"]
-"""What a search ranks by: the query's words, the similarity of vectors, or both."""
+SearchMode = Literal["keyword", "semantic", "hybrid"]
+"""What a search ranks by: keyword matches, the similarity of vectors, or both."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -87,7 +87,7 @@ class Head(Struct, frozen=True, array_like=True, gc=False):
     level: int = 1
     """The feature level: the rules by which entries are applied."""
     claims: int = 0
-    """The number of claimed agents."""
+    """The number of agents with an exclusive write lease (a claim)."""
     removals: int = 0
     """The number of agent removals so far."""
     version: int = 0
@@ -101,7 +101,7 @@ class Head(Struct, frozen=True, array_like=True, gc=False):
     trimmed: int = 0
     """Up to this commit_ts, events or values may be trimmed."""
     access: tuple[int, int, int] = (0, 0, 0)
-    """The commit_ts of the last access change, and the number of admins and of permanent admins."""
+    """The commit_ts of the last access change; the number of admins, and of non-expiring ones."""
 
 
 class State(Struct, frozen=True, array_like=True, gc=False):

@@ -159,7 +159,7 @@ class Forwarder:
         with self._holding(payload):
             async with self._hop(member, method, context, caller, payload) as hop:
                 while (message := await self._read(hop)) is not _EOF:
-                    # The serving node checks this too, but older releases miss certificates.
+                    # Older serving nodes do not detect that the caller's certificate was revoked.
                     caller.recheck()
                     await self._response_budget.write(context, message, hop.deadline)
 

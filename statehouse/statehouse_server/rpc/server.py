@@ -76,9 +76,9 @@ _OPTIONS = (
 
 
 _REVOCATIONS_INTERVAL_S = 0.25
-_FILES_INTERVAL_S = 0.05
-_FILES_SHORT_INTERVAL_S = 0.005
-_FILES_LOG_INTERVAL_S = 10.0
+_FD_CHECK_INTERVAL_S = 0.05
+_FD_CHECK_SHORT_INTERVAL_S = 0.005
+_FD_CHECK_LOG_INTERVAL_S = 10.0
 
 
 class BindError(Exception):
@@ -299,5 +299,5 @@ async def _guard_file_descriptors(port: int) -> None:
         count = sockets.disconnect_surplus(port)
         if count and loop.time() >= log_at_s:
             _log.warning("Low on file descriptors; disconnected clients", count=count)
-            log_at_s = loop.time() + _FILES_LOG_INTERVAL_S
-        await asyncio.sleep(_FILES_SHORT_INTERVAL_S if count else _FILES_INTERVAL_S)
+            log_at_s = loop.time() + _FD_CHECK_LOG_INTERVAL_S
+        await asyncio.sleep(_FD_CHECK_SHORT_INTERVAL_S if count else _FD_CHECK_INTERVAL_S)

@@ -234,7 +234,7 @@ def test_add_member_continues_after_its_caller_disconnects(tmp_path):
     run(scenario)
 
 
-def test_wait_beyond_wakes_on_a_commit_and_fails_on_leadership_loss(tmp_path):
+def test_wait_for_commit_wakes_on_a_commit_and_fails_on_leadership_loss(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
             waits = asyncio.create_task(served.node.wait_for_commit_after(0, stale=False))

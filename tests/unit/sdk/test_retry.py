@@ -20,13 +20,17 @@ from statehouse_proto.services import methods
 
 from statehouse import errors
 
-BUSY = FailedAttempt(errors.OverloadedError("busy"), True, Certainty.ATTEMPT)
-LOST = FailedAttempt(errors.UnavailableError("lost"), True, Certainty.NONE)
-SILENT = FailedAttempt(errors.DeadlineExceededError("silent"), True, Certainty.NONE, timed_out=True)
-UNREACHABLE = FailedAttempt(errors.ConnectionError("away"), True, Certainty.ATTEMPT, reached=False)
-INVALID = FailedAttempt(errors.InvalidRequestError("wrong"), False, Certainty.ATTEMPT)
-BROKEN = FailedAttempt(errors.ServerError("broken"), False, Certainty.NONE)
-CONFLICT = FailedAttempt(errors.ConflictError("conflict"), False, Certainty.OPERATION)
+BUSY = FailedAttempt(errors.OverloadedError("busy"), True, Certainty.NOT_APPLIED)
+LOST = FailedAttempt(errors.UnavailableError("lost"), True, Certainty.MAYBE_APPLIED)
+SILENT = FailedAttempt(
+    errors.DeadlineExceededError("silent"), True, Certainty.MAYBE_APPLIED, timed_out=True
+)
+UNREACHABLE = FailedAttempt(
+    errors.ConnectionError("away"), True, Certainty.NOT_APPLIED, reached=False
+)
+INVALID = FailedAttempt(errors.InvalidRequestError("wrong"), False, Certainty.NOT_APPLIED)
+BROKEN = FailedAttempt(errors.ServerError("broken"), False, Certainty.MAYBE_APPLIED)
+CONFLICT = FailedAttempt(errors.ConflictError("conflict"), False, Certainty.NEVER_APPLIED)
 
 
 def retry_state(rule, **options):

@@ -24,7 +24,7 @@ def index_of(texts, **schema):
 
 
 def ranked(index, query):
-    return [(record.key, score) for record, score in index.rank(query, b"", "words")]
+    return [(record.key, score) for record, score in index.rank(query, b"", "keyword")]
 
 
 @pytest.mark.parametrize(

@@ -84,7 +84,7 @@ def test_a_commit_raises_a_transaction_error_for_every_reason(
     single_node.nodes[0].script("Commit", *[Reject(reason)] * 50)
     with pytest.raises(errors.TransactionError) as caught:
         client.begin_transaction().commit()
-    if status_codes.REASONS[reason].certainty is Certainty.NONE:
+    if status_codes.REASONS[reason].certainty is Certainty.MAYBE_APPLIED:
         assert isinstance(caught.value, OutcomeUnknownError)
 
 

@@ -22,7 +22,7 @@ from tests.fakes.scripted_session import ScriptedSession, lost, rejected
 
 MOVED = rejected(ConflictError("no", (Conflict("n", "", "cursor c", 1, actual_version=2),)))
 RECEIPT_EXPIRED = FailedAttempt(
-    OutcomeUnknownError("too old"), False, Certainty.ATTEMPT, needs_new_op_id=True
+    OutcomeUnknownError("too old"), False, Certainty.NOT_APPLIED, needs_new_op_id=True
 )
 INITIAL_STATUS = [cluster.StatusResponse()]
 

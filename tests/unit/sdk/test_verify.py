@@ -344,7 +344,7 @@ class TestChain:
 
     def test_different_history_is_detected_at_the_first_event(self):
         chain = Chain(3, b"\x07" * 32)
-        assert "follows" in chain.advance(*self.links()[3])
+        assert "previous hash" in chain.advance(*self.links()[3])
         assert chain.commit_ts == 3
 
     def test_missing_event_is_detected(self):

@@ -93,7 +93,7 @@ class BlockingLocalTransport(LocalTransport):
                 # The node has exited, and has not received the whole request.
                 if is_new:
                     raise FailedAttempt(
-                        self._node_exited(), True, Certainty.ATTEMPT, broken=True
+                        self._node_exited(), True, Certainty.NOT_APPLIED, broken=True
                     ) from None
             else:
                 return call

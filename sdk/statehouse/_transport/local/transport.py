@@ -170,7 +170,7 @@ class LocalTransport:
     def _encode(self, address: str, method: Method, request: Any) -> bytes:
         body: bytes = request if isinstance(request, bytes) else request.SerializeToString()
         if self._closed:
-            raise self._client_closed(Certainty.ATTEMPT)
+            raise self._client_closed(Certainty.NOT_APPLIED)
         if address != self._address:
             text = f"this client is for {self._address}; create another one for {address}"
             raise _not_sent(errors.InvalidRequestError(text))
@@ -187,10 +187,10 @@ class LocalTransport:
 
     def _failure(self, error: OSError) -> FailedAttempt:
         if self._closed:
-            return self._client_closed(Certainty.NONE)
+            return self._client_closed(Certainty.MAYBE_APPLIED)
         if isinstance(error, TimeoutError):
             return status_codes.timed_out(self._address)
-        return FailedAttempt(self._node_exited(), True, Certainty.NONE, broken=True)
+        return FailedAttempt(self._node_exited(), True, Certainty.MAYBE_APPLIED, broken=True)
 
     def _node_exited(self) -> errors.StatehouseError:
         log = self._directory / local_socket.LOG_FILE
@@ -229,7 +229,7 @@ class LocalTransport:
             self._check_node(hello)
             self._has_connected = True
             if self._closed:
-                raise self._client_closed(Certainty.ATTEMPT)
+                raise self._client_closed(Certainty.NOT_APPLIED)
         except FailedAttempt:
             connection.shut_down()
             raise
@@ -241,7 +241,7 @@ class LocalTransport:
         starts = 0
         while True:
             if self._closed:
-                raise self._client_closed(Certainty.ATTEMPT)
+                raise self._client_closed(Certainty.NOT_APPLIED)
             timeout_s = max(deadline_s - time.monotonic(), 0.001)
             try:
                 return local_socket.connect(self._directory, timeout_s)
@@ -299,4 +299,4 @@ def _shut_down(connections: list[weakref.ref[Connection]]) -> None:
 
 
 def _not_sent(error: errors.StatehouseError) -> FailedAttempt:
-    return FailedAttempt(error, False, Certainty.ATTEMPT)
+    return FailedAttempt(error, False, Certainty.NOT_APPLIED)

@@ -38,7 +38,7 @@ async def search(client: AsyncStatehouse, op: SearchOp, index: StoreIndex | None
         others = await store_reader.matching(client, op, items)
     elif len(matches) < count and options["mode"] == "semantic":
         # Items without a vector are found by keyword search, whose scores are not comparable.
-        keyword_matches = await _ranked(client, op, agents, count, options | {"mode": "words"})
+        keyword_matches = await _ranked(client, op, agents, count, options | {"mode": "keyword"})
         others = [match.item for match in keyword_matches]
     matched_names = {match.item.names for match in matches}
     matches += [Match(item) for item in others if item.names not in matched_names]

@@ -55,7 +55,7 @@ class Agents:
         """The generations that ended in this batch, each with the commit_ts of its removal."""
         self._ancestries: dict[bytes, Ancestry] = {}
         self._inherited: dict[bytes, tuple[Version, int] | None] = {}
-        """Each with the index of the ancestor that stores it."""
+        """The inherited version of each key, and the index of the ancestor that stores it."""
         self._masks: dict[bytes, list[Mask]] = {}
         self._new_events: dict[bytes, list[tuple[int, int]]] = {}
         """The new events of each agent: commit_ts and number."""

@@ -25,7 +25,10 @@ STEPS = st.lists(st.tuples(st.sampled_from(["put", "delete", "seek"]), st.sample
 
 @pytest.fixture
 def store():
-    with tempfile.TemporaryDirectory(dir=MEMORY) as home, closing(OnRocksDB(Path(home))) as store:
+    with (
+        tempfile.TemporaryDirectory(dir=MEMORY) as directory,
+        closing(OnRocksDB(Path(directory))) as store,
+    ):
         yield store
 
 
