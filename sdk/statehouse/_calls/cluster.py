@@ -117,14 +117,14 @@ async def add_member(session: Session, peer_address: str) -> AsyncGenerator[Iter
 async def update_member(session: Session, peer_address: str) -> Member:
     """Record the new addresses of the member at this address, and return it."""
     request = cluster.UpdateMemberRequest(peer_address=peer_address)
-    member: Member = decode.as_read((await reads.read_one(session, request)).member)
+    member: Member = decode.from_wire((await reads.read_one(session, request)).member)
     return member
 
 
 async def remove_member(session: Session, name: str) -> list[Member]:
     """Remove a member and return the remaining ones."""
     request = cluster.RemoveMemberRequest(name=name)
-    return list(decode.as_read((await reads.read_one(session, request)).members))
+    return list(decode.from_wire((await reads.read_one(session, request)).members))
 
 
 async def transfer_leadership(session: Session, name: str | None) -> Leader:
@@ -155,7 +155,7 @@ async def copy_state(
         async with aclosing(session.stream("CopyState", route, request)) as messages:
             async for message in messages:
                 if message.HasField("copy"):
-                    yield (decode.as_read(message.copy),)
+                    yield (decode.from_wire(message.copy),)
                 elif message.data:
                     yield (message.data,)
     except FailedAttempt as failure:

@@ -106,7 +106,7 @@ class _VersionsPosition:
         self._pinned_at = pinned_at
         self._remaining -= len(versions)
         self._request.after_version = versions[-1].record.version
-        return map(decode.as_read, versions)
+        return map(decode.from_wire, versions)
 
 
 def versions(
@@ -141,7 +141,7 @@ async def recent(session: Session, request: Any, kind: type[Page], field: str) -
     if not request.limit:
         return kind((), request.before or None)
     responses = await session.collect(request)
-    items = [item for response in responses for item in decode.as_read(getattr(response, field))]
+    items = [item for response in responses for item in decode.from_wire(getattr(response, field))]
     return kind(tuple(items), responses[-1].next or None)
 
 
@@ -219,7 +219,7 @@ class _ChainPosition:
 async def verify_consistency(session: Session, old: Head, namespace: str) -> Head:
     """Prove that the current history extends `old`, and return the current head."""
     try:
-        return await _prove_extension(session, old, namespace)
+        return await _verify_chain_from(session, old, namespace)
     except HistoryRewrittenError as error:
         if old.cluster_id in ("", session.cluster_id):
             raise
@@ -233,11 +233,11 @@ async def verify_consistency(session: Session, old: Head, namespace: str) -> Hea
         ) from None
 
 
-async def _prove_extension(session: Session, old: Head, namespace: str) -> Head:
+async def _verify_chain_from(session: Session, old: Head, namespace: str) -> Head:
     new = await now(session, namespace)
     if new.commit_ts < old.commit_ts:
         raise _rewritten_error(
-            new.commit_ts + 1, f"history ends at commit_ts {new.commit_ts} before it"
+            new.commit_ts + 1, f"the commit is missing, and the latest is commit_ts {new.commit_ts}"
         )
     chain = Chain(old.commit_ts, old.chain_hash)
     position = _ChainPosition(chain, new.commit_ts)

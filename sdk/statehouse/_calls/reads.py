@@ -92,7 +92,7 @@ async def _collect(session: Session, request: Any) -> list[Any]:
 async def items(session: Session, request: Any, field: str) -> list[Any]:
     """Return the decoded items in `field` of each response of a stream."""
     responses = await _collect(session, request)
-    return [decode.as_read(item) for response in responses for item in getattr(response, field)]
+    return [decode.from_wire(item) for response in responses for item in getattr(response, field)]
 
 
 async def scan(session: Session, request: state.ScanRequest) -> tuple[list[StateResult], int]:

@@ -18,7 +18,7 @@ async def remove_agent(session: Session, tx: BaseTransaction, agent_id: str) -> 
 
 async def rules(session: Session, request: wire.ListRulesRequest) -> list[RetentionRule]:
     """Fetch the retention rules of a namespace."""
-    return list(decode.as_read((await reads.read_one(session, request)).rules))
+    return list(decode.from_wire((await reads.read_one(session, request)).rules))
 
 
 async def preview_rule(session: Session, request: wire.PreviewRuleRequest) -> RetentionPreview:

@@ -1,6 +1,6 @@
 """Searches an agent at one commit, with an index that the session caches.
 
-A cached index is used only if the cluster has just confirmed that it equals a new one: the history
+A cached index is used only if the cluster has just confirmed that it is still valid: the history
 that it was built from is still there, and the events since contain nothing but writes that it can
 apply. After anything else, such as an erasure or trimming, it is dropped and built again. The hits
 are then read from the cluster, which checks the caller's permission.

@@ -22,7 +22,7 @@ from statehouse.models.impact import AgentCommit, Impact
 Progress = Callable[[int, int], object]
 
 _EXPLAINED_MAX: Final = 64
-"""Commits to fetch for a write's links: one for each attempt of its step, and their parts."""
+"""The maximum number of linked commits to fetch. Each attempt of a step may make several."""
 
 
 class Key(NamedTuple):
@@ -133,7 +133,7 @@ async def _origin(session: Session, key: Key, version: int | None, stale: bool) 
 async def _last_refresh(session: Session, key: Key, version: int, stale: bool) -> int:
     rows = await _refreshes(session, key, version, newest_first=False, stale=stale)
     if rows and rows[0].version != version + 1:
-        return version  # They may renew another value, whose write was trimmed.
+        return version  # After a gap, refreshes may belong to a newer, trimmed write.
     return max([row.version for row in rows if _is_refresh(row.metadata)], default=version)
 
 
@@ -176,7 +176,7 @@ def _readers(responses: Sequence[wire.ImpactResponse], key: Key) -> list[AgentCo
         for message in response.events:
             event = decode.event_of(message, "", "")
             if not _is_refresh(event.metadata):
-                read = decode.as_read(message.reads[0])
+                read = decode.from_wire(message.reads[0])
                 readers.append(replace(_agent_commit(event, key), read=read))
     return readers
 

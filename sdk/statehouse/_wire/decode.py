@@ -131,7 +131,7 @@ def add_context(
 ) -> None:
     """Add the read set or the previous values, if the replay requested them."""
     if with_reads:
-        decoded.reads, decoded.ranges = as_read(event.reads), as_read(event.ranges)
+        decoded.reads, decoded.ranges = from_wire(event.reads), from_wire(event.ranges)
     if with_before:
         for operation, message in zip(decoded.operations, event.operations, strict=True):
             if operation.system_change is None:
@@ -169,7 +169,7 @@ def to_model(kind: type[ModelT], *messages: Any, **fields: Any) -> ModelT:
         if name not in fields:
             value = getattr(messages[index], field)
             if field == WIRE_NAMES.get(name, name):
-                fields[name] = as_read(value)
+                fields[name] = from_wire(value)
             else:
                 fields[name] = datetime_of_us(value) if value else None
     return kind(**fields)
@@ -191,13 +191,13 @@ def _fields_of(names: tuple[str, ...], *messages: type[Message]) -> list[tuple[s
     return sources
 
 
-def as_read(value: Any) -> Any:
+def from_wire(value: Any) -> Any:
     """Decode a field's value: messages become models, and lists become tuples."""
     if type(value) in _PLAIN:
         return value
     if isinstance(value, Message):
         return _MODELS[type(value).__name__](value)
-    return tuple(map(as_read, value))
+    return tuple(map(from_wire, value))
 
 
 def system_change_of(message: state_pb2.Mark) -> SystemChange:
@@ -215,7 +215,7 @@ def status_of(status: cluster_pb2.StatusResponse, address: str) -> cluster.NodeS
 def progress_of(progress: cluster_pb2.AddMemberResponse) -> cluster.AddProgress:
     """Decode one progress report of adding a member."""
     phase = _enum_name(progress, "phase")
-    member = as_read(progress.member) if progress.HasField("member") else None
+    member = from_wire(progress.member) if progress.HasField("member") else None
     return to_model(cluster.AddProgress, progress, phase=phase, member=member)
 
 
@@ -228,9 +228,9 @@ def _enum_name(message: Message, field: str) -> str:
 
 
 def _blame_of(message: history_pb2.KeyBlame) -> history.KeyBlame:
-    last = as_read(message.last)
+    last = from_wire(message.last)
     return history.KeyBlame(
-        last.key, last, {blame.field: as_read(blame) for blame in message.fields}
+        last.key, last, {blame.field: from_wire(blame) for blame in message.fields}
     )
 
 
@@ -287,7 +287,7 @@ def explanation_of(
     request: history_pb2.ExplainRequest, responses: list[history_pb2.ExplainResponse]
 ) -> explanation.Explanation:
     """Assemble an explanation from its messages, which list the nearest commits first."""
-    commits = [as_read(commit) for response in responses for commit in response.commits]
+    commits = [from_wire(commit) for response in responses for commit in response.commits]
     return explanation.Explanation(
         namespace=request.namespace,
         agent_id=request.agent_id,

@@ -24,8 +24,8 @@ def test_times_lists_and_nested_messages_are_decoded_by_name():
     )
     timestamp = datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
     ada = User("ada", ("reader",), (AccessToken("t", "d"),), 2, 9, timestamp)
-    assert decode.as_read(message) == ada
-    assert decode.as_read(access_pb2.AccessUser(user=system_record)).committed_at is None
+    assert decode.from_wire(message) == ada
+    assert decode.from_wire(access_pb2.AccessUser(user=system_record)).committed_at is None
 
 
 def test_fields_missing_from_the_response_come_from_the_request():

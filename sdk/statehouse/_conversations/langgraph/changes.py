@@ -138,7 +138,7 @@ class MessageChannel:
         """Decode only the chunks after the last one that both lists share.
 
         Changing a chunk rewrites all later ones, so the chunks before a shared one are shared too.
-        A chunk ends where the list once ended, between two items, unless it has the maximum size.
+        Chunk boundaries fall between two items, except after a chunk of the maximum size.
         """
         end, width = min(self._chunk_count(parent), self._chunk_count(child)), 2
         while True:

@@ -115,7 +115,7 @@ def _parallel_steps(steps: Sequence[Step], selected: Step) -> set[str]:
     """Return the ids of the steps on other branches of a graph that ran alongside a step."""
     for outer in steps:
         if any(step is selected for step in flatten([outer])):
-            # The tasks of a superstep share their start.
+            # The tasks of one LangGraph superstep have the same start time.
             siblings = [
                 step
                 for step in steps

@@ -87,7 +87,7 @@ class Budget:
         """Check the user's number of watchers, including the new one."""
         if not 0 < quota.watchers < self.watchers:
             return None
-        return QuotaExceeded("followers", quota.watchers, self.watchers, 0, "close a watch first")
+        return QuotaExceeded("watchers", quota.watchers, self.watchers, 0, "close a watch first")
 
 
 class _TokenBucket:

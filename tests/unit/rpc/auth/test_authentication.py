@@ -335,13 +335,13 @@ def test_lowering_the_watcher_quota_closes_only_the_excess():
             others.enter_context(stream.watching())
         role = Role("few", quota=Quota(watchers=2))
         node.rules = rules(2, role, ROOT, replace(eve, roles=("few", "reader")))
-        with pytest.raises(RequestError, match=r"followers = 2; close a watch first"):
+        with pytest.raises(RequestError, match=r"watchers = 2; close a watch first"):
             streams[0].recheck()
         first.close()
         for stream in streams[1:]:
             stream.recheck()
         with (
-            pytest.raises(RequestError, match="followers"),
+            pytest.raises(RequestError, match="watchers"),
             authenticate(controller, "e").watching(),
         ):
             pytest.fail("one too many")

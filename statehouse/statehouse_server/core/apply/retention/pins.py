@@ -63,9 +63,9 @@ def points_of(agents: Agents, agent: bytes, system_record: Label | Fork, level: 
         return [(source, system_record.commit_ts)]
     point = system_record.commit_ts
     if level < GENERATION_LEVEL:
-        # Before it was created, a fork read from whichever agents had its ancestors' names then.
+        # At these feature levels, ancestors are looked up at the point, even before the fork.
         generation = generation._replace(point=min(generation.point, point))
-    # An ancestor holds nothing of the state at a point before its generation.
+    # Skip the ancestors whose generation began after the point: they store none of its state.
     ancestors = [
         ancestor for ancestor in agents.ancestors(source, generation) if ancestor.since <= point
     ]
@@ -139,7 +139,7 @@ class Pins:
         return False
 
     def first_complete(self, points: Points) -> int:
-        """Returns 0 if the state is complete at all these points, else the first complete one."""
+        """Returns 0 if none of these points is trimmed, else the earliest untrimmed commit_ts."""
         earliest = 0
         for agent, point in points:
             state = watermark_of(self._rows, agent).state
