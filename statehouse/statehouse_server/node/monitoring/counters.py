@@ -99,7 +99,7 @@ class Counts:
         self.barrier_durations = Histogram()
         self.methods: dict[str, MethodCounts] = {}
         """By service and name, such as StateService/Get."""
-        self.quota_rejections = dict.fromkeys((*Quota.__struct_encode_fields__, *_USER_LIMITS), 0)
+        self.quota_rejections = dict.fromkeys((*Quota.__struct_fields__, *_USER_LIMITS), 0)
         """By the name of the quota or user limit."""
         self.leader_changes = 0
         self.history_confirmed_s: float | None = None
