@@ -9,7 +9,7 @@ from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import START_US, group
 
 
-class Dictionaries:
+class InMemory:
     def __init__(self, _path):
         self.store = MemoryStore()
         self.rows = self.store.rows

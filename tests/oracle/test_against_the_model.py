@@ -286,7 +286,7 @@ class Histories(RuleBasedStateMachine):
                 until = last if end_ts is None else end_ts
                 expected = events_of(model, last, namespace, agent, start_ts, until)
                 events = list(view.events(namespace, agent, start_ts, end_ts))
-                assert [_shown(event) for event in events] == expected
+                assert [_event_summary(event) for event in events] == expected
                 backwards = view.events(namespace, agent, start_ts, end_ts, newest_first=True)
                 assert list(backwards) == events[::-1]
         for namespace in NAMESPACES:
@@ -305,7 +305,7 @@ def _observed(result):
     return result.conflicts if is_conflict else Reason(result.reason)
 
 
-def _shown(event):
+def _event_summary(event):
     operations = [
         (
             (change.namespace, change.agent_id, change.key),

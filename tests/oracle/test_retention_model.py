@@ -16,7 +16,7 @@ from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, 
 
 from tests.helpers.chain import check_chain
 from tests.oracle.memory_store import EngineView, MemoryStore
-from tests.oracle.stores import Dictionaries, OnRocksDB
+from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import START_US, Writer, delete, group, system_operation, write
 
 MINUTE_US = 60 * 1_000_000
@@ -294,7 +294,7 @@ def run(seed, store, untrimmed, steps):
 @pytest.mark.parametrize("seed", range(12))
 def test_every_read_is_correct_or_reports_trimming(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "TRIMMED_OPERATIONS_MAX", 1 + seed % 9)
-    run(seed, Dictionaries(tmp_path), Dictionaries(tmp_path), 100)
+    run(seed, InMemory(tmp_path), InMemory(tmp_path), 100)
 
 
 def test_on_rocksdb(tmp_path):

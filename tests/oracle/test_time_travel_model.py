@@ -38,7 +38,7 @@ from tests.oracle.memory_store import MemoryStore
 from tests.oracle.model import Model
 from tests.oracle.paging import in_pages
 from tests.oracle.stores import OnRocksDB
-from tests.oracle.test_against_the_model import _observed, _shown
+from tests.oracle.test_against_the_model import _event_summary, _observed
 from tests.oracle.writing import (
     START_US,
     add,
@@ -326,7 +326,7 @@ def compare_events(view, model, last):
         for first, end in ((1, None), (last // 2, last), (0, last // 2)):
             expected = model_history.events(model, last, namespace, agent, first, end, **selection)
             events = list(view.events(namespace, agent, first, end, **selection))
-            assert [_shown(event) for event in events] == expected
+            assert [_event_summary(event) for event in events] == expected
             backwards = view.events(namespace, agent, first, end, newest_first=True, **selection)
             assert list(backwards) == events[::-1]
 

@@ -530,7 +530,7 @@ class BaseTransaction:
             except errors.TransactionError as error:
                 if isinstance(error, errors.OutcomeUnknownError | errors.TransactionAbortedError):
                     raise
-                # Any rejection may hide a duplicate, such as a lease that the original released.
+                # A duplicate may be rejected for any reason: the original may have changed state.
                 rejection = error
             else:
                 del response.versions[-1]  # The version of the idempotency key's record.

@@ -26,7 +26,7 @@ class ExpiryBacklog:
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
-        """By user. A scan's values count until the last of them is deleted."""
+        """By user. Reduced once all the values that one scan found have been deleted."""
         self._scans: deque[tuple[Expiration, Counter[str]]] = deque()
         """The last value of each scan, and how many of its values joined the backlog."""
         self._scanned: Expiration | None = None

@@ -4,11 +4,11 @@ from contextlib import closing
 
 import pytest
 
-from tests.oracle.stores import Dictionaries, OnRocksDB
+from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import Writer
 
 
-@pytest.fixture(params=[Dictionaries, OnRocksDB])
+@pytest.fixture(params=[InMemory, OnRocksDB])
 def store(request, tmp_path):
     with closing(request.param(tmp_path)) as store:
         yield store

@@ -7,14 +7,14 @@ from statehouse_server.core.feature_levels import PROVENANCE_LEVEL
 from statehouse_server.core.model import Event, Observation, Provenance
 from statehouse_server.core.system_records import Rule
 
-from tests.oracle.stores import Dictionaries
+from tests.oracle.stores import InMemory
 from tests.oracle.writing import Writer, group, system_operation, write
 from tests.unit.storage.test_trimming import History
 
 
 @pytest.fixture
 def history(tmp_path):
-    store = Dictionaries(tmp_path)
+    store = InMemory(tmp_path)
     yield History(store)
     store.close()
 
@@ -29,7 +29,7 @@ def test_below_its_level_provenance_does_not_change_the_chain(tmp_path):
     without_provenance, hashes = Writer().submit(write("k")), []
     for level in (PROVENANCE_LEVEL - 1, PROVENANCE_LEVEL):
         for submission in (without_provenance, with_observation(without_provenance, 0, 0)):
-            store = Dictionaries(tmp_path)
+            store = InMemory(tmp_path)
             store.apply(structs.replace(group(submission), level=level))
             with store.view() as view:
                 hashes.append(view.chain_head)

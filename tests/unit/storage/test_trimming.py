@@ -15,7 +15,7 @@ from statehouse_server.rpc.services.history import _versions as versions_of_page
 from statehouse_server.rpc.wire.events import event_field
 
 from tests.helpers.chain import check_chain
-from tests.oracle.stores import Dictionaries, OnRocksDB
+from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import START_US, Writer, create, delete, group, system_operation, write
 
 HOUR_US = 60 * 60 * 1_000_000
@@ -55,7 +55,7 @@ class History:
         return self.store.view()
 
 
-@pytest.fixture(params=[Dictionaries, OnRocksDB])
+@pytest.fixture(params=[InMemory, OnRocksDB])
 def history(request, tmp_path):
     store = request.param(tmp_path)
     yield History(store)

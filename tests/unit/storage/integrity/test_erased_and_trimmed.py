@@ -21,7 +21,7 @@ from statehouse_server.core.system_records import RULES as RULES_AGENT
 from statehouse_server.core.system_records import Erasure, Fork, Removal, Rule
 from statehouse_server.storage.integrity.verification import Verification
 
-from tests.oracle.stores import Dictionaries, OnRocksDB
+from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import START_US, Writer, group, system_operation, write
 
 RULES = agent_key("default", RULES_AGENT)
@@ -188,7 +188,7 @@ def test_forged_rule_does_not_mask_missing_values(history):
     """Also when verifying one agent whose events are not adjacent to the forged one."""
     for _ in range(3):
         history.commit(write("k", agent="other"))
-    forger, writer = Dictionaries(None), Writer()
+    forger, writer = InMemory(None), Writer()
     for operation in (*[write("k")] * 6, system_operation(Rule("a", "", versions=1))):
         forger.commit(writer.submit(operation))
     key = record_key(latest_key("default", "a", "k"), 2, 2)

@@ -12,11 +12,11 @@ from statehouse_server.core.system_records import Cursor, Fork, Label
 from statehouse_server.storage import table_rows
 from statehouse_server.storage.integrity import verification
 
-from tests.oracle.stores import Dictionaries, OnRocksDB
+from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import START_US, Writer, delete, system_operation, write
 
 
-@pytest.fixture(params=[Dictionaries, OnRocksDB])
+@pytest.fixture(params=[InMemory, OnRocksDB])
 def store(request, tmp_path):
     """1: a; 2: b; 3: both; 4: a fork of a at 1; 5: a delete."""
     with closing(request.param(tmp_path)) as store:
@@ -254,7 +254,7 @@ def test_large_values_cause_yields_like_many_rows(store, monkeypatch):
 @pytest.fixture
 def populated_store():
     """An in-memory store with every kind of row."""
-    store, writer = Dictionaries(None), Writer()
+    store, writer = InMemory(None), Writer()
     store.commit(writer.submit(write("k", b'{"x":1}'), write("j", b"1", agent="b")))
     store.commit(
         writer.submit(

@@ -9,11 +9,11 @@ from statehouse_server.core.model import Committed, Expectation, Metadata
 from statehouse_server.core.system_records import Erasure, Fork, Removal
 
 from tests.helpers.chain import check_chain
-from tests.oracle.stores import Dictionaries, OnRocksDB
+from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import Writer, expect, group, system_operation, write
 
 
-@pytest.fixture(params=[Dictionaries, OnRocksDB])
+@pytest.fixture(params=[InMemory, OnRocksDB])
 def store(request, tmp_path):
     store = request.param(tmp_path)
     yield store

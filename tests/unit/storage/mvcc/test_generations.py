@@ -19,11 +19,11 @@ from statehouse_server.core.system_records import (
 )
 
 from tests.helpers.chain import check_chain
-from tests.oracle.stores import Dictionaries, OnRocksDB
+from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import Writer, create, delete, expect, system_operation, write
 
 
-@pytest.fixture(params=[Dictionaries, OnRocksDB])
+@pytest.fixture(params=[InMemory, OnRocksDB])
 def store(request, tmp_path):
     store = request.param(tmp_path)
     yield store
@@ -267,7 +267,7 @@ def random_history(random, store, writer):
 
 def test_every_past_state_is_readable():
     for seed in range(150):
-        store = Dictionaries(None)
+        store = InMemory(None)
         states = random_history(Random(seed), store, Writer())
         with store.view() as view:
             for at, agents in enumerate(states):
@@ -369,7 +369,7 @@ def state_from(events, view, state):
 
 def test_events_versions_and_explanations_match_the_state_across_generations():
     for seed in range(12):
-        store = Dictionaries(None)
+        store = InMemory(None)
         states = random_history(Random(seed), store, Writer())
         with store.view() as view:
             for at, agent in product(range(1, len(states)), "abc"):
