@@ -23,7 +23,7 @@ class Change(Enum):
 
     ADD = "add"
     REMOVE = "rem"
-    RAISE = "lvl"
+    RAISE_LEVEL = "lvl"
     UPDATE = "upd"
     """New addresses for a member. The caller checks that all members support this type."""
 
@@ -114,7 +114,7 @@ def decode_change(payload: bytes) -> tuple[Change, Subject]:
     """Decode the payload of a membership entry, or raise msgspec.DecodeError or ValueError."""
     row = msgspec.msgpack.decode(payload, type=_ChangeRow)
     change, subject = Change(row.change), row.subject
-    if isinstance(subject, int) != (change is Change.RAISE):
+    if isinstance(subject, int) != (change is Change.RAISE_LEVEL):
         raise ValueError(f"invalid subject for {change}: {subject}")
     return change, subject if isinstance(subject, int) else Member(*subject)
 

@@ -1330,7 +1330,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         members = [*self._configuration.members, *self._learners.values()]
         level = min(map(self.level_of, members))
         if level > self._configuration.level and self._may_change_configuration():
-            payload = configuration.encode_change(Change.RAISE, level)
+            payload = configuration.encode_change(Change.RAISE_LEVEL, level)
             self._append(MEMBERSHIP + payload, [])
             self._refresh_configuration()
 

@@ -174,7 +174,7 @@ class Events:
             if self._lineage.erasures:
                 raise RequestError(Reason.OVERLOADED, "values are being erased; try again shortly")
             return Scope(namespace, None, prefix)
-        # A name that was reused for a fork of its own fork has two segments.
+        # An agent id has two segments if A was forked to B and removed, and B was forked to A.
         agents: dict[str, int] = {}
         since: dict[str, int] = {}
         other_generations = []

@@ -252,7 +252,7 @@ class History:
     def _writers(self, namespace: str, agent_id: str, key: str, at: int) -> dict[_Names, int]:
         """Returns the agents that may store versions of a key, each with its last commit_ts."""
         segments = self._lineage.event_segments(namespace, agent_id, at)
-        # A name that was reused for a fork of its own fork has two segments: use the later one.
+        # An agent id that was removed and reused may have two segments: use the later one.
         return {
             (namespace, segment.agent_id, key): segment.through for segment in reversed(segments)
         }

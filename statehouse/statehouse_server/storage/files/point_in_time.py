@@ -4,8 +4,8 @@ The events list what each commit wrote. All receipts are dropped, because some r
 no longer exist; retries by earlier clients fail because their receipts have expired. Erased values
 cannot be recovered, so an erasure is never rolled back.
 
-Retention kept running after the target point, and kept only what later commits needed. A point is
-accepted only if every trimmed version was already superseded then, and no fork still read one.
+Retention may since have trimmed versions that were current at the target point. A point is
+therefore rejected if any agent's state at that point, inherited keys included, is partly trimmed.
 """
 
 from collections.abc import Iterator
@@ -218,7 +218,7 @@ class _Rollback:
             self._pin(agents, key)
 
     def _pin(self, agents: Agents, key: bytes) -> None:
-        """Re-pins a label or fork if it is set and its points are complete."""
+        """Re-pins a label or fork if it is set and the state that it refers to is not trimmed."""
         agent, entry = agent_of(key), self._last_record(key, self._last)
         if entry is None or is_trimmed(entry[1]):
             return

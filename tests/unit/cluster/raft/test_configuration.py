@@ -28,8 +28,8 @@ def cluster(*names):
 
 names = st.sampled_from(["n1", "n2", "n3", "n4", "n5"])
 member_changes = st.tuples(st.sampled_from([Change.ADD, Change.REMOVE]), names.map(member))
-raises = st.tuples(st.just(Change.RAISE), st.integers(2, 9))
-changes = st.lists(member_changes | raises, max_size=12)
+level_changes = st.tuples(st.just(Change.RAISE_LEVEL), st.integers(2, 9))
+changes = st.lists(member_changes | level_changes, max_size=12)
 
 
 def test_changes_add_and_remove_members():
@@ -100,8 +100,8 @@ def test_malformed_payload_is_rejected(payload):
 
 
 def test_feature_level_never_decreases_and_survives_membership_changes():
-    raised = cluster("n1", "n2").after(Change.RAISE, 4)
-    assert raised.after(Change.RAISE, 3) == raised
+    raised = cluster("n1", "n2").after(Change.RAISE_LEVEL, 4)
+    assert raised.after(Change.RAISE_LEVEL, 3) == raised
     assert raised.after(Change.REMOVE, member("n2")).level == 4
     assert raised.after(Change.ADD, member("n3")).level == 4
 
