@@ -1,9 +1,9 @@
 """Bootstraps a new cluster: probes all initial members while responding to their probes.
 
 The protocol and its safety argument are in bootstrap_rules.py. This module enforces durability: the
-identity is persisted before the listener is served, a binding before any reply contains it, and the
-membership before `bootstrap_cluster` returns. One thread makes the decisions and separate threads
-send the probes, so nodes that probe each other cannot deadlock.
+identity is persisted before the listener is served, the agreed member list before any reply
+contains it, and the cluster ID before `bootstrap_cluster` returns. One thread makes the decisions
+and separate threads send the probes, so nodes that probe each other cannot deadlock.
 """
 
 import math

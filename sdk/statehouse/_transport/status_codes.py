@@ -24,74 +24,84 @@ class ErrorMapping:
     certainty: Certainty
 
 
-_UNCERTAIN = Certainty.MAYBE_APPLIED
-_ATTEMPT = Certainty.NOT_APPLIED
-_OPERATION = Certainty.NEVER_APPLIED
+_MAYBE_APPLIED = Certainty.MAYBE_APPLIED
+_NOT_APPLIED = Certainty.NOT_APPLIED
+_NEVER_APPLIED = Certainty.NEVER_APPLIED
 
 REASONS: Final[dict[int, ErrorMapping]] = {
-    common.REASON_INVALID_ARGUMENT: ErrorMapping(errors.InvalidRequestError, False, _ATTEMPT),
-    common.REASON_TOO_LARGE: ErrorMapping(errors.TooLargeError, False, _ATTEMPT),
-    common.REASON_NOT_LEADER: ErrorMapping(errors.NoLeaderError, True, _ATTEMPT),
-    common.REASON_NO_LEADER: ErrorMapping(errors.NoLeaderError, True, _ATTEMPT),
+    common.REASON_INVALID_ARGUMENT: ErrorMapping(errors.InvalidRequestError, False, _NOT_APPLIED),
+    common.REASON_TOO_LARGE: ErrorMapping(errors.TooLargeError, False, _NOT_APPLIED),
+    common.REASON_NOT_LEADER: ErrorMapping(errors.NoLeaderError, True, _NOT_APPLIED),
+    common.REASON_NO_LEADER: ErrorMapping(errors.NoLeaderError, True, _NOT_APPLIED),
     # A conflict leaves a receipt, so that no late duplicate of the op id can commit after it.
-    common.REASON_CONFLICT: ErrorMapping(errors.ConflictError, False, _OPERATION),
-    common.REASON_OP_ID_REUSED: ErrorMapping(errors.ProtocolError, False, _ATTEMPT),
-    common.REASON_OP_ID_EXPIRED: ErrorMapping(errors.OutcomeUnknownError, False, _ATTEMPT),
-    common.REASON_OUTCOME_UNKNOWN: ErrorMapping(errors.OutcomeUnknownError, True, _UNCERTAIN),
-    common.REASON_OVERLOADED: ErrorMapping(errors.OverloadedError, True, _ATTEMPT),
-    common.REASON_STORAGE_FULL: ErrorMapping(errors.StorageFullError, False, _ATTEMPT),
-    common.REASON_SHUTTING_DOWN: ErrorMapping(errors.UnavailableError, True, _ATTEMPT),
-    common.REASON_REMOVED: ErrorMapping(errors.UnavailableError, True, _ATTEMPT),
-    common.REASON_MEMBERSHIP_BUSY: ErrorMapping(errors.MembershipError, False, _ATTEMPT),
-    common.REASON_MEMBERSHIP_REFUSED: ErrorMapping(errors.MembershipError, False, _ATTEMPT),
-    common.REASON_TRANSACTION_NOT_FOUND: ErrorMapping(errors.NotFoundError, False, _ATTEMPT),
+    common.REASON_CONFLICT: ErrorMapping(errors.ConflictError, False, _NEVER_APPLIED),
+    common.REASON_OP_ID_REUSED: ErrorMapping(errors.ProtocolError, False, _NOT_APPLIED),
+    common.REASON_OP_ID_EXPIRED: ErrorMapping(errors.OutcomeUnknownError, False, _NOT_APPLIED),
+    common.REASON_OUTCOME_UNKNOWN: ErrorMapping(errors.OutcomeUnknownError, True, _MAYBE_APPLIED),
+    common.REASON_OVERLOADED: ErrorMapping(errors.OverloadedError, True, _NOT_APPLIED),
+    common.REASON_STORAGE_FULL: ErrorMapping(errors.StorageFullError, False, _NOT_APPLIED),
+    common.REASON_SHUTTING_DOWN: ErrorMapping(errors.UnavailableError, True, _NOT_APPLIED),
+    common.REASON_REMOVED: ErrorMapping(errors.UnavailableError, True, _NOT_APPLIED),
+    common.REASON_MEMBERSHIP_BUSY: ErrorMapping(errors.MembershipError, False, _NOT_APPLIED),
+    common.REASON_MEMBERSHIP_REFUSED: ErrorMapping(errors.MembershipError, False, _NOT_APPLIED),
+    common.REASON_TRANSACTION_NOT_FOUND: ErrorMapping(errors.NotFoundError, False, _NOT_APPLIED),
     common.REASON_TRANSACTION_EXPIRED: ErrorMapping(
-        errors.TransactionExpiredError, False, _ATTEMPT
+        errors.TransactionExpiredError, False, _NOT_APPLIED
     ),
     common.REASON_TRANSACTION_FINISHED: ErrorMapping(
-        errors.TransactionFinishedError, False, _ATTEMPT
+        errors.TransactionFinishedError, False, _NOT_APPLIED
     ),
-    common.REASON_DEADLINE_EXCEEDED: ErrorMapping(errors.DeadlineExceededError, True, _UNCERTAIN),
-    common.REASON_INTERNAL: ErrorMapping(errors.ServerError, False, _UNCERTAIN),
-    common.REASON_NOT_READY: ErrorMapping(errors.UnavailableError, True, _ATTEMPT),
+    common.REASON_DEADLINE_EXCEEDED: ErrorMapping(
+        errors.DeadlineExceededError, True, _MAYBE_APPLIED
+    ),
+    common.REASON_INTERNAL: ErrorMapping(errors.ServerError, False, _MAYBE_APPLIED),
+    common.REASON_NOT_READY: ErrorMapping(errors.UnavailableError, True, _NOT_APPLIED),
     # For a commit, these leave a receipt like a conflict. A read has no effect anyway.
-    common.REASON_FUTURE_POINT: ErrorMapping(errors.PointOutOfRangeError, False, _OPERATION),
-    common.REASON_LABEL_NOT_FOUND: ErrorMapping(errors.LabelNotFoundError, False, _OPERATION),
-    common.REASON_AGENT_NOT_FOUND: ErrorMapping(errors.AgentNotFoundError, False, _OPERATION),
-    common.REASON_AGENT_EXISTS: ErrorMapping(errors.AgentExistsError, False, _OPERATION),
-    common.REASON_LEASE_HELD: ErrorMapping(errors.LeaseHeldError, False, _OPERATION),
-    common.REASON_LEASE_LOST: ErrorMapping(errors.LeaseLostError, False, _OPERATION),
-    common.REASON_STALE_OWNER: ErrorMapping(errors.StaleOwnerError, False, _OPERATION),
-    common.REASON_NOT_A_NUMBER: ErrorMapping(errors.NotAnIntegerError, False, _OPERATION),
-    common.REASON_BEFORE_BEGINNING: ErrorMapping(errors.PointOutOfRangeError, False, _ATTEMPT),
-    common.REASON_UPGRADE_NEEDED: ErrorMapping(errors.UpgradeNeededError, False, _ATTEMPT),
-    common.REASON_TRIMMED: ErrorMapping(errors.TrimmedError, False, _OPERATION),
-    common.REASON_REWRITTEN: ErrorMapping(errors.HistoryRewrittenError, False, _ATTEMPT),
-    common.REASON_NOT_AUTHENTICATED: ErrorMapping(errors.NotAuthenticatedError, False, _ATTEMPT),
-    common.REASON_NOT_PERMITTED: ErrorMapping(errors.PermissionDeniedError, False, _ATTEMPT),
+    common.REASON_FUTURE_POINT: ErrorMapping(errors.PointOutOfRangeError, False, _NEVER_APPLIED),
+    common.REASON_LABEL_NOT_FOUND: ErrorMapping(errors.LabelNotFoundError, False, _NEVER_APPLIED),
+    common.REASON_AGENT_NOT_FOUND: ErrorMapping(errors.AgentNotFoundError, False, _NEVER_APPLIED),
+    common.REASON_AGENT_EXISTS: ErrorMapping(errors.AgentExistsError, False, _NEVER_APPLIED),
+    common.REASON_LEASE_HELD: ErrorMapping(errors.LeaseHeldError, False, _NEVER_APPLIED),
+    common.REASON_LEASE_LOST: ErrorMapping(errors.LeaseLostError, False, _NEVER_APPLIED),
+    common.REASON_STALE_OWNER: ErrorMapping(errors.StaleOwnerError, False, _NEVER_APPLIED),
+    common.REASON_NOT_A_NUMBER: ErrorMapping(errors.NotAnIntegerError, False, _NEVER_APPLIED),
+    common.REASON_BEFORE_BEGINNING: ErrorMapping(errors.PointOutOfRangeError, False, _NOT_APPLIED),
+    common.REASON_UPGRADE_NEEDED: ErrorMapping(errors.UpgradeNeededError, False, _NOT_APPLIED),
+    common.REASON_TRIMMED: ErrorMapping(errors.TrimmedError, False, _NEVER_APPLIED),
+    common.REASON_REWRITTEN: ErrorMapping(errors.HistoryRewrittenError, False, _NOT_APPLIED),
+    common.REASON_NOT_AUTHENTICATED: ErrorMapping(
+        errors.NotAuthenticatedError, False, _NOT_APPLIED
+    ),
+    common.REASON_NOT_PERMITTED: ErrorMapping(errors.PermissionDeniedError, False, _NOT_APPLIED),
 }
 
 _NEEDS_NEW_OP_ID: Final = (common.REASON_OP_ID_EXPIRED, common.REASON_OP_ID_REUSED)
 
 CODES: Final[dict[grpc.StatusCode, ErrorMapping]] = {
-    grpc.StatusCode.OK: ErrorMapping(errors.ProtocolError, False, _UNCERTAIN),
-    grpc.StatusCode.CANCELLED: ErrorMapping(errors.UnavailableError, True, _UNCERTAIN),
-    grpc.StatusCode.UNKNOWN: ErrorMapping(errors.ServerError, False, _UNCERTAIN),
-    grpc.StatusCode.INVALID_ARGUMENT: ErrorMapping(errors.InvalidRequestError, False, _ATTEMPT),
-    grpc.StatusCode.DEADLINE_EXCEEDED: ErrorMapping(errors.DeadlineExceededError, True, _UNCERTAIN),
-    grpc.StatusCode.NOT_FOUND: ErrorMapping(errors.NotFoundError, False, _ATTEMPT),
-    grpc.StatusCode.ALREADY_EXISTS: ErrorMapping(errors.ProtocolError, False, _UNCERTAIN),
-    grpc.StatusCode.PERMISSION_DENIED: ErrorMapping(errors.PermissionDeniedError, False, _ATTEMPT),
-    grpc.StatusCode.UNAUTHENTICATED: ErrorMapping(errors.NotAuthenticatedError, False, _ATTEMPT),
-    grpc.StatusCode.RESOURCE_EXHAUSTED: ErrorMapping(errors.OverloadedError, True, _UNCERTAIN),
-    grpc.StatusCode.FAILED_PRECONDITION: ErrorMapping(errors.ProtocolError, False, _UNCERTAIN),
-    grpc.StatusCode.ABORTED: ErrorMapping(errors.UnavailableError, True, _UNCERTAIN),
-    grpc.StatusCode.OUT_OF_RANGE: ErrorMapping(errors.InvalidRequestError, False, _ATTEMPT),
-    grpc.StatusCode.UNIMPLEMENTED: ErrorMapping(errors.ProtocolError, False, _ATTEMPT),
+    grpc.StatusCode.OK: ErrorMapping(errors.ProtocolError, False, _MAYBE_APPLIED),
+    grpc.StatusCode.CANCELLED: ErrorMapping(errors.UnavailableError, True, _MAYBE_APPLIED),
+    grpc.StatusCode.UNKNOWN: ErrorMapping(errors.ServerError, False, _MAYBE_APPLIED),
+    grpc.StatusCode.INVALID_ARGUMENT: ErrorMapping(errors.InvalidRequestError, False, _NOT_APPLIED),
+    grpc.StatusCode.DEADLINE_EXCEEDED: ErrorMapping(
+        errors.DeadlineExceededError, True, _MAYBE_APPLIED
+    ),
+    grpc.StatusCode.NOT_FOUND: ErrorMapping(errors.NotFoundError, False, _NOT_APPLIED),
+    grpc.StatusCode.ALREADY_EXISTS: ErrorMapping(errors.ProtocolError, False, _MAYBE_APPLIED),
+    grpc.StatusCode.PERMISSION_DENIED: ErrorMapping(
+        errors.PermissionDeniedError, False, _NOT_APPLIED
+    ),
+    grpc.StatusCode.UNAUTHENTICATED: ErrorMapping(
+        errors.NotAuthenticatedError, False, _NOT_APPLIED
+    ),
+    grpc.StatusCode.RESOURCE_EXHAUSTED: ErrorMapping(errors.OverloadedError, True, _MAYBE_APPLIED),
+    grpc.StatusCode.FAILED_PRECONDITION: ErrorMapping(errors.ProtocolError, False, _MAYBE_APPLIED),
+    grpc.StatusCode.ABORTED: ErrorMapping(errors.UnavailableError, True, _MAYBE_APPLIED),
+    grpc.StatusCode.OUT_OF_RANGE: ErrorMapping(errors.InvalidRequestError, False, _NOT_APPLIED),
+    grpc.StatusCode.UNIMPLEMENTED: ErrorMapping(errors.ProtocolError, False, _NOT_APPLIED),
     # gRPC itself reports INTERNAL when a connection breaks in the middle of a response.
-    grpc.StatusCode.INTERNAL: ErrorMapping(errors.ServerError, True, _UNCERTAIN),
-    grpc.StatusCode.UNAVAILABLE: ErrorMapping(errors.UnavailableError, True, _UNCERTAIN),
-    grpc.StatusCode.DATA_LOSS: ErrorMapping(errors.ServerError, False, _UNCERTAIN),
+    grpc.StatusCode.INTERNAL: ErrorMapping(errors.ServerError, True, _MAYBE_APPLIED),
+    grpc.StatusCode.UNAVAILABLE: ErrorMapping(errors.UnavailableError, True, _MAYBE_APPLIED),
+    grpc.StatusCode.DATA_LOSS: ErrorMapping(errors.ServerError, False, _MAYBE_APPLIED),
 }
 
 _CODES_BY_NUMBER: Final = {code.value[0]: code for code in CODES}

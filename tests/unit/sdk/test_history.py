@@ -117,8 +117,8 @@ def empty(served_at):
 def watch_items(session, after, **options):
     """Return what a watch yields until its script ends with a final error."""
     request = requests.watch("n", "a", "", after, stale=False)
-    plan = replay.events(session, request, from_now=after is None, **options)
-    items = session.collect(plan, final_errors=(PointOutOfRangeError,))
+    stream = replay.events(session, request, from_now=after is None, **options)
+    items = session.collect(stream, final_errors=(PointOutOfRangeError,))
     return [item if isinstance(item, Progress) else item.commit_ts for item in items]
 
 
@@ -170,8 +170,8 @@ class TestWatch:
     def test_last_is_resent_only_if_the_search_was_interrupted(self):
         responses = [[empty(0), lost()], [empty(7), lost()], [events(8, 9), END]]
         session = ScriptedSession(Resolve=[wire.ResolveResponse(commit_ts=9)], Replay=responses)
-        plan = replay.events(session, requests.replay("n", "a", last=1, follow=True))
-        items = session.collect(plan, final_errors=(PointOutOfRangeError,))
+        stream = replay.events(session, requests.replay("n", "a", last=1, follow=True))
+        items = session.collect(stream, final_errors=(PointOutOfRangeError,))
         assert [event.commit_ts for event in items] == [8, 9]
         _, retry, after = session.requests["Replay"]
         assert (retry.last, after.last, after.start.commit_ts) == (1, 0, 8)
