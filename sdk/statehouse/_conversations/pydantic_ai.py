@@ -1,6 +1,7 @@
 """The decoder for conversation stores of Pydantic AI."""
 
 import re
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Final
 from urllib.parse import quote, unquote
@@ -56,6 +57,11 @@ class PydanticAIDecoder(SessionDecoder):
     def path_of(self, key: str) -> str | None:
         # Conversations share entries, so an entry does not belong to any one of them.
         return "" if _ENTRY_KEY.fullmatch(key) else None
+
+    async def resume_path(self, source: Source, key: str, commit_keys: Sequence[str]) -> str | None:
+        # A save of many entries takes several commits, and only the last one writes the record.
+        records = [key for key in commit_keys if key.startswith(PYDANTIC_RECORDS)]
+        return (await _conversation_id(source, records[0]) or None) if len(records) == 1 else None
 
     def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
         entry_id = as_text(as_dict(entry.item).get("id"))
@@ -140,7 +146,9 @@ async def _record(source: Source, path: str) -> dict[str, Any]:
 async def _conversation_id(source: Source, key: str) -> str:
     if not is_shortened(key):
         return unquote(key.removeprefix(PYDANTIC_RECORDS))
-    (row,) = await source.read(source.key(key))
+    (row,) = await source.versions([source.key(key)])
+    if isinstance(row, Placeholder):
+        return ""
     return as_text(as_dict(await read_value(source, row)).get("conversation_id"))
 
 

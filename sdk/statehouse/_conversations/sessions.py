@@ -50,6 +50,10 @@ class SessionDecoder(ABC):
         """Return the conversation of an item's key, or None for any other key."""
         return "" if key.startswith(self.items_prefix("")) else None
 
+    async def resume_path(self, source: Source, key: str, commit_keys: Sequence[str]) -> str | None:
+        """Return the conversation to which the commit at `source` added an item, if known."""
+        return self.path_of(key)
+
     def parts_prefix(self, key: str) -> str:
         """Return the key prefix of the parts of large items, given an item's key."""
         return "part/"
@@ -72,7 +76,7 @@ class SessionDecoder(ABC):
     ) -> Conversation:
         """Read one page of a conversation."""
         entries, earlier = await self.page(source, path, limit, before)
-        steps = _link_steps([self._step_of(source, path, entry) for entry in entries])
+        steps = _link_steps([self._step_of(source, path, entry, path) for entry in entries])
         conversation = Conversation(
             self.framework,
             source.agent_id,
@@ -105,7 +109,8 @@ class SessionDecoder(ABC):
                 entry = Entry(StateResult(None, 0, at, False, key), row)
             else:
                 entry = Entry(replace(row, commit_ts=at), await self.item(source, row))
-            step = self._step_of(source, self.path_of(key) or "", entry)
+            resume_path = await self.resume_path(replace(source, commit_ts=at), key, commits[at])
+            step = self._step_of(source, self.path_of(key) or "", entry, resume_path)
             if step is not None and is_deleted:
                 step = Step(key, at, removed=step.messages, path=step.path)
             steps.append(step)
@@ -150,15 +155,20 @@ class SessionDecoder(ABC):
         except MALFORMED_ERRORS:
             return Placeholder.of("malformed")
 
-    def _step_of(self, source: Source, path: str, entry: Entry) -> Step | None:
+    def _step_of(
+        self, source: Source, path: str, entry: Entry, resume_path: str | None
+    ) -> Step | None:
         row, item = entry
+        resume = (
+            None if resume_path is None else self.resume_point(source.agent_id, resume_path, entry)
+        )
         blank = Step(
             row.key,
             row.commit_ts,
             started_at=row.committed_at,
             ended_at=row.committed_at,
             path=path,
-            resume=self.resume_point(source.agent_id, path, entry),
+            resume=resume,
         )
         if isinstance(item, dict):
             step = self.step(item, blank)

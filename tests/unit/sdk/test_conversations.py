@@ -346,3 +346,17 @@ def test_a_result_without_its_checkpoint_adds_only_new_messages(recorded):
     pending = recorded.conversation("nested", research.commit_ts)
     assert pending.steps[-1].messages == research.messages
     assert pending.messages[0].step_id == pending.steps[0].id
+
+
+def test_decoded_commits_resume_the_conversation_that_stored_them(recorded):
+    decoded = recorded.decode_commits("pydantic-ai", recorded.replay("pydantic-ai"))
+    points = [step.resume for commit in decoded.values() for step in commit.steps]
+    assert points == [step.resume for step in recorded.conversation("pydantic-ai").steps]
+    assert "store.load('refund')" in points[0].code("fork")
+
+
+def test_entries_that_were_stored_ahead_of_their_conversation_cannot_be_resumed(recorded, client):
+    entry = recorded.scan_prefix("pydantic-ai", "line/")[0]
+    client.put("store", entry.key, entry.value)
+    (commit,) = client.decode_commits("store", client.replay("store")).values()
+    assert [step.resume for step in commit.steps] == [None]
