@@ -1,12 +1,13 @@
 """Mutual TLS: users are identified by their certificates, which can be revoked."""
 
+import queue
 import shutil
 from datetime import UTC, datetime, timedelta
 
 import grpc
 import pytest
 from statehouse._ca import CertificateAuthority
-from statehouse_proto.services import STATE_SERVICE, V1_SERVICE
+from statehouse_proto.services import STATE_SERVICE, V1_SERVICE, methods
 
 from statehouse import (
     InvalidRequestError,
@@ -16,6 +17,7 @@ from statehouse import (
     TransactionError,
     _x509,
 )
+from tests.helpers import members
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
@@ -198,3 +200,42 @@ def test_only_members_may_forward_and_the_serving_node_checks_the_users_certific
     assert get("n2", "def456").served_at
     assert "is not a member" in get("outsider", "def456").details()
     assert "certificate is revoked" in get("n2", "abc123").details()
+
+
+@pytest.mark.slow
+def test_an_open_exchange_ends_when_the_node_that_forwards_it_is_removed(tmp_path):
+    method, requests = methods(STATE_SERVICE)["Exchange"], queue.SimpleQueue()
+
+    def commit(sequence):
+        operation = {**KEY, "value": {"json": b"%d" % sequence}}
+        op_id = {"client_id": b"r" * 16, "sequence": sequence}
+        call = {"id": sequence, "commit": {"op_id": op_id, "operations": [operation]}}
+        requests.put(method.request(calls=[call]))
+        return next(responses).replies[0]
+
+    with (
+        SecureCluster(tmp_path, nodes=2, clients="certificates") as cluster,
+        cluster.client() as admin,
+    ):
+        admin.auth.set_user("admin", ["admin"])
+        follower = follower_of(cluster, admin)
+        (leader,) = [node for node in cluster.nodes if node is not follower]
+        # A compromised node would not stop when it is removed, so the test takes its place.
+        pems = cluster.credentials(node_credentials(cluster, follower.name))
+        credentials = grpc.ssl_channel_credentials(
+            *(pems[name].encode() for name in ("ca", "key", "certificate"))
+        )
+        with grpc.secure_channel(leader.client_address, credentials) as channel:
+            exchange = channel.stream_stream(
+                method.path, method.request.SerializeToString, method.response.FromString
+            )
+            headers = [("statehouse-user", "admin")]
+            responses = exchange(iter(requests.get, None), metadata=headers, timeout=120)
+            try:
+                assert commit(1).commit.commit_ts
+                members.remove(admin, follower.name)
+                with pytest.raises(grpc.RpcError, match="is not a member"):
+                    commit(2)
+            finally:
+                requests.put(None)
+        assert admin.get("scout", "k") == 1

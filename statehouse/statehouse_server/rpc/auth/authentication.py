@@ -15,7 +15,7 @@ from statehouse_proto.v2 import common_pb2
 from statehouse_server.core import access
 from statehouse_server.core.access import Access
 from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.rpc.auth.authorization import Caller, Denials, KnownCaller
+from statehouse_server.rpc.auth.authorization import Caller, Denials, ForwardedCaller, KnownCaller
 from statehouse_server.rpc.auth.identity import (
     FOR_USER,
     HEADER,
@@ -165,9 +165,12 @@ class AccessController:
                     "the client certificate does not identify a user: it needs the URI "
                     "statehouse://user/NAME, or a name that matches `cert_name_patterns`",
                 )
-            caller = KnownCaller(self, context, user_of(owner, header_of(context, FOR_USER)))
-            if caller.user != owner:
-                self._require_member(owner)
+            user = user_of(owner, header_of(context, FOR_USER))
+            caller = (
+                KnownCaller(self, context, user)
+                if user == owner
+                else ForwardedCaller(self, context, user, node=owner)
+            )
             if not self._is_authenticated(caller.user):
                 await self._catch_up()
             return caller
@@ -182,15 +185,6 @@ class AccessController:
             )
         caller.permissions()
         return caller
-
-    def _require_member(self, owner: str) -> None:
-        """A removed node still has a valid certificate, but may not act on behalf of users."""
-        if not any(f"{NODE}/{member.name}" == owner for member in self.backend.status().members):
-            raise RequestError(
-                Reason.NOT_READY,
-                f"{owner} forwarded this call, but is not a member as far as the serving node "
-                "knows; nothing was done: use another node",
-            )
 
     def _is_authenticated(self, user: str) -> bool:
         rules = self.rules()

@@ -473,6 +473,30 @@ class KnownCaller(Caller):
                 )
 
 
+class ForwardedCaller(KnownCaller):
+    """A user on whose behalf a node calls, with the node's own certificate."""
+
+    def __init__(self, controller: Controller, context: Context, user: str, *, node: str) -> None:
+        """Raises RequestError unless `node`, the certificate's owner, is a member."""
+        super().__init__(controller, context, user)
+        self._node = node
+        self._require_member()
+
+    def recheck(self) -> None:
+        self._require_member()
+        super().recheck()
+
+    def _require_member(self) -> None:
+        """A removed node still has a valid certificate, but may not act on behalf of users."""
+        members = self._controller.backend.status().members
+        if not any(f"{NODE}/{member.name}" == self._node for member in members):
+            raise RequestError(
+                Reason.NOT_READY,
+                f"{self._node} forwarded this call, but is not a member as far as the serving node "
+                "knows; nothing was done: use another node",
+            )
+
+
 def _may_see(cursor: CursorRow | None, permissions: Permissions, namespace: str) -> bool:
     """Whether a user may read a cursor's scope.
 
