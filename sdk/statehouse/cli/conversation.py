@@ -32,6 +32,8 @@ class EventFormatter:
         self._verbose = verbose
         self._is_raw = raw or settings.json
         self._shown: set[tuple[str, str]] = set()
+        self._from_subgraphs: set[tuple[str, str, str, int]] = set()
+        """The messages shown in subgraphs: the parent's path and node, their id and their hash."""
 
     def entries(
         self, events: Iterable[ReplayEvent], *, live: bool = False
@@ -63,13 +65,33 @@ class EventFormatter:
 
     def _new_lines(self, step: Step) -> list[str]:
         """Return a step's lines, unless they were shown for the commit before."""
-        lines = step_lines(step, None if self._verbose else SUMMARY_WIDTH_MAX)
+        lines = step_lines(
+            self._without_repeats(step), None if self._verbose else SUMMARY_WIDTH_MAX
+        )
         # LangGraph commits a step twice. In a session, a later commit may remove the same item.
         identity = step.id, "" if step.resume else str(step.commit_ts)
         if identity in self._shown:
             return []
         self._shown.add(identity)
         return lines
+
+    def _without_repeats(self, step: Step) -> Step:
+        """Leave out the messages that a step passes on unchanged from its subgraphs."""
+        hashes = {message.id: hash(str(message)) for message in step.messages if message.id}
+        segments = step.path.split("|") if step.path else []
+        for depth, segment in enumerate(segments):
+            parent = "|".join(segments[:depth]), segment.partition(":")[0]
+            self._from_subgraphs.update((*parent, *item) for item in hashes.items())
+        repeated = {
+            message_id
+            for message_id, digest in hashes.items()
+            if (step.path, step.name, message_id, digest) in self._from_subgraphs
+        }
+        return replace(
+            step,
+            messages=tuple(message for message in step.messages if message.id not in repeated),
+            removed=tuple(message for message in step.removed if message.id not in repeated),
+        )
 
 
 def step_lines(step: Step, width_max: int | None = SUMMARY_WIDTH_MAX) -> list[str]:

@@ -61,6 +61,15 @@ def test_subgraph_steps_are_prefixed(ctl, client):
     assert "[research > search]  assistant: found it" in content(ctl("replay", "nested"))
 
 
+def test_a_subgraphs_messages_are_not_repeated_under_its_parent(ctl, client):
+    load_recording(client, "nested")
+    lines = content(ctl("replay", "nested"))
+    assert [line for line in lines if "found" in line] == [
+        "[research > search]  assistant: found it"
+    ]
+    assert '[research]  notes = ["yes"]' in lines
+
+
 def test_sessions_show_removals_and_escape_control_characters(ctl, client):
     session = "openai-agents/s"
     client.append(session, "item/", {"role": "user", "content": "a\n\x1b[2Jb" + "c" * 200})
