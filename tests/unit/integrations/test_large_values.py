@@ -11,10 +11,19 @@ from statehouse.integrations import large_values
 from statehouse.integrations.clients import Clients
 from statehouse.integrations.large_values import ValueWriter, load_rows, sweep, transact
 
-from statehouse import ConflictError, ManagedKeyError, NotFoundError, Statehouse, TooLargeError
+from statehouse import (
+    ConflictError,
+    ManagedKeyError,
+    NotFoundError,
+    Statehouse,
+    TooLargeError,
+    TrimmedError,
+)
 from tests.helpers.daemon import DAEMON
 from tests.helpers.embedded import SharedDirectory
 from tests.helpers.shell import Shell
+from tests.helpers.shifted_node import ShiftedNode
+from tests.helpers.waiting import eventually
 
 FIRST, SECOND = "first " * 500, "second " * 500
 
@@ -216,3 +225,35 @@ def test_parts_expire_after_their_value(statehouse, monkeypatch):
         if not statehouse.list_keys("agent", at=event.commit_ts):
             break
     assert expired[0] == "key"
+
+
+@pytest.mark.slow
+def test_a_retention_rule_for_the_parts_trims_those_of_replaced_values(tmp_path):
+    values = [f"value {number} " * 500 for number in range(5)]
+    rules = {"versions": {"versions": 2}, "prefix": {"keys": "key", "versions": 1}}
+
+    def stored(agent_id):
+        events = client.replay(agent_id, prefix=PARTS)
+        text = str([op.value for event in events for op in event.operations])
+        return [number for number in range(5) if f"value {number} " in text]
+
+    with ShiftedNode(tmp_path) as node:
+        node.start()
+        with Statehouse(node.url) as client:
+            commits = {}
+            for agent_id, rule in rules.items():
+                client.set_retention(agents=agent_id, **rule)
+                client.set_retention(agents=agent_id, keys=PARTS, max_age=timedelta(days=1))
+                commits[agent_id] = [put(client, value, agent_id=agent_id) for value in values]
+                assert stored(agent_id) == [0, 1, 2, 3, 4]
+        node.kill()
+        node.clock_offset_s = 2 * 24 * 3600
+        node.start()
+        with Statehouse(node.url) as client:
+            client.put("other", "key", 1)
+            for agent_id in rules:
+                eventually(lambda agent_id=agent_id: stored(agent_id) == [4])
+                assert get(client, agent_id=agent_id) == values[4]
+                # Even if `versions` keeps the reference.
+                with pytest.raises(TrimmedError):
+                    get(client, agent_id=agent_id, at=commits[agent_id][3])
