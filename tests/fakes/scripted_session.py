@@ -104,6 +104,9 @@ class _Transport:
         finally:
             self._session._open_streams -= 1
 
+    def redial(self, address):
+        pass
+
     def require_recheck(self, address):
         pass
 
