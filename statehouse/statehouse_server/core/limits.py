@@ -87,7 +87,7 @@ MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 """Bytes of one gRPC message, in either direction."""
 
 REQUEST_FIELDS_MAX: Final = 64 * 1024
-"""Fields of one request or one call of an exchange, including nested messages."""
+"""Fields of one request or one call on an Exchange stream, including nested messages."""
 
 CHUNK_BYTES_MAX: Final = 256 * 1024
 """Bytes after which a streamed response starts its next message."""
@@ -96,7 +96,7 @@ CHUNK_ROWS_MAX: Final = 512
 """Rows after which a streamed response starts its next message."""
 
 READ_AHEAD_BYTES_MAX: Final = 2 * 1024 * 1024
-"""Bytes of events and values that are read ahead, exceeded by at most six rows of each."""
+"""Bytes of events and values that are read ahead; a soft limit, exceeded by a few rows at most."""
 
 READ_AHEAD_EVENTS_MAX: Final = 8192
 """Events whose values are read ahead."""
@@ -139,7 +139,7 @@ STAGED_TIME_MS_MAX: Final = 15 * 60 * 1000
 """Milliseconds a transaction of the v1 protocol may stay open."""
 
 CALL_TIME_MS_MAX: Final = 60 * 1000
-"""Milliseconds a call may take; exchanges, replays and membership changes are exempt."""
+"""Milliseconds a call may take; Exchange streams, replays and membership changes are exempt."""
 
 CALLS_MAX: Final = 16384
 """Calls in flight on one node; beyond it, the client with the most is disconnected."""
@@ -148,7 +148,7 @@ CONNECTION_STREAMS_MAX: Final = 4096
 """Calls in flight on one client connection; further calls wait at the client."""
 
 EXCHANGE_CALLS_MAX: Final = 1024
-"""Calls in one message of an exchange, and calls in flight before reading it pauses."""
+"""Calls per message, and in flight, on an Exchange stream (which multiplexes calls)."""
 
 CALL_METADATA_BYTES_MAX: Final = 16 * 1024
 """Bytes of one call's gRPC metadata."""
