@@ -134,7 +134,7 @@ def old_key(prompt, llm_string):
     return f"{model[:16]}/{sha256((model + prompt).encode()).hexdigest()}"
 
 
-def test_an_erased_cache_does_not_confirm_a_guess(statehouse):
+def test_erased_cache_keeps_no_hash_to_check_a_guessed_prompt_against(statehouse):
     with StatehouseCache(erase_on_delete=True) as cache, StatehouseCache() as other_cache:
         cache.update("555-0199", "model", [Generation(text="Dear Ada")])
         assert other_cache.lookup("555-0199", "model") == [Generation(text="Dear Ada")]
@@ -172,7 +172,7 @@ def test_values_of_an_earlier_release_stay_usable(statehouse, erase):
     assert any(version.value for version in versions) != erase
 
 
-def test_no_key_of_the_store_reaches_its_secret(statehouse):
+def test_user_keys_cannot_collide_with_the_hashing_secret(statehouse):
     with StatehouseByteStore(erase_on_delete=True) as store:
         store.mset([("a", b"1")])
         assert store.mget([SECRET]) == [None]

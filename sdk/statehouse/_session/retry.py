@@ -135,7 +135,7 @@ class RetryState:
         minimum_s = LAST_ATTEMPT_S if had_no_effect else 0.0
         if now_s + delay_s + minimum_s >= self._give_up_at_s():
             # Report the previous error if this one is uninformative: the timeout of a shortened
-            # last attempt, or a lost node of a cluster that was replaced.
+            # last attempt, or any failure that follows a HistoryReplacedError.
             is_uninformative = (failure.timed_out and self._is_shortened) or self._cluster_replaced
             error = (self._last_error if is_uninformative else None) or failure.error
             raise self._final_error(failure, self._with_count(error, now_s)) from None

@@ -300,7 +300,7 @@ class Session:
     def _note_seen(self, response: Any) -> None:
         served_at = getattr(response, "served_at", 0)
         if served_at:
-            self._transport.is_bound = True
+            self._transport.is_cluster_pinned = True
         with self._lock:
             self._seen_ts = max(self._seen_ts, served_at)
 
@@ -318,7 +318,7 @@ class Session:
     def note_success(self, address: str, *, as_leader: bool) -> None:
         """Record a response. `as_leader` means that only a leader could have sent it."""
         if as_leader:
-            self._transport.is_bound = True
+            self._transport.is_cluster_pinned = True
         with self._lock:
             self._endpoints.succeeded(address, as_leader=as_leader)
 
@@ -454,7 +454,7 @@ class Session:
         }
         configured = self._endpoints.configured
         non_members = [address for address in configured if address not in members]
-        self._transport.is_bound = True
+        self._transport.is_cluster_pinned = True
         if not status.cluster_id or len(configured) == 1:
             return
         for address in non_members:

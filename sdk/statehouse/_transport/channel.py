@@ -176,8 +176,8 @@ class ChannelPool(Generic[C]):
         self.cluster_id = ""
         """The id of this client's cluster, or empty until a node has responded."""
         self._first_address = ""
-        self.is_bound = False
-        """Whether the client is bound to that cluster: it had a leader, or served data.
+        self.is_cluster_pinned = False
+        """Whether the client is pinned to that cluster: it had a leader, or served data.
 
         Until then, a cluster with a leader replaces it, because the first node may be left over
         from a cluster that was recovered elsewhere.
@@ -347,7 +347,7 @@ class ChannelPool(Generic[C]):
             if not self.cluster_id:
                 self.cluster_id, self._first_address = status.cluster_id, channel.address
             elif status.cluster_id not in ("", self.cluster_id):
-                if self.is_bound or not status.leader_name:
+                if self.is_cluster_pinned or not status.leader_name:
                     raise status_codes.other_cluster(
                         channel.address, status, self._first_address, self.cluster_id
                     )
@@ -355,7 +355,7 @@ class ChannelPool(Generic[C]):
                 # The other channels were verified against the previous cluster id.
                 self._retired += [old for old in self._channels.values() if old is not channel]
                 self._channels = {channel.address: channel}
-            self.is_bound = self.is_bound or bool(status.leader_name)
+            self.is_cluster_pinned = self.is_cluster_pinned or bool(status.leader_name)
 
     async def _reload_credentials(self) -> None:
         """Retire the channels if the credentials changed, since gRPC cannot update open ones.
@@ -436,7 +436,7 @@ class ChannelPool(Generic[C]):
         """Expect the same cluster as `other`, whose calls this pool takes over."""
         with other._lock:
             self.cluster_id, self._first_address = other.cluster_id, other._first_address
-            self.is_bound = other.is_bound
+            self.is_cluster_pinned = other.is_cluster_pinned
 
     def take_all(self) -> list[C]:
         """Remove and return all channels for closing. Later calls are rejected."""

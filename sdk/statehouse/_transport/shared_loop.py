@@ -34,12 +34,12 @@ class SharedTransport:
         return self._transport.cluster_id
 
     @property
-    def is_bound(self) -> bool:
-        return self._transport.is_bound
+    def is_cluster_pinned(self) -> bool:
+        return self._transport.is_cluster_pinned
 
-    @is_bound.setter
-    def is_bound(self, is_bound: bool) -> None:
-        self._transport.is_bound = is_bound
+    @is_cluster_pinned.setter
+    def is_cluster_pinned(self, is_cluster_pinned: bool) -> None:
+        self._transport.is_cluster_pinned = is_cluster_pinned
 
     async def call(self, *arguments: Any) -> Any:
         return await _forward(self._transport.call(*arguments))

@@ -54,7 +54,7 @@ def request_of(request: Any, content: bytes, digests: Digests) -> CallRequest:
 
 def _upload_digest(request: Any, content: bytes, digests: Digests) -> dict[str, Any]:
     upload, content = upload_of(request, content)
-    # A form may hold a password, and so needs the slow digest.
+    # A form may hold a password, so use scrypt: an HMAC alone is cheap to brute-force.
     return upload | {"digest": digests.placeholder(digests.of_bytes(content))}
 
 

@@ -19,7 +19,7 @@ class ActiveAgent(Struct, frozen=True, gc=False):
     last: Event
     """The last event, with only the operations on this agent or group, and no values."""
     agents: int = 0
-    """For a group, the number of agents counted. 0 for an agent; only agents set the rest."""
+    """For a group, the number of agents counted, otherwise 0. Groups leave later fields unset."""
     is_live: bool = True
     """Whether any of its keys holds a value."""
     events: int = 0

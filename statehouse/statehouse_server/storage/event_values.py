@@ -32,13 +32,13 @@ _TOMBSTONE = Kind.TOMBSTONE.value
 _DELETED = codec.encode_record_header(_TOMBSTONE, 0, salted=False)
 _TRIMMED = trimmed_record(_DELETED, with_digest=False)
 # A replay usually touches the same few keys repeatedly.
-_names = lru_cache(maxsize=4096)(latest_key)
+_key_prefix = lru_cache(maxsize=4096)(latest_key)
 
 
 def key_of_record(operation: EventOperationRow, commit_ts: int) -> bytes:
     """The key of the record that an operation of this commit made."""
-    names = _names(operation.namespace, operation.agent_id, operation.key)
-    return names + record_suffix(commit_ts, operation.version)
+    prefix = _key_prefix(operation.namespace, operation.agent_id, operation.key)
+    return prefix + record_suffix(commit_ts, operation.version)
 
 
 def value_of(rows: Rows, operation: EventOperationRow, commit_ts: int) -> bytes:
@@ -118,14 +118,14 @@ class _ReadAhead:
         """Returns the `count` values of these events' operations, in order; see `Batch`."""
         self.capacity = self.capacity - len(matches) or self._events
         # Inlined key_of_record: a replay does this for each operation.
-        names, suffix = _names, record_suffix
+        prefix, suffix = _key_prefix, record_suffix
         keys: list[bytes] = []
         chunk_size = max(1, YIELD_AFTER_ROWS * len(matches) // max(1, count))
         for start in range(0, len(matches), chunk_size):
             if start:
                 yield
             keys += [
-                names(row.namespace, row.agent_id, row.key) + suffix(body.commit_ts, row.version)
+                prefix(row.namespace, row.agent_id, row.key) + suffix(body.commit_ts, row.version)
                 for _, body, operations in matches[start : start + chunk_size]
                 for row in operations
             ]

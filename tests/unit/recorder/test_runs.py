@@ -709,7 +709,7 @@ def test_new_run_does_not_adopt_the_calls_of_a_half_erased_one(client, agent_id,
         record(agent_id, "trip", client=client).__enter__()
 
 
-def test_erasure_of_a_run_names_or_reaches_its_forks(client, agent_id, travel_agent):
+def test_erasing_a_run_reports_its_forks_or_erases_them_too(client, agent_id, travel_agent):
     with record(agent_id, "trip", client=client):
         travel_agent.work("Rome", "Paris")
     with fork(Run.load(agent_id, "trip", client), 2, f"{agent_id}-b", client=client):

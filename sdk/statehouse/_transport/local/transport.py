@@ -99,7 +99,7 @@ class LocalTransport:
         self._config = config
         self._closed = False
         self.cluster_id = ""
-        self.is_bound = True
+        self.is_cluster_pinned = True
         self._connections: list[weakref.ref[Connection]] = []
         # An event loop keeps its connection alive, even if the client is dropped without close().
         weakref.finalize(self, _shut_down, self._connections).atexit = False
