@@ -32,7 +32,7 @@ def test_conditions_that_trigger_a_retention_pass(sweep, reachable, now_us, due)
     assert retention.is_due(sweep, reachable, now_us) == due
 
 
-def test_full_cluster_runs_passes_without_new_events():
+def test_low_disk_space_triggers_a_sweep_even_without_new_events():
     sweep = Sweep(kept=100, ended_through=500, ended_at_us=1)
     assert not retention.is_due(sweep, 500, 60_000_000)
     assert retention.is_due(sweep, 500, 60_000_000, is_low_on_space=True)
@@ -81,7 +81,7 @@ async def _trim_on_a_running_node(tmp_path, monkeypatch):
         assert (result.fault, result.trimmed) == ("", 49)
 
 
-def test_trimming_is_throttled_to_an_eighth_under_write_load():
+def test_trimming_uses_at_most_an_eighth_of_the_time_under_write_load():
     asyncio.run(_trim_during_commits())
 
 

@@ -55,7 +55,7 @@ class StateService:
         point_reads.check_get(request)
         async with self._reads.view(request, request.at) as view:
             await self._reads.verify_read(view, request)
-            # Thousands may have waited for the same barrier.
+            # One read barrier may release thousands of reads at once.
             await self._reads.pacer.wait_for_capacity()
             return point_reads.get(view, request, self._reads.now_us)
 

@@ -262,7 +262,7 @@ class Trimming:
             self._raise_watermark(scope, commit_ts, replacement.commit_ts)
 
     def _raise_watermark(self, scope: bytes, commit_ts: int, state: int) -> None:
-        """Raises a scope's watermark to cover this event and the state before `state`."""
+        """Marks events up to `commit_ts`, and reads before commit `state`, as trimmed."""
         self.through = commit_ts
         watermark = self._watermarks.get(scope) or watermarks.watermark_of(self._rows, scope)
         self._watermarks[scope] = TrimWatermark(
