@@ -235,7 +235,7 @@ class _MergeState:
         # Merges of a later generation of the name have moved the label, here and in agents that
         # were merged into this one. At `commit_ts` they still had the old label.
         for other_id, through in side.points(key).items():
-            # One label cannot name two generations, so a contained state may know an earlier one.
+            # A merge label covers only the latest generation, so also search the merged states.
             contained = await self._ancestry(State(other_id, through))
             point = max(point, contained.point_before(agent_id, commit_ts, key))
             if other_id == agent_id:

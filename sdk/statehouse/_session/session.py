@@ -374,7 +374,7 @@ class Session:
     async def epoch(self) -> int:
         """Return the cluster's epoch, the first component of its fencing tokens.
 
-        Only the leader's response is accepted, and it binds this client to that cluster. Another
+        Only the leader's response is accepted, and it pins this client to that cluster. Another
         node may have no state yet, or be left over from the cluster before a restore.
         """
 
@@ -445,7 +445,7 @@ class Session:
 
         Only addresses that are not connected members are probed; a recovered cluster may still list
         the addresses of lost members. Unreachable nodes are ignored. Afterwards, this client is
-        permanently bound to the cluster.
+        permanently pinned to the cluster.
         """
         members = {
             member.client_address

@@ -104,7 +104,7 @@ class Quota(Struct, frozen=True, gc=False, omit_defaults=True):
     bytes_per_s: int = 0
     """Applies to transactions and, separately, to responses."""
     watchers: int = msgspec.field(default=0, name="followers")
-    """Concurrent watch streams. The encoded name is also used in the protocol and in metrics."""
+    """Concurrent watch streams. The encoded name is also used in the protocol."""
 
 
 NO_QUOTA: Final = Quota()

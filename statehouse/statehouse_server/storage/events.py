@@ -28,7 +28,7 @@ from statehouse_server.core.model import Event, EventBody, EventOperationRow
 from statehouse_server.storage.event_values import Match, salt_of, value_of, with_values
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.mvcc.trims import trimmed_event, trimmed_events
-from statehouse_server.storage.table_rows import Row, Rows, YieldPoint, lost, rows_of
+from statehouse_server.storage.table_rows import Row, Rows, YieldPoint, missing_event, rows_of
 
 _NO_GAP = (0, b"")
 
@@ -142,7 +142,7 @@ class Events:
         """Reads the row of an event, or of the compacted range that ends with it."""
         row = self._rows.get(Table.EVENTS, u64(commit_ts))
         if row is None:
-            raise lost(commit_ts)
+            raise missing_event(commit_ts)
         return row
 
     def hash_at(self, commit_ts: int) -> bytes:
@@ -275,7 +275,7 @@ class Events:
                 return
             # Free them before reading the next batch: events may be large.
             del batch, in_range
-        raise lost(expected)
+        raise missing_event(expected)
 
     def _backward(self, first: int, last: int) -> Iterator[Row]:
         compacted = compacted_range_at(self._rows, last) if last else None
@@ -284,13 +284,13 @@ class Events:
             if expected < first:
                 return
             if key != u64(expected):
-                raise lost(expected)
+                raise missing_event(expected)
             yield key, row
             expected = (
                 decode_compacted_range(key, row).first if is_compacted_range(row) else expected
             ) - 1
         if expected >= first:
-            raise lost(expected)
+            raise missing_event(expected)
 
     def walk_agent(
         self, segments: Sequence[LineageSegment], first: int, last: int, newest_first: bool = False
@@ -409,6 +409,6 @@ def _next_after(key: bytes, row: bytes, expected: int) -> int:
     if key != u64(expected):
         compacted = decode_compacted_range(key, row) if is_compacted_range(row) else None
         if compacted is None or compacted.first > expected:
-            raise lost(expected)
+            raise missing_event(expected)
         expected = compacted.last
     return expected + 1

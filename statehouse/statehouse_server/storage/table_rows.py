@@ -195,9 +195,9 @@ def rows_of(rows: Rows, numbers: Iterable[int], *, newest_first: bool) -> Iterat
         if row is not None and not is_compacted_range(row):
             yield row
         elif compacted_range_at(rows, commit_ts) is None:
-            raise lost(commit_ts)
+            raise missing_event(commit_ts)
 
 
-def lost(commit_ts: int) -> MissingRowError:
+def missing_event(commit_ts: int) -> MissingRowError:
     """Returns the error for a missing event."""
     return MissingRowError(f"the event of commit_ts {commit_ts} is not in the database")

@@ -55,7 +55,7 @@ from statehouse_server.core.system_records import Rule
 from statehouse_server.core.view import Delete, Put
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.mvcc.trims import last_commit_at
-from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError, lost
+from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError, missing_event
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
 _LEASES: Final = escaped(system_records.LEASE)
@@ -169,7 +169,7 @@ class _Rollback:
     def _event_row(self, commit_ts: int) -> bytes:
         row = self._database.get(Table.EVENTS, u64(commit_ts))
         if row is None:
-            raise lost(commit_ts)
+            raise missing_event(commit_ts)
         return row
 
     def _set_head(self, state: State) -> None:
@@ -309,7 +309,7 @@ class _Rollback:
         for key, _ in self._database.forward(Table.LIVE, users, users):
             entry = self._database.first(Table.RECORDS, record_key(key, self._last))
             if entry is None:
-                raise lost(self._last)
+                raise missing_event(self._last)
             kind, value = Kind.JSON.value, codec.record_value(entry[1])
             user = access.decode_system_record(last_name(key, len(agent)), kind, value)
             if isinstance(user, access.User):
@@ -357,7 +357,7 @@ class _Rollback:
     def _delete_fork_row(self, agent: bytes, record: bytes, encoded_ts: bytes) -> None:
         row = self._database.get(Table.RECORDS, record)
         if row is None:
-            raise lost(number_of(encoded_ts))
+            raise missing_event(number_of(encoded_ts))
         parent_id, _ = msgspec.json.decode(codec.record_value(row), type=tuple[str, int])
         self._deletes.append(
             (Table.FORKS, namespace_of(agent) + terminated(parent_id) + encoded_ts)

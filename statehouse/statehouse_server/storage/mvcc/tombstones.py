@@ -26,7 +26,7 @@ from statehouse_server.core.model import Kind
 from statehouse_server.core.system_records import FORK
 from statehouse_server.storage.mvcc.lineage import LineageSegment
 from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
-from statehouse_server.storage.table_rows import Rows, lost
+from statehouse_server.storage.table_rows import Rows, missing_event
 
 _FORK: Final = terminated(FORK)
 _GAPS_MAX: Final = 4096
@@ -214,7 +214,7 @@ class TombstoneSkipper:
             row = self._rows.get(Table.EVENTS, key[-8:])
             if row is None or is_compacted_range(row):
                 if compacted_range_at(self._rows, number_of(key)) is None:
-                    raise lost(number_of(key))
+                    raise missing_event(number_of(key))
                 continue
             operations = codec.decode_event(row).operations
             if any(

@@ -11,7 +11,7 @@ from statehouse_server.core.apply.retention.watermarks import (
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table, agent_of, names, u64
 from statehouse_server.core.model import Event, EventBody, Metadata
-from statehouse_server.storage.table_rows import Rows, lost
+from statehouse_server.storage.table_rows import Rows, missing_event
 
 _NO_METADATA = Metadata()
 
@@ -50,7 +50,7 @@ def last_commit_at(
     while commit_ts < last:
         entry = rows.first(Table.EVENTS, u64(commit_ts + 1))
         if entry is None:
-            raise lost(commit_ts + 1)
+            raise missing_event(commit_ts + 1)
         if not is_compacted_range(entry[1]):
             if codec.decode_event(entry[1]).committed_at_us > time_us:
                 return commit_ts
@@ -67,7 +67,7 @@ def trimmed_event(rows: Rows, commit_ts: int) -> Event:
     """Returns the placeholder for a trimmed event; MissingRowError if it was not trimmed."""
     compacted = compacted_range_at(rows, commit_ts)
     if compacted is None:
-        raise lost(commit_ts)
+        raise missing_event(commit_ts)
     return compacted_event(compacted._replace(first=commit_ts, last=commit_ts))
 
 

@@ -131,7 +131,7 @@ def test_preview_reports_when_it_has_not_examined_all_forks(monkeypatch):
     assert [(row.agent_id, row.incomplete) for row in rows] == [("f", False), ("a", True)]
 
 
-def test_a_removed_merge_target_is_named_after_retention_has_dropped_its_pin():
+def test_preview_lists_a_removed_merge_target_even_after_its_pin_is_dropped():
     history = History()
     history.commit(system_operation(Rule("source", "", 1)))
     history.commit(write("other"))
