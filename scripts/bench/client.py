@@ -112,12 +112,8 @@ class Bench:
 
     def _call(self, workload: Workload, seed: int) -> Call:
         choose = random.Random(seed).choice
-        keys, value, client, point = (
-            keys_of(workload.value_bytes),
-            value_of(workload.value_bytes),
-            self._client,
-            self._point,
-        )
+        keys, value = keys_of(workload.value_bytes), value_of(workload.value_bytes)
+        client, point = self._client, self._point
         writes = workload.kind == COMMIT or (workload.kind == MIXED and seed % 2 == 0)
         if writes:
             return lambda: client.commit(choose(keys), value)

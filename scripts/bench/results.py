@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from dataclasses import asdict, dataclass, field
+from itertools import chain
 
 from scripts.bench.stats import Sample, Spread, spread_of
 from scripts.bench.workloads import Workload
@@ -40,20 +41,12 @@ class Results:
 
     def background_cpu(self) -> Spread | None:
         """Return the fraction of CPU that unrelated processes used during measurements."""
-        shares = [
-            sample.background_cpu
-            for samples_of_system in self.samples.values()
-            for sample in samples_of_system
-        ]
+        shares = [sample.background_cpu for sample in chain(*self.samples.values())]
         return spread_of(shares) if shares else None
 
     def workloads(self) -> list[Workload]:
         """Return the workloads that ran, in order of first appearance."""
-        return list(
-            dict.fromkeys(
-                s.workload for samples_of_system in self.samples.values() for s in samples_of_system
-            )
-        )
+        return list(dict.fromkeys(sample.workload for sample in chain(*self.samples.values())))
 
     def spread(self, system: str, workload: Workload, measure: str) -> Spread | None:
         """Return the spread over the rounds, or None if the system did not run the workload."""

@@ -5,8 +5,9 @@ is a watch of the agent's key prefix from revision 1. Nothing is compacted.
 """
 
 import asyncio
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from itertools import cycle
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar
 
 import grpc
 import grpc.aio
@@ -28,7 +29,7 @@ def _key(agent: str, key: str) -> bytes:
     return f"{agent}/{key}".encode()
 
 
-class Client:
+class Client(AbstractAsyncContextManager["Client"]):
     """See interface.Client."""
 
     kinds: ClassVar[frozenset[str]] = frozenset(KINDS)
@@ -43,9 +44,6 @@ class Client:
             request_serializer=wire.WatchRequest.SerializeToString,
             response_deserializer=wire.WatchResponse.FromString,
         )
-
-    async def __aenter__(self) -> Self:
-        return self
 
     async def __aexit__(self, *error: object) -> None:
         await self._channel.close()
@@ -93,7 +91,7 @@ def _from_the_beginning(agent: str) -> Any:
     return wire.WatchCreateRequest(key=prefix, range_end=end, start_revision=1)
 
 
-class FailoverClient:
+class FailoverClient(AbstractAsyncContextManager["FailoverClient"]):
     """See interface.FailoverClient. Tries the nodes round-robin, like etcd's own clients.
 
     A retried put may write the same value twice, which does not affect the measurement.
@@ -106,9 +104,6 @@ class FailoverClient:
             for channel in self._channels
         )
         self._put = next(self._puts)
-
-    async def __aenter__(self) -> Self:
-        return self
 
     async def __aexit__(self, *error: object) -> None:
         for channel in self._channels:
@@ -129,15 +124,12 @@ class FailoverClient:
                 return
 
 
-class BlockingClient:
+class BlockingClient(AbstractContextManager["BlockingClient"]):
     """See interface.BlockingClient."""
 
     def __init__(self, address: str) -> None:
         self._channel = grpc.insecure_channel(address)
         self._put = wire.unary(self._channel, wire.PUT, wire.PutRequest, wire.PutResponse)
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *error: object) -> None:
         self._channel.close()

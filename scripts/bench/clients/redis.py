@@ -6,7 +6,8 @@ As-of reads are not supported.
 
 from __future__ import annotations
 
-from typing import ClassVar, Self
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import ClassVar
 
 import redis
 import redis.asyncio
@@ -17,7 +18,7 @@ from scripts.bench.workloads import COMMIT, GET, MIXED, REPLAY, THREADS
 EVENTS_AT_A_TIME = 1000
 
 
-class Client:
+class Client(AbstractAsyncContextManager["Client"]):
     """See interface.Client."""
 
     kinds: ClassVar[frozenset[str]] = frozenset((COMMIT, GET, MIXED, REPLAY))
@@ -28,9 +29,6 @@ class Client:
         )
         self._client = redis.asyncio.Redis(connection_pool=pool)
         self._pool = pool
-
-    async def __aenter__(self) -> Self:
-        return self
 
     async def __aexit__(self, *error: object) -> None:
         await self._client.aclose()
@@ -69,14 +67,11 @@ def _event(key: str, value: bytes) -> bytes:
     return key.encode() + b"\n" + value
 
 
-class BlockingClient:
+class BlockingClient(AbstractContextManager["BlockingClient"]):
     """See interface.BlockingClient."""
 
     def __init__(self, address: str) -> None:
         self._client = redis.Redis.from_url(address, max_connections=THREADS)
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *error: object) -> None:
         self._client.close()

@@ -1,22 +1,20 @@
 """The Statehouse client. A commit is a transaction with one write; reads are linearizable."""
 
-from typing import ClassVar, Self
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import ClassVar
 
 from scripts.bench.clients.interface import AGENT, HISTORY_AGENT, history_key
 from scripts.bench.workloads import KINDS
 from statehouse import AsyncStatehouse, Statehouse
 
 
-class Client:
+class Client(AbstractAsyncContextManager["Client"]):
     """See interface.Client. The address names all nodes."""
 
     kinds: ClassVar[frozenset[str]] = frozenset(KINDS)
 
     def __init__(self, address: str) -> None:
         self._client = AsyncStatehouse(address)
-
-    async def __aenter__(self) -> Self:
-        return self
 
     async def __aexit__(self, *error: object) -> None:
         await self._client.close()
@@ -53,14 +51,11 @@ FailoverClient = Client
 """The regular client finds the new leader and retries with the same idempotency key."""
 
 
-class BlockingClient:
+class BlockingClient(AbstractContextManager["BlockingClient"]):
     """See interface.BlockingClient."""
 
     def __init__(self, address: str) -> None:
         self._client = Statehouse(address)
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *error: object) -> None:
         self._client.close()

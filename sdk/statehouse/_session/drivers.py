@@ -46,10 +46,8 @@ class BlockingSession(Session):
     def __init__(self, config: ClientConfig) -> None:
         self._channels: Transport | BlockingLocalTransport
         if config.directory is None:
-            self._channels, self._check_process = (
-                Transport(config.credentials),
-                forked_process.check,
-            )
+            self._channels = Transport(config.credentials)
+            self._check_process = forked_process.check
         else:
             self._channels = BlockingLocalTransport(config.directory, config)
             self._check_process = lambda: None

@@ -42,7 +42,8 @@ class Endpoints:
         """The leader that responded last, until a failure invalidates it. It may be read without
         the lock, so most calls skip `choose`.
         """
-        self._leader = ""
+        self.leader = ""
+        """The address of the presumed leader, or empty if it is unknown."""
         self._leader_term = 0
         self._reader = ""
         """The node that serves stale reads. Staying with one node keeps them monotonic."""
@@ -58,11 +59,6 @@ class Endpoints:
     def addresses(self) -> tuple[str, ...]:
         """All known nodes: first the configured ones, then those learned from the cluster."""
         return tuple(self._nodes)
-
-    @property
-    def leader(self) -> str:
-        """The address of the presumed leader, or empty if it is unknown."""
-        return self._leader
 
     def is_confirmed(self, address: str) -> bool:
         """Return whether the address is configured, or has responded to this client."""
@@ -94,7 +90,7 @@ class Endpoints:
 
     def _choose_node(self, now_s: float, *, leader: bool) -> tuple[str, float]:
         self._turn += 1
-        address = self._leader if leader else self._reader
+        address = self.leader if leader else self._reader
         preferred = self._nodes.get(address)
         if preferred is not None and preferred.avoid_until_s <= now_s:
             preferred.last_turn = self._turn
@@ -119,9 +115,9 @@ class Endpoints:
             node.has_responded = True
         # A late response must not restore a forwarded route after forwarding has stopped.
         if as_leader and (route == address or self.is_forwarding):
-            if address != self._leader:
+            if address != self.leader:
                 # Its term is unknown, so any hint may replace it.
-                self._leader, self._leader_term = address, 0
+                self.leader, self._leader_term = address, 0
             self.confirmed_leader = route if node is not None else ""
 
     def reached_leader(self, address: str) -> None:
@@ -170,9 +166,9 @@ class Endpoints:
             self.is_forwarding = True
         if self.is_forwarding or leader_address == address:
             return
-        if leader_address != self._leader:
+        if leader_address != self.leader:
             self.confirmed_leader = ""
-        self._leader, self._leader_term = leader_address, leader_term
+        self.leader, self._leader_term = leader_address, leader_term
         self._nodes.setdefault(leader_address, _Node())
 
     def _has_given_up_on(self, address: str) -> bool:
@@ -182,8 +178,8 @@ class Endpoints:
 
     def expect_leader(self, address: str) -> None:
         """Presume that this node is the leader, unless one is already known."""
-        if address and not (self._leader or self.is_forwarding):
-            self._leader = address
+        if address and not (self.leader or self.is_forwarding):
+            self.leader = address
             self._nodes.setdefault(address, _Node())
 
     def set_members(self, addresses: Iterable[str]) -> None:
@@ -202,7 +198,7 @@ class Endpoints:
                 # The node was called without `choose`, so move it to the end of the rotation.
                 self._turn += 1
                 node.last_turn = self._turn
-        if address == self._leader:
-            self._leader = ""
+        if address == self.leader:
+            self.leader = ""
         if address == self._reader:
             self._reader = ""

@@ -249,7 +249,6 @@ def _results(response: Any) -> Attributes:
         attributes[COMMIT_TS] = getattr(message, "commit_ts", 0) or getattr(message, "served_at", 0)
         for field in _LISTS:
             if hasattr(message, field):
-                attributes[RECORD_COUNT] = int(attributes.get(RECORD_COUNT, 0)) + len(
-                    getattr(message, field)
-                )
+                count = len(getattr(message, field))
+                attributes[RECORD_COUNT] = int(attributes.get(RECORD_COUNT, 0)) + count
     return attributes

@@ -63,7 +63,7 @@ class Watchdog:
         """Block until leases are overdue and return them. Empty once nothing is watched."""
         with self._changed:
             while self._watched:
-                active_leases = {
+                renewals = {
                     lease: renew
                     for renew, leases in self._watched.values()
                     for lease in leases
@@ -71,14 +71,10 @@ class Watchdog:
                 }
                 now_s = time.monotonic()
                 remaining_s = {
-                    lease: lease.renewed_s + lease.ttl * _OVERDUE - now_s for lease in active_leases
+                    lease: lease.renewed_s + lease.ttl * _OVERDUE - now_s for lease in renewals
                 }
-                if overdue := {
-                    lease: active_leases[lease]
-                    for lease in active_leases
-                    if remaining_s[lease] <= 0
-                }:
-                    return overdue
+                if overdue := [lease for lease in renewals if remaining_s[lease] <= 0]:
+                    return {lease: renewals[lease] for lease in overdue}
                 self._changed.wait(min(remaining_s.values(), default=None))
             self._is_running = False
             return {}

@@ -30,9 +30,6 @@ class AsyncNodeChannel(NodeChannel):
         self.check: asyncio.Future[None] | None = None
         """Completes when the connection check in progress ends, whatever its result."""
 
-    def has_open_exchange(self) -> bool:
-        return self._exchange is not None and not self._exchange.ended
-
     def call_on_exchange(self, field: str, request: Any, timeout_s: float) -> asyncio.Future[Any]:
         exchange = self._exchange
         if exchange is None or exchange.ended:

@@ -27,9 +27,6 @@ class _NodeChannel(NodeChannel):
                 self._exchange = Exchange(self.grpc_channel, self.metadata)
             return self._exchange
 
-    def has_open_exchange(self) -> bool:
-        return self._exchange is not None and not self._exchange.ended
-
     async def call_on_exchange(self, field: str, request: Any, timeout_s: float) -> Any:
         exchange = self._exchange
         if exchange is None or exchange.ended:

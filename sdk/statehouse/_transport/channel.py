@@ -120,6 +120,7 @@ class NodeChannel:
         """Whether the last check failed in DNS. gRPC then backs off for up to two minutes."""
         self.has_exchange = True
         """Whether the node implements Exchange."""
+        self._exchange: Any = None
         self._callables: dict[str, Any] = {}
 
     def is_connected(self, now_s: float) -> bool:
@@ -128,7 +129,7 @@ class NodeChannel:
 
     def has_open_exchange(self) -> bool:
         """Return whether an exchange is open. Unlike a channel, it never reconnects."""
-        raise NotImplementedError
+        return self._exchange is not None and not self._exchange.ended
 
     def call_on_exchange(self, field: str, request: Any, timeout_s: float) -> Awaitable[Any]:
         """Make a call on the exchange. Returns and raises like `Exchange.call`."""

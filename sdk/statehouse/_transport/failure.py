@@ -1,5 +1,6 @@
 """The failure of a single attempt of a call."""
 
+from dataclasses import KW_ONLY, dataclass
 from enum import Enum
 
 from statehouse.errors import StatehouseError
@@ -13,34 +14,25 @@ class Certainty(Enum):
     NEVER_APPLIED = "no attempt under this op id had an effect, or ever will"
 
 
+@dataclass(eq=False, repr=False)
 class FailedAttempt(Exception):
     """One attempt of a call failed. Never raised to users of the SDK."""
 
-    def __init__(
-        self,
-        error: StatehouseError,
-        retry: bool,
-        certainty: Certainty,
-        *,
-        reached: bool = True,
-        timed_out: bool = False,
-        broken: bool = False,
-        leader_address: str = "",
-        leader_term: int = 0,
-        needs_new_op_id: bool = False,
-    ) -> None:
-        super().__init__(str(error))
-        self.error = error
-        """The error to raise to the user if there is no further attempt."""
-        self.retry = retry
-        """Whether another attempt may succeed."""
-        self.certainty = certainty
-        self.reached = reached
-        """Whether a connection was established. If not, nothing was sent."""
-        self.timed_out = timed_out
-        self.broken = broken
-        """Whether the connection failed."""
-        self.leader_address = leader_address
-        self.leader_term = leader_term
-        self.needs_new_op_id = needs_new_op_id
-        """The op id has expired, or a copy of this process has already used it."""
+    error: StatehouseError
+    """The error to raise to the user if there is no further attempt."""
+    retry: bool
+    """Whether another attempt may succeed."""
+    certainty: Certainty
+    _: KW_ONLY
+    reached: bool = True
+    """Whether a connection was established. If not, nothing was sent."""
+    timed_out: bool = False
+    broken: bool = False
+    """Whether the connection failed."""
+    leader_address: str = ""
+    leader_term: int = 0
+    needs_new_op_id: bool = False
+    """The op id has expired, or a copy of this process has already used it."""
+
+    def __post_init__(self) -> None:
+        super().__init__(str(self.error))

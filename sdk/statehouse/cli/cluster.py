@@ -168,13 +168,10 @@ def _divergences(nodes: dict[str, NodeStatus | None]) -> Iterator[str]:
         if node.commit_ts == other.commit_ts and node.chain_head != other.chain_head:
             yield f"{pair} differ at commit_ts {node.commit_ts}: run `statehousectl verify`"
         # A membership entry takes effect when appended, so compare only fully applied logs.
-        indexes = {
-            node.applied_index,
-            node.log_last_index,
-            other.applied_index,
-            other.log_last_index,
-        }
-        if len(indexes) == 1 and _voters(node) != _voters(other):
+        is_same_log = (
+            node.applied_index == node.log_last_index == other.applied_index == other.log_last_index
+        )
+        if is_same_log and _voters(node) != _voters(other):
             yield (
                 f"{pair} have the same log but different members: replace the node whose "
                 "`cluster members` is wrong"

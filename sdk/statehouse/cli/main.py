@@ -155,21 +155,14 @@ class LazyGroup(click.Group):
     help="Show the client version and exit. `version` shows the server's.",
 )
 @click.pass_context
-def cli(
-    context: click.Context,
-    url: str | None,
-    credentials: str | None,
-    namespace: str,
-    timeout_s: float,
-    output: str,
-) -> None:
+def cli(context: click.Context, /, **options: Any) -> None:
     """Read, write, replay and administer a Statehouse cluster.
 
     The connection options may also follow the command.
 
     Exit codes: 0 success; 1 failure or not found; 2 usage error; 130 interrupted.
     """
-    context.obj = Settings(url, credentials, namespace, timeout_s, output)
+    context.obj = Settings(**options)
 
 
 def run(arguments: Sequence[str]) -> int:

@@ -136,9 +136,7 @@ def _extent(erasure: ErasureStatus) -> str:
     metavar="SECONDS",
     help="How long to wait for all members to purge their disks.",
 )
-def erase(
-    settings: Settings, agent: str, key: str, prefix: str, everything: bool, **options: Any
-) -> None:
+def erase(settings: Settings, agent: str, **options: Any) -> None:
     """Permanently erase values of AGENT from all history.
 
     Values are also erased where forks inherit them, and purged from every member's disk. Key names
@@ -147,19 +145,15 @@ def erase(
 
     Exits with code 1 if a member has not confirmed within --wait; the erasure is still committed.
     """
-    if sum(map(bool, (key, prefix, everything))) != 1:
+    if sum(bool(options[name]) for name in ("key", "prefix", "everything")) != 1:
         raise click.UsageError("specify exactly one of --key, --prefix and --all")
-    if options["remove"] and (options["before"] or not everything):
+    if options["remove"] and (options["before"] or not options["everything"]):
         raise click.UsageError("--remove requires --all and cannot be used with --before")
     if not (options["reason"].strip() or options["dry_run"]):
         raise click.UsageError("--reason is required; it is recorded with the erasure")
-    scope: dict[str, Any] = {"key": key, "prefix": prefix}
     options["before"] = options["before"] or 0
-    options["on_progress"] = _show_progress
     try:
-        erasure = settings.client.erase(
-            agent, everything=everything, actor=ACTOR, **scope, **options
-        )
+        erasure = settings.client.erase(agent, actor=ACTOR, on_progress=_show_progress, **options)
     except KeyboardInterrupt:
         output.note("interrupting does not undo an erasure; run it again to see if it committed")
         raise

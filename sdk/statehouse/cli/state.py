@@ -167,23 +167,15 @@ _ttl_option = click.option(
 @click.option("--if-absent", is_flag=True, help="Only if the key does not exist.")
 @_ttl_option
 @reason_option
-def put(
-    settings: Settings,
-    agent: str,
-    key: str,
-    value: Any,
-    if_version: int | None,
-    if_absent: bool,
-    ttl: float | None,
-) -> None:
+def put(settings: Settings, agent: str, key: str, value: Any, **options: Any) -> None:
     """Write VALUE to KEY of AGENT.
 
     If VALUE is "-", it is read from stdin.
     """
-    if if_absent and if_version is not None:
+    if options["if_absent"] and options["if_version"] is not None:
         raise click.UsageError("--if-version and --if-absent are mutually exclusive")
     tx = settings.client.begin_transaction(**settings.metadata)
-    tx.write(agent, key, value, ttl=ttl, if_version=if_version, if_absent=if_absent)
+    tx.write(agent, key, value, **options)
     _commit(tx, f"get {agent} {key}")
     _show_write(settings, tx, agent, key, f"wrote {key}")
 

@@ -122,10 +122,8 @@ class StatehouseCache(ClientOwner, BaseCache):
     async def _update(
         self, client: AsyncStatehouse, prompt: str, llm_string: str, generations: Sequence[Any]
     ) -> None:
-        name, texts = (
-            _cache_key(prompt, llm_string),
-            [dumps(generation) for generation in generations],
-        )
+        name = _cache_key(prompt, llm_string)
+        texts = [dumps(generation) for generation in generations]
 
         async def write(writer: ValueWriter, secret: bytes) -> None:
             key = key_of(secret, name)

@@ -10,9 +10,9 @@ import json
 import sys
 from collections.abc import AsyncIterator, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from functools import cache, partial
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, TypeVar
 from urllib.parse import unquote
 
 from statehouse import InvalidRequestError
@@ -100,7 +100,7 @@ def _library_of(client: Any) -> Any:
     raise InvalidRequestError(f"{type(client).__name__} is not an httpx client")
 
 
-class _Transport:
+class _Transport(AbstractContextManager["_Transport"]):
     """An httpx transport that forwards requests to another client, or serves recorded responses."""
 
     def __init__(self, library: Any, inner: Any) -> None:
@@ -129,14 +129,11 @@ class _Transport:
     def close(self) -> None:
         self._inner.close()
 
-    def __enter__(self) -> Self:
-        return self
-
     def __exit__(self, *_: object) -> None:
         self.close()
 
 
-class _AsyncTransport:
+class _AsyncTransport(AbstractAsyncContextManager["_AsyncTransport"]):
     """The async version of `_Transport`."""
 
     def __init__(self, library: Any, inner: Any) -> None:
@@ -169,9 +166,6 @@ class _AsyncTransport:
 
     async def aclose(self) -> None:
         await self._inner.aclose()
-
-    async def __aenter__(self) -> Self:
-        return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()

@@ -13,7 +13,7 @@ import time
 from collections import deque
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -233,19 +233,14 @@ class RunWriter:
         for key, value in rows.items():
             # The id of a deleted run may be reused.
             since = None if key else self._since or None
-            is_first = not (key or since)
+            write = partial(tx.write, if_absent=not (key or since), if_unchanged_since=since)
             if may_be_large:
                 value = self._split_large(key, value)
             try:
-                tx.write(
-                    agent_id, run_key + key, value, if_absent=is_first, if_unchanged_since=since
-                )
+                write(agent_id, run_key + key, value)
             except InvalidValueError as error:
                 LOG.warning("%s: %s cannot be recorded: %s", self, key, error)
-                value = {"lost": str(error)}
-                tx.write(
-                    agent_id, run_key + key, value, if_absent=is_first, if_unchanged_since=since
-                )
+                write(agent_id, run_key + key, {"lost": str(error)})
         commit_ts = self._send(tx)
         if "" in rows:
             self._since = commit_ts

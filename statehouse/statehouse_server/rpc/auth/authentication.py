@@ -34,10 +34,7 @@ CERTIFICATES: Final = "certificates"
 TOKENS: Final = "tokens"
 
 
-_COMMITS: Final = {
-    methods(service)[name].path
-    for service, name in ((STATE_SERVICE, "Commit"), (STATE_SERVICE, "Exchange"))
-}
+_COMMITS: Final = {methods(STATE_SERVICE)[name].path for name in ("Commit", "Exchange")}
 """These do not count as reads. The calls inside an exchange are counted individually."""
 LEADER_ONLY: Final = _COMMITS | {
     methods(service)[name].path

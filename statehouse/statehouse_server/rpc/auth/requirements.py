@@ -72,9 +72,7 @@ def _queries(request: Any) -> Iterable[Requirement]:
 
 def _both_agents(request: Any) -> Iterable[Requirement]:
     other = request.other_agent_id or request.agent_id
-    return Requirement(READ, request.namespace, request.agent_id), Requirement(
-        READ, request.namespace, other
-    )
+    return *_agent(request), Requirement(READ, request.namespace, other)
 
 
 def _replay(request: Any) -> Iterable[Requirement]:

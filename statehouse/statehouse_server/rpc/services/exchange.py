@@ -275,7 +275,7 @@ class _Stream:
             for read in reads:
                 self._fail(read.call_id, read.kind, read.started_s, error)
             return
-        try:
+        with view:
             now_s = asyncio.get_running_loop().time
             pause_at_s = now_s() + TURN_S
             for read in reads:
@@ -286,8 +286,6 @@ class _Stream:
                 while self._replies.size_bytes > _UNSENT_BYTES_MAX:
                     self._has_capacity.clear()
                     await self._has_capacity.wait()
-        finally:
-            view.close()
 
     async def _run_read(self, view: StateView, read: _Read, *, is_separate: bool) -> None:
         # A message with one reply: encoded messages of repeated fields may be concatenated.

@@ -101,12 +101,7 @@ class HistoryService:
         names = request.namespace, request.agent_id, request.key
         validation.check_names(*names)
         async with self._reads.view(request, request.start, request.end) as view:
-            scope = LabelScope(request.namespace, request.agent_id)
-            start, end = 1, view.commit_ts
-            if request.HasField("start"):
-                start = point_resolution.range_start(request.start, view, scope)
-            if request.HasField("end"):
-                end = point_resolution.range_end(request.end, view, scope)
+            start, end = point_resolution.commit_range(request, view)
             if request.HasField("verified"):
                 # Any version may be returned, so verify the whole agent, as for a listing.
                 agent = state_pb2.ListKeysRequest(

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from statehouse_proto.v2 import common_pb2
 
@@ -39,6 +39,17 @@ def state_at(point: common_pb2.Point, view: StateView, now_us: NowUs, scope: Lab
         return _at_label(point.label, view, scope)
     check_reached(_commit_ts(point), view)
     return point.commit_ts
+
+
+def commit_range(request: Any, view: StateView) -> tuple[int, int]:
+    """The first and last commit_ts of the request's range, by default the whole history."""
+    scope = LabelScope(getattr(request, "namespace", ""), getattr(request, "agent_id", ""))
+    start, end = 1, view.commit_ts
+    if request.HasField("start"):
+        start = range_start(request.start, view, scope)
+    if request.HasField("end"):
+        end = range_end(request.end, view, scope)
+    return start, end
 
 
 def range_start(point: common_pb2.Point, view: StateView, scope: LabelScope) -> int:

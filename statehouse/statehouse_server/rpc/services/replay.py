@@ -43,7 +43,7 @@ class Replays:
             async for message in self._wait_for_agent(request, scope, stale):
                 yield message
         with await self._reads.open(request, request.start, request.end) as view:
-            start, end = _range(request, view)
+            start, end = point_resolution.commit_range(request, view)
             if request.follow and not stale:
                 # A watcher resumes after its last event, which this cluster must have.
                 point_resolution.check_reached(start - 1, view)
@@ -73,7 +73,7 @@ class Replays:
     ) -> AsyncGenerator[bytes, None]:
         """Like `replay`, for the audit log of changes to users and roles."""
         async with self._reads.view(request, request.start, request.end) as view:
-            start, end = _range(request, view)
+            start, end = point_resolution.commit_range(request, view)
             scope = EventScope(access.NAMESPACE, access.AGENT)
             async for message in self._stream_range(scope, view, start, end, 0):
                 yield message
@@ -89,7 +89,7 @@ class Replays:
         async with self._reads.view(request, request.start) as view:
             if view.has_agent(*names):
                 return
-            start, end = _range(request, view)
+            start, end = point_resolution.commit_range(request, view)
             if not stale:
                 point_resolution.check_reached(start - 1, view)
         yield replay_response([], start - 1)
@@ -207,17 +207,3 @@ def _check_filters(request: state_pb2.ReplayRequest) -> None:
         raise invalid_argument("follow has no end: omit end and limit")
     if request.run_id or request.caused_by:
         raise invalid_argument("run_id and caused_by cannot be followed: omit follow")
-
-
-def _range(
-    request: state_pb2.ReplayRequest | access_pb2.ReplayAccessRequest, view: StateView
-) -> tuple[int, int]:
-    scope = point_resolution.LabelScope(
-        getattr(request, "namespace", ""), getattr(request, "agent_id", "")
-    )
-    start, end = 1, view.commit_ts
-    if request.HasField("start"):
-        start = point_resolution.range_start(request.start, view, scope)
-    if request.HasField("end"):
-        end = point_resolution.range_end(request.end, view, scope)
-    return start, end
