@@ -21,6 +21,7 @@ class PendingCommit:
     """A commit in flight. Its op id is released when the object is garbage-collected."""
 
     _op: Op | None = None
+    _response: state.CommitResponse | None = None
 
     def __init__(self, session: Session, fields: list[bytes]) -> None:
         self._session = session
@@ -46,6 +47,10 @@ class PendingCommit:
                 except FailedAttempt as expired:
                     # Later commits need a new identity, regardless of this one's outcome.
                     session.op_ids.renew(op.identity)
+                    if self._response is not None:
+                        # A concurrent call has committed, and its traceparent was not ours.
+                        self.uncertain = False
+                        return self._response
                     if retry.uncertain:
                         await session.pause_or_raise(retry, expired)
                     if renewals == RENEWALS_MAX:
@@ -54,7 +59,7 @@ class PendingCommit:
                     self.uncertain = False
                     self.finish()
                 else:
-                    self.uncertain = False
+                    self.uncertain, self._response = False, response
                     return response
         except StatehouseError:
             self.uncertain = retry.uncertain

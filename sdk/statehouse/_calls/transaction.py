@@ -533,7 +533,8 @@ class BaseTransaction:
                 # A duplicate may be rejected for any reason: the original may have changed state.
                 rejection = error
             else:
-                del response.versions[-1]  # The version of the idempotency key's record.
+                # Drop the version of the key's record. Concurrent calls may share the response.
+                del response.versions[len(self._operations) :]
                 return response
         try:
             return await self._find_original(session, key, rejection)

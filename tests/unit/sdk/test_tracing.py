@@ -177,6 +177,24 @@ def test_concurrent_commit_calls_send_identical_requests(fake, spans):
     assert asyncio.run(commit()) == [1, 1]
 
 
+def test_commit_call_that_is_overtaken_by_another_does_not_write_twice(fake, spans, monkeypatch):
+    async def commit():
+        async with AsyncStatehouse(fake.url, tracing=True) as client:
+            tx = client.begin_transaction()
+            tx.write("scout", "goal", 1)
+            status = client._session.status
+
+            async def status_after_other_commit():
+                monkeypatch.setattr(client._session, "status", status)
+                assert await tx.commit() == 1
+                return await status()
+
+            monkeypatch.setattr(client._session, "status", status_after_other_commit)
+            return await tx.commit()
+
+    assert asyncio.run(commit()) == 1
+
+
 def test_lease_renewals_have_no_span():
     renewal = state.Operation(namespace="n", agent_id="a", mark={"lease": {"renew": 7}})
     acquire = state.Operation(namespace="n", agent_id="a", mark={"lease": {"ttl_us": 7}})
