@@ -250,7 +250,7 @@ def _row(name: str, addresses: dict[str, str], node: NodeStatus | None) -> tuple
 
 @command("name", group=cluster, name="can-stop", namespaced=False)
 def can_stop(settings: Settings, name: str) -> None:
-    """Check that the cluster keeps its quorum without the member NAME.
+    """Check that a quorum remains without member NAME.
 
     Exits with code 1 unless a majority of all members, not counting NAME, are ready and store a
     new, empty log entry. Changes no data.

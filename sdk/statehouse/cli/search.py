@@ -15,7 +15,7 @@ from statehouse.formatting import format_value_summary
 @click.option("--limit", type=click.IntRange(1), default=10, help="Maximum number of hits [10].")
 @at_option("Search at this point")
 def search(settings: Settings, agent: str, query: tuple[str, ...], **options: Any) -> None:
-    """Find the records of AGENT that best match QUERY, by keyword search."""
+    """Search the records of AGENT for the keywords in QUERY."""
     hits = settings.client.search(agent, " ".join(query), **options)
     if settings.json:
         output.json_document(hits)

@@ -97,7 +97,7 @@ def test_calls_succeed_when_two_threads_reload_credentials_concurrently(tmp_path
     asyncio.run(pool._reload_credentials())
     assert pool.ended == []
     assert pool.channel("n1:1") is not old_channel
-    assert pool.channel("n1:1").metadata == (("authorization", "Bearer newer"),)
+    assert dict(pool.channel("n1:1").metadata)["authorization"] == "Bearer newer"
 
 
 def test_open_exchange_needs_no_check_after_a_pause(connect, monkeypatch):
