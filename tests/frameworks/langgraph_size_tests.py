@@ -119,6 +119,33 @@ def test_a_checkpoint_may_have_64_mebibytes(saver):
     assert values_at(saver, steps.config) == values | {"text": "small"}
 
 
+@pytest.mark.parametrize(
+    ("ns", "channel"), [("n" * 924, "c" * 74), ("", "c" * 998)], ids=["ns", "channel"]
+)
+def test_names_that_only_just_fit_can_have_large_values(url, namespace, saver, ns, channel):
+    steps, task = Steps(saver), str(uuid4())
+    steps.config = {"configurable": {"thread_id": "t", "checkpoint_ns": ns}}
+    small = steps.put(**{channel: b"small"})
+    large = os.urandom(2 * MIB)
+    saver.put_writes(small, [(channel, large), ("__error__", large)], task)
+    configs = [steps.put(**{channel: value}) for value in (large, large + b"more")]
+    with StatehouseSaver(url, namespace=namespace) as other, Statehouse(url, namespace) as client:
+        assert [values_at(other, config)[channel] for config in (small, *configs)] == [
+            b"small",
+            large,
+            large + b"more",
+        ]
+        writes = other.get_tuple(small).pending_writes
+        assert writes == [(task, "__error__", large), (task, channel, large)]
+        history = other.get_delta_channel_history(config=configs[1], channels=[channel])
+        assert history[channel]["seed"] == large
+        # Where earlier releases stored it.
+        key = f"langgraph/channel/{ns}/{channel}/000000"
+        assert next(iter(client.replay("t", prefix=key))).operations[0].value == b"small"
+        other.delete_thread("t")
+        assert not client.list_keys("t")
+
+
 def test_crash_between_parts_leaves_only_the_previous_checkpoint(url, namespace):
     result = subprocess.run([sys.executable, "-P", __file__, url, namespace], check=False)
     assert result.returncode == -signal.SIGKILL

@@ -8,6 +8,9 @@ from hashlib import blake2b
 from itertools import groupby
 from typing import Any, Final, NamedTuple
 
+from statehouse._layouts.names import SUFFIX_BYTES, fit
+from statehouse.limits import NAME_BYTES_MAX
+
 CHUNK_BYTES_MAX: Final = 960_000
 """A value is limited to 1 MiB, and three chunks of this size fit in one transaction."""
 
@@ -46,7 +49,7 @@ class Layout(NamedTuple):
 
     def keys(self, channel: str) -> list[str]:
         """Return the keys of its chunks, in order."""
-        return [f"{channel}/{index:06}{chunk.suffix}" for index, chunk in enumerate(self.chunks)]
+        return [_chunk_key(channel, index, chunk.suffix) for index, chunk in enumerate(self.chunks)]
 
     def descriptor(self) -> list[Any]:
         """Return the JSON form that is stored in the checkpoint's record."""
@@ -94,10 +97,26 @@ def chunk_keys(channel: str, descriptor: list[Any], start: int = 0) -> list[str]
     keys, first = list[str](), 0
     for suffix, count in descriptor[2]:
         keys += [
-            f"{channel}/{index:06}{suffix}" for index in range(max(first, start), first + count)
+            _chunk_key(channel, index, suffix) for index in range(max(first, start), first + count)
         ]
         first += count
     return keys
+
+
+def chunk_prefixes(channel: str) -> set[str]:
+    """Return the key prefixes that a channel's chunks can have."""
+    return {f"{channel}/", f"{_shortened(channel)}/"}
+
+
+def _chunk_key(channel: str, index: int, suffix: str) -> str:
+    """A channel whose name only just fits is shortened in the keys that have a suffix."""
+    name = f"/{index:06}{suffix}"
+    return (channel if len(channel) + len(name) <= NAME_BYTES_MAX else _shortened(channel)) + name
+
+
+def _shortened(channel: str) -> str:
+    graph, _, name = channel.rpartition("/")
+    return f"{graph}/{fit(name, SUFFIX_BYTES)}"
 
 
 def join(descriptor: list[Any], keys: list[str], parts: list[bytes]) -> tuple[Layout, bytes]:

@@ -1,9 +1,11 @@
 """The keys of a LangGraph thread, and the records that hold its serialized values."""
 
 import json
+from base64 import urlsafe_b64encode
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
+from hashlib import sha256
 from typing import Any, Final, NamedTuple, Self
 from urllib.parse import quote, unquote
 
@@ -174,6 +176,16 @@ class Packed:
     data: bytes
 
 
+def part_key(record_key: str, token: str, number: int) -> str:
+    """Return the key of a part of a record's value."""
+    key = f"{record_key}.{token}.{number:05}"
+    if len(key) <= NAME_BYTES_MAX or not key.startswith(WRITES):
+        return key
+    # The longest namespaces leave nine bytes after a task's key prefix.
+    digest = urlsafe_b64encode(sha256(key.encode()).digest()[:6]).decode()
+    return f"{record_key.rpartition('/')[0]}/.{digest}"
+
+
 def unpack_records(thread: str, rows: Iterable[Any]) -> tuple[list[Packed], list[str]]:
     """Reassemble values from rows, in commit order. Also return the keys of orphaned parts."""
     records, parts = [], dict[str, bytes]()
@@ -188,12 +200,13 @@ def unpack_records(thread: str, rows: Iterable[Any]) -> tuple[list[Packed], list
         header = json.loads(header_json)
         if "parts" in header:
             token, count = header["parts"]
-            keys = [f"{row.key}.{token}.{number:05}" for number in range(min(count, len(parts)))]
+            keys = [part_key(row.key, token, number) for number in range(min(count, len(parts)))]
             if len(keys) < count or any(key not in parts for key in keys):
                 raise LostValueError(f"thread {thread}: parts of {row.key} were erased or trimmed")
             data = b"".join(parts.pop(key) for key in keys)
         packed.append(Packed(row.key, header, data))
-    return packed, list(parts)
+    # A hashed key does not name its record, so deleting it could race with that record's commit.
+    return packed, [key for key in parts if not key.rpartition("/")[2].startswith(".")]
 
 
 class StoredWrite(NamedTuple):

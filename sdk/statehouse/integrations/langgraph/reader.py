@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from langgraph.checkpoint.base import CheckpointTuple, get_checkpoint_id, writes_sort_key
 
 from statehouse import AsyncStatehouse, Get, Scan, TrimmedError
-from statehouse._layouts.chunks import CHUNK_BYTES_MAX, Layout, chunk_keys, join
+from statehouse._layouts.chunks import CHUNK_BYTES_MAX, Layout, chunk_keys, chunk_prefixes, join
 from statehouse._layouts.langgraph import (
     CHECKPOINTS,
     LARGE_METADATA,
@@ -73,10 +73,10 @@ async def load_channel(
     client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any, name: str
 ) -> Any:
     """Load one channel of a checkpoint. Raises LostValueError if it was erased or trimmed."""
+    rows = []
     try:
-        rows = await client.scan_prefix(
-            graph.thread, f"{graph.channel(name)}/", at=record.commit_ts
-        )
+        for prefix in chunk_prefixes(graph.channel(name)):
+            rows += await client.scan_prefix(graph.thread, prefix, at=record.commit_ts)
     except TrimmedError as error:
         raise _lost_value_error(graph, record, f"channel {name}") from error
     return read_channels(codec, graph, record, rows, [name])[name][1]

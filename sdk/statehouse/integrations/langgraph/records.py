@@ -13,7 +13,7 @@ import msgspec
 
 from statehouse import AsyncTransaction
 from statehouse._layouts.chunks import CHUNK_BYTES_MAX
-from statehouse._layouts.langgraph import PLAIN_JSON, SERIALIZED_LIST, Packed, Serialized
+from statehouse._layouts.langgraph import PLAIN_JSON, SERIALIZED_LIST, Packed, Serialized, part_key
 from statehouse.integrations.batching import batches, to_bytes
 
 # A transaction is limited to 3 MiB. Leave headroom for keys, headers and the checkpoint's record.
@@ -111,7 +111,7 @@ def pack_records(values: Iterable[Packed], token: str) -> tuple[dict[str, bytes]
         if len(data) > remaining_bytes:
             starts = range(0, len(data), CHUNK_BYTES_MAX)
             for number, start in enumerate(starts):
-                key = f"{value.key}.{token}.{number:05}"
+                key = part_key(value.key, token, number)
                 parts[key] = data[start : start + CHUNK_BYTES_MAX]
             header, data = header | {"parts": [token, len(starts)]}, b""
         remaining_bytes -= len(data)

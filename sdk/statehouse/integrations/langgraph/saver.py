@@ -33,6 +33,7 @@ from statehouse import (
     Scan,
 )
 from statehouse._bridge import location_of
+from statehouse._layouts.chunks import chunk_prefixes
 from statehouse._layouts.langgraph import CHECKPOINTS, GraphKeys, delta_channels
 from statehouse._layouts.names import fit
 from statehouse.errors import LostValueError
@@ -255,7 +256,9 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         checkpoint = checkpoint_of(self.codec, graph, records[0], values, writes)
         referenced = writer.keys_of(graph, current)
         deltas = set(delta_channels(checkpoint.metadata)).difference(values)
-        delta_prefixes = tuple(f"{graph.channel(name)}/" for name in deltas)
+        delta_prefixes = tuple(
+            prefix for name in deltas for prefix in chunk_prefixes(graph.channel(name))
+        )
         keys = [row.key for row in channels if not row.key.startswith(delta_prefixes)]
         orphaned += [key for key in keys if key not in referenced]
         state = GraphState(newest.value, newest.version, current, tuple(orphaned), newest.served_at)
