@@ -294,9 +294,9 @@ def test_concurrent_user_creation_does_not_revoke_tokens(secure, monkeypatch):
         begin = other.auth._transaction
 
         def begin_late(*fields):
-            monkeypatch.undo()
-            admin.auth.set_user("twin", ["reader"])
-            admin.auth.create_token("twin")
+            if all(user.name != "twin" for user in admin.auth.describe().users):
+                admin.auth.set_user("twin", ["reader"])
+                admin.auth.create_token("twin")
             return begin(*fields)
 
         monkeypatch.setattr(other.auth, "_transaction", begin_late)

@@ -5,6 +5,7 @@ import threading
 
 import grpc
 import pytest
+from statehouse_proto import routing
 from statehouse_proto.services import HISTORY_SERVICE, STATE_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
 
@@ -34,10 +35,11 @@ class RawClient:
     def call(self, address, method, /, **fields):
         """Return the response, or the list of messages of a streaming call."""
         channel, request = self._channels[address], method.request(**fields).SerializeToString()
+        options = {"timeout": WAIT_S, "metadata": ((routing.HEADER, routing.LOCAL),)}
         if method.server_streaming:
-            parts = channel.unary_stream(method.path)(request, timeout=WAIT_S)
+            parts = channel.unary_stream(method.path)(request, **options)
             return [method.response.FromString(part) for part in parts]
-        response = channel.unary_unary(method.path)(request, timeout=WAIT_S)
+        response = channel.unary_unary(method.path)(request, **options)
         return method.response.FromString(response)
 
     def stream(self, address, method, /, **fields):

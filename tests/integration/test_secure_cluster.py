@@ -149,7 +149,10 @@ def test_clients_without_valid_credentials_are_rejected(machines, tmp_path, monk
     # A certificate that a corporate CA issued for another purpose.
     monkeypatch.setattr(_x509, "OWNER_URI_PREFIX", "https://corp/")
     nameless = ca.make("user/ada", hosts=())
-    for pair, reason in ((foreign, "wrong or expired"), (nameless, "does not identify a user")):
+    for pair, reason in (
+        (foreign, "credentials missing or wrong"),
+        (nameless, "does not identify a user"),
+    ):
         texts = {"ca": ca.pair.certificate, "certificate": pair.certificate, "key": pair.key}
         lines = [f'{name} = """\n{text.decode()}"""' for name, text in texts.items()]
         file = tmp_path / "eve.toml"

@@ -28,7 +28,7 @@ def test_writes_continue_while_the_leader_and_a_quorum_have_space(full):
 
 
 @pytest.mark.parametrize(
-    ("full", "silent", "successor"),
+    ("full", "disconnected", "successor"),
     [
         (("n1",), (), "n3"),
         (("n1",), ("n3",), "n2"),

@@ -1,7 +1,7 @@
 """Quota delays and request size handling in the gRPC handlers."""
 
 import asyncio
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from statehouse_proto.services import STATE_SERVICE, V1_SERVICE, methods
@@ -29,7 +29,8 @@ def test_quota_error_is_delayed_until_the_quota_refills():
 def test_quota_error_of_a_stream_is_delayed_too():
     async def scenario():
         overloaded = RequestError(Reason.OVERLOADED, "", retry_after_ms=50)
-        controller = Mock(caller=AsyncMock(), authorize=Mock(side_effect=overloaded))
+        caller = AsyncMock(return_value=MagicMock())
+        controller = Mock(caller=caller, authorize=Mock(side_effect=overloaded))
         handlers = Handlers(Mock(), Mock(), Counts(), controller)
         abort = AsyncMock(side_effect=ConnectionAbortedError)
         context = Mock(abort=abort, read=AsyncMock(return_value=b""))
