@@ -189,7 +189,7 @@ def test_insufficient_coverage_fails_the_run():
 
 
 def test_seeds_cover_every_kind_of_cluster_and_fault():
-    all_options = [draw(seed) for seed in range(SEEDS)]
+    all_options = [draw(seed) for seed in (*range(SEEDS), MAINTENANCE_FROM)]
     assert {options.nodes for options in all_options} >= {1, 3, 5}
     assert {options.adversarial for options in all_options} == {True, False}
     assert {options.rocksdb for options in all_options} == {True, False}

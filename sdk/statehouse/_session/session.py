@@ -486,7 +486,7 @@ class Session:
         # A node without a leader may have been removed, or be out of date.
         if status.leader_name:
             self.learn_members([member.client_address for member in status.members])
-            if self._endpoints.is_forwarding:
+            if self._endpoints.is_forwarding and status.leader_address:
                 round_trip_s = time.monotonic() - now_s
                 await self._probe_leader(status.leader_address, 2 * round_trip_s + PROBE_SLACK_S)
 
