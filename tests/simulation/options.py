@@ -24,7 +24,7 @@ QUICK = Timing(
 
 FASTEST = replace(QUICK, heartbeat_s=0.03, election_min_s=0.15, election_max_s=0.2)
 
-FAULTS = (
+COMMON_FAULTS = (
     "kill",
     "kill all",
     "power loss",
@@ -57,9 +57,12 @@ FAULTS = (
     "start a copy",
     "two changes at once",
     "transfer",
-    "move a member",
     "reattach a removed disk",
 )
+"""The faults that any range of seeds draws."""
+
+FAULTS = (*COMMON_FAULTS, "move a member")
+"""Members move only in seeds from MAINTENANCE_FROM."""
 
 OPERATION_BYTES = 180
 """The maximum log overhead of one operation, in addition to its value."""
@@ -263,7 +266,7 @@ def _short(random: Random, seed: int, adversarial: bool, timing: Timing) -> Opti
 def _rates(random: Random, probability: float, frequency: float) -> dict[str, float]:
     rates = {
         fault: frequency * random.choice((0.05, 0.15, 0.5))
-        for fault in FAULTS[:-2]
+        for fault in COMMON_FAULTS[:-1]
         if random.random() < probability
     }
     return _capped(rates, _FAULTS_PER_SECOND_MAX)

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from tests.simulation.options import FAULTS
+from tests.simulation.options import COMMON_FAULTS
 from tests.simulation.world import Report
 
 MUST_REACH = (
@@ -45,7 +45,7 @@ MUST_REACH = (
     "user session expired",
     "write rejected for low disk space",
     "state kept in RocksDB",
-    *(f"fault: {fault}" for fault in FAULTS),
+    *(f"fault: {fault}" for fault in COMMON_FAULTS),
 )
 """Rare conditions that a large run must reach."""
 

@@ -15,6 +15,7 @@ from tests.simulation.checker import Violation
 from tests.simulation.known_seeds import known_seeds
 from tests.simulation.options import (
     BOOKINGS_FROM,
+    COMMON_FAULTS,
     ERASERS_FROM,
     FAULTS,
     HOLDERS_FROM,
@@ -184,7 +185,7 @@ def test_insufficient_coverage_fails_the_run():
     missing = idle.coverage_gaps()
     assert any("operations" in gap for gap in missing)
     assert any("faults" in gap for gap in missing)
-    assert all(f"never reached: fault: {fault}" in missing for fault in FAULTS)
+    assert all(f"never reached: fault: {fault}" in missing for fault in COMMON_FAULTS)
     assert Summary(seeds=1).coverage_gaps() == []
 
 
