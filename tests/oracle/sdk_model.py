@@ -194,7 +194,9 @@ class SdkModel(Model):
                     if version.commit_ts >= generation.first_commit_ts
                 ]
                 for version in own_versions:
-                    rule = next((rule for rule in rules if rule.applies_to(*version.name[1:])), None)
+                    rule = next(
+                        (rule for rule in rules if rule.applies_to(*version.name[1:])), None
+                    )
                     if (
                         rule
                         and not rule.keeps_all
