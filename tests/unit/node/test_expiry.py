@@ -5,7 +5,7 @@ import pytest
 from statehouse_proto.v2 import common_pb2
 from statehouse_server.core.apply.timers import LeaseRow
 from statehouse_server.core.keys import latest_key
-from statehouse_server.core.model import Expiration
+from statehouse_server.core.model import Expiration, Submission
 from statehouse_server.core.system_records import LEASE
 from statehouse_server.node.expiry import LeaseClock, clock_lead_us, clock_problem
 
@@ -198,4 +198,7 @@ def test_client_cannot_expire_what_it_does_not_own():
     fields = common_pb2.ErrorDetails.DESCRIPTOR.file.pool.FindMessageTypeByName(
         "statehouse.v2.CommitRequest"
     ).fields_by_name
-    assert "endings" not in fields
+    leader_only = {"expirations", "trims"}
+    # Without this, renaming a field would make the next assertion pass whatever the protocol has.
+    assert leader_only <= set(Submission.__struct_fields__)
+    assert leader_only.isdisjoint(fields)
