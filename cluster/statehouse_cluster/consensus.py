@@ -27,7 +27,7 @@ from statehouse_cluster.interfaces import (
     Role,
     StateMachine,
     Status,
-    Ticket,
+    Waiter,
     is_standalone,
 )
 from statehouse_cluster.lag import LagTimer
@@ -80,8 +80,8 @@ class Consensus:
         self._on_fatal = on_fatal
         self._report = report
         self._inbox: deque[Callable[[RaftNode], None]] = deque()
-        self._commands: deque[tuple[bytes, Ticket]] = deque()
-        self._readers: deque[Ticket] = deque()
+        self._commands: deque[tuple[bytes, Waiter]] = deque()
+        self._readers: deque[Waiter] = deque()
         self._wake: Callable[[], None] = lambda: None
         self._stop = threading.Event()
         self._parts: Parts | None = None
@@ -119,8 +119,8 @@ class Consensus:
         blocked_s = time.monotonic() - self._ticked_at
         return blocked_s if blocked_s > self._settings.timing.stall_s else 0.0
 
-    def propose_all(self, proposals: Sequence[tuple[bytes, Ticket]]) -> None:
-        """Propose (command, ticket) pairs.
+    def propose_all(self, proposals: Sequence[tuple[bytes, Waiter]]) -> None:
+        """Propose (command, waiter) pairs.
 
         Each outcome is the command's result, or an error. NotLeaderError and OverloadedError mean
         that it will not be applied; OutcomeUnknownError means that it may be.
@@ -128,9 +128,9 @@ class Consensus:
         self._commands.extend(proposals)
         self._wake()
 
-    def barrier(self, ticket: Ticket) -> None:
+    def barrier(self, waiter: Waiter) -> None:
         """Request a linearizable read. The outcome is the applied index, or NotLeaderError."""
-        self._readers.append(ticket)
+        self._readers.append(waiter)
         self._wake()
 
     def call(self, action: Callable[[RaftNode], _T]) -> _T:
@@ -299,23 +299,23 @@ class Consensus:
         self._take_readers(raft)
 
     def _take_readers(self, raft: RaftNode) -> bool:
-        tickets = [self._readers.popleft() for _ in range(len(self._readers))]
-        if tickets:
-            raft.read(tickets)
-        return bool(tickets)
+        waiters = [self._readers.popleft() for _ in range(len(self._readers))]
+        if waiters:
+            raft.read(waiters)
+        return bool(waiters)
 
     def _deliver_outcomes(self, outcomes: list[Outcome]) -> None:
         if not outcomes:
             return
         external: list[Outcome] = []
         for outcome in outcomes:
-            # Futures are this class's own tickets, for membership changes and transfers.
-            if not isinstance(outcome.ticket, Future):
+            # Futures are this class's own waiters, for membership changes and transfers.
+            if not isinstance(outcome.waiter, Future):
                 external.append(outcome)
             elif outcome.error is not None:
-                outcome.ticket.set_exception(outcome.error)
+                outcome.waiter.set_exception(outcome.error)
             else:
-                outcome.ticket.set_result(outcome.result)
+                outcome.waiter.set_result(outcome.result)
         if external:
             self._deliver(external)
 
@@ -358,8 +358,8 @@ class Consensus:
         parts.close()
         parts.raft.mark_stopped()
         self._deliver_outcomes(parts.raft.take_outcomes())
-        unsent = [Outcome(ticket, error=NotLeaderError()) for _, ticket in self._commands]
-        unsent += [Outcome(ticket, error=NotLeaderError()) for ticket in self._readers]
+        unsent = [Outcome(waiter, error=NotLeaderError()) for _, waiter in self._commands]
+        unsent += [Outcome(waiter, error=NotLeaderError()) for waiter in self._readers]
         if unsent:
             self._deliver(unsent)
 

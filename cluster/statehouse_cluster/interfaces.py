@@ -19,7 +19,7 @@ class Position(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """A committed application entry, whose payload was built by `StateMachine.group`."""
+    """A committed application entry, whose payload was built by `StateMachine.build_payload`."""
 
     index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused
     term: int
@@ -51,9 +51,9 @@ class StateMachine(Protocol):
         """Return the last stored configuration, or b"" if there is none."""
 
     def now_us(self) -> int:
-        """Return the wall-clock time for timestamping groups, in microseconds since the epoch."""
+        """Return the wall-clock time for entry timestamps, in microseconds since the epoch."""
 
-    def group(self, commands: Sequence[bytes], level: int) -> bytes:
+    def build_payload(self, commands: Sequence[bytes], level: int) -> bytes:
         """Combine commands into the payload of one log entry. Called on the leader only.
 
         Args:
@@ -71,7 +71,7 @@ class StateMachine(Protocol):
         `entries` may be empty, in which case only the position and configuration advance.
 
         Returns:
-            For each entry, one result per command in its group, in order.
+            For each entry, one result per command, in order.
         """
 
     def sync(self) -> None:
@@ -225,14 +225,14 @@ class MembershipRejectedError(Exception):
     """The membership change is not allowed. The message says why and what to do."""
 
 
-Ticket = object
+Waiter = object
 """An opaque object that the caller passes with a request and gets back with its outcome."""
 
 
 class Outcome(NamedTuple):
     """The result or error of one request."""
 
-    ticket: Ticket
+    waiter: Waiter
     result: object = None
     error: Exception | None = None
 

@@ -81,9 +81,9 @@ class Timing:
 class Bounds:
     """Limits on batching, queueing and disk usage."""
 
-    group_commands_max: int = 1024
+    entry_commands_max: int = 1024
     """Commands per log entry."""
-    group_bytes_max: int = 4 * 1024 * 1024
+    entry_bytes_max: int = 4 * 1024 * 1024
     """Bytes of commands per log entry, and therefore also per command."""
     entries_in_flight_max: int = 256
     """Entries proposed but not yet committed. Further commands wait in the queue."""

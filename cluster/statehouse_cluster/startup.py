@@ -21,7 +21,7 @@ from statehouse_cluster.disk.files import Files
 from statehouse_cluster.disk.identity import DataDirectory, Identity
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.disk.record import LOST_JOURNAL_ADVICE
-from statehouse_cluster.interfaces import Certificates, StateMachine, Ticket
+from statehouse_cluster.interfaces import Certificates, StateMachine, Waiter
 from statehouse_cluster.membership.admission import Admission
 from statehouse_cluster.membership.bootstrap import bootstrap_cluster
 from statehouse_cluster.network.handshake import Hello, Purpose, outdated
@@ -83,11 +83,11 @@ class Parts:
         if is_installed:
             self.report(f"installed the snapshot at entry {fetched.position.index}")
 
-    def transfer_if_slow(self, ticket: Callable[[], Ticket]) -> None:
+    def transfer_if_slow(self, waiter: Callable[[], Waiter]) -> None:
         """Start a leadership transfer if this leader's disk is much slower than a quorum's."""
         if successor := self.raft.take_faster_successor():
             self.report(f"this leader's disk is slow; transferring leadership to {successor}")
-            self.raft.transfer(successor, ticket())
+            self.raft.transfer(successor, waiter())
 
     def record_removal(self) -> None:
         """Persist that this node was removed, the first time it finds out."""
@@ -183,7 +183,7 @@ def open_disk(
     _require_journal(identity, directory, files)
     journal = open_journal(directory.journal, files, report=report)
     marker = InstallMarker(directory.path, files)
-    bootstrap(journal, machine, Configuration(identity.bound_members))
+    bootstrap(journal, machine, Configuration(identity.initial_members))
     reconcile(journal, machine.position(), marker, report)
     applied = machine.position().index
     required = configuration_on_disk(journal, applied, machine.configuration()).level
@@ -233,7 +233,7 @@ def _bootstrap_if_new(
     report: Callable[[str], None],
 ) -> Identity:
     if identity.cluster_id or settings.join:
-        if listener is None and (settings.join or len(identity.bound_members) > 1):
+        if listener is None and (settings.join or len(identity.initial_members) > 1):
             raise StartupError(
                 f"{settings.name} belongs to a cluster and needs a peer address; set --peer-listen "
                 "to the one it used before"
@@ -290,7 +290,7 @@ def _assemble(
         uuid=identity.uuid,
         journal=journal,
         machine=machine,
-        initial_configuration=Configuration(identity.bound_members),
+        initial_configuration=Configuration(identity.initial_members),
         links=links,
         poller=gate,
         snapshots=snapshots,

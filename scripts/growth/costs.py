@@ -87,7 +87,7 @@ def _commits(scratch: Path, group: int) -> float:
         for _ in range(_ROUNDS):
             spent_s = 0.0
             for _ in range(_COMMITS_PER_ROUND // group):
-                payload = store.group(writer.group(group))
+                payload = store.build_payload(writer.group(group))
                 at = Position(store.position().index + 1, store.position().term)
                 started = time.thread_time()
                 (results,) = store.apply([Entry(*at, payload)], at, None)

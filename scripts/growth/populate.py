@@ -46,7 +46,7 @@ def grow(
         "peer_listen": node.peer_address,
         "client_address": node.client_address,
         "peers": {node.name: node.peer_address},
-        "bounds": Bounds(group_commands_max=group),
+        "bounds": Bounds(entry_commands_max=group),
     }
     with _consensus(node.data, settings, seconds=events // group + 1) as in_process_node:
         in_process_node.write(events, group, writer or workload.Writer(value_bytes=value_bytes))

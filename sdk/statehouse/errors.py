@@ -189,7 +189,7 @@ class OutcomeUnknownError(TransactionError):
         transaction: The transaction to commit again, including one that a method such as `put`
             created. It is not pickled.
         cause: Why the last attempt failed.
-        is_final: True if the cluster no longer has the transaction's receipt, so that retrying
+        is_final: True if the cluster no longer has the transaction's result, so that retrying
             cannot help. Read the keys to learn the outcome.
     """
 

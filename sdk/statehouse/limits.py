@@ -30,7 +30,7 @@ METADATA_CAUSES_MAX: Final = 64
 """Commits that one transaction names as its causes."""
 
 PROVENANCE_ENTRIES_MAX: Final = 1024
-"""Observations and links of one transaction."""
+"""Provenance entries of one transaction: reads and causes from `tx.observe` and `tx.link`."""
 
 PROVENANCE_BYTES_MAX: Final = 256 * 1024
 """UTF-8 bytes of the names in those observations and links."""

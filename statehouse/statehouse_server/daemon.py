@@ -199,7 +199,7 @@ def _is_embedded(files: NodeFiles) -> bool:
     """Whether this directory was used in embedded mode, and still can be."""
     identity = files.directory.load()
     was_opened = (files.directory.path / local_socket.SUBDIRECTORY).is_dir()
-    return was_opened and identity is not None and is_standalone(identity.bound_members)
+    return was_opened and identity is not None and is_standalone(identity.initial_members)
 
 
 def banner(config: NodeConfig, bound_address: str, version: str, git_sha: str) -> str:

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 FAST_TRIM_DAEMON = [
     sys.executable,
     "-c",
-    "from statehouse_server.core import limits; limits.RECEIPT_WINDOW_US = 10**6;"
+    "from statehouse_server.core import limits; limits.DEDUP_WINDOW_US = 10**6;"
     "from statehouse_server.daemon import main; main()",
 ]
 

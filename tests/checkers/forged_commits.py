@@ -32,7 +32,7 @@ def lost_write(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """An acknowledged commit disappears from the log and from all later responses."""
     gets = gets_of(run)
     uncertain = uncertain_keys(run)
-    victim = pick(
+    target = pick(
         rng,
         (
             op
@@ -40,10 +40,10 @@ def lost_write(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
             if any(precedes(op, get) and (keys_of(op) - uncertain) & set(get.keys) for get in gets)
         ),
     )
-    if victim is None:
+    if target is None:
         return None
-    log = [op for op in sent(run.events) if op[0] != victim.txn_id]
-    return rewritten_for(run, log, lambda old: old - (old >= victim.commit_ts))
+    log = [op for op in sent(run.events) if op[0] != target.txn_id]
+    return rewritten_for(run, log, lambda old: old - (old >= target.commit_ts))
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
@@ -58,10 +58,10 @@ def unknown_applied_twice(rng: random.Random, run: RecordedRun) -> RecordedRun |
     return _apply_twice(rng, run, commits_of(run, UNKNOWN))
 
 
-def _apply_twice(rng: random.Random, run: RecordedRun, victims: list[Commit]) -> RecordedRun | None:
+def _apply_twice(rng: random.Random, run: RecordedRun, targets: list[Commit]) -> RecordedRun | None:
     commit_ts_of = {event.txn_id: event.commit_ts for event in run.events}
     candidates = []
-    for op in victims:
+    for op in targets:
         certain_keys = keys_of(op) - uncertain_keys(run, exclude=op)
         first = commit_ts_of.get(op.txn_id, len(run.events))
         candidates += [
@@ -98,18 +98,18 @@ def phantom_commit(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
 def split_brain(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """Two leaders assign the same commit_ts and version."""
-    victim = pick(rng, commits_of(run))
-    if victim is None:
+    target = pick(rng, commits_of(run))
+    if target is None:
         return None
-    key, version = victim.writes[-1].key, victim.versions[-1]
+    key, version = target.writes[-1].key, target.versions[-1]
     other = Commit(
         client="minority",
-        called_at_ns=victim.called_at_ns,
-        returned_at_ns=victim.returned_at_ns,
+        called_at_ns=target.called_at_ns,
+        returned_at_ns=target.returned_at_ns,
         outcome=OK,
         txn_id="minority",
         writes=(Write(key, "minority"),),
-        commit_ts=victim.commit_ts,
+        commit_ts=target.commit_ts,
         versions=(version,),
     )
     return RecordedRun([*run.history, other], run.events)
@@ -118,11 +118,11 @@ def split_brain(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
 @KINDS.seen_by(ORDER)
 def half_applied(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """Only some of a commit's writes are in the log."""
-    victim = pick(rng, (op for op in commits_of(run) if len(op.writes) > 1))
-    if victim is None:
+    target = pick(rng, (op for op in commits_of(run) if len(op.writes) > 1))
+    if target is None:
         return None
     log = [
-        (txn_id, writes[:-1] if txn_id == victim.txn_id else writes)
+        (txn_id, writes[:-1] if txn_id == target.txn_id else writes)
         for txn_id, writes in sent(run.events)
     ]
     return rewritten_for(run, log, lambda old: old)
@@ -131,12 +131,12 @@ def half_applied(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
 @KINDS.seen_by(ORDER)
 def other_content(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """The log has a different value than the one sent."""
-    victim = pick(rng, commits_of(run))
-    if victim is None:
+    target = pick(rng, commits_of(run))
+    if target is None:
         return None
-    wrong_writes = (*victim.writes[:-1], Write(victim.writes[-1].key, "wrong"))
+    wrong_writes = (*target.writes[:-1], Write(target.writes[-1].key, "wrong"))
     log = [
-        (txn_id, wrong_writes if txn_id == victim.txn_id else writes)
+        (txn_id, wrong_writes if txn_id == target.txn_id else writes)
         for txn_id, writes in sent(run.events)
     ]
     return rewritten_for(run, log, lambda old: old)
@@ -145,21 +145,21 @@ def other_content(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
 @KINDS.seen_by(ORDER)
 def reports_wrong_version(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit's response reports the wrong versions."""
-    victim = pick(rng, commits_of(run))
-    if victim is None:
+    target = pick(rng, commits_of(run))
+    if target is None:
         return None
-    wrong_versions = tuple(version + rng.choice((-1, 1)) for version in victim.versions)
-    return swapped(run, victim, replace(victim, versions=wrong_versions))
+    wrong_versions = tuple(version + rng.choice((-1, 1)) for version in target.versions)
+    return swapped(run, target, replace(target, versions=wrong_versions))
 
 
 @KINDS.seen_by(ORDER)
 def reports_wrong_commit_ts(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit's response reports the wrong commit_ts."""
-    victim = pick(rng, commits_of(run))
-    if victim is None:
+    target = pick(rng, commits_of(run))
+    if target is None:
         return None
-    wrong_commit_ts = victim.commit_ts + 1 if victim.commit_ts == 1 else victim.commit_ts - 1
-    return swapped(run, victim, replace(victim, commit_ts=wrong_commit_ts))
+    wrong_commit_ts = target.commit_ts + 1 if target.commit_ts == 1 else target.commit_ts - 1
+    return swapped(run, target, replace(target, commit_ts=wrong_commit_ts))
 
 
 # -- Order
@@ -193,18 +193,18 @@ def reordered(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
 def precondition_ignored(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit is applied although its precondition failed."""
-    victim = pick(rng, commits_of(run))
-    if victim is None:
+    target = pick(rng, commits_of(run))
+    if target is None:
         return None
-    preconditions = (Precondition(victim.writes[0].key, "version", 1_000_000),)
-    return swapped(run, victim, replace(victim, preconditions=preconditions))
+    preconditions = (Precondition(target.writes[0].key, "version", 1_000_000),)
+    return swapped(run, target, replace(target, preconditions=preconditions))
 
 
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
 def spurious_conflict(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit is rejected although its precondition held throughout."""
-    victim = pick(rng, commits_of(run, FAILED))
-    if victim is None:
+    target = pick(rng, commits_of(run, FAILED))
+    if target is None:
         return None
     preconditions = (Precondition("never written", rng.choice(("absent", "version"))),)
-    return swapped(run, victim, replace(victim, preconditions=preconditions, conflict=True))
+    return swapped(run, target, replace(target, preconditions=preconditions, conflict=True))

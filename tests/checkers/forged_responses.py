@@ -109,20 +109,20 @@ def _consecutive_pairs(run: RecordedRun) -> list[tuple[Operation, Operation]]:
 @KINDS.seen_by(ORDER, LINEARIZABILITY)
 def phantom_value(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read returns a value that was never written."""
-    victim = pick(rng, gets_of(run))
-    if victim is None:
+    target = pick(rng, gets_of(run))
+    if target is None:
         return None
-    return swapped(run, victim, _with_row(victim, replace(victim.rows[0], value="nowhere")))
+    return swapped(run, target, _with_row(target, replace(target.rows[0], value="nowhere")))
 
 
 @KINDS.seen_by(ORDER)
 def wrong_commit_ts_of_row(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read returns the right value with the wrong commit_ts."""
-    victim = pick(rng, gets_of(run))
-    if victim is None:
+    target = pick(rng, gets_of(run))
+    if target is None:
         return None
-    wrong_row = replace(victim.rows[0], commit_ts=(victim.rows[0].commit_ts or 0) + 1)
-    return swapped(run, victim, _with_row(victim, wrong_row))
+    wrong_row = replace(target.rows[0], commit_ts=(target.rows[0].commit_ts or 0) + 1)
+    return swapped(run, target, _with_row(target, wrong_row))
 
 
 def _with_row(op: Get, row: Row) -> Get:
@@ -147,11 +147,11 @@ def wrong_stale_read(rng: random.Random, run: RecordedRun) -> RecordedRun | None
 
 
 def _served_at_another_point(
-    rng: random.Random, run: RecordedRun, victims: list[Get]
+    rng: random.Random, run: RecordedRun, targets: list[Get]
 ) -> RecordedRun | None:
     store = store_of(sent(run.events))
     candidates = []
-    for op in victims:
+    for op in targets:
         for point in range(len(run.events) + 1):
             rows = tuple(store.get(key, point) for key in op.keys)
             if rows != op.rows:
@@ -177,42 +177,42 @@ def torn_transaction(rng: random.Random, run: RecordedRun) -> RecordedRun | None
 @KINDS.seen_by(ORDER)
 def scan_misses_a_row(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A scan omits a live key."""
-    victim = pick(rng, (op for op in run.history if isinstance(op, Scan) and op.rows))
-    if victim is None:
+    target = pick(rng, (op for op in run.history if isinstance(op, Scan) and op.rows))
+    if target is None:
         return None
-    omitted = rng.choice(victim.rows)
+    omitted = rng.choice(target.rows)
     return swapped(
-        run, victim, replace(victim, rows=tuple(row for row in victim.rows if row is not omitted))
+        run, target, replace(target, rows=tuple(row for row in target.rows if row is not omitted))
     )
 
 
 @KINDS.seen_by(ORDER)
 def scan_out_of_order(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A scan returns its rows out of key order."""
-    victim = pick(rng, (op for op in run.history if isinstance(op, Scan) and len(op.rows) > 1))
-    if victim is None:
+    target = pick(rng, (op for op in run.history if isinstance(op, Scan) and len(op.rows) > 1))
+    if target is None:
         return None
-    return swapped(run, victim, replace(victim, rows=victim.rows[::-1]))
+    return swapped(run, target, replace(target, rows=target.rows[::-1]))
 
 
 @KINDS.seen_by(ORDER)
 def beyond_the_log(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read is served at a commit_ts that does not exist."""
     last = len(run.events)
-    victim = pick(rng, (op for op in gets_of(run) if op.served_at == last))
-    if victim is None:
+    target = pick(rng, (op for op in gets_of(run) if op.served_at == last))
+    if target is None:
         return None
-    return swapped(run, victim, replace(victim, served_at=last + 1))
+    return swapped(run, target, replace(target, served_at=last + 1))
 
 
 @KINDS.seen_by(ORDER)
 def future_point_served(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read at a future point succeeds instead of being rejected."""
-    victim = pick(rng, (op for op in gets_of(run) if op.served_at < len(run.events)))
-    if victim is None:
+    target = pick(rng, (op for op in gets_of(run) if op.served_at < len(run.events)))
+    if target is None:
         return None
-    future_read = replace(victim, at=victim.served_at + 1)
-    return swapped(run, victim, with_response(store_of(sent(run.events)), future_read))
+    future_read = replace(target, at=target.served_at + 1)
+    return swapped(run, target, with_response(store_of(sent(run.events)), future_read))
 
 
 # -- The log
@@ -332,8 +332,8 @@ def _alter_replay(
     change: Callable[[Sequence[Event], int], Sequence[Event]],
 ) -> RecordedRun | None:
     replays = (op for op in run.history if isinstance(op, Replay))
-    victim = pick(rng, (op for op in replays if len(op.events) >= events_min))
-    if victim is None:
+    target = pick(rng, (op for op in replays if len(op.events) >= events_min))
+    if target is None:
         return None
-    events = tuple(change(victim.events, rng.randrange(len(victim.events))))
-    return swapped(run, victim, replace(victim, events=events))
+    events = tuple(change(target.events, rng.randrange(len(target.events))))
+    return swapped(run, target, replace(target, events=events))

@@ -1,6 +1,6 @@
 """Shared code of the forgers, which turn a valid run into an invalid one.
 
-A forger returns None if the run has no suitable victim. Victims are chosen so that no ordering can
+A forger returns None if the run has no suitable target. Targets are chosen so that no ordering can
 make the result valid.
 """
 
@@ -44,7 +44,7 @@ class ForgeryRegistry(dict[str, Forgery]):
         return register
 
 
-# -- Choosing victims
+# -- Choosing targets
 
 
 def pick(rng: random.Random, candidates: Iterable[T]) -> T | None:

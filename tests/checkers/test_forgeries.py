@@ -17,7 +17,7 @@ VISIBLE_TO_BOTH = sorted(
 
 
 def forged(name, count):
-    """Return `count` forged histories of one kind, from the first seeds that have a victim."""
+    """Return `count` forged histories of one kind, from the first seeds that are suitable."""
     runs = []
     for seed in range(count * 20):
         rng = random.Random(f"{name} {seed}")
@@ -26,7 +26,9 @@ def forged(name, count):
             runs.append((seed, forged_run))
             if len(runs) == count:
                 return runs
-    raise AssertionError(f"{len(runs)} of {count} runs had a victim for {name}")
+    raise AssertionError(
+        f"{len(runs)} of {count} runs had a suitable operation to forge for {name}"
+    )
 
 
 def test_good_histories_are_accepted_by_both():

@@ -30,7 +30,7 @@ class ToyState:
         self.committed = threading.Condition(self.lock)
         self.events = []
         self.records = {}
-        self.receipts = {}
+        self.stored_results = {}
         self.expired_clients = set()
         self.executed = Counter()
         self.acknowledged = {}
@@ -46,14 +46,14 @@ class ToyState:
             content = state.CommitRequest()
             content.CopyFrom(request)
             content.ClearField("op_id")
-            if op not in self.receipts:
-                self.receipts[op] = content, self._execute(request)
-            original_content, receipt = self.receipts[op]
+            if op not in self.stored_results:
+                self.stored_results[op] = content, self._execute(request)
+            original_content, result = self.stored_results[op]
             if content != original_content:
                 raise Rejection(common.REASON_OP_ID_REUSED, "another commit had this op id")
-        if isinstance(receipt, Rejection):
-            raise receipt
-        return receipt
+        if isinstance(result, Rejection):
+            raise result
+        return result
 
     def forget_client(self, client_id):
         with self.lock:

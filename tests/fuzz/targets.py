@@ -63,9 +63,9 @@ def peer_hello(data: bytes) -> None:
 
 
 def log_entry(data: bytes) -> None:
-    """Log entry payloads: groups, submissions, transactions and membership changes."""
+    """Log entry payloads: entry bodies, submissions, transactions and membership changes."""
     with contextlib.suppress(CodecError):
-        for encoded in codec.decode_group(data).submissions:
+        for encoded in codec.decode_entry_body(data).submissions:
             codec.decode_submission(encoded)
     with contextlib.suppress(CodecError):
         # Only the inner transaction is fingerprinted, so only it needs to be canonical.
@@ -185,7 +185,7 @@ def seeds() -> dict[str, list[bytes]]:
         "log_entry": [
             transaction,
             submission,
-            codec.encode_group(codec.Group(1, (submission,), 2, bytes(32))),
+            codec.encode_entry_body(codec.EntryBody(1, (submission,), 2, bytes(32))),
         ],
         "client_commit": [commit.SerializeToString(), *_system_record_commits()],
         "client_value": [write.value.json, b"[[[[]]]]", b"1e3"],

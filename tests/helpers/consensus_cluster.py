@@ -53,7 +53,7 @@ class WordList:
     def now_us(self) -> int:
         return time.time_ns() // 1000
 
-    def group(self, commands: Sequence[bytes], level: int) -> bytes:
+    def build_payload(self, commands: Sequence[bytes], level: int) -> bytes:
         self.levels.append(level)
         return b" ".join(commands)
 
@@ -134,14 +134,14 @@ class Node:
         self.consensus.start()
 
     def commit(self, word: str) -> int:
-        ticket: SimpleQueue[Outcome] = SimpleQueue()
-        self.consensus.propose_all([(word.encode(), ticket)])
-        return _result(ticket)
+        waiter: SimpleQueue[Outcome] = SimpleQueue()
+        self.consensus.propose_all([(word.encode(), waiter)])
+        return _result(waiter)
 
     def barrier(self) -> int:
-        ticket: SimpleQueue[Outcome] = SimpleQueue()
-        self.consensus.barrier(ticket)
-        return _result(ticket)
+        waiter: SimpleQueue[Outcome] = SimpleQueue()
+        self.consensus.barrier(waiter)
+        return _result(waiter)
 
     @property
     def leads(self) -> bool:
@@ -154,11 +154,11 @@ class Node:
 
 def _deliver(outcomes: list[Outcome]) -> None:
     for outcome in outcomes:
-        outcome.ticket.put(outcome)
+        outcome.waiter.put(outcome)
 
 
-def _result(ticket: SimpleQueue[Outcome]) -> int:
-    outcome = ticket.get(timeout=60)
+def _result(waiter: SimpleQueue[Outcome]) -> int:
+    outcome = waiter.get(timeout=60)
     if outcome.error is not None:
         raise outcome.error
     assert isinstance(outcome.result, int)

@@ -78,32 +78,32 @@ class FakeConsensus:
     def clocks_ahead_s(self):
         return self.clocks_ahead
 
-    def _propose(self, command, ticket):
+    def _propose(self, command, waiter):
         self.proposed += 1
         if not self._status.ready or self.reject_proposals:
             self.reject_proposals = max(0, self.reject_proposals - 1)
-            self._complete(Outcome(ticket, error=NotLeaderError()))
+            self._complete(Outcome(waiter, error=NotLeaderError()))
             return
         self.index += 1
-        payload = self.machine.group([command], self._status.level)
+        payload = self.machine.build_payload([command], self._status.level)
         entry = Entry(self.index, 1, payload)
         ((result,),) = self.machine.apply([entry], Position(self.index, 1), None)
         if self.drop_responses:
             self.drop_responses -= 1
-            self._complete(Outcome(ticket, error=OutcomeUnknownError()))
+            self._complete(Outcome(waiter, error=OutcomeUnknownError()))
         else:
-            self._complete(Outcome(ticket, result=result))
+            self._complete(Outcome(waiter, result=result))
 
     def propose_all(self, proposals):
-        for command, ticket in proposals:
-            self._propose(command, ticket)
+        for command, waiter in proposals:
+            self._propose(command, waiter)
 
-    def barrier(self, ticket):
+    def barrier(self, waiter):
         self.barriers += 1
         if self._status.ready and self.confirms_reads:
-            self._complete(Outcome(ticket, result=self.index))
+            self._complete(Outcome(waiter, result=self.index))
         else:
-            self._complete(Outcome(ticket, error=NotLeaderError()))
+            self._complete(Outcome(waiter, error=NotLeaderError()))
 
     def add_member(self, peer_address, progress):
         if peer_address.endswith(":9"):

@@ -17,7 +17,7 @@ def _patch_engine() -> None:
 
     from statehouse_server.core import validation
     from statehouse_server.core.apply import actions, commits, engine
-    from statehouse_server.core.codec import Group
+    from statehouse_server.core.codec import EntryBody
     from statehouse_server.core.model import Operation
 
     class Writes(actions.Writes):
@@ -27,11 +27,11 @@ def _patch_engine() -> None:
             super()._add(index, operation)
 
     class Commits(commits.Commits):
-        def begin_group(self, group: Group, level: int) -> int:
+        def begin_entry(self, body: EntryBody, level: int) -> int:
             if level >= LEVEL:
-                whole_us = -(-group.committed_at_us // 1000) * 1000
-                group = msgspec.structs.replace(group, committed_at_us=whole_us)
-            return super().begin_group(group, level)
+                whole_us = -(-body.committed_at_us // 1000) * 1000
+                body = msgspec.structs.replace(body, committed_at_us=whole_us)
+            return super().begin_entry(body, level)
 
     validation._ACTIONS |= {WRITE_TWICE}  # type: ignore[misc]  # as above
     engine.Writes, engine.Commits = Writes, Commits  # type: ignore[misc]  # as above

@@ -33,7 +33,7 @@ class HostileMember(Peer):
         self.own_address = address
         port = int(address.rpartition(":")[2])
         super().__init__(name, uuid=identity.uuid, cluster_id=identity.cluster_id, port=port)
-        self.members = identity.bound_members
+        self.members = identity.initial_members
 
     def hello(self, **changes: object) -> Hello:
         fields = {"peer_address": self.own_address, "boots": self.boots, "level": LEVEL_MIN}

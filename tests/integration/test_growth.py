@@ -27,7 +27,7 @@ def large_cluster(tmp_path_factory):
 def test_log_is_bounded_in_memory_and_on_disk(tmp_path, monkeypatch):
     monkeypatch.setitem(Journal.__init__.__kwdefaults__, "segment_bytes", SEGMENT_BYTES)
     monkeypatch.setitem(Journal.__init__.__kwdefaults__, "cache_bytes", CACHE_BYTES)
-    log_bounds = Bounds(group_commands_max=50, journal_bytes_retained_max=RETAINED_BYTES)
+    log_bounds = Bounds(entry_commands_max=50, journal_bytes_retained_max=RETAINED_BYTES)
     with bootstrapped(tmp_path, log_bounds) as node:
         node.write(20_000, batch_size=50)
         journal = node.journal

@@ -56,21 +56,21 @@ class MemoryRows:
 
 
 class MemoryStore:
-    """Applies groups and creates views like StateStore, without persistence."""
+    """Applies log entries and creates views like StateStore, without persistence."""
 
     def __init__(self):
         self.rows = MemoryRows()
         self.head = Head()
         self.index = 0
 
-    def apply(self, *groups):
-        """Applies groups as one batch; returns the results of each."""
+    def apply(self, *entries):
+        """Applies log entries as one batch; returns the results of each."""
         results = []
-        for batch in batches((None, group) for group in groups):
+        for batch in batches((None, body) for body in entries):
             engine = Engine(EngineView(self.rows, self.head))
-            for _, group in batch:
+            for _, body in batch:
                 self.index += 1
-                results.append(engine.apply(group, self.index))
+                results.append(engine.apply(body, self.index))
             puts, deletes, self.head, *_ = engine.effects()
             assert not {put[:2] for put in puts} & set(deletes)
             self.rows.write(puts, deletes)

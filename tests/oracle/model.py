@@ -65,8 +65,8 @@ class Model:
         self.versions = []
         self.generations_by_agent = {}  # (namespace, agent) -> generations
         self.commits = []  # (commit_ts, time, transaction)
-        self.receipts = {}  # (client, sequence) -> (content, result)
-        self.groups = []  # (time, commit_ts at the end, [(client, sequence)])
+        self.stored_results = {}  # (client, sequence) -> (content, result)
+        self.entries = []  # (time, commit_ts at the end, [(client, sequence)])
         self.sessions = {}  # client -> (acknowledged, expired), while it has a session
         self.floor = 0
         self.erased = {}  # (namespace, agent) -> the commit_ts of its last erasure
@@ -82,14 +82,14 @@ class Model:
     # -- Writing
 
     def apply(self, attempts, at_us):
-        """attempts: (transaction, born_at, acknowledged) of one group; returns the results."""
+        """attempts: (transaction, born_at, acknowledged) of one log entry; returns the results."""
         time_us = max([at_us] + [commit[1] for commit in self.commits[-1:]])
-        self._expire_receipts(time_us)
-        self.groups.append([time_us, 0, []])
+        self._expire_results(time_us)
+        self.entries.append([time_us, 0, []])
         results = [self._attempt(*attempt, time_us) for attempt in attempts]
-        self.groups[-1][1] = self.commit_ts
-        if not self.groups[-1][2]:
-            self.groups.pop()
+        self.entries[-1][1] = self.commit_ts
+        if not self.entries[-1][2]:
+            self.entries.pop()
         return results
 
     def _attempt(self, txn, born_at, acknowledged, time_us):
@@ -101,21 +101,21 @@ class Model:
             acknowledged_through, expired_through = self.sessions[txn.client_id]
             if txn.sequence <= acknowledged_through:
                 return Reason.OP_ID_EXPIRED
-            if op_id in self.receipts:
-                content, result = self.receipts[op_id]
+            if op_id in self.stored_results:
+                content, result = self.stored_results[op_id]
                 results = result.results if isinstance(result, Committed) else ()
                 same = same_request(content, txn, results)
                 return result if same else Reason.OP_ID_REUSED
             if txn.sequence <= expired_through:
                 return Reason.OP_ID_EXPIRED
         result = rejection(self, txn) or self._commit(txn, time_us)
-        self.receipts[op_id] = (txn, result)
-        self.groups[-1][2].append(op_id)
+        self.stored_results[op_id] = (txn, result)
+        self.entries[-1][2].append(op_id)
         acknowledged_through, expired_through = self.sessions.get(txn.client_id, (0, 0))
         self.sessions[txn.client_id] = (max(acknowledged_through, acknowledged), expired_through)
-        for client, sequence in list(self.receipts):
+        for client, sequence in list(self.stored_results):
             if client == txn.client_id and sequence <= acknowledged:
-                del self.receipts[client, sequence]
+                del self.stored_results[client, sequence]
         return result
 
     def _commit(self, txn, time_us):
@@ -203,22 +203,22 @@ class Model:
             self.versions[-1].in_event, self.versions[-1].read_through = None, (current,)
             current.versions.append(self.versions[-1])
 
-    def _expire_receipts(self, time_us):
-        for _ in range(limits.RECEIPT_GROUPS_EXPIRED_MAX):
-            if not self.groups:
+    def _expire_results(self, time_us):
+        for _ in range(limits.RESULT_EXPIRY_ENTRIES_MAX):
+            if not self.entries:
                 return
-            created_us, commit_ts, op_ids = self.groups[0]
-            if created_us >= time_us - limits.RECEIPT_WINDOW_US or commit_ts >= self.commit_ts:
+            created_us, commit_ts, op_ids = self.entries[0]
+            if created_us >= time_us - limits.DEDUP_WINDOW_US or commit_ts >= self.commit_ts:
                 return
-            self.groups.pop(0)
+            self.entries.pop(0)
             for client, sequence in op_ids:
                 acknowledged_through, expired_through = self.sessions[client]
                 if sequence > acknowledged_through:
                     self.sessions[client] = (acknowledged_through, max(expired_through, sequence))
-                self.receipts.pop((client, sequence), None)
+                self.stored_results.pop((client, sequence), None)
             for client in {client for client, _ in op_ids}:
                 if not any(
-                    client == client_id for group in self.groups for client_id, _ in group[2]
+                    client == client_id for entry in self.entries for client_id, _ in entry[2]
                 ):
                     del self.sessions[client]
                     self.floor = max(self.floor, commit_ts + 1)

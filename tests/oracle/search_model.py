@@ -124,7 +124,7 @@ class Run:
     def backfill(self, agent):
         self.writer.backfill_embeddings(agent, EMBEDDER, prefix="n/")
 
-    def night(self):
+    def skip_a_day(self):
         """Writes and erases without searching, then restarts a day later so retention can trim."""
         self.set_retention(self.agent())
         for action in (self.write, self.erase, self.write):
@@ -139,7 +139,7 @@ class Run:
         self.writer.put("clock", "tick", 1)
         self.node.wait_for_log("Retention finished a pass")
         eventually(lambda: not self.writer.get("clock", "expires last"))
-        self.counts["nights"] += 1
+        self.counts["skipped days"] += 1
         for agent in AGENTS:
             self.compare(agent, before)
             self.compare(agent, None)
@@ -187,7 +187,7 @@ def run(seed, steps, steps_per_day, directory, report=lambda step: None):
             for step in range(1, steps + 1):
                 scenario.step()
                 if step % steps_per_day == 0 and step < steps:
-                    scenario.night()
+                    scenario.skip_a_day()
                     report(step)
             return scenario.counts
 

@@ -6,7 +6,7 @@ from statehouse_server.core.keys import Table
 from statehouse_server.storage.state_store import StateStore
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import START_US, group
+from tests.oracle.writing import START_US, entry_body
 
 
 class InMemory:
@@ -16,8 +16,8 @@ class InMemory:
         self.apply, self.view = self.store.apply, self.store.view
 
     def commit(self, *submissions, at_us=START_US):
-        """Applies one group."""
-        return self.apply(group(*submissions, at_us=at_us))[0]
+        """Applies one log entry."""
+        return self.apply(entry_body(*submissions, at_us=at_us))[0]
 
     def tables(self):
         return self.rows.tables
@@ -33,18 +33,18 @@ class OnRocksDB:
         self.index = 0
         self.view, self.close = self.store.view, self.store.close
 
-    def apply(self, *groups):
-        """Applies groups as one batch; returns the results of each."""
+    def apply(self, *bodies):
+        """Applies log entries as one batch; returns the results of each."""
         entries = []
-        for log_group in groups:
+        for body in bodies:
             self.index += 1
-            payload = codec.encode_group(log_group)
+            payload = codec.encode_entry_body(body)
             entries.append(Entry(self.index, 1, payload))
         return self.store.apply(entries, Position(self.index, 1), None)
 
     def commit(self, *submissions, at_us=START_US):
-        """Applies one group."""
-        return self.apply(group(*submissions, at_us=at_us))[0]
+        """Applies one log entry."""
+        return self.apply(entry_body(*submissions, at_us=at_us))[0]
 
     def tables(self):
         """The rows of all tables but `META`, which dictionaries do not have."""

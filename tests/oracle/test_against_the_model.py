@@ -1,6 +1,6 @@
 """The engine and views, on RocksDB and in memory, agree with the reference model.
 
-Hypothesis drives all three with the same groups: commits, conflicts, retries with equal and
+Hypothesis drives all three with the same log entries: commits, conflicts, retries with equal and
 different content, acknowledgements, clock jumps in both directions, restarts and snapshot installs.
 """
 
@@ -42,8 +42,8 @@ from tests.oracle.writing import (
     client_id,
     create,
     delete,
+    entry_body,
     expect,
-    group,
     read_range,
     submission,
     transaction,
@@ -141,7 +141,7 @@ attempts = st.builds(
     st.integers(0, 1),
 )
 steps_us = st.sampled_from(
-    [0, 1, 1000, -5000, limits.RECEIPT_WINDOW_US // 2, limits.RECEIPT_WINDOW_US + 1]
+    [0, 1, 1000, -5000, limits.DEDUP_WINDOW_US // 2, limits.DEDUP_WINDOW_US + 1]
 )
 
 
@@ -169,12 +169,12 @@ class Histories(RuleBasedStateMachine):
     def _open(self):
         return StateStore(self.directory / "state", now_us=lambda: self.clock_us)
 
-    @rule(groups=st.lists(st.tuples(st.lists(attempts, max_size=4), steps_us), max_size=3))
-    def commit(self, groups):
+    @rule(entries=st.lists(st.tuples(st.lists(attempts, max_size=4), steps_us), max_size=3))
+    def commit(self, entries):
         self._apply(
             [
                 ([self._sent_now(*attempt) for attempt in attempts], step)
-                for attempts, step in groups
+                for attempts, step in entries
             ]
         )
 
@@ -190,9 +190,9 @@ class Histories(RuleBasedStateMachine):
             retries = data.draw(st.lists(st.sampled_from(self.sent), max_size=3))
             self._apply([(retries, step_us)])
 
-    def _apply(self, groups):
-        entries, memory_groups, expected = [], [], []
-        for attempts, step_us in groups:
+    def _apply(self, entries):
+        raft_entries, bodies, expected = [], [], []
+        for attempts, step_us in entries:
             self.clock_us += step_us
             encoded = [
                 submission(txn, born_at=born_at, acknowledged=acknowledged)
@@ -200,14 +200,14 @@ class Histories(RuleBasedStateMachine):
             ]
             expected.append(self.model.apply(attempts, self.clock_us))
             self.index += 1
-            memory_groups.append(group(*encoded, at_us=self.clock_us))
-            entries.append(Entry(self.index, 1, codec.encode_group(memory_groups[-1])))
-        results = self.store.apply(entries, Position(self.index, 1), None)
+            bodies.append(entry_body(*encoded, at_us=self.clock_us))
+            raft_entries.append(Entry(self.index, 1, codec.encode_entry_body(bodies[-1])))
+        results = self.store.apply(raft_entries, Position(self.index, 1), None)
         # The same log in different batches must produce the same rows.
-        unbatched = [self.memory.apply(entry)[0] for entry in memory_groups]
+        unbatched = [self.memory.apply(entry)[0] for entry in bodies]
         assert results == unbatched
         assert [
-            [_observed(result) for result in group_results] for group_results in results
+            [_observed(result) for result in entry_results] for entry_results in results
         ] == expected
         assert self.store.head == self.memory.head
         self._renew_clients()

@@ -17,7 +17,7 @@ from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, 
 from tests.helpers.chain import check_chain
 from tests.oracle.memory_store import EngineView, MemoryStore
 from tests.oracle.stores import InMemory, OnRocksDB
-from tests.oracle.writing import START_US, Writer, delete, group, system_operation, write
+from tests.oracle.writing import START_US, Writer, delete, entry_body, system_operation, write
 
 MINUTE_US = 60 * 1_000_000
 HOUR_US = 60 * MINUTE_US
@@ -36,10 +36,10 @@ class StorePair:
         self.agents = ["x", "y"]
         self.cursors = {}
         self.times = [0]
-        self.groups = []
+        self.entries = []
 
     def commit(self, *operations):
-        entry = group(self.writer.submit(*operations), at_us=self.now_us)
+        entry = entry_body(self.writer.submit(*operations), at_us=self.now_us)
         (result,), (reference,) = self.apply(entry), self.untrimmed.apply(entry)[0]
         assert result == reference
         assert isinstance(result, Committed), result
@@ -109,11 +109,11 @@ class StorePair:
     def is_allowed(self, operation):
         """Whether the store accepts a system record; it may reject only trimmed points.
 
-        A rejection would store a receipt that the other store lacks, so this stores nothing.
+        A rejection would store a result that the other store lacks, so this stores nothing.
         """
         probe = Writer(99 + self.writer.sequence).submit(operation)
         engine = Engine(EngineView(self.store.rows, self.store.store.head))
-        (result,) = engine.apply(group(probe, at_us=self.now_us), 10**9)
+        (result,) = engine.apply(entry_body(probe, at_us=self.now_us), 10**9)
         agent = operation.agent_id
         system_record = system_records.decode_system_record(
             agent, operation.key, operation.kind, operation.value
@@ -145,16 +145,16 @@ class StorePair:
                 return
         self.commit(system_operation(Erasure(**scope, before=before), agent=agent))
         while self.store.store.head.erasures or self.untrimmed.store.head.erasures:
-            self.apply(group(at_us=self.now_us, erases=True))
-            self.untrimmed.apply(group(at_us=self.now_us, erases=True))
+            self.apply(entry_body(at_us=self.now_us, erases=True))
+            self.untrimmed.apply(entry_body(at_us=self.now_us, erases=True))
 
     def trim(self, steps=None):
         for _ in range(steps or self.random.randrange(1, 20)):
-            self.apply(group(at_us=self.now_us, trims=True))
-            self.untrimmed.apply(group(at_us=self.now_us))
+            self.apply(entry_body(at_us=self.now_us, trims=True))
+            self.untrimmed.apply(entry_body(at_us=self.now_us))
 
     def apply(self, entry):
-        self.groups.append(entry)
+        self.entries.append(entry)
         return self.store.apply(entry)[0]
 
     # -- Invariants
@@ -245,11 +245,11 @@ class StorePair:
     def check_rows(self):
         """A store that applies the same log in different batches has the same rows."""
         other = MemoryStore()
-        groups = list(self.groups)
-        while groups:
+        entries = list(self.entries)
+        while entries:
             count = self.random.randrange(1, 8)
-            other.apply(*groups[:count])
-            del groups[:count]
+            other.apply(*entries[:count])
+            del entries[:count]
         assert other.head == self.store.store.head
         assert other.rows.tables == self.store.tables() | {Table.META: {}}
 

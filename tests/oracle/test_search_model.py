@@ -14,7 +14,7 @@ def test_cached_search_equals_a_new_index(tmp_path):
     counts = search_model.run(seed=1, steps=120, steps_per_day=80, directory=tmp_path)
 
     assert counts["with hits"] >= 50
-    assert all(counts[name] for name in ("fork", "merge", "erase", "nights")), counts
+    assert all(counts[name] for name in ("fork", "merge", "erase", "skipped days")), counts
 
 
 def test_an_index_is_not_used_after_the_data_is_replaced_by_an_earlier_copy(tmp_path):

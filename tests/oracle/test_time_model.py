@@ -18,7 +18,15 @@ from statehouse_server.core.system_records import Fork, Lease, Removal
 
 from tests.helpers.chain import check_chain
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import START_US, Writer, delete, expect, group, system_operation, write
+from tests.oracle.writing import (
+    START_US,
+    Writer,
+    delete,
+    entry_body,
+    expect,
+    system_operation,
+    write,
+)
 
 SECOND_US = 1_000_000
 TTL_US = 5 * SECOND_US
@@ -69,7 +77,7 @@ class Model:
         """All expirations that a leader has ever seen in the store, due or not."""
         self.commit_ts = self.time_us = self.index = 0
 
-    def begin_group(self, at_us):
+    def begin_entry(self, at_us):
         self.index += 1
         self.time_us = max(at_us, self.time_us)
 
@@ -229,22 +237,22 @@ def _lost(lease):
     [([("acquire", ("a", "")), ("remove", "a", True), ("acquire", ("b", "")), ("fork", "b")], 0)]
 )
 def test_expirations_match_the_model(history):
-    model, store, clock_us, groups = Model(), MemoryStore(), START_US, []
+    model, store, clock_us, entries = Model(), MemoryStore(), START_US, []
     for attempts, step_us in history:
         clock_us += step_us
         model.expirations += _expirations(store)
-        model.begin_group(clock_us)
+        model.begin_entry(clock_us)
         submissions, expected = [], []
         for attempt in attempts:
             submission, reason = model.step(*attempt)
             submissions.append(submission)
             expected.append(reason)
-        groups.append(group(*submissions, at_us=clock_us))
-        (results,) = store.apply(groups[-1])
+        entries.append(entry_body(*submissions, at_us=clock_us))
+        (results,) = store.apply(entries[-1])
         assert [_reason(result) for result in results] == expected
         _compare(model, store)
     batched = MemoryStore()
-    batched.apply(*groups)
+    batched.apply(*entries)
     assert batched.rows.tables == store.rows.tables
     assert batched.head == store.head
 

@@ -1,6 +1,6 @@
 """Forks, labels, erasures and all history queries agree with the reference model.
 
-A random log of system records and writes is applied both in random batches and group by group,
+A random log of system records and writes is applied both in random batches and entry by entry,
 which must produce the same rows. Then two views are queried at every commit_ts that they cover.
 Seeds are reproducible.
 """
@@ -45,7 +45,7 @@ from tests.oracle.writing import (
     append,
     create,
     delete,
-    group,
+    entry_body,
     read_range,
     submission,
     system_operation,
@@ -101,7 +101,7 @@ class LogGenerator:
         self.clock_us = START_US
 
     def batches(self):
-        """Returns batches of groups: (time, transactions, the model's results).
+        """Returns batches of log entries: (time, transactions, the model's results).
 
         An erasure ends its batch, because the agent is unavailable until it completes.
         """
@@ -214,17 +214,17 @@ def compare_log(seed, store):
     """Applies a log to several stores, and compares their rows and query results."""
     generator, unbatched, views = LogGenerator(seed), MemoryStore(), []
     for batch in generator.batches():
-        groups = [
-            group(*[submission(txn) for txn in transactions], at_us=at_us)
+        entries = [
+            entry_body(*[submission(txn) for txn in transactions], at_us=at_us)
             for at_us, transactions, _ in batch
         ]
-        results = store.apply(*groups)
-        assert results == [unbatched.apply(entry)[0] for entry in groups]
-        assert [[_observed(result) for result in group_results] for group_results in results] == [
+        results = store.apply(*entries)
+        assert results == [unbatched.apply(entry)[0] for entry in entries]
+        assert [[_observed(result) for result in entry_results] for entry_results in results] == [
             expected for _, _, expected in batch
         ]
         while unbatched.head.erasures:
-            assert store.apply(group(erases=True)) == unbatched.apply(group(erases=True))
+            assert store.apply(entry_body(erases=True)) == unbatched.apply(entry_body(erases=True))
         views.append(store.view())
     # A view opened halfway must not see later commits, although the model has them all.
     for view in (*views[: len(views) // 2][-1:], views[-1]):

@@ -1,7 +1,7 @@
-"""Builders for operations, transactions and groups."""
+"""Builders for operations, transactions and log entries."""
 
 from statehouse_server.core import codec, system_records
-from statehouse_server.core.codec import Group
+from statehouse_server.core.codec import EntryBody
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
 from statehouse_server.core.model import (
     Action,
@@ -83,8 +83,8 @@ def submission(txn, *, born_at=0, acknowledged=0, user=""):
     return codec.encode_submission(Submission(born_at, acknowledged, encoded, user))
 
 
-def group(*submissions, at_us=START_US, erases=False, trims=False):
-    return Group(at_us, tuple(submissions), FEATURE_LEVEL, b"s" * 32, erases, trims)
+def entry_body(*submissions, at_us=START_US, erases=False, trims=False):
+    return EntryBody(at_us, tuple(submissions), FEATURE_LEVEL, b"s" * 32, erases, trims)
 
 
 class Writer:

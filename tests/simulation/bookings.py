@@ -96,12 +96,12 @@ class _Booker:
         command = codec.encode_submission(
             Submission(self._world.checker.frontier, 0, codec.encode_transaction(transaction))
         )
-        ticket = _Ticket(self, slot)
-        leader.requests.append(lambda raft: raft.propose_all([(command, ticket)]))
+        waiter = _Waiter(self, slot)
+        leader.requests.append(lambda raft: raft.propose_all([(command, waiter)]))
         leader.wake(self._world.now)
 
 
-class _Ticket:
+class _Waiter:
     def __init__(self, booker: _Booker, slot: str) -> None:
         self._booker = booker
         self._slot = slot

@@ -19,7 +19,7 @@ class Violation(Exception):
 
 def submissions_of(payload: bytes) -> Sequence[bytes]:
     """Return the commands in one log entry."""
-    return codec.decode_group(payload).submissions
+    return codec.decode_entry_body(payload).submissions
 
 
 class Checker:

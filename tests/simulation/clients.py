@@ -37,7 +37,7 @@ from tests.simulation.world import World
 
 @dataclass(eq=False)
 class Request:
-    """One client request, which is also its ticket.
+    """One client request, which is also its waiter.
 
     Attributes:
         operation: Recorded in the history.

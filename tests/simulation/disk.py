@@ -70,7 +70,7 @@ class SimulatedDisk:
         identity = directory.identify(name)
         cluster_id = cluster_id_of(members)
         directory.store(
-            msgspec.structs.replace(identity, bound_members=members, cluster_id=cluster_id)
+            msgspec.structs.replace(identity, initial_members=members, cluster_id=cluster_id)
         )
 
     def copy_to(self, node: Node) -> SimulatedDisk:
@@ -84,7 +84,7 @@ class SimulatedDisk:
     def usage(self) -> list[tuple[str, int, int]]:
         """Return (name, bytes used, bytes allowed) for what an idle node stores."""
         bounds = self._options.bounds
-        largest_bytes = self._options.segment_bytes + bounds.group_bytes_max
+        largest_bytes = self._options.segment_bytes + bounds.entry_bytes_max
         # Compaction runs when the log grows, not when a follower stops needing it.
         held_bytes = bounds.journal_bytes_held_max + bounds.journal_bytes_retained_max
         log_bytes = held_bytes + 3 * largest_bytes

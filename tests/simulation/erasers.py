@@ -101,10 +101,10 @@ class _Eraser:
         command = codec.encode_submission(
             Submission(self._world.checker.frontier, 0, codec.encode_transaction(transaction))
         )
-        self._propose(leader, command, _Ticket(self, kind, secret))
+        self._propose(leader, command, _Waiter(self, kind, secret))
 
-    def _propose(self, leader: SimulatedNode, command: bytes, ticket: _Ticket | None) -> None:
-        leader.requests.append(lambda raft: raft.propose_all([(command, ticket or self)]))
+    def _propose(self, leader: SimulatedNode, command: bytes, waiter: _Waiter | None) -> None:
+        leader.requests.append(lambda raft: raft.propose_all([(command, waiter or self)]))
         leader.wake(self._world.now)
 
     def on_outcome(self, _node: object, _outcome: Outcome) -> None:
@@ -118,7 +118,7 @@ class _Eraser:
             self.erased |= {value for value, at in self._written.items() if at < commit_ts}
 
 
-class _Ticket:
+class _Waiter:
     def __init__(self, client: _Eraser, kind: str, secret: bytes) -> None:
         self._client = client
         self._kind = kind

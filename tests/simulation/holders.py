@@ -143,11 +143,11 @@ class LeaseChecker:
         """Raise Violation for a write without its lease, or for a premature expiration."""
         checker = self._world.checker
         for index, payload in checker.entries():
-            group, now_s = codec.decode_group(payload), checker.applied_at[index]
+            body, now_s = codec.decode_entry_body(payload), checker.applied_at[index]
             before = self._store.head.commit_ts
             self._store.index = index - 1
-            (results,) = self._store.apply(group)
-            for encoded, result in zip(group.submissions, results, strict=True):
+            (results,) = self._store.apply(body)
+            for encoded, result in zip(body.submissions, results, strict=True):
                 self._record_renewal(codec.decode_submission(encoded), result, now_s)
             for commit_ts in range(before + 1, self._store.head.commit_ts + 1):
                 row = self._store.rows.get(Table.EVENTS, commit_ts.to_bytes(8, "big"))

@@ -12,7 +12,7 @@ Snapshot = tuple[Position, bytes, tuple[bytes, ...]]
 
 
 def commands_of(payload: bytes) -> list[bytes]:
-    """Decode the result of `ListMachine.group`."""
+    """Decode the result of `ListMachine.build_payload`."""
     return msgspec.msgpack.decode(payload, type=list[bytes])
 
 
@@ -36,7 +36,7 @@ class ListMachine:
     def now_us(self) -> int:
         return 0
 
-    def group(self, commands: Sequence[bytes], level: int) -> bytes:
+    def build_payload(self, commands: Sequence[bytes], level: int) -> bytes:
         return msgspec.msgpack.encode(list(commands))
 
     def apply(

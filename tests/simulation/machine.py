@@ -24,7 +24,7 @@ class SimulatedMachine:
         """Called once a snapshot is installed and durable, before the log is reset."""
         self.position = store.position
         self.configuration = store.configuration
-        self.group = store.group
+        self.build_payload = store.build_payload
         self.now_us = store.now_us
         self.sync = store.sync
         self.prepare_checkpoint = store.prepare_checkpoint

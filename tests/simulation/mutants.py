@@ -236,9 +236,9 @@ _ALL = (
         "pass",
     ),
     _mutant(
-        "receipts not checked",
+        "stored results not checked",
         Sessions,
-        "find_receipt",
+        "find_result",
         "if sequence > session.highest:",
         "if True:",
     ),

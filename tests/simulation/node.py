@@ -59,8 +59,8 @@ class ProcessStopped(Exception):
     """The process stopped while it was waiting for its disk."""
 
 
-class IgnoredTicket:
-    """The ticket of a request that no client waits for."""
+class NullWaiter:
+    """The waiter of a request that no client waits for."""
 
     def on_outcome(self, node: SimulatedNode, outcome: object) -> None:
         pass
@@ -221,7 +221,7 @@ class SimulatedNode:
             uuid=identity.uuid,
             journal=journal,
             machine=self.machine,
-            initial_configuration=Configuration(identity.bound_members),
+            initial_configuration=Configuration(identity.initial_members),
             links=self.links,
             poller=self.inbox,
             snapshots=self.snapshots,
@@ -431,7 +431,7 @@ class SimulatedNode:
         self.snapshots.tick()
         self.parts.install_fetched()
         self.parts.record_removal()
-        self.parts.transfer_if_slow(IgnoredTicket)
+        self.parts.transfer_if_slow(NullWaiter)
         self.deliver_outcomes()
 
     def _schedule_next_tick(self, raft: RaftNode) -> None:
@@ -469,7 +469,7 @@ class SimulatedNode:
         """Deliver outcomes to clients, before each wait and at the end of a tick."""
         if self.raft is not None:
             for outcome in self.raft.take_outcomes():
-                outcome.ticket.on_outcome(self, outcome)
+                outcome.waiter.on_outcome(self, outcome)
 
     def maybe_crash(self, step: str) -> None:
         if self.crash_in_install == step:

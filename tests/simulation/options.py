@@ -306,7 +306,7 @@ def _with_tiny_log(options: Options, random: Random) -> Options:
     """Keep the log tiny, so that every lagging follower needs a snapshot."""
     bounds = replace(
         options.bounds,
-        group_commands_max=1,
+        entry_commands_max=1,
         entries_in_flight_max=256,
         journal_bytes_retained_max=3_000,
     )
@@ -343,7 +343,7 @@ def _with_leader_churn(options: Options, random: Random) -> Options:
     }
     bounds = replace(
         _bounds(random, 12, 1),
-        group_commands_max=random.choice((1, 3)),
+        entry_commands_max=random.choice((1, 3)),
         entries_in_flight_max=256,
         queue_commands_max=8192,
     )
@@ -390,9 +390,9 @@ def _bounds(random: Random, payload_bytes: int, operations_max: int) -> Bounds:
     # As in production, the library must never need to split an entry.
     transaction_bytes = (payload_bytes + OPERATION_BYTES) * operations_max
     return Bounds(
-        group_commands_max=random.choice((1, 3, 64)),
+        entry_commands_max=random.choice((1, 3, 64)),
         # Messages carry either few entries or many.
-        group_bytes_max=max(
+        entry_bytes_max=max(
             transaction_bytes * random.choice((1, 1, 3, 20)), _EXPIRATION_BYTES_MAX
         ),
         entries_in_flight_max=random.choice((2, 16, 256)),

@@ -268,8 +268,8 @@ class RaftCluster(ScriptedCluster):
             snapshots=self.snapshots[name],
             timing=Timing(leader_fallback_s=NO_FALLBACK_S),
             bounds=Bounds(
-                group_commands_max=1,
-                group_bytes_max=self.batch_bytes // 2,
+                entry_commands_max=1,
+                entry_bytes_max=self.batch_bytes // 2,
                 apply_entries_max=self.apply_entries_max,
             ),
             randomness=Random(1),
@@ -302,8 +302,8 @@ class RaftCluster(ScriptedCluster):
     def write(self, name: str, value: str) -> None:
         self.nodes[name].propose_all([(value.encode(), value)])
 
-    def read(self, name: str, ticket: str) -> None:
-        self.nodes[name].read([ticket])
+    def read(self, name: str, waiter: str) -> None:
+        self.nodes[name].read([waiter])
 
     def checkpoint(self, name: str) -> None:
         """Create the snapshot that the node will offer, from its current state."""
@@ -349,4 +349,4 @@ class RaftCluster(ScriptedCluster):
             raft.install(Path(offer.snapshot_id), Position(*offer.position))
         for outcome in raft.take_outcomes():
             if outcome.error is None:
-                self.acked.add(str(outcome.ticket))
+                self.acked.add(str(outcome.waiter))

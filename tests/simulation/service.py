@@ -40,19 +40,19 @@ def serve(
         elif name == "Commit":
             _require_leader(raft)
             _require_disk_space(node)
-            ticket = _CommitTicket(address, reply, request)
-            raft.propose_all([(codec.encode_submission(request), ticket)])
+            waiter = _CommitWaiter(address, reply, request)
+            raft.propose_all([(codec.encode_submission(request), waiter)])
         elif point_reads.is_stale(request.consistency):
             _require_serving(raft)
             reply(_read(node, name, request))
         else:
             _require_leader(raft)
-            raft.read([_ReadTicket(address, reply, name, request)])
+            raft.read([_ReadWaiter(address, reply, name, request)])
     except RequestError as failure:
         reply(_failed_attempt(failure, address))
 
 
-class _Ticket:
+class _Waiter:
     """One call that waits for consensus."""
 
     def __init__(self, address: str, reply: Reply) -> None:
@@ -71,7 +71,7 @@ class _Ticket:
         raise NotImplementedError
 
 
-class _CommitTicket(_Ticket):
+class _CommitWaiter(_Waiter):
     def __init__(self, address: str, reply: Reply, submission: Submission) -> None:
         super().__init__(address, reply)
         self._submission = submission
@@ -84,7 +84,7 @@ class _CommitTicket(_Ticket):
         raise RequestError(Reason(response.reason), response.message, conflicts=response.conflicts)
 
 
-class _ReadTicket(_Ticket):
+class _ReadWaiter(_Waiter):
     def __init__(self, address: str, reply: Reply, name: str, request: Any) -> None:
         super().__init__(address, reply)
         self._name = name

@@ -74,19 +74,21 @@ class MemoryStore:
     def now_us(self) -> int:
         return self._now_us()
 
-    def group(self, commands: Sequence[bytes], level: int = LEVEL_MIN) -> bytes:
+    def build_payload(self, commands: Sequence[bytes], level: int = LEVEL_MIN) -> bytes:
         time_us = max(self._now_us(), self.head.committed_at_us)
         seed = time_us.to_bytes(codec.SEED_BYTES, "big")
         # The simulated feature level may be higher than any that the apply engine supports.
         level = min(level, feature_levels.FEATURE_LEVEL)
         erases, trims = self.head.erasures > 0, TRIM in commands
-        group = codec.Group(time_us, tuple(commands), level, seed, erases, trims)
-        return codec.encode_group(group)
+        body = codec.EntryBody(time_us, tuple(commands), level, seed, erases, trims)
+        return codec.encode_entry_body(body)
 
     def apply(
         self, entries: Sequence[Entry], position: Position, configuration: bytes | None
     ) -> list[Sequence[CommitResult]]:
-        *earlier, last = batches((entry, codec.decode_group(entry.payload)) for entry in entries)
+        *earlier, last = batches(
+            (entry, codec.decode_entry_body(entry.payload)) for entry in entries
+        )
         results = []
         for batch in earlier:
             last_entry = batch[-1][0]
@@ -95,12 +97,12 @@ class MemoryStore:
 
     def _apply(
         self,
-        batch: list[tuple[Entry, codec.Group]],
+        batch: list[tuple[Entry, codec.EntryBody]],
         position: Position,
         configuration: bytes | None,
     ) -> list[Sequence[CommitResult]]:
         engine = Engine(EngineView(self.rows, self.head))
-        results = [engine.apply(group, entry.index) for entry, group in batch]
+        results = [engine.apply(body, entry.index) for entry, body in batch]
         puts, deletes, head, *_ = engine.effects()
         self.rows.write(puts, deletes)
         if configuration is None:
@@ -174,8 +176,8 @@ class RocksStore(StateStore):
         self._wal_synced: tuple[Path | None, int] = (None, 0)
         super().__init__(directory, now_us=now_us, random_bytes=bytes)
 
-    def group(self, commands: Sequence[bytes], level: int = LEVEL_MIN) -> bytes:
-        return super().group(commands, min(level, feature_levels.FEATURE_LEVEL))
+    def build_payload(self, commands: Sequence[bytes], level: int = LEVEL_MIN) -> bytes:
+        return super().build_payload(commands, min(level, feature_levels.FEATURE_LEVEL))
 
     def sync(self) -> None:
         super().sync()

@@ -18,7 +18,7 @@ from tests.simulation.stores import MemoryStore, RocksStore
 
 DISK = Path("/disk")
 KEYS = [bytes([number]) for number in range(12)]
-TABLES = (Table.LATEST, Table.RECEIPTS)
+TABLES = (Table.LATEST, Table.RESULTS)
 BATCHES = st.lists(
     st.dictionaries(st.tuples(st.sampled_from(TABLES), st.sampled_from(KEYS)), st.booleans()),
     max_size=12,
@@ -59,7 +59,7 @@ def random_entries(store, random, count):
         key = f"k{random.randrange(4)}"
         operation = delete(key) if random.random() < 0.2 else write(key, b"%d" % index)
         preconditions = [version_is(key, random.randrange(3))] if random.random() < 0.3 else []
-        payload = store.group([writer.submit(operation, preconditions=preconditions)])
+        payload = store.build_payload([writer.submit(operation, preconditions=preconditions)])
         yield Entry(index, 1, payload)
 
 

@@ -247,7 +247,7 @@ class World:
         """
         if isinstance(result, Rejected) and result.reason == Reason.OP_ID_EXPIRED:
             if not self.report.counts["fault: clock jump"]:
-                raise Violation(f"{name} lost a receipt within an hour: {result.message}")
+                raise Violation(f"{name} lost a stored result within an hour: {result.message}")
             return
         first_node, first = self._results.setdefault(submission.transaction, (name, result))
         if first != result:
@@ -255,4 +255,4 @@ class World:
                 f"{first_node} returned {first}, but {name} returned {result} for a retry"
             )
         if first is not result:
-            self.cover("retry served from its receipt")
+            self.cover("retry served from its stored result")

@@ -75,7 +75,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     uuid: str
     cluster_id: str = ""
     """Empty until the node has bootstrapped or joined a cluster."""
-    bound_members: tuple[Member, ...] = ()
+    initial_members: tuple[Member, ...] = msgspec.field(default=(), name="bound_members")
     """The initial configuration that this node agreed to during bootstrap, if any."""
     has_journal: bool = msgspec.field(default=False, name="begun")
     """Whether the journal was created. If so, a missing journal means that votes were lost."""

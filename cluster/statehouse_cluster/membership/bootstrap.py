@@ -21,9 +21,9 @@ import msgspec
 from statehouse_cluster.disk.identity import DataDirectory, Identity
 from statehouse_cluster.interfaces import Certificates, Member
 from statehouse_cluster.membership.bootstrap_rules import (
-    Bind,
     BootstrapError,
     Commit,
+    Prepare,
     Wait,
     cluster_id_of,
     decide,
@@ -69,7 +69,7 @@ def bootstrap_cluster(
         timeout_s: Abort after this many seconds; None waits indefinitely.
 
     Returns:
-        The new identity. Its `bound_members` are the initial configuration, equal on all nodes.
+        The new identity. Its `initial_members` are the initial configuration, equal on all nodes.
 
     Raises:
         BootstrapError: The nodes cannot form a cluster.
@@ -117,21 +117,23 @@ class _BootstrapNode:
     def advance(self) -> str:
         """Take every possible step durably. Return the reason to wait, or "" when done."""
         while not self.identity.cluster_id:
-            decision = decide(self._me, self.identity.bound_members, self.listed, self.replies)
+            decision = decide(self._me, self.identity.initial_members, self.listed, self.replies)
             match decision:
                 case Wait(reason):
                     return reason
-                case Bind(members):
-                    self._store(msgspec.structs.replace(self.identity, bound_members=members))
+                case Prepare(members):
+                    self._store(msgspec.structs.replace(self.identity, initial_members=members))
                 case Commit(cluster_id):
                     self._store(msgspec.structs.replace(self.identity, cluster_id=cluster_id))
         return ""
 
     def admit(self, hello: Hello) -> HelloReply:
-        bound = self.identity.bound_members
-        me = msgspec.structs.replace(self.hello, cluster_id=cluster_id_of(bound))
+        prepared = self.identity.initial_members
+        me = msgspec.structs.replace(self.hello, cluster_id=cluster_id_of(prepared))
         listed = tuple(Member(name, "", address, "") for name, address in self.listed.items())
-        reply = accepted(me, "member" if self.identity.cluster_id else "forming", bound or listed)
+        reply = accepted(
+            me, "member" if self.identity.cluster_id else "forming", prepared or listed
+        )
         return check_hello(hello, reply)
 
     def on_message(self, name: str, message: dict[str, object]) -> None: ...

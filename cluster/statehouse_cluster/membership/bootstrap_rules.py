@@ -1,23 +1,24 @@
 """The bootstrap protocol: how the initial members form exactly one cluster. No I/O.
 
 Every node of a new cluster starts with the same list of names. Each has a UUID, which it persists
-before it responds to any probe. Bootstrap has two steps:
+before it responds to any probe. Bootstrap is a two-phase commit:
 
-1. *Bind.* Once a node has heard from all listed nodes, it agrees to the initial configuration: the
-   sorted names, UUIDs and addresses, whose SHA-256 is the cluster ID. The binding is persisted
+1. *Prepare.* Once a node has heard from all listed nodes, it agrees to the initial configuration:
+   the sorted names, UUIDs and addresses, whose SHA-256 is the cluster ID. This choice is persisted
    before any reply contains it, and never changes.
-2. *Commit.* The node becomes a member once every listed node has replied that it is bound to the
+2. *Commit.* The node becomes a member once every listed node has replied that it has prepared the
    same configuration, or one of them that it is already a member of that cluster. This is persisted
    before the node sends any Raft message, and only members send Raft messages.
 
-Why a crash cannot cause a split brain: a configuration is committed only if every UUID in it is
-bound to it, and a UUID binds only once, so two committed configurations share no UUID. A node that
-commits has seen every listed node, so a second cluster would need new data directories for all
-names at once; and a node that meets a member of a cluster to which it is not bound fails. A node
+Why a crash cannot cause a split brain: a configuration is committed only if every UUID in it has
+prepared it, and a UUID prepares only once, so two committed configurations share no UUID. A node
+that commits has seen every listed node, so a second cluster would need new data directories for all
+names at once; and a node that meets a member of a cluster that it has not prepared fails. A node
 that crashes before a step repeats it with the same UUID and can only reach the same configuration;
-one that crashes after a step resumes from there. Old replies stay valid because bindings never
-change. If a data directory is lost between the steps, the others remain bound to a UUID that no
-longer exists: no cluster is formed, and the error explains how to start over.
+one that crashes after a step resumes from there. Old replies stay valid because a prepared
+configuration never changes. If a data directory is lost between the steps, the others keep a
+configuration with a UUID that no longer exists: no cluster is formed, and the error explains how to
+start over.
 
 bootstrap.py drives this protocol.
 """
@@ -54,8 +55,8 @@ class Wait(NamedTuple):
     reason: str
 
 
-class Bind(NamedTuple):
-    """Persist these as the node's bound members, then include them in replies and decide again."""
+class Prepare(NamedTuple):
+    """Persist these initial members, then include them in replies and decide again."""
 
     members: tuple[Member, ...]
 
@@ -66,7 +67,7 @@ class Commit(NamedTuple):
     cluster_id: str
 
 
-Decision = Wait | Bind | Commit
+Decision = Wait | Prepare | Commit
 
 
 def cluster_id_of(members: Collection[Member]) -> str:
@@ -82,7 +83,7 @@ def cluster_id_of(members: Collection[Member]) -> str:
 
 def decide(
     me: Member,
-    bound: tuple[Member, ...],
+    prepared: tuple[Member, ...],
     listed: Collection[str],
     replies: Mapping[str, HelloReply],
 ) -> Decision:
@@ -90,24 +91,25 @@ def decide(
 
     Args:
         me: This node.
-        bound: The configuration to which it is bound; empty before that.
+        prepared: The configuration that it has prepared; empty before that.
         listed: The names of all initial members, including this node.
         replies: The latest reply of each other node.
 
     Raises:
         BootstrapError: Bootstrap cannot succeed.
     """
-    if bound and {member.name for member in bound} != set(listed):
+    if prepared and {member.name for member in prepared} != set(listed):
         raise BootstrapError(
-            f"{me.name} has already agreed to form a cluster of {_names(m.name for m in bound)}, "
-            f"but was now started with {_names(listed)}; start it with the original list"
+            f"{me.name} has already agreed to form a cluster of "
+            f"{_names(member.name for member in prepared)}, but was now started with "
+            f"{_names(listed)}; start it with the original list"
         )
     for name, reply in replies.items():
         # Check this first: if a cluster already exists, advice to empty directories is unsafe.
         if reply.ok and reply.name == name and reply.state == "member":
-            _check_member(me, bound, reply)
-            return Commit(cluster_id_of(bound))
-    conflicts = [_conflict(me, bound, listed, name, reply) for name, reply in replies.items()]
+            _check_member(me, prepared, reply)
+            return Commit(cluster_id_of(prepared))
+    conflicts = [_conflict(me, prepared, listed, name, reply) for name, reply in replies.items()]
     conflict = next(filter(None, conflicts), "")
     missing = set(listed) - {me.name} - set(replies)
     if missing:
@@ -116,17 +118,17 @@ def decide(
         )
     if conflict:
         raise BootstrapError(f"{conflict}; {_START_OVER}")
-    if not bound:
-        return Bind(_initial_configuration(me, replies))
-    unbound = [name for name, reply in replies.items() if not reply.cluster_id]
-    if unbound:
-        return Wait(f"waiting for {_names(unbound)} to agree")
-    return Commit(cluster_id_of(bound))
+    if not prepared:
+        return Prepare(_initial_configuration(me, replies))
+    unprepared = [name for name, reply in replies.items() if not reply.cluster_id]
+    if unprepared:
+        return Wait(f"waiting for {_names(unprepared)} to agree")
+    return Commit(cluster_id_of(prepared))
 
 
 def _conflict(
     me: Member,
-    bound: tuple[Member, ...],
+    prepared: tuple[Member, ...],
     listed: Collection[str],
     name: str,
     reply: HelloReply,
@@ -152,15 +154,15 @@ def _conflict(
             f"{me.name} lists the initial members {_names(listed)}, but {name} lists "
             f"{_names(member.name for member in reply.members)}; start all with the same list"
         )
-    if bound:
-        return _bound_conflict(me, bound, reply)
+    if prepared:
+        return _prepared_conflict(me, prepared, reply)
     if reply.cluster_id and all(member.uuid != me.uuid for member in reply.members):
         return f"{name} has agreed to form a cluster with another data directory of {me.name}"
     return ""
 
 
-def _check_member(me: Member, bound: tuple[Member, ...], reply: HelloReply) -> None:
-    if bound and cluster_id_of(bound) == reply.cluster_id:
+def _check_member(me: Member, prepared: tuple[Member, ...], reply: HelloReply) -> None:
+    if prepared and cluster_id_of(prepared) == reply.cluster_id:
         return
     if all(member.name != me.name for member in reply.members):
         raise BootstrapError(
@@ -170,11 +172,11 @@ def _check_member(me: Member, bound: tuple[Member, ...], reply: HelloReply) -> N
     raise BootstrapError(_WRONG_DATA_DIRECTORY)
 
 
-def _bound_conflict(me: Member, bound: tuple[Member, ...], reply: HelloReply) -> str:
-    bound_member = next(member for member in bound if member.name == reply.name)
-    if bound_member.uuid != reply.uuid:
+def _prepared_conflict(me: Member, prepared: tuple[Member, ...], reply: HelloReply) -> str:
+    prepared_member = next(member for member in prepared if member.name == reply.name)
+    if prepared_member.uuid != reply.uuid:
         return f"{me.name} has agreed to form a cluster with another data directory of {reply.name}"
-    if reply.cluster_id not in ("", cluster_id_of(bound)):
+    if reply.cluster_id not in ("", cluster_id_of(prepared)):
         return (
             f"{reply.name} and {me.name} have agreed to different initial configurations, because "
             "a data directory or an address changed during bootstrap"

@@ -35,8 +35,8 @@ Everything runs on the Raft thread, which calls `step` in a loop. Each call is o
 6. Wait for messages and handle them (`received`).
 7. Sync the log, then send the responses that step 6 queued.
 
-Requests from the application (`propose_all`, `read`, `change`, `transfer`) carry an opaque ticket
-and return immediately. `take_outcomes` later returns exactly one outcome for each ticket.
+Requests from the application (`propose_all`, `read`, `change`, `transfer`) carry an opaque waiter
+and return immediately. `take_outcomes` later returns exactly one outcome for each waiter.
 
 Invariants
 ----------
@@ -95,7 +95,7 @@ from statehouse_cluster.interfaces import (
     Role,
     SnapshotRejectedError,
     StateMachine,
-    Ticket,
+    Waiter,
     is_standalone,
 )
 from statehouse_cluster.network.wire import WireError
@@ -161,7 +161,7 @@ _DISK_CHECK_INTERVAL_S: Final = 1.0
 Offload = Callable[[Callable[[], None], Callable[[], bool]], None]
 """Runs the first function on another thread, and meanwhile calls the second until it is False."""
 
-_Proposal = tuple[bytes, Ticket]
+_Proposal = tuple[bytes, Waiter]
 
 
 class Snapshots(Protocol):
@@ -203,19 +203,19 @@ class _PendingEntry(NamedTuple):
     """An entry that this leader has appended but not yet applied."""
 
     term: int
-    tickets: list[Ticket]
+    waiters: list[Waiter]
     size_bytes: int
 
 
 class _ChangeRequest(NamedTuple):
     change: Change
     member: Member
-    ticket: Ticket
+    waiter: Waiter
 
 
 class _Transfer(NamedTuple):
     target: str
-    ticket: Ticket
+    waiter: Waiter
     deadline: float
 
 
@@ -356,7 +356,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def _init_requests(self) -> None:
         self._proposals: deque[_Proposal] = deque()
         self._pending: dict[int, _PendingEntry] = {}
-        self._pending_tickets = 0
+        self._pending_waiters = 0
         self._pending_bytes = 0
         self._reads = ReadIndex()
         self._change: _ChangeRequest | None = None
@@ -373,7 +373,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             appendEntriesUseBatch=True,
             appendEntriesPeriod=timing.heartbeat_s,
             # Larger than any entry, so that the library never splits one.
-            appendEntriesBatchSizeBytes=self._bounds.group_bytes_max * 2,
+            appendEntriesBatchSizeBytes=self._bounds.entry_bytes_max * 2,
             raftMinTimeout=timing.election_min_s,
             raftMaxTimeout=timing.election_max_s,
             leaderFallbackTimeout=timing.leader_fallback_s,
@@ -823,15 +823,15 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     # -- Leadership transfer (dissertation §3.10)
 
-    def transfer(self, target: str | None, ticket: Ticket) -> None:
+    def transfer(self, target: str | None, waiter: Waiter) -> None:
         """Transfer leadership to `target`, or to the most up-to-date connected voter.
 
         The outcome is the target's name, once this node is no longer the leader.
         """
         if not self.is_leader():
-            return self._fail(ticket, NotLeaderError())
+            return self._fail(waiter, NotLeaderError())
         if self._transfer is not None:
-            return self._fail(ticket, MembershipBusyError("a leadership transfer is in progress"))
+            return self._fail(waiter, MembershipBusyError("a leadership transfer is in progress"))
         others = self._configuration.names - {self.name}
         connected = {name for name in others if self.is_connected(name)}
         if target is not None and target not in connected:
@@ -840,13 +840,13 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
                 if target in others
                 else f"{target} is not one of the other members; nothing was transferred"
             )
-            return self._fail(ticket, MembershipRejectedError(reason))
+            return self._fail(waiter, MembershipRejectedError(reason))
         if not connected:
             reason = "no other member is connected" if others else f"{self.name} is the only member"
-            return self._fail(ticket, MembershipRejectedError(f"{reason}; nothing was transferred"))
+            return self._fail(waiter, MembershipRejectedError(f"{reason}; nothing was transferred"))
         target = target or max(sorted(connected), key=self.match_index)
         self._debug("transferring leadership to %s", target)
-        self._transfer = _Transfer(target, ticket, self._now() + self._timing.transfer_s)
+        self._transfer = _Transfer(target, waiter, self._now() + self._timing.transfer_s)
         return None
 
     def take_faster_successor(self) -> str | None:
@@ -865,13 +865,13 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._transfer = None
             timeout_s = self._timing.transfer_s
             reason = f"{transfer.target} did not take over in {timeout_s} s; try again"
-            self._fail(transfer.ticket, MembershipRejectedError(reason))
+            self._fail(transfer.waiter, MembershipRejectedError(reason))
         elif self.match_index(transfer.target) == self.log.last_index:
             self._send(transfer.target, {"type": "x_timeout_now", "term": self.term()})
 
     def _complete_transfer(self) -> None:
         if self._transfer is not None:
-            self._outcomes.append(Outcome(self._transfer.ticket, self._transfer.target))
+            self._outcomes.append(Outcome(self._transfer.waiter, self._transfer.target))
             self._transfer = None
 
     def _on_timeout_now(self, node: NamedNode, message: TimeoutNow) -> None:
@@ -888,23 +888,23 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     # -- Proposals
 
     def propose_all(self, proposals: list[_Proposal]) -> None:
-        """Queue (command, ticket) pairs. Each outcome is a state machine result or an error."""
+        """Queue (command, waiter) pairs. Each outcome is a state machine result or an error."""
         capacity = 0
         error: type[Exception] = NotLeaderError
         if self.is_leader():
-            queued = len(self._proposals) + self._pending_tickets
+            queued = len(self._proposals) + self._pending_waiters
             capacity, error = max(0, self._bounds.queue_commands_max - queued), OverloadedError
         self._proposals.extend(proposals[:capacity])
-        for _, ticket in proposals[capacity:]:
-            self._fail(ticket, error())
+        for _, waiter in proposals[capacity:]:
+            self._fail(waiter, error())
 
-    def append_no_op(self, ticket: Ticket) -> int:
+    def append_no_op(self, waiter: Waiter) -> int:
         """Append an empty entry and return its index. The outcome is None, once it is applied."""
         if not self.is_leader():
             raise NotLeaderError
         if not self._may_append():
             raise OverloadedError
-        self._append(NO_OP, [ticket])
+        self._append(NO_OP, [waiter])
         return self.log.last_index
 
     def take_outcomes(self) -> list[Outcome]:
@@ -916,21 +916,21 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         """Fail all outstanding requests. No tick may follow."""
         self._fail_leader_requests()
 
-    def _fail(self, ticket: Ticket, error: Exception) -> None:
-        self._outcomes.append(Outcome(ticket, error=error))
+    def _fail(self, waiter: Waiter, error: Exception) -> None:
+        self._outcomes.append(Outcome(waiter, error=error))
 
     def _fail_leader_requests(self) -> None:
         """Fail every request that only a leader can finish. A pending transfer has succeeded."""
         for pending in self._pending.values():
-            for ticket in pending.tickets:
-                self._fail(ticket, OutcomeUnknownError())
-        self._pending, self._pending_tickets, self._pending_bytes = {}, 0, 0
-        unsent = [ticket for _, ticket in self._proposals]
+            for waiter in pending.waiters:
+                self._fail(waiter, OutcomeUnknownError())
+        self._pending, self._pending_waiters, self._pending_bytes = {}, 0, 0
+        unsent = [waiter for _, waiter in self._proposals]
         self._proposals.clear()
-        for ticket in (*unsent, *self._reads.drain()):
-            self._fail(ticket, NotLeaderError())
+        for waiter in (*unsent, *self._reads.drain()):
+            self._fail(waiter, NotLeaderError())
         if self._change is not None:
-            self._fail(self._change.ticket, NotLeaderError())
+            self._fail(self._change.waiter, NotLeaderError())
             self._change = None
         self._complete_transfer()
         for name in list(self._learners):
@@ -953,7 +953,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if self._configuration.level < self._level:
             self._raise_level()
         while self._proposals and self._may_append():
-            self._append_group()
+            self._append_proposals()
         if self.log.last_index > previous_last_index:
             # Send first, so that followers write in parallel. Nothing commits before our own sync.
             self._SyncObj__sendAppendEntries()
@@ -969,26 +969,26 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         quorum = quorum_size(len(self._configuration.members))
         self.log.journal.is_slow = self._slow_leader.sync_finished(quorum, self._now())
 
-    def _append_group(self) -> None:
+    def _append_proposals(self) -> None:
         """Append as many queued commands as fit into one entry (group commit)."""
         commands: list[bytes] = []
-        tickets: list[Ticket] = []
+        waiters: list[Waiter] = []
         size_bytes = 0
-        while self._proposals and len(commands) < self._bounds.group_commands_max:
+        while self._proposals and len(commands) < self._bounds.entry_commands_max:
             size_bytes += len(self._proposals[0][0])
-            if commands and size_bytes > self._bounds.group_bytes_max:
+            if commands and size_bytes > self._bounds.entry_bytes_max:
                 break
-            command, ticket = self._proposals.popleft()
+            command, waiter = self._proposals.popleft()
             commands.append(command)
-            tickets.append(ticket)
-        payload = self.machine.group(commands, self._configuration.level)
-        self._append(APPLICATION + payload, tickets)
+            waiters.append(waiter)
+        payload = self.machine.build_payload(commands, self._configuration.level)
+        self._append(APPLICATION + payload, waiters)
 
-    def _append(self, payload: bytes, tickets: list[Ticket]) -> None:
+    def _append(self, payload: bytes, waiters: list[Waiter]) -> None:
         index = self.log.last_index + 1
         self.log.add(payload, index, self.term())
-        self._pending[index] = _PendingEntry(self.term(), tickets, len(payload))
-        self._pending_tickets += len(tickets)
+        self._pending[index] = _PendingEntry(self.term(), waiters, len(payload))
+        self._pending_waiters += len(waiters)
         self._pending_bytes += len(payload)
 
     # -- Replication: the leader (paper §5.3)
@@ -1193,28 +1193,28 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             pending = self._pending.pop(entry.index, None)
             if pending is None:
                 continue
-            self._pending_tickets -= len(pending.tickets)
+            self._pending_waiters -= len(pending.waiters)
             self._pending_bytes -= pending.size_bytes
             if pending.term != entry.term:
                 # Another leader's entry was committed at this index, so ours never will be.
-                for ticket in pending.tickets:
-                    self._fail(ticket, NotLeaderError())
+                for waiter in pending.waiters:
+                    self._fail(waiter, NotLeaderError())
                 continue
-            entry_results = results.get(entry.index, [None] * len(pending.tickets))
+            entry_results = results.get(entry.index, [None] * len(pending.waiters))
             self._outcomes.extend(
-                Outcome(ticket, result)
-                for ticket, result in zip(pending.tickets, entry_results, strict=True)
+                Outcome(waiter, result)
+                for waiter, result in zip(pending.waiters, entry_results, strict=True)
             )
 
     # -- Linearizable reads (dissertation §6.4)
 
-    def read(self, tickets: list[Ticket]) -> None:
+    def read(self, waiters: list[Waiter]) -> None:
         """Queue linearizable reads. Each outcome is the applied index at which to serve it."""
         if self.is_leader():
-            self._reads.add(tickets)
+            self._reads.add(waiters)
         else:
-            for ticket in tickets:
-                self._fail(ticket, NotLeaderError())
+            for waiter in waiters:
+                self._fail(waiter, NotLeaderError())
 
     def _serve_reads(self) -> None:
         if not self._reads or not self.is_leader():
@@ -1224,7 +1224,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         others = [node.id for node in self._SyncObj__otherNodes]
         applied = self.applied_index()
         self._outcomes.extend(
-            Outcome(ticket, applied) for ticket in self._reads.take_ready(others, applied)
+            Outcome(waiter, applied) for waiter in self._reads.take_ready(others, applied)
         )
 
     def _record_read_ack(self, node: NamedNode, round_number: int) -> None:
@@ -1243,14 +1243,14 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def learners(self) -> dict[str, Member]:
         return dict(self._learners)
 
-    def change(self, change: Change, member: Member, ticket: Ticket) -> None:
+    def change(self, change: Change, member: Member, waiter: Waiter) -> None:
         """Queue a membership change. Its outcome is None, once it is committed and applied."""
         if not self.is_leader():
-            self._fail(ticket, NotLeaderError())
+            self._fail(waiter, NotLeaderError())
         elif self._change is not None:
-            self._fail(ticket, MembershipBusyError("another membership change is in progress"))
+            self._fail(waiter, MembershipBusyError("another membership change is in progress"))
         else:
-            self._change = _ChangeRequest(change, member, ticket)
+            self._change = _ChangeRequest(change, member, waiter)
 
     def add_learner(self, member: Member) -> None:
         """Start replicating to a non-voting node (dissertation §4.2.1). Leader only."""
@@ -1296,7 +1296,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             return
         if not self._may_change_configuration():
             self._fail(
-                request.ticket,
+                request.waiter,
                 MembershipBusyError("an earlier membership change is not committed yet; try again"),
             )
             return
@@ -1305,14 +1305,14 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._configuration, request.change, request.member, self.name, connected
         )
         if error:
-            self._fail(request.ticket, MembershipRejectedError(error))
+            self._fail(request.waiter, MembershipRejectedError(error))
             return
         existing = self._configuration.get(request.member.name)
         member = existing if request.change is Change.REMOVE and existing else request.member
         if request.change is not Change.UPDATE:
             self._update_library_voters(request.change, member.name)
         payload = configuration.encode_change(request.change, member)
-        self._append(MEMBERSHIP + payload, [request.ticket])
+        self._append(MEMBERSHIP + payload, [request.waiter])
         self._refresh_configuration()
 
     def _update_library_voters(self, change: Change, name: str) -> None:

@@ -9,13 +9,13 @@ response echoes. A rejected append confirms the round too.
 from collections.abc import Collection
 from typing import NamedTuple
 
-from statehouse_cluster.interfaces import Ticket
+from statehouse_cluster.interfaces import Waiter
 
 
 class _Batch(NamedTuple):
     round: int
     commit_index: int
-    tickets: list[Ticket]
+    waiters: list[Waiter]
 
 
 class ReadIndex:
@@ -24,16 +24,16 @@ class ReadIndex:
     def __init__(self) -> None:
         self.round = 0
         """The round number on outgoing messages."""
-        self._queued: list[Ticket] = []
+        self._queued: list[Waiter] = []
         self._batches: list[_Batch] = []
         self._acked_rounds: dict[str, int] = {}
 
     def __len__(self) -> int:
-        return len(self._queued) + sum(len(batch.tickets) for batch in self._batches)
+        return len(self._queued) + sum(len(batch.waiters) for batch in self._batches)
 
-    def add(self, tickets: list[Ticket]) -> None:
+    def add(self, waiters: list[Waiter]) -> None:
         """Queue reads for the next round."""
-        self._queued.extend(tickets)
+        self._queued.extend(waiters)
 
     def start_round(self, commit_index: int) -> bool:
         """Move the queued reads into a new round. Returns False if there are none.
@@ -53,20 +53,20 @@ class ReadIndex:
         if round_number > self._acked_rounds.get(voter, 0):
             self._acked_rounds[voter] = round_number
 
-    def take_ready(self, other_voters: Collection[str], applied_index: int) -> list[Ticket]:
+    def take_ready(self, other_voters: Collection[str], applied_index: int) -> list[Waiter]:
         """Remove and return the reads that can be served now."""
-        ready: list[Ticket] = []
+        ready: list[Waiter] = []
         while self._batches:
             batch = self._batches[0]
             acks = 1 + sum(self._acked_rounds.get(name, 0) >= batch.round for name in other_voters)
             if acks * 2 <= len(other_voters) + 1 or applied_index < batch.commit_index:
                 break
-            ready.extend(batch.tickets)
+            ready.extend(batch.waiters)
             del self._batches[0]
         return ready
 
-    def drain(self) -> list[Ticket]:
+    def drain(self) -> list[Waiter]:
         """Remove and return all pending reads, after leadership is lost."""
-        pending = [ticket for batch in self._batches for ticket in batch.tickets] + self._queued
+        pending = [waiter for batch in self._batches for waiter in batch.waiters] + self._queued
         self._batches, self._queued = [], []
         return pending

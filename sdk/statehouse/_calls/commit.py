@@ -66,7 +66,7 @@ class PendingCommit:
             raise
 
     def finish(self) -> None:
-        """Release the op id, which allows the cluster to drop its receipt."""
+        """Release the op id, which allows the cluster to drop its stored result."""
         op = vars(self).pop("_op", None)
         if op is not None:
             self._session.op_ids.close(op)

@@ -14,9 +14,9 @@ from statehouse import errors
 from statehouse._calls import history, reads, replay
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._merge.ancestry import (
+    Ancestor,
     Ancestry,
     KeyRange,
-    Part,
     State,
     common_states,
     newest_first,
@@ -284,7 +284,7 @@ class _MergeState:
         may reach the target from a third agent that has not seen the deletion.
         """
         last_ts = await self._last_commit(source)
-        last = Part(State(source.agent_id, last_ts), self._keys)
+        last = Ancestor(State(source.agent_id, last_ts), self._keys)
         is_written = last_ts > self._ancestries[source].forked_at
         return is_written and not self._ancestries[target].contains(last)
 

@@ -51,14 +51,14 @@ class State(NamedTuple):
     commit_ts: int
 
 
-class Part(NamedTuple):
-    """A state that another one contains, for some keys."""
+class Ancestor(NamedTuple):
+    """A state that another one contains, for a key range. Each state is its own ancestor."""
 
     state: State
     keys: KeyRange
 
-    def includes(self, other: Part) -> bool:
-        """Return whether this part subsumes the other."""
+    def includes(self, other: Ancestor) -> bool:
+        """Return whether this ancestor subsumes the other."""
         return (
             self.state.agent_id == other.state.agent_id
             and self.state.commit_ts >= other.state.commit_ts
@@ -71,50 +71,52 @@ class Ancestry:
 
     def __init__(self, state: State, lineage: Lineage, labels: Iterable[Label]) -> None:
         """`labels` are the agent's labels as of that state."""
-        self.merged: dict[str, Part] = {}
-        """The merged parts, by label name."""
+        self.merged: dict[str, Ancestor] = {}
+        """The merged ancestors, by label name."""
         self.label_versions: dict[str, int] = {}
         for label in labels:
-            if part := part_of_label(label):
-                self.merged[label.name] = part
+            if ancestor := ancestor_of_label(label):
+                self.merged[label.name] = ancestor
                 self.label_versions[label.name] = label.version
         self.forked_at = lineage.ancestry[0].forked_at if lineage.ancestry else 0
         """The commit that created the agent, if it is a fork."""
         self.removed_at = lineage.removed_at
         """The preceding removal. Earlier states belong to a previous generation of the name."""
         point = state.commit_ts
-        self.parts = [
-            Part(State(agent_id, point if end is None else min(end, point)), ALL_KEYS)
-            for agent_id, end in lineage.levels()
+        self.ancestors = [
+            Ancestor(State(agent_id, point if end is None else min(end, point)), ALL_KEYS)
+            for agent_id, end in lineage.segments()
         ]
-        self.parts += self.merged.values()
-        self._by_agent: dict[str, list[Part]] = {}
-        for part in self.parts:
-            self._by_agent.setdefault(part.state.agent_id, []).append(part)
+        self.ancestors += self.merged.values()
+        self._by_agent: dict[str, list[Ancestor]] = {}
+        for ancestor in self.ancestors:
+            self._by_agent.setdefault(ancestor.state.agent_id, []).append(ancestor)
 
     def points(self, key: str) -> dict[str, int]:
         """Return the commit_ts up to which each agent is contained, for one key."""
         points: dict[str, int] = {}
-        for (agent_id, commit_ts), keys in self.parts:
+        for (agent_id, commit_ts), keys in self.ancestors:
             if keys.covers(key):
                 points[agent_id] = max(commit_ts, points.get(agent_id, 0))
         return points
 
     def point_before(self, agent_id: str, commit_ts: int, key: str) -> int:
         """Return the last point before `commit_ts` up to which an agent is contained, or 0."""
-        parts = self._by_agent.get(agent_id, [])
-        points = [part.state.commit_ts for part in parts if part.keys.covers(key)]
+        ancestors = self._by_agent.get(agent_id, [])
+        points = [ancestor.state.commit_ts for ancestor in ancestors if ancestor.keys.covers(key)]
         return max([point for point in points if point < commit_ts], default=0)
 
-    def contains(self, part: Part) -> bool:
-        """Return whether the part is already contained."""
-        return any(own.includes(part) for own in self._by_agent.get(part.state.agent_id, ()))
+    def contains(self, ancestor: Ancestor) -> bool:
+        """Return whether the ancestor is already contained."""
+        return any(
+            own.includes(ancestor) for own in self._by_agent.get(ancestor.state.agent_id, ())
+        )
 
 
-def part_of_label(label: Label) -> Part | None:
+def ancestor_of_label(label: Label) -> Ancestor | None:
     """Parse a merge label, or return None for any other label."""
     if label.name.startswith(MERGED):
-        return Part(State(label.name.removeprefix(MERGED), label.commit_ts), ALL_KEYS)
+        return Ancestor(State(label.name.removeprefix(MERGED), label.commit_ts), ALL_KEYS)
     if not label.name.startswith(MERGED_KEYS):
         return None
     try:
@@ -123,23 +125,27 @@ def part_of_label(label: Label) -> Part | None:
         return None  # Set by another client.
     if not (isinstance(agent_id, str) and isinstance(start, str) and isinstance(end, str | None)):
         return None
-    return Part(State(agent_id, label.commit_ts), KeyRange(start, end))
+    return Ancestor(State(agent_id, label.commit_ts), KeyRange(start, end))
 
 
-def label_name(part: Part) -> str:
-    """Return the name of the label that records a part."""
-    if part.keys == ALL_KEYS:
-        return MERGED + part.state.agent_id
-    return MERGED_KEYS + json.dumps([part.state.agent_id, *part.keys], separators=(",", ":"))
+def label_name(ancestor: Ancestor) -> str:
+    """Return the name of the label that records an ancestor."""
+    if ancestor.keys == ALL_KEYS:
+        return MERGED + ancestor.state.agent_id
+    return MERGED_KEYS + json.dumps(
+        [ancestor.state.agent_id, *ancestor.keys], separators=(",", ":")
+    )
 
 
 def uniform_ranges(keys: KeyRange, *ancestries: Ancestry) -> Iterator[KeyRange]:
     """Split a key range into pieces within which all keys have the same ancestry."""
     boundaries = {keys.start}
     for ancestry in ancestries:
-        for part in ancestry.merged.values():
+        for ancestor in ancestry.merged.values():
             boundaries |= {
-                boundary for boundary in part.keys if boundary is not None and keys.covers(boundary)
+                boundary
+                for boundary in ancestor.keys
+                if boundary is not None and keys.covers(boundary)
             }
     starts = sorted(boundaries)
     return map(KeyRange, starts, [*starts[1:], keys.end])

@@ -5,7 +5,7 @@ from itertools import zip_longest
 from typing import Final, NamedTuple
 
 from statehouse import values
-from statehouse._merge.ancestry import Ancestry, KeyRange, Part, label_name
+from statehouse._merge.ancestry import Ancestor, Ancestry, KeyRange, label_name
 from statehouse.embedding import Embedded, Embedding
 from statehouse.errors import TooLargeError
 from statehouse.limits import TRANSACTION_BYTES_MAX, TRANSACTION_OPERATIONS_MAX
@@ -42,62 +42,69 @@ def merge_steps(
     Each commit labels only the keys merged so far, so an interrupted merge can be resumed. Raises
     TooLargeError.
     """
-    parts = _new_parts(source, target, keys)
-    replaced = [name for name, old in target.merged.items() if _is_replaced(name, old, parts)]
-    capacity = TRANSACTION_OPERATIONS_MAX - len(parts) - len(replaced)
+    ancestors = _new_ancestors(source, target, keys)
+    replaced = [name for name, old in target.merged.items() if _is_replaced(name, old, ancestors)]
+    capacity = TRANSACTION_OPERATIONS_MAX - len(ancestors) - len(replaced)
     if atomic:
         _check_capacity(len(written), capacity)
         chunks = [written]
     else:
-        _check_capacity(1, capacity - len(parts))
+        _check_capacity(1, capacity - len(ancestors))
         # An operation and its precondition each name the namespace, the agent and the key.
-        names_bytes = 2 * len((namespace + target.parts[0].state.agent_id).encode())
+        names_bytes = 2 * len((namespace + target.ancestors[0].state.agent_id).encode())
         overhead_bytes = names_bytes + _KEY_OVERHEAD_BYTES
-        chunks = _chunks(written, capacity - len(parts), overhead_bytes, embeddings or {})
+        chunks = _chunks(written, capacity - len(ancestors), overhead_bytes, embeddings or {})
     steps = []
-    previous_parts: dict[str, Part] = {}
+    previous_ancestors: dict[str, Ancestor] = {}
     for chunk, next_chunk in zip_longest(chunks, chunks[1:]):
         if next_chunk:
             end = _separator(chunk[-1].key, next_chunk[0].key)
-            current_parts = _within(parts.values(), KeyRange(keys.start, end))
-            obsolete = [name for name in previous_parts if name not in current_parts]
+            current_ancestors = _within(ancestors.values(), KeyRange(keys.start, end))
+            obsolete = [name for name in previous_ancestors if name not in current_ancestors]
         else:
-            current_parts = parts
-            obsolete = [name for name in (*replaced, *previous_parts) if name not in current_parts]
-        labels = [LabelChange(name, part.state.commit_ts) for name, part in current_parts.items()]
+            current_ancestors = ancestors
+            obsolete = [
+                name for name in (*replaced, *previous_ancestors) if name not in current_ancestors
+            ]
+        labels = [
+            LabelChange(name, ancestor.state.commit_ts)
+            for name, ancestor in current_ancestors.items()
+        ]
         labels += [LabelChange(name, 0) for name in obsolete]
         steps.append(MergeStep(chunk, tuple(labels)))
-        previous_parts = current_parts
+        previous_ancestors = current_ancestors
     return steps
 
 
-def _new_parts(source: Ancestry, target: Ancestry, keys: KeyRange) -> dict[str, Part]:
-    """Return the parts that only the source contains, by the name of the label to set."""
-    target_id = target.parts[0].state.agent_id
-    parts = _within(source.parts, keys).items()
+def _new_ancestors(source: Ancestry, target: Ancestry, keys: KeyRange) -> dict[str, Ancestor]:
+    """Return the ancestors that only the source contains, by the name of the label to set."""
+    target_id = target.ancestors[0].state.agent_id
+    ancestors = _within(source.ancestors, keys).items()
     return {
-        name: part
-        for name, part in parts
-        if part.state.agent_id != target_id and not target.contains(part)
+        name: ancestor
+        for name, ancestor in ancestors
+        if ancestor.state.agent_id != target_id and not target.contains(ancestor)
     }
 
 
-def _within(parts: Iterable[Part], keys: KeyRange) -> dict[str, Part]:
-    """Clip the parts to a range. If two have the same label, keep the later one."""
-    clipped: dict[str, Part] = {}
-    for state, part_keys in parts:
-        overlap = part_keys.overlap(keys)
+def _within(ancestors: Iterable[Ancestor], keys: KeyRange) -> dict[str, Ancestor]:
+    """Clip the ancestors to a range. If two have the same label, keep the later one."""
+    clipped: dict[str, Ancestor] = {}
+    for state, ancestor_keys in ancestors:
+        overlap = ancestor_keys.overlap(keys)
         if overlap is not None:
-            part = Part(state, overlap)
-            name = label_name(part)
+            ancestor = Ancestor(state, overlap)
+            name = label_name(ancestor)
             clipped[name] = max(
-                part, clipped.get(name, part), key=lambda candidate: candidate.state.commit_ts
+                ancestor,
+                clipped.get(name, ancestor),
+                key=lambda candidate: candidate.state.commit_ts,
             )
     return clipped
 
 
-def _is_replaced(name: str, old: Part, parts: Mapping[str, Part]) -> bool:
-    return name not in parts and any(part.includes(old) for part in parts.values())
+def _is_replaced(name: str, old: Ancestor, ancestors: Mapping[str, Ancestor]) -> bool:
+    return name not in ancestors and any(ancestor.includes(old) for ancestor in ancestors.values())
 
 
 def _chunks(

@@ -19,7 +19,7 @@ class Identity:
         self.born_at = born_at
         self.acknowledged_through = 0
         """All outcomes up to this sequence number are known, so the cluster may drop their
-        receipts.
+        stored results.
         """
         self._last = 0
         self._closed: set[int] = set()
@@ -80,7 +80,7 @@ class OpIds:
         return op.identity.acknowledged_through
 
     def close(self, op: Op) -> None:
-        """Allow the cluster to drop this op's receipt.
+        """Allow the cluster to drop this op's stored result.
 
         Lock-free, because finalizers call it and may run while the lock is held.
         """

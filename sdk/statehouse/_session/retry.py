@@ -182,25 +182,25 @@ class RetryState:
         self, failure: FailedAttempt, error: errors.StatehouseError
     ) -> errors.StatehouseError:
         if self._rule is Rule.OP_ID:
-            return self._commit_error(error, receipt_expired=failure.needs_new_op_id)
+            return self._commit_error(error, result_expired=failure.needs_new_op_id)
         if self._may_have_executed(failure):
             advice = "it may or may not have taken effect: check the cluster status"
             return errors.DeadlineExceededError(f"{error}; {advice}")
         return error
 
     def _commit_error(
-        self, error: errors.StatehouseError, *, receipt_expired: bool
+        self, error: errors.StatehouseError, *, result_expired: bool
     ) -> errors.StatehouseError:
         if self.uncertain:
             advice = (
-                "the cluster no longer has its receipt: read the keys that it would have"
+                "the cluster no longer has its stored result: read the keys that it would have"
                 " written, and start a new transaction only if the writes are missing"
-                if receipt_expired
+                if result_expired
                 else "call commit() again on the same transaction (this error's `transaction`)"
                 " to learn the outcome without writing twice"
             )
             text = f"the transaction may or may not be committed; {advice} ({error})"
-            return errors.OutcomeUnknownError(text, error, receipt_expired)
+            return errors.OutcomeUnknownError(text, error, result_expired)
         if isinstance(error, errors.TransactionError):
             return error
         return errors.TransactionAbortedError(f"nothing was committed: {error}", error)

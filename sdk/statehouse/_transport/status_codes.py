@@ -33,7 +33,7 @@ REASONS: Final[dict[int, ErrorMapping]] = {
     common.REASON_TOO_LARGE: ErrorMapping(errors.TooLargeError, False, _NOT_APPLIED),
     common.REASON_NOT_LEADER: ErrorMapping(errors.NoLeaderError, True, _NOT_APPLIED),
     common.REASON_NO_LEADER: ErrorMapping(errors.NoLeaderError, True, _NOT_APPLIED),
-    # A conflict leaves a receipt, so that no late duplicate of the op id can commit after it.
+    # A conflict leaves a stored result, so that no late duplicate of the op id can commit after it.
     common.REASON_CONFLICT: ErrorMapping(errors.ConflictError, False, _NEVER_APPLIED),
     common.REASON_OP_ID_REUSED: ErrorMapping(errors.ProtocolError, False, _NOT_APPLIED),
     common.REASON_OP_ID_EXPIRED: ErrorMapping(errors.OutcomeUnknownError, False, _NOT_APPLIED),
@@ -56,7 +56,7 @@ REASONS: Final[dict[int, ErrorMapping]] = {
     ),
     common.REASON_INTERNAL: ErrorMapping(errors.ServerError, False, _MAYBE_APPLIED),
     common.REASON_NOT_READY: ErrorMapping(errors.UnavailableError, True, _NOT_APPLIED),
-    # For a commit, these leave a receipt like a conflict. A read has no effect anyway.
+    # For a commit, these leave a stored result like a conflict. A read has no effect anyway.
     common.REASON_FUTURE_POINT: ErrorMapping(errors.PointOutOfRangeError, False, _NEVER_APPLIED),
     common.REASON_LABEL_NOT_FOUND: ErrorMapping(errors.LabelNotFoundError, False, _NEVER_APPLIED),
     common.REASON_AGENT_NOT_FOUND: ErrorMapping(errors.AgentNotFoundError, False, _NEVER_APPLIED),

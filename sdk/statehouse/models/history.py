@@ -150,7 +150,7 @@ class Lineage(Model):
     forks: tuple[ForkPoint, ...]
     removed_at: int = 0
 
-    def levels(self) -> Iterator[tuple[str, int | None]]:
+    def segments(self) -> Iterator[tuple[str, int | None]]:
         """Yield the agent and each ancestor, with the last commit_ts visible from it.
 
         For the agent itself that is None, meaning no bound.

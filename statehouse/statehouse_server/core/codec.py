@@ -44,7 +44,7 @@ def event_hash(previous: bytes, body: bytes) -> bytes:
 
 
 STORE_FORMAT: Final = 4
-_GROUP_FORMAT_1, _GROUP_FORMAT = b"\x01", b"\x02"
+_ENTRY_FORMAT_1, _ENTRY_FORMAT = b"\x01", b"\x02"
 _EVENT_FORMAT_1: Final = b"\x01"
 _EVENT_FORMAT: Final = b"\x02"
 _EVENT_FORMATS: Final = (_EVENT_FORMAT, _EVENT_FORMAT_1)
@@ -54,8 +54,8 @@ class CodecError(Exception):
     """Bytes cannot be decoded."""
 
 
-class Group(Struct, frozen=True, array_like=True, gc=False):
-    """One log entry: the leader's timestamp and a batch of encoded submissions."""
+class EntryBody(Struct, frozen=True, array_like=True, gc=False):
+    """A log entry's decoded payload: the leader's timestamp and the encoded submissions."""
 
     committed_at_us: int
     submissions: tuple[bytes, ...]
@@ -75,15 +75,15 @@ class Group(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Head(Struct, frozen=True, array_like=True, gc=False):
-    """The head of the history: the state that the next group is applied to."""
+    """The head of the history: the state that the next log entry is applied to."""
 
     commit_ts: int = 0
     committed_at_us: int = 0
     chain_hash: bytes = GENESIS
     sessions_floor: int = 0
     """Clients without a session that started before this commit_ts are rejected."""
-    receipts_from: int = 0
-    """The lowest log index that may still have a receipt group."""
+    results_from: int = 0
+    """The lowest log index that may still have stored results."""
     level: int = 1
     """The feature level: the rules by which entries are applied."""
     claims: int = 0
@@ -117,30 +117,30 @@ Latest = tuple[int, int, int, int]
 """The last version of a key: version, commit_ts, kind, committed_at_us."""
 
 
-RejectedReceipt = tuple[bytes, Rejected]
+StoredRejection = tuple[bytes, Rejected]
 """The fingerprint of a rejected transaction, and the rejection."""
 
-Receipt = int | RejectedReceipt
+StoredResult = int | StoredRejection
 """The outcome of an op id: its commit_ts, or the rejection."""
 
 
-class Receipts(Struct, frozen=True, array_like=True, gc=False):
-    """The receipts of one client from one log entry, by sequence."""
+class StoredResults(Struct, frozen=True, array_like=True, gc=False):
+    """The stored results of one client from one log entry, by sequence."""
 
     committed: dict[int, int]
     """The commit_ts; the rest of the result is rebuilt from the event."""
-    rejected: dict[int, RejectedReceipt]
+    rejected: dict[int, StoredRejection]
 
-    def get(self, sequence: int) -> Receipt | None:
+    def get(self, sequence: int) -> StoredResult | None:
         return self.committed.get(sequence) or self.rejected.get(sequence)
 
 
-GroupAge = tuple[int, int]
-"""When a log entry with receipts was committed, and the last commit_ts after it."""
+ExpiryAge = tuple[int, int]
+"""When a log entry with stored results was committed, and the last commit_ts after it."""
 
 
-GroupClients = dict[bytes, int]
-"""The clients with receipts from one log entry, each with its highest sequence."""
+ExpiryClients = dict[bytes, int]
+"""The clients with stored results from one log entry, each with its highest sequence."""
 
 
 class Session(Struct, array_like=True, gc=False):
@@ -149,22 +149,22 @@ class Session(Struct, array_like=True, gc=False):
     acknowledged: int
     """The client will not retry sequences up to this one."""
     expired: int
-    """The highest sequence whose receipt has expired."""
+    """The highest sequence whose stored result has expired."""
     highest: int
     """The highest sequence that has an outcome."""
     last_index: int
-    """The log index of the client's newest receipt."""
+    """The log index of the client's newest stored result."""
     user: str = ""
     """The only user who may use this client id; empty if it has no owner."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_group = msgspec.msgpack.Decoder(Group).decode
+_decode_entry_body = msgspec.msgpack.Decoder(EntryBody).decode
 _decode_submission = msgspec.msgpack.Decoder(Submission).decode
 _decode_transaction = msgspec.msgpack.Decoder(Transaction).decode
 _decode_event = msgspec.msgpack.Decoder(EventBody).decode
-_decode_receipts = msgspec.msgpack.Decoder(Receipts).decode
-_decode_group_clients = msgspec.msgpack.Decoder(GroupClients).decode
+_decode_results = msgspec.msgpack.Decoder(StoredResults).decode
+_decode_expiry_clients = msgspec.msgpack.Decoder(ExpiryClients).decode
 _decode_session = msgspec.msgpack.Decoder(Session).decode
 _decode_state = msgspec.msgpack.Decoder(State).decode
 
@@ -210,28 +210,28 @@ def decode_submission(data: bytes) -> Submission:
         raise CodecError(f"malformed submission: {error}") from None
 
 
-def encode_group(group: Group) -> bytes:
+def encode_entry_body(body: EntryBody) -> bytes:
     """Builds the payload of a log entry."""
-    return _GROUP_FORMAT + _encode(group)
+    return _ENTRY_FORMAT + _encode(body)
 
 
-def decode_group(payload: bytes) -> Group:
+def decode_entry_body(payload: bytes) -> EntryBody:
     header = payload[:1]
-    if header == _GROUP_FORMAT_1:
+    if header == _ENTRY_FORMAT_1:
         raise CodecError(f"log entry of feature level 1: {TOO_OLD}")
-    if header != _GROUP_FORMAT:
+    if header != _ENTRY_FORMAT:
         raise CodecError(
             f"log entry of unknown format {header.hex() or 'none'}; this release supports only "
             "02: run the version that wrote it"
         )
-    group = decoded(_decode_group, payload[1:], "group")
-    if group.committed_at_us < 0:
-        raise CodecError(f"malformed group: committed_at is {group.committed_at_us}")
-    if group.level > FEATURE_LEVEL:
-        raise CodecError(outdated(group.level))
-    if group.level < LEVEL_MIN or len(group.seed) != SEED_BYTES:
-        raise CodecError(f"malformed group: level {group.level}, {len(group.seed)} bytes of seed")
-    return group
+    body = decoded(_decode_entry_body, payload[1:], "log entry")
+    if body.committed_at_us < 0:
+        raise CodecError(f"malformed log entry: committed_at is {body.committed_at_us}")
+    if body.level > FEATURE_LEVEL:
+        raise CodecError(outdated(body.level))
+    if body.level < LEVEL_MIN or len(body.seed) != SEED_BYTES:
+        raise CodecError(f"malformed log entry: level {body.level}, {len(body.seed)} bytes of seed")
+    return body
 
 
 def salts(seed: bytes) -> Iterator[bytes]:
@@ -355,31 +355,31 @@ def record_salt(row: bytes) -> bytes:
 _VALUE_AT: Final = RECORD_HEADER_BYTES + SALT_BYTES
 
 
-def encode_receipts(receipts: Receipts) -> bytes:
-    return _encode(receipts)
+def encode_results(stored_results: StoredResults) -> bytes:
+    return _encode(stored_results)
 
 
-def decode_receipts(row: bytes) -> Receipts:
-    return decoded(_decode_receipts, row, "receipts row")
+def decode_results(row: bytes) -> StoredResults:
+    return decoded(_decode_results, row, "results row")
 
 
-_GROUP_AGE = Packed(">QQ")
+_EXPIRY_AGE = Packed(">QQ")
 
 
-def encode_receipt_group(age: GroupAge, clients: GroupClients) -> bytes:
-    """Encodes a receipt group; the age comes first so that it can be decoded on its own."""
-    return _GROUP_AGE.pack(*age) + _encode(clients)
+def encode_result_expiry(age: ExpiryAge, clients: ExpiryClients) -> bytes:
+    """Encodes a result expiry row; the age comes first so that it can be decoded on its own."""
+    return _EXPIRY_AGE.pack(*age) + _encode(clients)
 
 
-def decode_group_age(row: bytes) -> GroupAge:
-    if len(row) < _GROUP_AGE.size:
-        raise CodecError(f"malformed receipt group row: {len(row)} bytes")
-    age: GroupAge = _GROUP_AGE.unpack_from(row)
+def decode_expiry_age(row: bytes) -> ExpiryAge:
+    if len(row) < _EXPIRY_AGE.size:
+        raise CodecError(f"malformed result expiry row: {len(row)} bytes")
+    age: ExpiryAge = _EXPIRY_AGE.unpack_from(row)
     return age
 
 
-def decode_group_clients(row: bytes) -> GroupClients:
-    return decoded(_decode_group_clients, row[_GROUP_AGE.size :], "receipt group")
+def decode_expiry_clients(row: bytes) -> ExpiryClients:
+    return decoded(_decode_expiry_clients, row[_EXPIRY_AGE.size :], "result expiry row")
 
 
 def encode_session(session: Session) -> bytes:

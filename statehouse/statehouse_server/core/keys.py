@@ -36,10 +36,10 @@ class Table(IntEnum):
     """namespace, agent, commit_ts -> the event's number within the agent."""
     TIMES = 5
     """committed_at_us -> the last commit_ts with that timestamp."""
-    RECEIPTS = 6
-    """client id, highest sequence -> the client's receipts from one log entry."""
-    RECEIPT_GROUPS = 7
-    """log index -> the entry's timestamp and the keys of its receipt rows."""
+    RESULTS = 6
+    """client id, highest sequence -> the client's stored results from one log entry."""
+    RESULT_EXPIRIES = 7
+    """log index -> the entry's timestamp and the keys of its result rows."""
     SESSIONS = 8
     """client id -> session."""
     AGENTS = 9
@@ -83,7 +83,15 @@ class Table(IntEnum):
     @property
     def column_family(self) -> str:
         """The table's name in RocksDB."""
-        return "LIVES" if self is Table.GENERATIONS else self.name
+        return _FORMER_NAMES.get(self, self.name)
+
+
+_FORMER_NAMES = {
+    Table.RESULTS: "RECEIPTS",
+    Table.RESULT_EXPIRIES: "RECEIPT_GROUPS",
+    Table.GENERATIONS: "LIVES",
+}
+"""Existing databases have these column families, so renamed tables keep their names on disk."""
 
 
 META_FORMAT = b"format"
@@ -158,8 +166,8 @@ def decode_record_suffix(row_key: bytes) -> tuple[int, int]:
     return _U64_MAX - commit_ts, _U64_MAX - version
 
 
-def receipts_key(client_id: bytes, highest: int) -> bytes:
-    """The key of a row of receipts; `highest` is the highest sequence in it."""
+def results_key(client_id: bytes, highest: int) -> bytes:
+    """The key of a row of stored results; `highest` is the highest sequence in it."""
     return client_id + highest.to_bytes(8, "big")
 
 

@@ -27,10 +27,10 @@ METADATA_CAUSES_MAX: Final = 64
 """Entries of one transaction's caused_by."""
 
 PROVENANCE_ENTRIES_MAX: Final = 1024
-"""Observations and links of one transaction."""
+"""Provenance entries of one transaction: reads and causes from `tx.observe` and `tx.link`."""
 
 PROVENANCE_BYTES_MAX: Final = 256 * 1024
-"""UTF-8 bytes of the names in those observations and links."""
+"""UTF-8 bytes of the names in those provenance entries."""
 
 JSON_DEPTH_MAX: Final = 512
 """Levels of nesting of a JSON value."""
@@ -44,7 +44,7 @@ TRANSACTION_RANGES_MAX: Final = 64
 RANGE_EVENTS_MAX: Final = 1000
 """Events since those range reads that a commit checks for conflicts."""
 
-GROUP_RANGE_EVENTS_MAX: Final = 16 * 1000
+ENTRY_RANGE_EVENTS_MAX: Final = 16 * 1000
 """The same, for all transactions that share a log entry."""
 
 TTL_US_MIN: Final = 1_000_000
@@ -114,14 +114,14 @@ with the largest backlog is disconnected."""
 ARRIVING_BYTES_MAX: Final = 64 * 1024 * 1024
 """Bytes of partially received requests; beyond it, the largest sender is disconnected."""
 
-GROUP_TRANSACTIONS_MAX: Final = 1024
+ENTRY_TRANSACTIONS_MAX: Final = 1024
 """Transactions that share one log entry."""
 
-GROUP_BYTES_MAX: Final = 4 * 1024 * 1024
+ENTRY_BYTES_MAX: Final = 4 * 1024 * 1024
 """Bytes of transactions after which a log entry is full."""
 
-RECEIPT_WINDOW_US: Final = 60 * 60 * 1_000_000
-"""Microseconds of commit time for which a receipt is kept to deduplicate retries."""
+DEDUP_WINDOW_US: Final = 60 * 60 * 1_000_000
+"""Microseconds of commit time for which a commit's result is kept to deduplicate retries."""
 
 OPEN_TRANSACTIONS_MAX: Final = 4096
 """Transactions of the v1 protocol staged on one node."""
@@ -178,8 +178,8 @@ DISK_RESERVE_BYTES_MIN: Final = 512 * 1024 * 1024
 DISK_RESERVE_BYTES_MAX: Final = 4 * 1024 * 1024 * 1024
 """Upper bound of that reserve, for large disks."""
 
-RECEIPT_GROUPS_EXPIRED_MAX: Final = 4
-"""Expired receipt groups that are deleted while one log entry is applied."""
+RESULT_EXPIRY_ENTRIES_MAX: Final = 4
+"""Earlier log entries whose expired results are deleted while one log entry is applied."""
 
-TRIMMED_RECEIPT_GROUPS_MAX: Final = 256
+TRIM_RESULT_EXPIRY_ENTRIES_MAX: Final = 256
 """The same, for a log entry that trims history."""

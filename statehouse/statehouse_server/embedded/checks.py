@@ -62,7 +62,7 @@ def check(path: Path, reserve_bytes: int) -> None:
 
 def check_standalone(identity: Identity) -> None:
     """Raise EmbeddedOpenError if the directory's node may have peers."""
-    if identity.cluster_id and not is_standalone(identity.bound_members):
+    if identity.cluster_id and not is_standalone(identity.initial_members):
         raise EmbeddedOpenError(
             f"it belongs to {identity.name}, a member of a cluster; start statehoused and connect"
             " to its host:port"

@@ -26,7 +26,7 @@ _BUSY_GRACE_S = 0.02
 
 
 class BarrierBatch:
-    """Reads that share one barrier. Serves as the ticket of the barrier request."""
+    """Reads that share one barrier. Serves as the waiter of the barrier request."""
 
     def __init__(self, durations: Histogram) -> None:
         self.readers: list[asyncio.Future[None]] = []
@@ -76,8 +76,8 @@ class Barriers:
 
 
 @dataclass(slots=True, eq=False)
-class CommitTicket:
-    """A commit in flight. Serves as the ticket of its proposal."""
+class CommitWaiter:
+    """A commit in flight. Serves as the waiter of its proposal."""
 
     callback: CommitCallback
     size_bytes: int
@@ -112,7 +112,7 @@ class CommitsInFlight:
         started_s: float,
         *,
         is_background: bool = False,
-    ) -> CommitTicket | None:
+    ) -> CommitWaiter | None:
         """Register a commit, or return None if the queue is full.
 
         `is_background` marks background work (retention, erasure, expiry) that no client waits for.
@@ -127,7 +127,7 @@ class CommitsInFlight:
         self._background_count += is_background
         generation = self._generations[-1]
         generation.count += 1
-        return CommitTicket(callback, size_bytes, started_s, generation, is_background)
+        return CommitWaiter(callback, size_bytes, started_s, generation, is_background)
 
     def is_busy(self) -> bool:
         """Whether clients are committing."""
@@ -147,24 +147,24 @@ class CommitsInFlight:
         self._counts.count_failed_commit(error)
         return error
 
-    def end(self, outcomes: Sequence[tuple[CommitTicket, Committed | Exception]]) -> None:
+    def end(self, outcomes: Sequence[tuple[CommitWaiter, Committed | Exception]]) -> None:
         """Unregister completed commits and call their callbacks."""
         errors = [outcome for _, outcome in outcomes if isinstance(outcome, Exception)]
-        self._counts.end_commits([ticket.started_s for ticket, _ in outcomes], errors)
+        self._counts.end_commits([waiter.started_s for waiter, _ in outcomes], errors)
         now_s = time.monotonic()
-        for ticket, outcome in outcomes:
+        for waiter, outcome in outcomes:
             self.count -= 1
-            self.size_bytes -= ticket.size_bytes
-            ticket.generation.count -= 1
-            if ticket.is_background:
+            self.size_bytes -= waiter.size_bytes
+            waiter.generation.count -= 1
+            if waiter.is_background:
                 self._background_count -= 1
             else:
                 self._ended_at_s = now_s
-            ticket.callback(outcome)
+            waiter.callback(outcome)
         while len(self._generations) > 1 and not self._generations[0].count:
-            for waiter in self._generations.popleft().waiters:
-                if not waiter.done():
-                    waiter.set_result(None)
+            for future in self._generations.popleft().waiters:
+                if not future.done():
+                    future.set_result(None)
 
     async def wait_for_earlier(self) -> None:
         """Wait until every commit now in flight has completed."""
@@ -225,7 +225,7 @@ class NotifyingMachine:
         self._apply_durations = apply_durations
         self.position = machine.position
         self.configuration = machine.configuration
-        self.group = machine.group
+        self.build_payload = machine.build_payload
         self.now_us = machine.now_us
         self.sync = machine.sync
         self.prepare_checkpoint = machine.prepare_checkpoint

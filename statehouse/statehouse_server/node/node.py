@@ -37,7 +37,7 @@ from statehouse_server.node.async_bridge import (
     Barriers,
     CommitCallback,
     CommitsInFlight,
-    CommitTicket,
+    CommitWaiter,
     Notifier,
     NotifyingMachine,
     call_in_thread,
@@ -66,8 +66,8 @@ def bounds(disk_reserve_bytes: int, **others: int) -> Bounds:
     """The consensus limits that fit the state machine's. `others` are more fields of Bounds."""
     return Bounds(
         disk_reserve_bytes=disk_reserve_bytes,
-        group_commands_max=limits.GROUP_TRANSACTIONS_MAX,
-        group_bytes_max=limits.GROUP_BYTES_MAX,
+        entry_commands_max=limits.ENTRY_TRANSACTIONS_MAX,
+        entry_bytes_max=limits.ENTRY_BYTES_MAX,
         queue_commands_max=limits.QUEUE_TRANSACTIONS_MAX,
         **others,
     )
@@ -235,11 +235,11 @@ class Node:
         proposals = []
         for submission, callback in commits:
             command = encode(submission)
-            ticket = add(callback, len(command), now_s, is_background=not submission.transaction)
-            if ticket is None:
+            waiter = add(callback, len(command), now_s, is_background=not submission.transaction)
+            if waiter is None:
                 callback(self.in_flight.overload())
             else:
-                proposals.append((command, ticket))
+                proposals.append((command, waiter))
         if proposals:
             self._consensus.propose_all(proposals)
 
@@ -277,11 +277,11 @@ class Node:
     def _complete(self, outcomes: list[Outcome]) -> None:
         completed = []
         for outcome in outcomes:
-            ticket = outcome.ticket
-            if isinstance(ticket, BarrierBatch):
-                ticket.complete(outcome)
-            elif isinstance(ticket, CommitTicket):
-                completed.append((ticket, self._commit_outcome(outcome)))
+            waiter = outcome.waiter
+            if isinstance(waiter, BarrierBatch):
+                waiter.complete(outcome)
+            elif isinstance(waiter, CommitWaiter):
+                completed.append((waiter, self._commit_outcome(outcome)))
         self.in_flight.end(completed)
 
     def _commit_outcome(self, outcome: Outcome) -> Committed | Exception:

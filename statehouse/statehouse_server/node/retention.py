@@ -81,7 +81,7 @@ class RetentionWorker:
         if not head.rules or head.erasures or not self._node.is_leader():
             return False
         with self._store.view() as view:
-            reachable = view.resolve_time(now_us - limits.RECEIPT_WINDOW_US)
+            reachable = view.resolve_time(now_us - limits.DEDUP_WINDOW_US)
             due = is_due(
                 view.sweep, reachable, now_us, is_low_on_space=self._node.is_low_on_space()
             )

@@ -217,7 +217,7 @@ def create_data_directory(
                     name=member.name,
                     uuid=member.uuid,
                     cluster_id=cluster_id,
-                    bound_members=(member,),
+                    initial_members=(member,),
                     has_journal=True,
                 )
             )
@@ -263,7 +263,7 @@ def append(store: state_store.StateStore, *commands: bytes) -> Sequence[CommitRe
     """Apply commands as the next log entry, bypassing consensus, and return their results."""
     applied = store.position()
     position = Position(applied.index + 1, applied.term)
-    [results] = store.apply([Entry(*position, store.group(commands))], position, None)
+    [results] = store.apply([Entry(*position, store.build_payload(commands))], position, None)
     return results
 
 

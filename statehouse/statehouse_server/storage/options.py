@@ -38,7 +38,7 @@ _WITHOUT_BLOOM_FILTER = (
     Table.EVENTS,
     Table.AGENT_EVENTS,
     Table.TIMES,
-    Table.RECEIPT_GROUPS,
+    Table.RESULT_EXPIRIES,
     Table.FORKS,
     Table.RUNS,
     Table.CAUSES,

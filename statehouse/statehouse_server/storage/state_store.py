@@ -21,7 +21,7 @@ from statehouse_server.core import codec, feature_levels, limits
 from statehouse_server.core.access import Access
 from statehouse_server.core.apply.engine import Engine, batches
 from statehouse_server.core.apply.retention import watermarks
-from statehouse_server.core.codec import Group, Head, State
+from statehouse_server.core.codec import EntryBody, Head, State
 from statehouse_server.core.errors import InvariantViolation
 from statehouse_server.core.keys import META_CONFIGURATION, META_STATE, Table
 from statehouse_server.core.model import CommitResult, Origin
@@ -43,8 +43,8 @@ _TRIMMED_TABLES = (
     Table.AGENT_EVENTS,
     Table.RUNS,
     Table.CAUSES,
-    Table.RECEIPTS,
-    Table.RECEIPT_GROUPS,
+    Table.RESULTS,
+    Table.RESULT_EXPIRIES,
     Table.SESSIONS,
     Table.PINS,
     Table.TIMES,
@@ -71,8 +71,8 @@ class StateStore:
     ) -> None:
         """Opens or creates the store in `directory`. Raises StoreOpenError.
 
-        `now_us` returns UTC microseconds for the groups that this node builds. `reserve_bytes` is
-        the disk space reserved for compactions.
+        `now_us` returns UTC microseconds for the log entries that this node builds. `reserve_bytes`
+        is the disk space reserved for compactions.
         """
         self._reserve_bytes = reserve_bytes
         self._random_bytes = random_bytes
@@ -236,16 +236,20 @@ class StateStore:
         return self._configuration
 
     def now_us(self) -> int:
-        """Returns the clock that timestamps this node's groups."""
+        """Returns the clock that timestamps this node's log entries."""
         return self._now_us()
 
-    def group(self, commands: Sequence[bytes], level: int = feature_levels.LEVEL_MIN) -> bytes:
+    def build_payload(
+        self, commands: Sequence[bytes], level: int = feature_levels.LEVEL_MIN
+    ) -> bytes:
         """Builds the payload of a log entry, with this node's time."""
         time_us = max(self._now_us() - self._clock_lead_us(), self._state.head.committed_at_us)
         seed = self._random_bytes(codec.SEED_BYTES)
         erases = self._state.head.erasures > 0
         trims = watermarks.TRIM in commands
-        return codec.encode_group(Group(time_us, tuple(commands), level, seed, erases, trims))
+        return codec.encode_entry_body(
+            EntryBody(time_us, tuple(commands), level, seed, erases, trims)
+        )
 
     def apply(
         self, entries: Sequence[Entry], position: Position, configuration: bytes | None
@@ -255,8 +259,8 @@ class StateStore:
         Entries share a write batch, except those that erase or trim: such a step must see all
         earlier writes, and later entries must see its changes.
         """
-        groups = [(entry, codec.decode_group(entry.payload)) for entry in entries]
-        *earlier, last = batches(groups)
+        decoded = [(entry, codec.decode_entry_body(entry.payload)) for entry in entries]
+        *earlier, last = batches(decoded)
         results: list[Sequence[CommitResult]] = []
         for batch in earlier:
             last_entry = batch[-1][0]
@@ -265,7 +269,7 @@ class StateStore:
 
     def _apply(
         self,
-        entries: Sequence[tuple[Entry, Group]],
+        entries: Sequence[tuple[Entry, EntryBody]],
         position: Position,
         configuration: bytes | None,
     ) -> list[Sequence[CommitResult]]:
@@ -274,11 +278,11 @@ class StateStore:
         engine = Engine(self._engine_view)
         index = self._state.index
         results: list[Sequence[CommitResult]] = []
-        for entry, group in entries:
+        for entry, body in entries:
             if entry.index <= index:
                 raise InvariantViolation(f"entry {entry.index} comes after {index}")
             index = entry.index
-            results.append(engine.apply(group, index))
+            results.append(engine.apply(body, index))
         if position.index < index:
             raise InvariantViolation(f"position {position.index} is before entry {index}")
         puts, deletes, head, latest, live, leases = engine.effects()

@@ -9,7 +9,7 @@ from statehouse_server.core.apply.retention.watermarks import compacted_range_at
 from statehouse_server.core.codec import Head, Latest, decode_latest
 from statehouse_server.core.keys import Table, u64
 
-_RECEIPT_GROUPS: Final = Table.RECEIPT_GROUPS
+_RESULT_EXPIRIES: Final = Table.RESULT_EXPIRIES
 
 REPLACE_MEMBER: Final = (
     "remove this member and add a new one with another data directory; if it is the only one, "
@@ -158,15 +158,15 @@ class EngineView:
         self._rows = rows
         self._head = head
         self._last_versions = LastVersions(rows)
-        self._receipt_groups = QueuedRows(rows, _RECEIPT_GROUPS)
+        self._result_expiries = QueuedRows(rows, _RESULT_EXPIRIES)
         self.get, self.last, self.latest = rows.get, rows.last, self._last_versions.get
 
     def head(self) -> Head:
         return self._head
 
     def first(self, table: Table, key: bytes) -> Row | None:
-        if table is _RECEIPT_GROUPS:
-            return self._receipt_groups.first(key)
+        if table is _RESULT_EXPIRIES:
+            return self._result_expiries.first(key)
         return self._rows.first(table, key)
 
     def advance(self, head: Head, latest: dict[bytes, Latest]) -> None:

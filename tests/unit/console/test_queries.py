@@ -28,7 +28,7 @@ def test_trimmed_input_does_not_hide_the_others(tmp_path, monkeypatch):
             ]
             plan = await node.commit(("planner", "plan", '"go"'), preconditions=read)
             await node.commit(("clock", "time", "2"))
-            ahead_us = 2 * limits.RECEIPT_WINDOW_US
+            ahead_us = 2 * limits.DEDUP_WINDOW_US
             await node.commit(("notes", "now", "1"))
             with node.node.applied() as view:
                 sweep = view.sweep

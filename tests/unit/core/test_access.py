@@ -8,7 +8,7 @@ from statehouse_server.core.errors import Reason
 from statehouse_server.core.model import Committed, Kind, Operation
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import Writer, group, system_operation, transaction, write
+from tests.oracle.writing import Writer, entry_body, system_operation, transaction, write
 
 PERMANENT, EXPIRING = Token("t1", "a" * 64), Token("t2", "b" * 64, 9)
 ADMIN = User("root", ("admin",), (PERMANENT,))
@@ -36,7 +36,9 @@ class Cluster:
             assert isinstance(self.set(record), Committed)
 
     def set(self, *records):
-        return self.store.apply(group(self.writer.submit(*map(system_operation, records))))[0][0]
+        return self.store.apply(entry_body(self.writer.submit(*map(system_operation, records))))[0][
+            0
+        ]
 
     def rejection(self, *records):
         result = self.set(*records)
@@ -104,17 +106,17 @@ def test_first_record_must_create_an_admin():
 
 def test_last_admin_cannot_be_removed():
     cluster = Cluster(ADMIN, User("ada", ("admin",)))
-    cluster.store.apply(group(cluster.writer.submit(write("k"))))
+    cluster.store.apply(entry_body(cluster.writer.submit(write("k"))))
     assert "would be left with a non-expiring token" in cluster.rejection(
         User("root", deleted=True)
     )
     cluster.set(User("ada", ("admin",), (Token("t3", "c" * 64),)))
-    # Both in one group: the second one is rejected.
+    # Both in one log entry: the second one is rejected.
     submissions = [
         cluster.writer.submit(system_operation(User(name, deleted=True)))
         for name in ("root", "ada")
     ]
-    first, second = cluster.store.apply(group(*submissions))[0]
+    first, second = cluster.store.apply(entry_body(*submissions))[0]
     assert isinstance(first, Committed)
     assert "last admin cannot be removed" in second.message
     assert "last admin cannot be removed" in cluster.rejection(User("ada", ("reader",)))
@@ -155,11 +157,11 @@ def test_assigned_role_cannot_be_removed():
     cluster = Cluster(ADMIN, billing, User("ada", ("billing",)))
     assert "is assigned to ada; unassign" in cluster.rejection(deletion)
     submit = cluster.writer.submit
-    # All in one group: the check must see its changes, not only stored rows.
+    # All in one log entry: the check must see its changes, not only stored rows.
     changes = User("zoe", ("billing",)), User("ada", deleted=True), deletion, User("zoe"), deletion
-    results = cluster.store.apply(group(*[submit(system_operation(record)) for record in changes]))[
-        0
-    ]
+    results = cluster.store.apply(
+        entry_body(*[submit(system_operation(record)) for record in changes])
+    )[0]
     assert [isinstance(outcome, Committed) for outcome in results] == [
         True,
         True,
@@ -175,14 +177,14 @@ def test_assigned_role_can_be_removed_at_an_earlier_level():
     billing, deletion = Role("billing", (Grant(("read",)),)), Role("billing", deleted=True)
     cluster = Cluster()
     changes = ADMIN, billing, User("ada", ("billing",)), deletion
-    early = group(*[cluster.writer.submit(system_operation(record)) for record in changes])
+    early = entry_body(*[cluster.writer.submit(system_operation(record)) for record in changes])
     (results,) = cluster.store.apply(structs.replace(early, level=4))
     assert all(isinstance(outcome, Committed) for outcome in results)
 
 
 def test_users_are_rejected_at_an_earlier_level():
     store, writer = MemoryStore(), Writer()
-    early = group(writer.submit(system_operation(ADMIN)))
+    early = entry_body(writer.submit(system_operation(ADMIN)))
     early = type(early)(early.committed_at_us, early.submissions, 2, early.seed)
     assert "feature level" in store.apply(early)[0][0].message
     assert store.head.commit_ts == 0

@@ -12,11 +12,11 @@ from statehouse_server.core import codec
 from statehouse_server.core.codec import (
     GENESIS,
     CodecError,
-    Group,
+    EntryBody,
     Head,
-    Receipts,
     Session,
     State,
+    StoredResults,
     event_hash,
     fingerprint,
     value_digest,
@@ -67,13 +67,13 @@ SEED = b"s" * 32
 DECODERS = [
     codec.decode_transaction,
     codec.decode_submission,
-    codec.decode_group,
+    codec.decode_entry_body,
     codec.decode_event,
     codec.decode_latest,
     codec.decode_record_header,
-    codec.decode_receipts,
-    codec.decode_group_age,
-    codec.decode_group_clients,
+    codec.decode_results,
+    codec.decode_expiry_age,
+    codec.decode_expiry_clients,
     codec.decode_session,
     codec.decode_state,
 ]
@@ -91,39 +91,39 @@ def test_submission_round_trips(born_at, acknowledged, raw):
 
 
 @given(numbers, st.lists(raws))
-def test_group_round_trips(committed_at_us, submissions):
-    group = Group(committed_at_us, tuple(submissions), 2, SEED)
-    assert codec.decode_group(codec.encode_group(group)) == group
+def test_log_entry_round_trips(committed_at_us, submissions):
+    body = EntryBody(committed_at_us, tuple(submissions), 2, SEED)
+    assert codec.decode_entry_body(codec.encode_entry_body(body)) == body
 
 
-@pytest.mark.parametrize("group", [Group(5, (), 1, SEED), Group(5, (), 2, b"")])
-def test_group_below_level_2_or_without_seed_is_rejected(group):
-    with pytest.raises(CodecError, match="malformed group"):
-        codec.decode_group(codec.encode_group(group))
+@pytest.mark.parametrize("body", [EntryBody(5, (), 1, SEED), EntryBody(5, (), 2, b"")])
+def test_log_entry_below_level_2_or_without_seed_is_rejected(body):
+    with pytest.raises(CodecError, match="malformed log entry"):
+        codec.decode_entry_body(codec.encode_entry_body(body))
 
 
 @given(
     st.dictionaries(numbers, st.integers(1, 2**63 - 1)),
     st.dictionaries(numbers, st.tuples(raws, rejections)),
 )
-def test_receipts_round_trip(committed, rejected):
-    receipts = Receipts(committed, rejected)
-    assert codec.decode_receipts(codec.encode_receipts(receipts)) == receipts
+def test_stored_results_round_trip(committed, rejected):
+    stored_results = StoredResults(committed, rejected)
+    assert codec.decode_results(codec.encode_results(stored_results)) == stored_results
 
 
-def test_a_receipt_is_found_among_others():
+def test_a_stored_result_is_found_among_others():
     rejection = Rejected(1, "no")
-    receipts = Receipts({3: 7}, {5: (codec.fingerprint(b"asked"), rejection)})
-    assert receipts.get(3) == 7
-    assert receipts.get(4) is None
-    assert receipts.get(5) == (fingerprint(b"asked"), rejection)
+    stored_results = StoredResults({3: 7}, {5: (codec.fingerprint(b"asked"), rejection)})
+    assert stored_results.get(3) == 7
+    assert stored_results.get(4) is None
+    assert stored_results.get(5) == (fingerprint(b"asked"), rejection)
 
 
 @given(numbers, numbers, st.dictionaries(raws, numbers))
-def test_receipt_group_round_trips(committed_at_us, commit_ts, clients):
-    row = codec.encode_receipt_group((committed_at_us, commit_ts), clients)
-    assert codec.decode_group_age(row) == (committed_at_us, commit_ts)
-    assert codec.decode_group_clients(row) == clients
+def test_result_expiry_round_trips(committed_at_us, commit_ts, clients):
+    row = codec.encode_result_expiry((committed_at_us, commit_ts), clients)
+    assert codec.decode_expiry_age(row) == (committed_at_us, commit_ts)
+    assert codec.decode_expiry_clients(row) == clients
 
 
 def test_other_rows_round_trip():
@@ -160,13 +160,15 @@ def test_corrupt_transaction_is_rejected_or_decodes_differently(original, data):
 
 
 def test_unknown_format_is_rejected_with_a_clear_error():
-    payload = codec.encode_group(Group(1, (), 2, SEED))
+    payload = codec.encode_entry_body(EntryBody(1, (), 2, SEED))
     with pytest.raises(CodecError, match="unknown format 03"):
-        codec.decode_group(b"\x03" + payload[1:])
+        codec.decode_entry_body(b"\x03" + payload[1:])
     with pytest.raises(CodecError, match="run a newer release"):
-        codec.decode_group(codec.encode_group(Group(1, (), codec.FEATURE_LEVEL + 1, SEED)))
+        codec.decode_entry_body(
+            codec.encode_entry_body(EntryBody(1, (), codec.FEATURE_LEVEL + 1, SEED))
+        )
     with pytest.raises(CodecError, match="unknown format none"):
-        codec.decode_group(b"")
+        codec.decode_entry_body(b"")
     with pytest.raises(CodecError, match="unknown format"):
         codec.decode_event(b"h" * 32 + b"\x09")
 

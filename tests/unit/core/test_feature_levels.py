@@ -14,13 +14,13 @@ APPLY = Path(limits.__file__).parent / "apply"
 _SINCE_2 = {
     "ERASURE_ROWS_MAX": 512,
     "FORK_DEPTH_MAX": 64,
-    "GROUP_RANGE_EVENTS_MAX": 16_000,
+    "ENTRY_RANGE_EVENTS_MAX": 16_000,
     "RANGE_EVENTS_MAX": 1000,
-    "RECEIPT_GROUPS_EXPIRED_MAX": 4,
-    "RECEIPT_WINDOW_US": 3_600_000_000,
+    "RESULT_EXPIRY_ENTRIES_MAX": 4,
+    "DEDUP_WINDOW_US": 3_600_000_000,
     "RETENTION_RULES_MAX": 64,
     "TRIMMED_OPERATIONS_MAX": 128,
-    "TRIMMED_RECEIPT_GROUPS_MAX": 256,
+    "TRIM_RESULT_EXPIRY_ENTRIES_MAX": 256,
 }
 LIMITS = {2: _SINCE_2, 3: _SINCE_2, 4: _SINCE_2, 5: _SINCE_2, 6: _SINCE_2, 7: _SINCE_2}
 """The limits that affect `apply`, by level. Never change an entry: releases must agree."""

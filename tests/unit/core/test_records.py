@@ -13,8 +13,8 @@ from tests.oracle.writing import (
     Writer,
     append,
     delete,
+    entry_body,
     expect,
-    group,
     system_operation,
     transaction,
     version_is,
@@ -126,7 +126,7 @@ def writer():
 
 
 def apply(store, *submissions):
-    return store.apply(group(*submissions))[0]
+    return store.apply(entry_body(*submissions))[0]
 
 
 def rejected(store, submission):
@@ -160,7 +160,7 @@ class TestPoints:
         (result,) = apply(store, writer.submit(operation))
         assert result.commit_ts == 3
 
-    def test_earlier_commit_of_the_same_group_is_in_the_past(self, store, writer):
+    def test_earlier_commit_of_the_same_log_entry_is_in_the_past(self, store, writer):
         results = apply(
             store, writer.submit(write("k")), writer.submit(system_operation(Label("l", 1)))
         )
@@ -231,10 +231,10 @@ class TestLabels:
         submission = writer.submit(
             system_operation(Label("l", system_records.OWN_COMMIT)), write("k")
         )
-        ((result,),) = store.apply(structs.replace(group(submission), level=2))
+        ((result,),) = store.apply(structs.replace(entry_body(submission), level=2))
         assert Reason(result.reason) is Reason.FUTURE_POINT
-        # Earlier releases store a receipt here, and all members must agree.
-        assert store.count(Table.SESSIONS) == store.count(Table.RECEIPTS) == 1
+        # Earlier releases store a result here, and all members must agree.
+        assert store.count(Table.SESSIONS) == store.count(Table.RESULTS) == 1
 
     def test_one_transaction_may_set_and_delete(self, store, writer):
         deletion, recreate = system_operation(Label("l", 0)), system_operation(Label("l", 1))
@@ -279,7 +279,7 @@ class TestForks:
         (reason, _) = rejected(store, writer.submit(system_operation(Fork("a", 1), agent="b")))
         assert reason is Reason.AGENT_EXISTS
 
-    def test_second_of_two_forks_in_one_group_is_rejected(self, store, writer):
+    def test_second_of_two_forks_in_one_log_entry_is_rejected(self, store, writer):
         apply(store, writer.submit(write("k")))
         fork = system_operation(Fork("a", 1), agent="f")
         results = apply(store, writer.submit(fork), writer.submit(fork))

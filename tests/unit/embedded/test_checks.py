@@ -17,7 +17,7 @@ from tests.helpers.embedded import contents
 def create(path, *members):
     directory = DataDirectory.open(path)
     identity = directory.identify("n1")
-    directory.store(msgspec.structs.replace(identity, cluster_id="c", bound_members=members))
+    directory.store(msgspec.structs.replace(identity, cluster_id="c", initial_members=members))
     directory.close()
 
 

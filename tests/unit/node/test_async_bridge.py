@@ -71,7 +71,9 @@ def test_notify_after_the_loop_has_closed_is_harmless():
 
 
 class Machine:
-    position = configuration = now_us = group = sync = prepare_checkpoint = checkpoint = None
+    position = configuration = now_us = build_payload = sync = prepare_checkpoint = checkpoint = (
+        None
+    )
 
     def __init__(self):
         self.calls = []
@@ -173,10 +175,10 @@ def test_commits_are_bounded_by_number_and_by_bytes_but_one_always_fits(monkeypa
     large = commits.add(ignore, 1000, 0.0)
     assert commits.add(ignore, 1, 0.0) is None
     commits.end([(large, None)])
-    tickets = [commits.add(ignore, 10, 0.0) for _ in range(3)]
-    assert None not in tickets
+    waiters = [commits.add(ignore, 10, 0.0) for _ in range(3)]
+    assert None not in waiters
     assert commits.add(ignore, 10, 0.0) is None
-    commits.end([(tickets[0], None)])
+    commits.end([(waiters[0], None)])
     assert commits.add(ignore, 81, 0.0) is None
     assert commits.add(ignore, 80, 0.0) is not None
 

@@ -26,7 +26,9 @@ def test_snapshot_installed_during_a_purge_is_purged_too(tmp_path):
     writer, store = Writer(), StateStore(tmp_path / "state", now_us=lambda: START_US)
     for index, operation in enumerate((write("k"), system_operation(Erasure("k")), write("l")), 1):
         store.apply(
-            [Entry(index, 1, store.group([writer.submit(operation)]))], Position(index, 1), None
+            [Entry(index, 1, store.build_payload([writer.submit(operation)]))],
+            Position(index, 1),
+            None,
         )
     store.copy(tmp_path / "copy")
     purged = asyncio.run(_purge_during_snapshot_install(store, tmp_path / "copy"))
@@ -42,7 +44,9 @@ def test_erasure_is_not_confirmed_while_readers_pin_old_files(tmp_path, monkeypa
 
     def apply(index, operation):
         position = Position(index, 1)
-        store.apply([Entry(*position, store.group([writer.submit(operation)]))], position, None)
+        store.apply(
+            [Entry(*position, store.build_payload([writer.submit(operation)]))], position, None
+        )
 
     apply(1, write("k", b'"%b"' % secret))
     early = store.view()
@@ -86,8 +90,8 @@ class Follower:
 
     def apply(self, operation):
         position = Position(self.store.position().index + 1, 1)
-        group = self.store.group([self.writer.submit(operation)])
-        self.store.apply([Entry(*position, group)], position, None)
+        payload = self.store.build_payload([self.writer.submit(operation)])
+        self.store.apply([Entry(*position, payload)], position, None)
 
     def write_secret(self, key):
         """Writes a random value to a table file, and returns it."""

@@ -8,7 +8,7 @@ from statehouse_server.core.model import Submission
 from statehouse_server.node.expiry_backlog import ExpiryBacklog
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import START_US, group, submission, transaction, write
+from tests.oracle.writing import START_US, entry_body, submission, transaction, write
 
 NOW_US = START_US + 10_000_000
 
@@ -17,7 +17,7 @@ def expire_next(backlog, store):
     """Expire one batch, and return its keys."""
     batch = asyncio.run(backlog.next_batch(store.view().timers, NOW_US))
     command = codec.encode_submission(Submission(0, 0, b"", expirations=tuple(batch)))
-    store.apply(group(command, at_us=NOW_US))
+    store.apply(entry_body(command, at_us=NOW_US))
     return [names(expiration.key)[2] for expiration in batch]
 
 
@@ -28,7 +28,7 @@ def test_value_overtakes_the_backlog_of_another_user_which_still_drains(monkeypa
     flood = transaction(*[write(f"e{n}", ttl_us=1_000_000) for n in range(300)], sequence=1)
     due, later = write("due", ttl_us=2_000_000), write("later", ttl_us=60_000_000)
     single = transaction(due, later, client=2, sequence=1)
-    store.apply(group(submission(flood, user="eve"), submission(single, user="ada")))
+    store.apply(entry_body(submission(flood, user="eve"), submission(single, user="ada")))
     assert "due" in expire_next(backlog, store)
     assert backlog.counts["eve"] > limits.USER_EXPIRY_BACKLOG_MAX
     assert backlog.counts["ada"] == 0

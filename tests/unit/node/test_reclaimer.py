@@ -43,13 +43,13 @@ def trimmed_store(directory):
         nonlocal now_us
         now_us += 1000
         position = Position(store.position().index + 1, 1)
-        store.apply([Entry(*position, store.group([command]))], position, None)
+        store.apply([Entry(*position, store.build_payload([command]))], position, None)
 
     apply(writer.submit(system_operation(Rule(versions=1))))
     for _ in range(20):
         apply(writer.submit(write("k", b'"%b"' % os.urandom(50_000).hex().encode())))
     store._database.flush()
-    now_us += 2 * limits.RECEIPT_WINDOW_US
+    now_us += 2 * limits.DEDUP_WINDOW_US
     for _ in range(3):
         apply(TRIM)
     return store

@@ -67,7 +67,7 @@ async def _trim_on_a_running_node(tmp_path, monkeypatch):
         await served.commit(rule("a", versions=1))
         for beat in range(50):
             await served.commit(("a", "heartbeat", str(beat)))
-        ahead_us = 2 * limits.RECEIPT_WINDOW_US
+        ahead_us = 2 * limits.DEDUP_WINDOW_US
         await served.commit(("a", "other", "1"))
         async with asyncio.timeout(60):
             await reclaimed.wait()
@@ -134,7 +134,7 @@ async def _lead_after_a_wrong_clock(tmp_path):
         await served.commit(rule("a", duration_us=30 * DAY_US))
         for text in "12":
             await served.commit(("a", "k", text))
-        now_us += 2 * limits.RECEIPT_WINDOW_US
+        now_us += 2 * limits.DEDUP_WINDOW_US
         # It is not known yet whether the old or the new time is correct.
         assert not worker._must_trim()
         worker._paused_until_s = 0.0

@@ -50,13 +50,15 @@ def make_member(directory, removed="n1"):
     uuids = {"n1": "u1", "n2": identity.uuid, "n3": "u3"}
     members = tuple(Member(name, uuid, UNREACHABLE, "") for name, uuid in uuids.items())
     identity = msgspec.structs.replace(
-        identity, cluster_id="old", bound_members=members, has_journal=True
+        identity, cluster_id="old", initial_members=members, has_journal=True
     )
     files.directory.store(identity)
     journal = Journal(files.directory.journal, RealFiles(), report=print)
     recovery.bootstrap(journal, files.store, Configuration(members))
     writer = Writer()
-    commits = [files.store.group([writer.submit(write(f"k{number}"))]) for number in range(3)]
+    commits = [
+        files.store.build_payload([writer.submit(write(f"k{number}"))]) for number in range(3)
+    ]
     removed_member = next(member for member in members if member.name == removed)
     payloads = [APPLICATION + commit for commit in commits]
     payloads.insert(2, MEMBERSHIP + encode_change(Change.REMOVE, removed_member))
@@ -90,7 +92,7 @@ def test_unapplied_entries_are_recovered_and_the_source_is_unchanged(tmp_path):
     identity = files.directory.identify("n2")
     (member,) = decode_configuration(files.store.configuration()).members
     assert member == Member("n2", identity.uuid, "p", "c")
-    assert (identity.cluster_id, identity.bound_members) == (cluster_id, (member,))
+    assert (identity.cluster_id, identity.initial_members) == (cluster_id, (member,))
     assert identity.uuid != survivor.identity.uuid
     journal = Journal(files.directory.journal, RealFiles(), report=print)
     assert files.store.position() == (journal.first_index, 7) == (journal.last_index, 7)

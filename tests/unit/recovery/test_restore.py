@@ -25,7 +25,7 @@ from statehouse import ErasureStatus
 from statehouse import _backup_format as backup_file
 from tests.helpers.backups import back_up
 from tests.oracle.stores import OnRocksDB
-from tests.oracle.writing import START_US, Writer, group, system_operation, write
+from tests.oracle.writing import START_US, Writer, entry_body, system_operation, write
 
 DAY_US = 24 * 60 * 60 * 1_000_000
 
@@ -41,7 +41,7 @@ def make_store(node_dir, *commits):
     """A store in which these operations were committed, one commit each."""
     store, writer = StateStore(node_dir / "state", now_us=lambda: START_US), Writer()
     for index, operation in enumerate(commits, 1):
-        command = store.group([writer.submit(operation)])
+        command = store.build_payload([writer.submit(operation)])
         store.apply([Entry(index, 3, command)], Position(index, 3), None)
     return store
 
@@ -224,7 +224,7 @@ def test_data_lost_after_a_restore_is_not_mistaken_for_trimmed(tmp_path, at):
     for day, operation in enumerate((*operations, rule, write("now"))):
         store.commit(writer.submit(operation), at_us=START_US + day * DAY_US)
     for _ in range(2):
-        store.apply(group(at_us=START_US + 9 * DAY_US, trims=True))
+        store.apply(entry_body(at_us=START_US + 9 * DAY_US, trims=True))
     backup = back_up(store.store, tmp_path / "n1", tmp_path / "backup")
     store.close()
     restore(backup, tmp_path / "new", **NODE_OPTIONS, at=at)

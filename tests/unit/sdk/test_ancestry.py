@@ -7,13 +7,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from statehouse._merge.ancestry import (
     ALL_KEYS,
+    Ancestor,
     Ancestry,
     KeyRange,
-    Part,
     State,
+    ancestor_of_label,
     common_states,
     label_name,
-    part_of_label,
     uniform_ranges,
 )
 from statehouse.models.history import ForkPoint, Label, Lineage
@@ -79,9 +79,9 @@ def test_overlap_is_the_intersection(first, other, key):
 
 
 @given(ranges, texts)
-def test_part_is_parsed_from_its_label(keys, agent_id):
-    part = Part(State(agent_id, 7), keys)
-    assert part_of_label(label(label_name(part), 7)) == part
+def test_ancestor_is_parsed_from_its_label(keys, agent_id):
+    ancestor = Ancestor(State(agent_id, 7), keys)
+    assert ancestor_of_label(label(label_name(ancestor), 7)) == ancestor
 
 
 @pytest.mark.parametrize(
@@ -92,11 +92,11 @@ def test_part_is_parsed_from_its_label(keys, agent_id):
     ],
 )
 def test_other_labels_are_not_merge_labels(name):
-    assert part_of_label(label(name, 7)) is None
+    assert ancestor_of_label(label(name, 7)) is None
 
 
 def test_ranges_split_at_partial_merge_boundaries():
-    name = label_name(Part(State("b", 3), KeyRange("k", "m")))
+    name = label_name(Ancestor(State("b", 3), KeyRange("k", "m")))
     source = Ancestry(State("a", 9), Lineage("a", (), ()), [label(name, 3)])
     assert list(uniform_ranges(ALL_KEYS, source)) == [("", "k"), ("k", "m"), ("m", None)]
     assert list(uniform_ranges(KeyRange("l", "z"), source)) == [("l", "m"), ("m", "z")]

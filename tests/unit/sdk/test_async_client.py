@@ -179,7 +179,7 @@ class TestCancellation:
             with pytest.raises(asyncio.CancelledError):
                 await cancelled
             await put(client, f"k{number}")
-        sequences = [sequence for _, sequence in fake.state.receipts]
+        sequences = [sequence for _, sequence in fake.state.stored_results]
         assert sequences == [1, 3, 5, 7, 9, 11]
 
     @with_client

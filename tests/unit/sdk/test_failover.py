@@ -371,14 +371,14 @@ class TestExactlyOnce:
 
 class TestExpiredIdentity:
     def expire_identities(self, fake):
-        for client_id, _ in list(fake.state.receipts):
+        for client_id, _ in list(fake.state.stored_results):
             fake.state.forget_client(client_id)
 
     def test_identity_is_replaced_transparently(self, client, fake):
         put(client)
         self.expire_identities(fake)
         assert put(client) == 2
-        assert len({client_id for client_id, _ in fake.state.receipts}) == 2
+        assert len({client_id for client_id, _ in fake.state.stored_results}) == 2
 
     def test_new_identity_gets_its_commit_ts_from_the_leader(self, client, fake):
         put(client)
@@ -399,9 +399,9 @@ class TestExpiredIdentity:
         fake.nodes[0].script("Commit", DropResponse(), Reject(common.REASON_OP_ID_EXPIRED))
         with pytest.raises(OutcomeUnknownError):
             put(client)
-        before = {client_id for client_id, _ in fake.state.receipts}
+        before = {client_id for client_id, _ in fake.state.stored_results}
         put(client)
-        assert {client_id for client_id, _ in fake.state.receipts} - before
+        assert {client_id for client_id, _ in fake.state.stored_results} - before
 
     def test_identities_that_always_expire_are_an_error(self, client, fake):
         script_repeatedly(fake.nodes[0], "Commit", Reject(common.REASON_OP_ID_EXPIRED))

@@ -57,7 +57,7 @@ def test_large_values_also_split_a_merge():
     assert [len(step.written) for step in steps] == [2, 2, 1]
 
 
-def test_only_new_parts_of_the_source_are_labelled():
+def test_only_new_ancestors_of_the_source_are_labelled():
     source = ancestry("s", 9, ("r", 5), ("t", 3), x=4, y=4)
     (step,) = plan_steps((), source, ancestry("t", 9, x=4, y=3), ALL_KEYS)
     assert labels(step) == [("merged/s", 9), ("merged/r", 5), ("merged/y", 4)]
@@ -69,7 +69,9 @@ def test_full_merge_replaces_partial_merge_labels():
     ((name, _),) = labels(step)
     assert name == 'merged-keys/["s","a","b"]'
     target = ancestry("t", 9)
-    target.merged[name] = target.parts[0]._replace(state=SOURCE.parts[0].state, keys=key_range)
+    target.merged[name] = target.ancestors[0]._replace(
+        state=SOURCE.ancestors[0].state, keys=key_range
+    )
     (step,) = plan_steps((), SOURCE, target, ALL_KEYS)
     assert labels(step) == [("merged/s", 9), (name, 0)]
 

@@ -21,7 +21,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from tests.fakes.scripted_session import ScriptedSession, lost, rejected
 
 MOVED = rejected(ConflictError("no", (Conflict("n", "", "cursor c", 1, actual_version=2),)))
-RECEIPT_EXPIRED = FailedAttempt(
+RESULT_EXPIRED = FailedAttempt(
     OutcomeUnknownError("too old"), False, Certainty.NOT_APPLIED, needs_new_op_id=True
 )
 INITIAL_STATUS = [cluster.StatusResponse()]
@@ -142,11 +142,11 @@ class TestAcknowledging:
         assert first.op_id.sequence == retry.op_id.sequence
         assert cursor_of(last).if_version == 4
 
-    def test_ack_with_an_expired_receipt_does_not_block_later_ones(self):
+    def test_ack_with_an_expired_stored_result_does_not_block_later_ones(self):
         session, reader = existing_subscription(
             lost(),
-            RECEIPT_EXPIRED,
-            RECEIPT_EXPIRED,
+            RESULT_EXPIRED,
+            RESULT_EXPIRED,
             commit_response(4),
             GetMany=[state.GetManyResponse()],
         )

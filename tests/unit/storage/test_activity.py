@@ -9,7 +9,7 @@ from statehouse_server.core.system_records import Fork, Removal
 from statehouse_server.storage import activity
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import Writer, delete, group, system_operation, write
+from tests.oracle.writing import Writer, delete, entry_body, system_operation, write
 
 AGENTS = ("a", "b", "chat/", "chat/1", "chat/2", "chat/x/1", "team/a", "team/b")
 
@@ -25,7 +25,7 @@ def writer():
 
 
 def commit(store, writer, *operations, **options):
-    store.apply(group(writer.submit(*operations, **options)))
+    store.apply(entry_body(writer.submit(*operations, **options)))
 
 
 def pages(read, limit):

@@ -9,7 +9,7 @@ from statehouse_server.core.model import Kind
 from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, MissingRowError
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import Writer, delete, group, write
+from tests.oracle.writing import Writer, delete, entry_body, write
 
 names = st.sampled_from(["k", "l", "m/1", "m/2"])
 agents = st.sampled_from(["a", "b"])
@@ -23,7 +23,7 @@ operations = st.builds(
 
 def store_of(*commits):
     store, writer = MemoryStore(), Writer()
-    store.apply(group(*[writer.submit(*operations) for operations in commits]))
+    store.apply(entry_body(*[writer.submit(*operations) for operations in commits]))
     return store
 
 

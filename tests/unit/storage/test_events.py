@@ -13,13 +13,13 @@ from statehouse_server.storage.events import _SAMPLE, _WINDOW_MAX, Events
 from statehouse_server.storage.table_rows import MissingRowError
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import Writer, group, system_operation, write
+from tests.oracle.writing import Writer, entry_body, system_operation, write
 
 
 def store_of(agents):
     """A store with one commit per letter, by the agent of that name."""
     store, writer = MemoryStore(), Writer()
-    store.apply(group(*[writer.submit(write("k", agent=agent)) for agent in agents]))
+    store.apply(entry_body(*[writer.submit(write("k", agent=agent)) for agent in agents]))
     return store
 
 
@@ -61,7 +61,7 @@ def test_forward_scan_is_the_reverse_of_the_backward_scan(
     for number, (agents, times) in enumerate(parts):
         if number == forked_after and store.head.commit_ts:
             fork = system_operation(Fork("a", store.head.commit_ts), agent="g")
-            store.apply(group(writer.submit(fork)))
+            store.apply(entry_body(writer.submit(fork)))
         for time in range(times):
             writes = [
                 write(
@@ -69,7 +69,7 @@ def test_forward_scan_is_the_reverse_of_the_backward_scan(
                 )
                 for agent in agents
             ]
-            store.apply(group(writer.submit(*writes)))
+            store.apply(entry_body(writer.submit(*writes)))
     view = store.view()
     options = {"prefix": prefix, "with_proof": True, "read_ahead": read_ahead}
     for name in (agent, "g"):

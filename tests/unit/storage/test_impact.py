@@ -8,7 +8,7 @@ from statehouse_server.core.model import Event, Observation, Provenance
 from statehouse_server.core.system_records import Rule
 
 from tests.oracle.stores import InMemory
-from tests.oracle.writing import Writer, group, system_operation, write
+from tests.oracle.writing import Writer, entry_body, system_operation, write
 from tests.unit.storage.test_trimming import History
 
 
@@ -30,7 +30,7 @@ def test_below_its_level_provenance_does_not_change_the_chain(tmp_path):
     for level in (PROVENANCE_LEVEL - 1, PROVENANCE_LEVEL):
         for submission in (without_provenance, with_observation(without_provenance, 0, 0)):
             store = InMemory(tmp_path)
-            store.apply(structs.replace(group(submission), level=level))
+            store.apply(structs.replace(entry_body(submission), level=level))
             with store.view() as view:
                 hashes.append(view.chain_head)
     assert hashes[0] == hashes[1]

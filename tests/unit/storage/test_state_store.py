@@ -36,7 +36,7 @@ class Log:
 
     def entry(self, commands, configuration=None):
         index = self.store.position().index + 1
-        entry = Entry(index, 3, self.store.group(commands))
+        entry = Entry(index, 3, self.store.build_payload(commands))
         return self.store.apply([entry], Position(index, 3), configuration)[0]
 
 
@@ -59,9 +59,9 @@ def test_new_store_is_at_position_zero(store):
 def test_each_entry_gets_its_results_in_order(store):
     writer = Writer()
     payloads = [
-        store.group([writer.submit(write("k")), writer.submit(write("k"))]),
-        store.group([]),
-        store.group([writer.submit(preconditions=[version_is("k", 9)])]),
+        store.build_payload([writer.submit(write("k")), writer.submit(write("k"))]),
+        store.build_payload([]),
+        store.build_payload([writer.submit(preconditions=[version_is("k", 9)])]),
     ]
     entries = [Entry(index, 1, payload) for index, payload in zip((3, 4, 7), payloads, strict=True)]
     first, second, third = store.apply(entries, Position(9, 2), b"members")
@@ -80,21 +80,21 @@ def test_position_advances_without_entries_and_keeps_the_configuration(store):
 
 
 def test_entry_indexes_must_ascend(store):
-    store.apply([Entry(3, 1, store.group([]))], Position(3, 1), None)
+    store.apply([Entry(3, 1, store.build_payload([]))], Position(3, 1), None)
     with pytest.raises(InvariantViolation, match="entry 3 comes after 3"):
-        store.apply([Entry(3, 1, store.group([]))], Position(3, 1), None)
+        store.apply([Entry(3, 1, store.build_payload([]))], Position(3, 1), None)
     with pytest.raises(InvariantViolation, match="position 3 is before entry 4"):
-        store.apply([Entry(4, 1, store.group([]))], Position(3, 1), None)
+        store.apply([Entry(4, 1, store.build_payload([]))], Position(3, 1), None)
 
 
-def test_group_timestamp_uses_the_local_clock_and_never_decreases(tmp_path):
+def test_log_entry_timestamp_uses_the_local_clock_and_never_decreases(tmp_path):
     now_us = [START_US]
     with closing(open_store(tmp_path, lambda: now_us[0])) as store:
         Log(store).commit(write("k"))
         now_us[0] -= 500
-        assert codec.decode_group(store.group([])).committed_at_us == START_US
+        assert codec.decode_entry_body(store.build_payload([])).committed_at_us == START_US
         now_us[0] += 1000
-        assert codec.decode_group(store.group([])).committed_at_us == START_US + 500
+        assert codec.decode_entry_body(store.build_payload([])).committed_at_us == START_US + 500
 
 
 def test_reopening_resumes_at_the_same_position(tmp_path):
@@ -111,7 +111,7 @@ def test_reopening_resumes_at_the_same_position(tmp_path):
             check_chain(view)
 
 
-def test_receipts_survive_a_restart(tmp_path):
+def test_stored_results_survive_a_restart(tmp_path):
     command = Writer().submit(write("k"))
     with closing(open_store(tmp_path)) as store:
         first = Log(store).entry([command])

@@ -37,7 +37,7 @@ def intact_store(tmp_path_factory):
         for index in range(1, COMMITS + 1):
             value = b'"%s"' % (b"%d" % index * 40)
             command = writer.submit(*[write(f"k{index}.{n}", value) for n in range(10)])
-            store.apply([Entry(index, 1, store.group([command]))], Position(index, 1), b"m")
+            store.apply([Entry(index, 1, store.build_payload([command]))], Position(index, 1), b"m")
             rows_by_index[index] = rows_of(store)
             if index == COMMITS // 2:
                 for table in store._database._tables:

@@ -58,18 +58,18 @@ def test_newer_version_replaces_the_cached_one(monkeypatch):
 
 def test_a_queue_is_read_in_order_while_it_grows_and_shrinks():
     rows = MemoryRows()
-    queue = QueuedRows(rows, Table.RECEIPT_GROUPS)
+    queue = QueuedRows(rows, Table.RESULT_EXPIRIES)
     assert queue.first(u64(0)) is None
     for number in range(100):
-        rows.write([(Table.RECEIPT_GROUPS, u64(3 * number), b"%d" % number)], [])
+        rows.write([(Table.RESULT_EXPIRIES, u64(3 * number), b"%d" % number)], [])
     for number in range(100):
         assert queue.first(u64(3 * number - 2 if number else 0)) == (
             u64(3 * number),
             b"%d" % number,
         )
-        rows.write([], [(Table.RECEIPT_GROUPS, u64(3 * number))])
+        rows.write([], [(Table.RESULT_EXPIRIES, u64(3 * number))])
     assert queue.first(u64(298)) is None
-    rows.write([(Table.RECEIPT_GROUPS, u64(300), b"more")], [])
+    rows.write([(Table.RESULT_EXPIRIES, u64(300), b"more")], [])
     assert queue.first(u64(298)) == (u64(300), b"more")
 
 

@@ -16,13 +16,21 @@ from statehouse_server.rpc.wire.events import event_field
 
 from tests.helpers.chain import check_chain
 from tests.oracle.stores import InMemory, OnRocksDB
-from tests.oracle.writing import START_US, Writer, create, delete, group, system_operation, write
+from tests.oracle.writing import (
+    START_US,
+    Writer,
+    create,
+    delete,
+    entry_body,
+    system_operation,
+    write,
+)
 
 HOUR_US = 60 * 60 * 1_000_000
 
 
 class History:
-    """One commit per minute; receipts expire an hour later."""
+    """One commit per minute; stored results expire an hour later."""
 
     def __init__(self, store):
         self.store = store
@@ -44,9 +52,9 @@ class History:
         self.now_us += after_us
         self.commit(write("now", agent="other"))
         for _ in range(2):
-            self.store.apply(group(at_us=self.now_us, trims=True))
+            self.store.apply(entry_body(at_us=self.now_us, trims=True))
             while sweep_of(self.store.rows).through:
-                self.store.apply(group(at_us=self.now_us, trims=True))
+                self.store.apply(entry_body(at_us=self.now_us, trims=True))
 
     def rows(self, table):
         return len(self.store.tables()[table])

@@ -13,7 +13,7 @@ from statehouse_server.core.system_records import Cursor, Fork
 from statehouse_server.storage.views import StateView
 
 from tests.oracle.memory_store import EngineView, MemoryStore
-from tests.oracle.writing import Writer, delete, group, system_operation, transaction, write
+from tests.oracle.writing import Writer, delete, entry_body, system_operation, transaction, write
 
 
 class CountedRows:
@@ -69,7 +69,7 @@ def store_of(keys, versions):
         names = [f"k{key:05}" for key in range(keys)]
         for start in range(0, keys, 100):
             writes = [write(name, b"%d" % number) for name in names[start : start + 100]]
-            store.apply(group(writer.submit(*writes)))
+            store.apply(entry_body(writer.submit(*writes)))
     return store, writer
 
 
@@ -78,7 +78,7 @@ def cost_of_a_fork(store, writer):
     rows = CountedRows(store.rows)
     engine = Engine(EngineView(rows, store.head))
     fork = writer.submit(system_operation(Fork("a", store.head.commit_ts), agent="f"))
-    (result,) = engine.apply(group(fork), store.index + 1)
+    (result,) = engine.apply(entry_body(fork), store.index + 1)
     assert result.commit_ts == store.head.commit_ts + 1
     effects = engine.effects()
     return sum(rows.count.values()), len(effects.puts), len(effects.deletes)
@@ -109,8 +109,8 @@ def test_current_read_takes_two_reads():
 
 def test_fork_read_takes_one_more_seek_per_ancestor():
     store, writer = store_of(1, 50)
-    store.apply(group(writer.submit(system_operation(Fork("a", 40), agent="f"))))
-    store.apply(group(writer.submit(system_operation(Fork("f", 51), agent="g"))))
+    store.apply(entry_body(writer.submit(system_operation(Fork("a", 40), agent="f"))))
+    store.apply(entry_body(writer.submit(system_operation(Fork("f", 51), agent="g"))))
     rows, view = counting_view(store)
     # The lineage, the erasures of both forks, then the segments.
     assert rows.rows_read_by(lambda: view.get("default", "g", "k00000")) == 3 + 2 + 3
@@ -140,7 +140,7 @@ def test_an_emptied_prefix_costs_nothing():
     costs = set()
     for keys in (10, 300):
         store, writer = store_of(keys, 1)
-        store.apply(group(writer.submit(*[delete(f"k{number:05}") for number in range(keys)])))
+        store.apply(entry_body(writer.submit(*[delete(f"k{number:05}") for number in range(keys)])))
         rows, view = counting_view(store)
         costs.add(rows.rows_read_by(lambda: view.keys("default", "a", "k")))  # noqa: B023  # called at once
     assert len(costs) == 1
@@ -151,7 +151,7 @@ def test_diff_cost_depends_on_keys_and_changes_not_history():
     for versions in (3, 30):
         store, writer = store_of(200, versions)
         before = store.head.commit_ts
-        store.apply(group(writer.submit(write("k00007", b'"new"'))))
+        store.apply(entry_body(writer.submit(write("k00007", b'"new"'))))
         rows, view = counting_view(store)
         costs.add(rows.rows_read_by(lambda: view.diff("default", "a", before, "a", before + 1)))  # noqa: B023  # called at once
     (cost,) = costs
@@ -160,8 +160,10 @@ def test_diff_cost_depends_on_keys_and_changes_not_history():
 
 def test_diff_does_not_read_values_shared_by_fork_and_parent():
     store, writer = store_of(200, 5)
-    store.apply(group(writer.submit(system_operation(Fork("a", store.head.commit_ts), agent="f"))))
-    store.apply(group(writer.submit(write("k00007", b'"new"', agent="f"))))
+    store.apply(
+        entry_body(writer.submit(system_operation(Fork("a", store.head.commit_ts), agent="f")))
+    )
+    store.apply(entry_body(writer.submit(write("k00007", b'"new"', agent="f"))))
     rows, view = counting_view(store)
     last = store.head.commit_ts
     rows.rows_read_by(lambda: view.diff("default", "a", last, "f", last))
@@ -171,7 +173,7 @@ def test_diff_does_not_read_values_shared_by_fork_and_parent():
 def test_blame_stops_reading_once_all_fields_are_known():
     store, writer = MemoryStore(), Writer()
     for number in range(100):
-        store.apply(group(writer.submit(write("k", b'{"n":%d}' % number))))
+        store.apply(entry_body(writer.submit(write("k", b'{"n":%d}' % number))))
     rows, view = counting_view(store)
     rows.rows_read_by(lambda: view.blame("default", "a", fields=True))
     assert rows.count[Table.RECORDS] <= 4
@@ -180,7 +182,7 @@ def test_blame_stops_reading_once_all_fields_are_known():
 def test_blame_decodes_a_commit_once_for_all_the_keys_it_wrote():
     store, writer = MemoryStore(), Writer()
     keys = [write(f"k{number}", b"{}") for number in range(500)]
-    store.apply(group(writer.submit(*keys)))
+    store.apply(entry_body(writer.submit(*keys)))
     rows, view = counting_view(store)
     rows.rows_read_by(lambda: view.blame("default", "a", fields=True))
     assert rows.count[Table.EVENTS] == 1
@@ -191,7 +193,7 @@ def test_blame_does_not_retain_the_values_of_old_versions():
     fields: dict[str, object] = {"pad": "x" * 100_000}
     for number in range(100):
         fields[f"f{number}"] = number
-        store.apply(group(writer.submit(write("k", json.dumps(fields).encode()))))
+        store.apply(entry_body(writer.submit(write("k", json.dumps(fields).encode()))))
     view = store.view()
     tracemalloc.start()
     try:
@@ -208,7 +210,7 @@ def test_cursor_owner_is_read_without_decoding_operations():
     encoded = codec.encode_transaction(
         transaction(system_operation(Cursor("c", 0)), *others, sequence=1)
     )
-    store.apply(group(codec.encode_submission(Submission(0, 0, encoded, "ada"))))
+    store.apply(entry_body(codec.encode_submission(Submission(0, 0, encoded, "ada"))))
     view = store.view()
     assert view.cursor_owner("default", "none") == ""
     tracemalloc.start()

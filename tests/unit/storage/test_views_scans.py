@@ -9,7 +9,7 @@ from statehouse_server.core.system_records import Fork
 from statehouse_server.storage.table_rows import YIELD_AFTER_BYTES, YIELD_AFTER_ROWS
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import delete, group, system_operation, version_is, write
+from tests.oracle.writing import delete, entry_body, system_operation, version_is, write
 
 
 def commits_of(view, *scope, **filters):
@@ -124,9 +124,9 @@ class TestYields:
     def sparse_view(self, writer):
         store = MemoryStore()
         names = [f"k{number:04}" for number in range(self.ROWS)]
-        store.apply(group(*[writer.submit(write(name), write("z")) for name in names]))
-        store.apply(group(*[writer.submit(delete(name)) for name in names]))
-        store.apply(group(writer.submit(system_operation(Fork("a", 1), agent="f"))))
+        store.apply(entry_body(*[writer.submit(write(name), write("z")) for name in names]))
+        store.apply(entry_body(*[writer.submit(delete(name)) for name in names]))
+        store.apply(entry_body(writer.submit(system_operation(Fork("a", 1), agent="f"))))
         return store.view()
 
     def yields(self, rows):
@@ -158,7 +158,7 @@ class TestYields:
     def test_over_versions_that_resolve_no_field(self, writer):
         store = MemoryStore()
         values = [b'{"x":1,"n":%d}' % number for number in range(self.ROWS)]
-        store.apply(group(*[writer.submit(write("k", value)) for value in values]))
+        store.apply(entry_body(*[writer.submit(write("k", value)) for value in values]))
         rows = list(store.view().blame("default", "a", fields=True))
         assert [row is None for row in rows] == [True, True, False]
         assert [(field.field, field.version) for field in rows[-1].fields] == [
@@ -169,7 +169,7 @@ class TestYields:
     def test_over_many_reads(self, writer):
         store = MemoryStore()
         preconditions = [version_is(f"k{number}", 0) for number in range(self.ROWS)]
-        store.apply(group(writer.submit(write("k"), preconditions=preconditions)))
+        store.apply(entry_body(writer.submit(write("k"), preconditions=preconditions)))
         rows = list(store.view().explain("default", "a", "k"))
         assert [row is None for row in rows] == [True, True, True, False]
         assert len(rows[-1].reads) == self.ROWS
@@ -179,12 +179,12 @@ class TestYields:
         large = b"x" * (YIELD_AFTER_BYTES // 4)
         for number in range(8):
             value = b'{"x":1,"n":%d,"y":"%s"}' % (number, large)
-            store.apply(group(writer.submit(write("k", value), write("k", value, agent="b"))))
+            store.apply(entry_body(writer.submit(write("k", value), write("k", value, agent="b"))))
         view = store.view()
         assert self.yields(view.blame("default", "a", fields=True)) == (1, 1)
         for name in ("l", "m", "n"):
             writes = write(name, large), write(name, large, agent="b")
-            store.apply(group(writer.submit(*writes)))
+            store.apply(entry_body(writer.submit(*writes)))
         last = store.head.commit_ts
         assert self.yields(store.view().diff("default", "a", last, "b", last)) == (2, 0)
 

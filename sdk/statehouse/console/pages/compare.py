@@ -74,7 +74,7 @@ async def _branches(
 async def _share_ancestor(view: NamespaceView, *agents: str) -> bool:
     """Return whether two agents share an ancestor, which a merge requires."""
     lineages = await asyncio.gather(*map(view.lineage, agents))
-    first, second = ({name for name, _ in lineage.levels()} for lineage in lineages)
+    first, second = ({name for name, _ in lineage.segments()} for lineage in lineages)
     return not first.isdisjoint(second)
 
 

@@ -8,7 +8,7 @@ from typing import Final
 from statehouse_server.core import codec, feature_levels, system_records
 from statehouse_server.core.apply.agents import Agents
 from statehouse_server.core.apply.records import Records, Version
-from statehouse_server.core.codec import Group, Latest, encode_record_header, event_hash
+from statehouse_server.core.codec import EntryBody, Latest, encode_record_header, event_hash
 from statehouse_server.core.errors import InvariantViolation
 from statehouse_server.core.keys import (
     Table,
@@ -58,12 +58,12 @@ class Commits:
         """The rows of the new events, in commit order."""
         self.puts: list[Put] = []
         self.salts: Iterator[bytes] = iter(())
-        """For the values of the current group."""
+        """For the values of the current log entry."""
         self._time_us = 0
         self.level = head.level
-        """The feature level of the current group."""
+        """The feature level of the current log entry."""
         self._headers: tuple[bytes, ...] = ()
-        """Record header by kind; all records of a group have the same timestamp."""
+        """Record header by kind; all records of a log entry have the same timestamp."""
         self._latest: dict[bytes, Latest | None] = {}
         """Latest version by key. An agent's own entry holds its event count."""
         self.written: dict[bytes, Latest] = {}
@@ -82,19 +82,19 @@ class Commits:
         """Agent generations; needed only by first writes, forks, removals and system records."""
         return Agents(self._view, self.puts, self.records)
 
-    # -- One group
+    # -- One log entry
 
-    def begin_group(self, group: Group, level: int) -> int:
+    def begin_entry(self, body: EntryBody, level: int) -> int:
         """Sets time, salts and feature level of the next commits; returns the time."""
         # The leader's clock may step back, but committed_at never decreases.
-        self._time_us = time_us = max(group.committed_at_us, self.committed_at_us)
+        self._time_us = time_us = max(body.committed_at_us, self.committed_at_us)
         self.level = level
-        self.salts = codec.salts(group.seed)
+        self.salts = codec.salts(body.seed)
         self._headers = codec.encode_record_headers(time_us)
         return time_us
 
-    def end_group(self, before: int) -> None:
-        """Adds the group to the time index if it committed anything after commit_ts `before`."""
+    def end_entry(self, before: int) -> None:
+        """Adds the entry to the time index if it committed anything after commit_ts `before`."""
         if self.commit_ts > before:
             self.committed_at_us = self._time_us
             self.puts.append((Table.TIMES, u64(self._time_us), u64(self.commit_ts)))

@@ -1,9 +1,9 @@
 """Applies committed log entries, turning submissions into the same rows on every node.
 
-One `Engine` applies one batch of groups; each group sees the changes of the groups before it. The
+One `Engine` applies one batch of log entries; each sees the changes of those before it. The
 engine is pure: it reads through a `View` and returns its changes as `Effects`. An invalid
 submission gets the same `Rejected` on every node. On InvariantViolation (the store is inconsistent)
-or CodecError (a row or group cannot be decoded) the node must stop.
+or CodecError (a row or log entry cannot be decoded) the node must stop.
 """
 
 from collections.abc import Iterable, Iterator
@@ -25,7 +25,7 @@ from statehouse_server.core.apply.retention.trimming import Trimming
 from statehouse_server.core.apply.retention.watermarks import Sweep
 from statehouse_server.core.apply.sessions import Sessions, original_result
 from statehouse_server.core.apply.timers import Timers
-from statehouse_server.core.codec import CodecError, Group, Head, Receipt, fingerprint
+from statehouse_server.core.codec import CodecError, EntryBody, Head, StoredResult, fingerprint
 from statehouse_server.core.erasures import new_job
 from statehouse_server.core.keys import Table, agent_key, names, terminated
 from statehouse_server.core.model import (
@@ -47,25 +47,25 @@ _TOMBSTONE = Kind.TOMBSTONE.value
 _EXPIRE = Action.EXPIRE.value
 _EVENT_BYTES = 200
 """Approximate size of a small event, including its index rows."""
-_GROUPS_EXPIRED_MAX = limits.RECEIPT_GROUPS_EXPIRED_MAX
+_EXPIRY_ENTRIES_MAX = limits.RESULT_EXPIRY_ENTRIES_MAX
 
 
 Entry = TypeVar("Entry")
 
 
-def batches(entries: Iterable[tuple[Entry, Group]]) -> Iterator[list[tuple[Entry, Group]]]:
+def batches(entries: Iterable[tuple[Entry, EntryBody]]) -> Iterator[list[tuple[Entry, EntryBody]]]:
     """Splits log entries into batches; an entry that erases or trims gets a batch of its own."""
-    batch: list[tuple[Entry, Group]] = []
-    for entry, group in entries:
-        if batch and (group.needs_own_batch or batch[-1][1].needs_own_batch):
+    batch: list[tuple[Entry, EntryBody]] = []
+    for entry, body in entries:
+        if batch and (body.needs_own_batch or batch[-1][1].needs_own_batch):
             yield batch
             batch = []
-        batch.append((entry, group))
+        batch.append((entry, body))
     yield batch
 
 
 class Engine:
-    """Accumulates the changes that a batch of groups makes to a view."""
+    """Accumulates the changes that a batch of log entries makes to a view."""
 
     def __init__(self, view: View) -> None:
         head = view.head()
@@ -97,22 +97,22 @@ class Engine:
         """Created lazily: only transactions with system records need it."""
         return Pins(self._view, self._commits)
 
-    def apply(self, group: Group, index: int) -> list[CommitResult]:
-        """Applies a group and returns one result per submission. Log indexes must ascend."""
+    def apply(self, body: EntryBody, index: int) -> list[CommitResult]:
+        """Applies a log entry and returns one result per submission. Log indexes must ascend."""
         commits, sessions = self._commits, self._sessions
-        self._level = max(self._level, group.level)
-        time_us = commits.begin_group(group, self._level)
+        self._level = max(self._level, body.level)
+        time_us = commits.begin_entry(body, self._level)
         before = commits.commit_ts
-        is_trimming = group.trims and not self._erasures
-        groups_max = limits.TRIMMED_RECEIPT_GROUPS_MAX if is_trimming else _GROUPS_EXPIRED_MAX
-        sessions.expire(time_us, before, groups_max)
-        results = [self._submit(encoded, time_us, index) for encoded in group.submissions]
-        commits.end_group(before)
-        if group.erases and self._erasures:
+        is_trimming = body.trims and not self._erasures
+        entries_max = limits.TRIM_RESULT_EXPIRY_ENTRIES_MAX if is_trimming else _EXPIRY_ENTRIES_MAX
+        sessions.expire(time_us, before, entries_max)
+        results = [self._submit(encoded, time_us, index) for encoded in body.submissions]
+        commits.end_entry(before)
+        if body.erases and self._erasures:
             self._erase(index)
         elif is_trimming and not self._erasures:
             self._trim(time_us)
-        sessions.end_group(index, time_us, commits.commit_ts)
+        sessions.end_entry(index, time_us, commits.commit_ts)
         return results
 
     def effects(self) -> Effects:
@@ -132,7 +132,7 @@ class Engine:
             committed_at_us=commits.committed_at_us,
             chain_hash=commits.chain_hash,
             sessions_floor=sessions.floor,
-            receipts_from=sessions.receipts_from,
+            results_from=sessions.results_from,
             level=self._level,
             claims=self._claims,
             removals=commits.removals,
@@ -158,7 +158,7 @@ class Engine:
         has_system = system_records.has_system_records(transaction)
         problem = shape_error(submission, transaction, has_system=has_system)
         if has_system and problem is None and self._level < feature_levels.QUOTA_LEVEL:
-            # Older releases reject such a record as malformed, without a receipt. Do the same.
+            # Older releases reject such a record as malformed, and store no result. Do the same.
             is_access = transaction.operations[0].namespace == access.NAMESPACE
             if is_access and self._level < feature_levels.needed_by(transaction):
                 problem = feature_levels.level_too_low(self._level)
@@ -174,15 +174,15 @@ class Engine:
             return preconditions.invalid(problem)
         if has_system and transaction.operations[0].action == Action.RENEW:
             return self._renew(transaction.operations[0], time_us, index)
-        receipt = self._sessions.find_receipt(submission, transaction)
-        if isinstance(receipt, Rejected):
-            return receipt
-        if receipt is not None:
-            return self._repeat_result(receipt, submission, transaction)
+        stored_result = self._sessions.find_result(submission, transaction)
+        if isinstance(stored_result, Rejected):
+            return stored_result
+        if stored_result is not None:
+            return self._repeat_result(stored_result, submission, transaction)
         if self._erasures:
             erasing_agent = self._erased_agent(transaction)
             if erasing_agent:
-                # No receipt is stored, so the client can retry with the same op id.
+                # No result is stored, so the client can retry with the same op id.
                 return preconditions.erasing(erasing_agent)
         result: CommitResult | None = self._check(
             transaction, submission.read_at, index, has_system=has_system
@@ -197,14 +197,14 @@ class Engine:
         return submission.user if self._level >= feature_levels.OWNER_LEVEL else ""
 
     def _repeat_result(
-        self, receipt: Receipt, submission: Submission, transaction: Transaction
+        self, stored_result: StoredResult, submission: Submission, transaction: Transaction
     ) -> CommitResult:
         """Returns the original result of a retried op id, if the transaction is the same."""
-        if not isinstance(receipt, int):
-            original, rejected = receipt
+        if not isinstance(stored_result, int):
+            original, rejected = stored_result
             is_same = fingerprint(submission.transaction) == original
             return rejected if is_same else preconditions.op_id_reused(transaction.sequence)
-        event = codec.decode_event(self._commits.event_row(receipt))
+        event = codec.decode_event(self._commits.event_row(stored_result))
         result = original_result(event, transaction, submission.user, self._commits.records)
         return result or preconditions.op_id_reused(transaction.sequence)
 

@@ -92,16 +92,16 @@ class Ranges:
         """The last erasure of each agent after `_erased_since`; each row is read once."""
         self._writes: dict[bytes, _Writes] = {}
         self._index = 0
-        """The log index of the current group."""
+        """The log index of the current log entry."""
         self._counts: dict[bytes, int] = {}
-        """Number of events that the current group has scanned, by agent."""
+        """Number of events that the current log entry has scanned, by agent."""
         self._events = 0
         """Their sum."""
 
     def check(self, ranges: Sequence[KeyRange], index: int) -> Rejected | None:
         """Rejects a transaction if any range that it read has changed; otherwise returns None.
 
-        `index` is the log index of its group. Each group has its own scan budget.
+        `index` is the log index of its log entry. Each log entry has its own scan budget.
         """
         if index != self._index:
             self._index, self._counts, self._events = index, {}, 0
@@ -164,9 +164,9 @@ class Ranges:
         return any(self._erased.get(agent, 0) > commit_ts for agent in agents)
 
     def _charge_scan(self, counts: dict[bytes, int]) -> bool:
-        """Charges the scan budgets of the transaction and group; False if either is exceeded.
+        """Charges the scan budgets of the transaction and log entry; False if either is exceeded.
 
-        Cached events count too: the result must not depend on how groups are batched.
+        Cached events count too: the result must not depend on how log entries are batched.
         """
         if sum(counts.values()) > limits.RANGE_EVENTS_MAX:
             return False
@@ -177,7 +177,7 @@ class Ranges:
         events = self._events + sum(
             count - charged.get(agent, 0) for agent, count in increases.items()
         )
-        if events > limits.GROUP_RANGE_EVENTS_MAX:
+        if events > limits.ENTRY_RANGE_EVENTS_MAX:
             return False
         self._events = events
         charged.update(increases)

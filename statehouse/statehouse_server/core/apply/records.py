@@ -1,6 +1,6 @@
 """Looks up key versions during a batch: first its own writes, then the stored rows.
 
-Searching both keeps results independent of how groups are batched.
+Searching both keeps results independent of how log entries are batched.
 """
 
 from statehouse_server.core import codec

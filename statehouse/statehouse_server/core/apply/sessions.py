@@ -1,20 +1,20 @@
 """Exactly-once commits: stores the first result of each op id, and expires old results.
 
 An op id is an idempotency key: a client id and a sequence number. Its first result, a commit or a
-rejection, is stored as a receipt atomically with its effects (compare client sessions in section
-6.3 of Ongaro's Raft dissertation). One client's receipts from one log entry share a row, keyed by
+rejection, is stored atomically with its effects (compare client sessions in section
+6.3 of Ongaro's Raft dissertation). One client's results from one log entry share a row, keyed by
 their highest sequence. Each client has a session row:
 
 acknowledged  the client will never retry sequences up to here
-expired       the highest sequence whose receipt has expired
-highest       the highest sequence that has, or had, a receipt
+expired       the highest sequence whose result has expired
+highest       the highest sequence that has, or had, a stored result
 user          the first authenticated user of the client id; all others are rejected
 
 No op id is decided twice. Suppose (c, s) was decided and is retried. While c's session row exists,
-its fields only grow, so highest >= s. If s <= acknowledged, the retry is rejected. If the receipt
+its fields only grow, so highest >= s. If s <= acknowledged, the retry is rejected. If the result
 still exists, it is found, because its row's key is at least s and all such rows of c are searched.
 If it has expired, then s <= expired, and the retry is rejected. The session row itself is deleted
-only when its newest receipt group expires, and `sessions_floor` then rises above that group's last
+only when its newest result expires, and `sessions_floor` then rises above that log entry's last
 commit_ts. The client's `born_at` was reached before it proposed anything, so it is at most that
 commit_ts and below the floor: the retry is rejected. This holds however attempts are lost,
 duplicated, delayed or reordered. Such a rejection means only that the window has passed; it never
@@ -22,25 +22,26 @@ claims that nothing was written.
 
 A new client is never locked out. The floor rises to t + 1 only once a commit after t exists, so a
 client that fetches the current commit_ts when it starts is at or above the floor. Until such a
-commit exists, the old group is kept.
+commit exists, the old results are kept.
 
-Storage is bounded. Each group's row lists its receipt rows, and all are deleted once they are older
-than RECEIPT_WINDOW_US in commit time. Every log entry deletes a few expired groups.
+Storage is bounded. Each log entry has an expiry row that lists its result rows, and all are deleted
+once they are older than DEDUP_WINDOW_US in commit time. Applying an entry deletes the expired
+results of a few earlier ones.
 """
 
 from statehouse_server.core import codec, limits
 from statehouse_server.core.apply.records import Records
 from statehouse_server.core.codec import (
-    Receipt,
-    Receipts,
     Session,
+    StoredResult,
+    StoredResults,
     is_erased,
     record_salt,
     record_value,
     value_digest,
 )
 from statehouse_server.core.errors import InvariantViolation, Reason
-from statehouse_server.core.keys import Table, agent_key, number_of, receipts_key, terminated, u64
+from statehouse_server.core.keys import Table, agent_key, number_of, results_key, terminated, u64
 from statehouse_server.core.model import (
     Action,
     ActionRow,
@@ -69,28 +70,28 @@ _OTHER_USER = Rejected(
 
 
 class Sessions:
-    """The sessions and receipts as of the last applied transaction."""
+    """The sessions and stored results as of the last applied transaction."""
 
     def __init__(self, view: View) -> None:
         head = view.head()
         self._view = view
         self.floor = head.sessions_floor
-        self.receipts_from = head.receipts_from
+        self.results_from = head.results_from
         self._sessions: dict[bytes, Session | None] = {}
         self._changed: set[bytes] = set()
-        self._new: dict[bytes, Receipts] = {}
-        """The receipts of the current group, by client."""
+        self._new: dict[bytes, StoredResults] = {}
+        """The results of the current log entry, by client."""
         self._rows: dict[bytes, dict[int, bytes | None]] = {}
-        """Receipt rows changed in this batch, by client and highest sequence; None if deleted."""
-        self._groups: dict[int, bytes | None] = {}
-        self._stored_groups_end = False
+        """Result rows changed in this batch, by client and highest sequence; None if deleted."""
+        self._expiry_rows: dict[int, bytes | None] = {}
+        self._has_read_all_expiry_rows = False
 
     # -- One submission
 
-    def find_receipt(
+    def find_result(
         self, submission: Submission, transaction: Transaction
-    ) -> Receipt | Rejected | None:
-        """Returns the receipt of an op id, a rejection if it is too old, or None if it is new."""
+    ) -> StoredResult | Rejected | None:
+        """Returns an op id's stored result, a rejection if it is too old, or None if it is new."""
         client_id, sequence = transaction.client_id, transaction.sequence
         session = self._session(client_id)
         if session is None:
@@ -101,10 +102,10 @@ class Sessions:
             return None
         if sequence <= session.acknowledged:
             return _too_old(sequence)
-        receipt = self._receipt(client_id, sequence)
-        if receipt is None and sequence <= session.expired:
+        stored_result = self._search(client_id, sequence)
+        if stored_result is None and sequence <= session.expired:
             return _too_old(sequence)
-        return receipt
+        return stored_result
 
     def remember(
         self,
@@ -114,7 +115,7 @@ class Sessions:
         index: int,
         owner: str,
     ) -> None:
-        """Stores the result of an op id that `find_receipt` found to be new.
+        """Stores the result of an op id that `find_result` found to be new.
 
         `owner` becomes the session's user, unless it has one.
         """
@@ -123,70 +124,72 @@ class Sessions:
         if session is None:
             session = self._sessions[client_id] = Session(0, 0, 0, 0)
         session.user = session.user or owner
-        receipts = self._new.get(client_id)
-        if receipts is None:
-            receipts = self._new[client_id] = Receipts({}, {})
+        stored_results = self._new.get(client_id)
+        if stored_results is None:
+            stored_results = self._new[client_id] = StoredResults({}, {})
             self._changed.add(client_id)
             session.last_index = index
         if isinstance(result, Committed):
-            receipts.committed[sequence] = result.commit_ts
+            stored_results.committed[sequence] = result.commit_ts
         else:
-            receipts.rejected[sequence] = codec.fingerprint(submission.transaction), result
+            stored_results.rejected[sequence] = codec.fingerprint(submission.transaction), result
         if sequence > session.highest:
             session.highest = sequence
         if submission.acknowledged_through > session.acknowledged:
             session.acknowledged = submission.acknowledged_through
 
-    # -- One group
+    # -- One log entry
 
-    def end_group(self, index: int, committed_at_us: int, commit_ts: int) -> None:
-        """Builds the rows of the group's receipts, and the row by which they expire."""
+    def end_entry(self, index: int, committed_at_us: int, commit_ts: int) -> None:
+        """Builds the rows of the log entry's results, and the row by which they expire."""
         if not self._new:
             return
         clients = {}
-        for client_id, receipts in self._new.items():
-            highest = clients[client_id] = max([*receipts.committed, *receipts.rejected])
-            self._rows.setdefault(client_id, {})[highest] = codec.encode_receipts(receipts)
-        self._groups[index] = codec.encode_receipt_group((committed_at_us, commit_ts), clients)
+        for client_id, stored_results in self._new.items():
+            highest = clients[client_id] = max(
+                [*stored_results.committed, *stored_results.rejected]
+            )
+            self._rows.setdefault(client_id, {})[highest] = codec.encode_results(stored_results)
+        self._expiry_rows[index] = codec.encode_result_expiry((committed_at_us, commit_ts), clients)
         self._new = {}
 
-    def expire(self, committed_at_us: int, commit_ts: int, groups: int) -> None:
-        """Deletes up to `groups` receipt groups that are older than the window.
+    def expire(self, committed_at_us: int, commit_ts: int, entries: int) -> None:
+        """Deletes the results of up to `entries` log entries that are older than the window.
 
-        `committed_at_us` is the time of the next group, `commit_ts` the last commit before it.
+        `committed_at_us` is the time of the next log entry, `commit_ts` the last commit before it.
         """
-        oldest_us = committed_at_us - limits.RECEIPT_WINDOW_US
-        for _ in range(groups):
-            group = self._oldest_group()
-            if group is None:
+        oldest_us = committed_at_us - limits.DEDUP_WINDOW_US
+        for _ in range(entries):
+            expiry_row = self._oldest_expiry_row()
+            if expiry_row is None:
                 return
-            index, row = group
-            group_at_us, group_commit_ts = codec.decode_group_age(row)
-            if group_at_us >= oldest_us or group_commit_ts >= commit_ts:
+            index, row = expiry_row
+            entry_at_us, entry_commit_ts = codec.decode_expiry_age(row)
+            if entry_at_us >= oldest_us or entry_commit_ts >= commit_ts:
                 return
-            for client_id, highest in codec.decode_group_clients(row).items():
-                self._expire_client(client_id, highest, index, group_commit_ts)
-            self._groups[index] = None
-            self.receipts_from = index + 1
+            for client_id, highest in codec.decode_expiry_clients(row).items():
+                self._expire_client(client_id, highest, index, entry_commit_ts)
+            self._expiry_rows[index] = None
+            self.results_from = index + 1
 
     def horizon(self, now_us: int, commit_ts: int) -> tuple[int, bool]:
-        """Returns the time before which no event has a receipt, and whether it will rise soon.
+        """Returns the time before which no results are stored, and whether it will rise soon.
 
         `commit_ts` is the last commit.
         """
-        group = self._oldest_group()
-        oldest_us = now_us - limits.RECEIPT_WINDOW_US
-        if group is None:
+        expiry_row = self._oldest_expiry_row()
+        oldest_us = now_us - limits.DEDUP_WINDOW_US
+        if expiry_row is None:
             return oldest_us, False
-        group_at_us, group_commit_ts = codec.decode_group_age(group[1])
-        if group_at_us >= oldest_us:
+        entry_at_us, entry_commit_ts = codec.decode_expiry_age(expiry_row[1])
+        if entry_at_us >= oldest_us:
             return oldest_us, False
-        return group_at_us, group_commit_ts < commit_ts
+        return entry_at_us, entry_commit_ts < commit_ts
 
     def _expire_client(self, client_id: bytes, highest: int, index: int, commit_ts: int) -> None:
         session = self._session(client_id)
         if session is None:
-            raise InvariantViolation(f"client {client_id.hex()} has receipts but no session")
+            raise InvariantViolation(f"client {client_id.hex()} has stored results but no session")
         self._changed.add(client_id)
         self._rows.setdefault(client_id, {})[highest] = None
         if highest > session.acknowledged:
@@ -195,13 +198,13 @@ class Sessions:
             self._sessions[client_id] = None
             self.floor = max(self.floor, commit_ts + 1)
 
-    def _oldest_group(self) -> tuple[int, bytes] | None:
-        if not self._stored_groups_end:
-            row = self._view.first(Table.RECEIPT_GROUPS, u64(self.receipts_from))
+    def _oldest_expiry_row(self) -> tuple[int, bytes] | None:
+        if not self._has_read_all_expiry_rows:
+            row = self._view.first(Table.RESULT_EXPIRIES, u64(self.results_from))
             if row is not None:
                 return number_of(row[0]), row[1]
-            self._stored_groups_end = True
-        for index, new_row in self._groups.items():
+            self._has_read_all_expiry_rows = True
+        for index, new_row in self._expiry_rows.items():
             if new_row is not None:
                 return index, new_row
         return None
@@ -216,32 +219,32 @@ class Sessions:
         self._sessions[client_id] = session
         return session
 
-    def _receipt(self, client_id: bytes, sequence: int) -> Receipt | None:
-        """Searches the new receipts, then the stored ones."""
-        receipts = self._new.get(client_id)
-        receipt = None if receipts is None else receipts.get(sequence)
-        if receipt is not None:
-            return receipt
+    def _search(self, client_id: bytes, sequence: int) -> StoredResult | None:
+        """Searches the results of this batch, then those in the store."""
+        stored_results = self._new.get(client_id)
+        stored_result = None if stored_results is None else stored_results.get(sequence)
+        if stored_result is not None:
+            return stored_result
         for highest, row in self._rows.get(client_id, {}).items():
             if row is not None and highest >= sequence:
-                receipt = codec.decode_receipts(row).get(sequence)
-                if receipt is not None:
-                    return receipt
-        return self._stored_receipt(client_id, sequence)
+                stored_result = codec.decode_results(row).get(sequence)
+                if stored_result is not None:
+                    return stored_result
+        return self._search_store(client_id, sequence)
 
-    def _stored_receipt(self, client_id: bytes, sequence: int) -> Receipt | None:
+    def _search_store(self, client_id: bytes, sequence: int) -> StoredResult | None:
         changed = self._rows.get(client_id, {})
         start = sequence
         while True:
-            row = self._view.first(Table.RECEIPTS, receipts_key(client_id, start))
+            row = self._view.first(Table.RESULTS, results_key(client_id, start))
             if row is None or not row[0].startswith(client_id):
                 return None
             highest = number_of(row[0])
             # Rows deleted in this batch are still in the store.
             if highest not in changed:
-                receipt = codec.decode_receipts(row[1]).get(sequence)
-                if receipt is not None:
-                    return receipt
+                stored_result = codec.decode_results(row[1]).get(sequence)
+                if stored_result is not None:
+                    return stored_result
             start = highest + 1
 
     def add_rows(self, puts: list[Put], deletes: list[Delete]) -> None:
@@ -254,22 +257,22 @@ class Sessions:
                 deletes.append((Table.SESSIONS, client_id))
         for client_id, rows in self._rows.items():
             for highest, row in rows.items():
-                key = receipts_key(client_id, highest)
+                key = results_key(client_id, highest)
                 if row is not None:
-                    puts.append((Table.RECEIPTS, key, row))
+                    puts.append((Table.RESULTS, key, row))
                 else:
-                    deletes.append((Table.RECEIPTS, key))
-        for index, row in self._groups.items():
+                    deletes.append((Table.RESULTS, key))
+        for index, row in self._expiry_rows.items():
             if row is not None:
-                puts.append((Table.RECEIPT_GROUPS, u64(index), row))
+                puts.append((Table.RESULT_EXPIRIES, u64(index), row))
             else:
-                deletes.append((Table.RECEIPT_GROUPS, u64(index)))
+                deletes.append((Table.RESULT_EXPIRIES, u64(index)))
 
 
 def _too_old(sequence: int) -> Rejected:
     return Rejected(
         Reason.OP_ID_EXPIRED.value,
-        f"the receipt of sequence {sequence} is no longer kept, so it is unknown whether it was "
+        f"the result of sequence {sequence} is no longer kept, so it is unknown whether it was "
         "committed; read the state, and use a new client id if it was not",
     )
 

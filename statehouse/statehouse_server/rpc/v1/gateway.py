@@ -146,7 +146,7 @@ class V1Gateway:
             if unknown_before:
                 raise RequestError(
                     Reason.OUTCOME_UNKNOWN,
-                    "an earlier attempt had no outcome and its receipt has expired; it may or may "
+                    "an earlier attempt had no outcome and its result has expired; it may or may "
                     "not be committed: read the keys it writes",
                 ) from None
         # The cluster has dropped this node's session; nothing was committed under this op id.

@@ -1,8 +1,8 @@
 """Point-in-time recovery: rolls back the last commits of an offline database.
 
-The events list what each commit wrote. All receipts are dropped, because some refer to commits that
-no longer exist; retries by earlier clients fail because their receipts have expired. Erased values
-cannot be recovered, so an erasure is never rolled back.
+The events list what each commit wrote. All stored results are dropped, because some refer to
+commits that no longer exist; retries by earlier clients fail because their results have expired.
+Erased values cannot be recovered, so an erasure is never rolled back.
 
 Retention may since have trimmed versions that were current at the target point. A point is
 therefore rejected if any agent's state at that point, inherited keys included, is partly trimmed.
@@ -64,7 +64,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _RULES: Final = terminated(system_records.RULES)
 _COMMITS_PER_WRITE: Final = 256
 _ROWS_PER_WRITE: Final = 10_000
-_SESSION_TABLES: Final = (Table.RECEIPTS, Table.RECEIPT_GROUPS, Table.SESSIONS)
+_SESSION_TABLES: Final = (Table.RESULTS, Table.RESULT_EXPIRIES, Table.SESSIONS)
 
 
 def rewind(path: Path, at: int | datetime) -> list[tuple[str, Rule]]:

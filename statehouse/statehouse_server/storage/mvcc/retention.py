@@ -25,9 +25,9 @@ class Retention:
     def preview(self, namespace: str, rule: Rule, now_us: int) -> Iterator[Trimmed | None]:
         """Yields None while scanning, then what this rule would trim within an hour.
 
-        Nothing is trimmed within that receipt window, because a client may still retry a commit.
+        Nothing is trimmed within that deduplication window, as a client may still retry a commit.
         """
-        now_us += limits.RECEIPT_WINDOW_US
+        now_us += limits.DEDUP_WINDOW_US
         scope = rule.agent_prefix, rule.key_prefix
         others = [
             other
@@ -35,7 +35,7 @@ class Retention:
             if (other.agent_prefix, other.key_prefix) != scope
         ]
         rules = {namespace: others if rule.deleted else [*others, rule]}
-        horizon = now_us - limits.RECEIPT_WINDOW_US, False
+        horizon = now_us - limits.DEDUP_WINDOW_US, False
         total, sweep = Trimmed(), Sweep()
         while not sweep.ended_at_us:
             step = Trimming(self._rows, Commits(self._rows), now_us, horizon, sweep, rules)

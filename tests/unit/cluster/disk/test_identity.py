@@ -79,7 +79,7 @@ def test_new_directory_gets_random_uuid_once(directory):
 
 def test_store_and_load_round_trip(directory):
     members = (Member("n1", "u1", "h:1", "h:2"), Member("n2", "u2", "", ""))
-    identity = Identity(name="n1", uuid="u1", cluster_id="c", bound_members=members, removed=True)
+    identity = Identity(name="n1", uuid="u1", cluster_id="c", initial_members=members, removed=True)
     directory.store(identity)
     assert directory.load() == identity
 

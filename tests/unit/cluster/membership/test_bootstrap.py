@@ -50,9 +50,9 @@ class ServingNode:
         me = HelloReply(
             *(True, "", "", identity.name, identity.uuid, identity.cluster_id, "", ""),
             state="member",
-            members=identity.bound_members,
+            members=identity.initial_members,
         )
-        return check_hello(hello, me, identity.bound_members)
+        return check_hello(hello, me, identity.initial_members)
 
     def close(self):
         self._stop.set()
@@ -150,10 +150,10 @@ def test_three_nodes_agree_on_cluster_id_and_configuration(make_nodes):
     nodes = make_nodes()
     futures = [nodes.start(name, client=f"client-{name}") for name in nodes.listed]
     identities = [result(future) for future in futures]
-    bound = identities[0].bound_members
-    assert {identity.cluster_id for identity in identities} == {cluster_id_of(bound)}
-    assert {identity.bound_members for identity in identities} == {bound}
-    assert bound == tuple(
+    prepared = identities[0].initial_members
+    assert {identity.cluster_id for identity in identities} == {cluster_id_of(prepared)}
+    assert {identity.initial_members for identity in identities} == {prepared}
+    assert prepared == tuple(
         Member(identity.name, identity.uuid, nodes.listed[identity.name], f"client-{identity.name}")
         for identity in sorted(identities, key=lambda identity: identity.name)
     )
@@ -168,7 +168,7 @@ def test_single_node_bootstraps_without_listener(tmp_path):
     options = {"client_address": "c", "stop": threading.Event(), "report": print}
     identity = bootstrap_cluster(directory, directory.identify("n1"), {"n1": ""}, None, **options)
     assert identity == directory.load()
-    assert identity.cluster_id == cluster_id_of(identity.bound_members)
+    assert identity.cluster_id == cluster_id_of(identity.initial_members)
     repeated = bootstrap_cluster(directory, identity, {"n1": "", "n2": "h:1"}, None, **options)
     assert repeated == identity
     directory.close()
@@ -226,7 +226,7 @@ def test_timeout_aborts_bootstrap(make_nodes):
         result(make_nodes().start("n1", timeout_s=0.3))
 
 
-# A node's identity writes: 1 its UUID, 2 its binding, 3 its cluster ID.
+# A node's identity writes: 1 its UUID, 2 its initial members, 3 its cluster ID.
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("step", [1, 2, 3])
 def test_node_that_crashes_at_any_step_rejoins_same_cluster(make_nodes, step, when):
@@ -236,13 +236,13 @@ def test_node_that_crashes_at_any_step_rejoins_same_cluster(make_nodes, step, wh
         result(nodes.start("n3", crash_at=(step, when)))
     identities = [result(future) for future in [*others, nodes.start("n3")]]
     assert len({identity.cluster_id for identity in identities}) == 1
-    assert len({identity.bound_members for identity in identities}) == 1
+    assert len({identity.initial_members for identity in identities}) == 1
 
 
 def test_all_nodes_crashing_after_binding_form_one_cluster(make_nodes):
     nodes = make_nodes()
     crashed = [nodes.start(name, crash_at=(2, "after")) for name in nodes.listed]
-    # A node that has not bound yet would wait for the crashed one indefinitely, so stop it.
+    # A node that has not prepared yet would wait for the crashed one indefinitely, so stop it.
     eventually(lambda: any(future.done() for future in crashed))
     nodes.stop.set()
     assert all(
@@ -261,7 +261,7 @@ def test_address_change_after_binding_keeps_initial_configuration(make_nodes):
     with pytest.raises(Crash):
         result(nodes.start("n3", crash_at=(3, "before"), client="first"))
     identities = [result(future) for future in [*others, nodes.start("n3", client="second")]]
-    assert {identity.bound_members[2].client_address for identity in identities} == {"first"}
+    assert {identity.initial_members[2].client_address for identity in identities} == {"first"}
 
 
 def test_wiped_node_is_rejected_by_its_former_cluster(make_nodes):
@@ -279,10 +279,10 @@ def test_wiped_node_is_rejected_by_its_former_cluster(make_nodes):
 def test_data_directory_lost_during_bootstrap_fails_with_advice(make_nodes):
     nodes = make_nodes()
     uuids = {"n1": "1" * 32, "n2": "lost" * 8, "n3": "3" * 32}
-    bound = tuple(Member(name, uuid, nodes.listed[name], "c") for name, uuid in uuids.items())
+    prepared = tuple(Member(name, uuid, nodes.listed[name], "c") for name, uuid in uuids.items())
     for name in ("n1", "n3"):
         directory = DataDirectory.open(nodes.root / name)
-        directory.store(Identity(name=name, uuid=uuids[name], bound_members=bound))
+        directory.store(Identity(name=name, uuid=uuids[name], initial_members=prepared))
         directory.close()
     futures = [nodes.start(name) for name in nodes.listed]
     # The first node to detect the conflict exits, and the others may then wait indefinitely.

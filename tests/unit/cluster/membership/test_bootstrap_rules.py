@@ -4,9 +4,9 @@ from random import Random
 import pytest
 from statehouse_cluster.interfaces import Member
 from statehouse_cluster.membership.bootstrap_rules import (
-    Bind,
     BootstrapError,
     Commit,
+    Prepare,
     Wait,
     cluster_id_of,
     decide,
@@ -25,18 +25,18 @@ def members(*others):
     return tuple(replaced.get(name, member(name)) for name in NAMES)
 
 
-def reply(sender, *, bound=(), state="forming", listed=NAMES, ok=True, **changes):
+def reply(sender, *, prepared=(), state="forming", listed=NAMES, ok=True, **changes):
     fields = {
         "ok": ok,
         "code": "" if ok else "wrong-name",
         "text": "" if ok else "this is another node",
         "name": sender.name,
         "uuid": sender.uuid,
-        "cluster_id": cluster_id_of(bound),
+        "cluster_id": cluster_id_of(prepared),
         "peer_address": sender.peer_address,
         "client_address": sender.client_address,
         "state": state,
-        "members": bound or tuple(Member(name, "", "", "") for name in listed),
+        "members": prepared or tuple(Member(name, "", "", "") for name in listed),
     }
     return HelloReply(**(fields | changes))
 
@@ -48,19 +48,19 @@ def others(**replies):
 A = member("a")
 
 
-def test_single_node_binds_and_commits_immediately():
-    assert decide(A, (), ["a"], {}) == Bind((A,))
+def test_single_node_prepares_and_commits_immediately():
+    assert decide(A, (), ["a"], {}) == Prepare((A,))
     assert decide(A, (A,), ["a"], {}) == Commit(cluster_id_of([A]))
 
 
 def test_waits_for_all_nodes_before_binding_and_committing():
     assert decide(A, (), NAMES, {}) == Wait("no response yet from b, c")
     assert decide(A, (), NAMES, {"b": reply(member("b"))}) == Wait("no response yet from c")
-    assert decide(A, (), NAMES, others()) == Bind(members())
-    b_bound = reply(member("b"), bound=members())
-    assert decide(A, members(), NAMES, others(b=b_bound)) == Wait("waiting for c to agree")
-    c_bound = reply(member("c"), bound=members())
-    assert decide(A, members(), NAMES, {"b": b_bound, "c": c_bound}) == Commit(
+    assert decide(A, (), NAMES, others()) == Prepare(members())
+    b_prepared = reply(member("b"), prepared=members())
+    assert decide(A, members(), NAMES, others(b=b_prepared)) == Wait("waiting for c to agree")
+    c_prepared = reply(member("c"), prepared=members())
+    assert decide(A, members(), NAMES, {"b": b_prepared, "c": c_prepared}) == Commit(
         cluster_id_of(members())
     )
 
@@ -75,27 +75,27 @@ def test_cluster_id_depends_on_names_uuids_and_addresses_but_not_order():
     assert cluster_id_of(()) == ""
 
 
-def test_bound_node_commits_on_reply_from_any_member():
+def test_prepared_node_commits_on_reply_from_any_member():
     joined = (*members(), member("d"))
-    response = reply(member("b"), state="member", bound=members(), members=joined)
+    response = reply(member("b"), state="member", prepared=members(), members=joined)
     assert decide(A, members(), NAMES, {"b": response}) == Commit(cluster_id_of(members()))
 
 
 def test_unknown_data_directory_is_rejected():
-    response = reply(member("b"), state="member", bound=members())
-    for me, bound in ((member("a", 2), ()), (member("a", 2), members(member("a", 2)))):
+    response = reply(member("b"), state="member", prepared=members())
+    for me, prepared in ((member("a", 2), ()), (member("a", 2), members(member("a", 2)))):
         with pytest.raises(BootstrapError, match=r"a different data directory\. If that volume"):
-            decide(me, bound, NAMES, {"b": response})
+            decide(me, prepared, NAMES, {"b": response})
 
 
 def test_cluster_without_this_node_is_rejected():
-    response = reply(member("b"), state="member", bound=(member("b"), member("c")))
+    response = reply(member("b"), state="member", prepared=(member("b"), member("c")))
     with pytest.raises(BootstrapError, match="does not include a; start this node with --join"):
         decide(A, (), NAMES, {"b": response})
 
 
 @pytest.mark.parametrize(
-    ("bound", "replies", "message"),
+    ("prepared", "replies", "message"),
     [
         ((), {"b": reply(member("c"))}, "the node at the address of b is c; correct the list"),
         ((), {"b": reply(member("b"), ok=False)}, "of b rejected the probe: this is another node"),
@@ -104,20 +104,24 @@ def test_cluster_without_this_node_is_rejected():
         ((), {"b": reply(member("b"), state="joining")}, "b is not bootstrapping .*joining"),
         ((), {"b": reply(member("b"), state="removed")}, "b is not bootstrapping .*removed"),
         ((), others(b=reply(Member("b", "c1", "", ""))), "the same UUID"),
-        ((), others(b=reply(member("b"), bound=members(member("c", 2)))), "stop all listed nodes"),
+        (
+            (),
+            others(b=reply(member("b"), prepared=members(member("c", 2)))),
+            "stop all listed nodes",
+        ),
         (members(member("b", 2)), others(), "another data directory of b; no cluster was"),
         (
             members(),
-            others(b=reply(member("b"), bound=members(member("c", 2)))),
+            others(b=reply(member("b"), prepared=members(member("c", 2)))),
             "b and a have agreed to different initial configurations",
         ),
-        ((), others(b=reply(member("b"), bound=members(member("a", 2)))), "data directory of a"),
+        ((), others(b=reply(member("b"), prepared=members(member("a", 2)))), "data directory of a"),
         ((A, member("b")), {}, "already agreed to form a cluster of a, b, but was now started"),
     ],
 )
-def test_conflicts_raise_bootstrap_error(bound, replies, message):
+def test_conflicts_raise_bootstrap_error(prepared, replies, message):
     with pytest.raises(BootstrapError, match=message):
-        decide(A, bound, NAMES, replies)
+        decide(A, prepared, NAMES, replies)
 
 
 def test_never_advises_emptying_directories_while_a_cluster_may_exist():
@@ -127,7 +131,7 @@ def test_never_advises_emptying_directories_while_a_cluster_may_exist():
         "no response yet from c, and a has agreed to form a cluster with another data "
         "directory of b"
     )
-    from_member = reply(member("c"), state="member", bound=members())
+    from_member = reply(member("c"), state="member", prepared=members())
     assert decide(A, members(), NAMES, {"b": wiped, "c": from_member}) == Commit(
         cluster_id_of(members())
     )
@@ -145,7 +149,7 @@ class Node:
 
     def wipe(self):
         self.disk += 1
-        self.me, self.bound, self.cluster_id = member(self.name, self.disk), (), ""
+        self.me, self.prepared, self.cluster_id = member(self.name, self.disk), (), ""
         self.restart()
 
     def restart(self):
@@ -154,23 +158,23 @@ class Node:
 
     def response(self):
         state = "member" if self.cluster_id else "forming"
-        return reply(self.me, bound=self.bound, state=state)
+        return reply(self.me, prepared=self.prepared, state=state)
 
     def step(self):
         """Take and persist one step. A crash is modeled as a step that is not taken."""
         if self.cluster_id:
             return
         try:
-            decision = decide(self.me, self.bound, NAMES, self.replies)
+            decision = decide(self.me, self.prepared, NAMES, self.replies)
         except BootstrapError:
             self.failed = True
             return
         match decision:
-            case Bind(bound):
-                assert not self.bound, "a data directory binds only once"
-                self.bound = bound
+            case Prepare(prepared):
+                assert not self.prepared, "a data directory prepares only once"
+                self.prepared = prepared
             case Commit(cluster_id):
-                assert cluster_id == cluster_id_of(self.bound)
+                assert cluster_id == cluster_id_of(self.prepared)
                 self.cluster_id = cluster_id
 
 
@@ -202,7 +206,7 @@ def test_restarts_and_reordered_replies_form_one_cluster():
             for node in nodes:
                 node.step()
         assert {node.cluster_id for node in nodes} == {nodes[0].cluster_id} != {""}, f"seed {seed}"
-        assert len({node.bound for node in nodes}) == 1, f"seed {seed}"
+        assert len({node.prepared for node in nodes}) == 1, f"seed {seed}"
         assert not any(node.failed for node in nodes), f"seed {seed}"
 
 
@@ -214,7 +218,7 @@ def test_lost_data_directories_never_form_overlapping_clusters():
             act(random, nodes, in_flight, (1, 0.3))
             for node in nodes:
                 if node.cluster_id:
-                    clusters[node.cluster_id] = frozenset(bound.uuid for bound in node.bound)
+                    clusters[node.cluster_id] = frozenset(peer.uuid for peer in node.prepared)
         for first, second in itertools.combinations(clusters.values(), 2):
             assert not first & second, f"seed {seed}"
 

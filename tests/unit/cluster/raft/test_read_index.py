@@ -7,9 +7,9 @@ from statehouse_cluster.raft.read_index import ReadIndex
 OTHERS = ["b", "c", "d", "e"]
 
 
-def pending_reads(commit_index=5, tickets=("r1",)):
+def pending_reads(commit_index=5, waiters=("r1",)):
     reads = ReadIndex()
-    reads.add(list(tickets))
+    reads.add(list(waiters))
     assert reads.start_round(commit_index)
     return reads
 
@@ -78,7 +78,7 @@ def test_no_round_starts_without_reads():
 
 
 def test_drain_returns_all_pending_reads():
-    reads = pending_reads(tickets=("r1", "r2"))
+    reads = pending_reads(waiters=("r1", "r2"))
     reads.add(["r3"])
     assert len(reads) == 3
     assert reads.drain() == ["r1", "r2", "r3"]
@@ -108,7 +108,7 @@ def test_no_read_is_served_before_a_quorum_confirms_a_later_round(steps):
             # A follower cannot confirm a round that has not started.
             reads.acknowledge(*step)
             acknowledged[step[0]] = max(acknowledged[step[0]], step[1])
-        for ticket in reads.take_ready(OTHERS, 0):
-            assert sum(seen > arrived_in[ticket] for seen in acknowledged.values()) >= 2
-            served.append(ticket)
+        for waiter in reads.take_ready(OTHERS, 0):
+            assert sum(seen > arrived_in[waiter] for seen in acknowledged.values()) >= 2
+            served.append(waiter)
     assert sorted(served + reads.drain()) == sorted(arrived_in)

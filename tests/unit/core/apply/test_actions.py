@@ -15,7 +15,7 @@ from tests.oracle.writing import (
     append,
     create,
     delete,
-    group,
+    entry_body,
     system_operation,
     version_is,
     write,
@@ -32,7 +32,7 @@ class History:
         self.store, self.writer = MemoryStore(), Writer()
 
     def commit(self, *operations, **options):
-        return self.store.apply(group(self.writer.submit(*operations, **options)))[0][0]
+        return self.store.apply(entry_body(self.writer.submit(*operations, **options)))[0][0]
 
     def value(self, key, agent="a"):
         record = self.store.view().get("default", agent, key)
@@ -144,7 +144,7 @@ class TestSums:
 
     def test_batched_increments_match_sequential_ones(self, history):
         submissions = [history.writer.submit(add("n", 1)) for _ in range(300)]
-        outcomes = history.store.apply(*[group(submission) for submission in submissions])
+        outcomes = history.store.apply(*[entry_body(submission) for submission in submissions])
         assert [results(result) for (result,) in outcomes] == [
             [number + 1] for number in range(300)
         ]
@@ -161,12 +161,12 @@ def test_increment_after_removal_starts_at_zero_despite_version_gap(history):
             [add("n", 1), create("k"), append("log/")],
         )
     ]
-    outcomes = history.store.apply(*[group(submission) for submission in submissions])
+    outcomes = history.store.apply(*[entry_body(submission) for submission in submissions])
     *_, first, second = [result for (result,) in outcomes]
     assert results(first) == [1, "log/0000000000000004-0002"]
     assert results(second) == [2, True, "log/0000000000000005-0002"]
     assert first.versions[0] > 2
-    assert history.store.apply(*[group(submission) for submission in submissions]) == outcomes
+    assert history.store.apply(*[entry_body(submission) for submission in submissions]) == outcomes
 
 
 class TestCreations:
@@ -251,20 +251,20 @@ class TestRetries:
     def test_retry_returns_the_original_result_and_changes_nothing(self, history):
         history.commit(add("n", 100))
         submission = history.writer.submit(*self.operations())
-        (first, retry) = history.store.apply(group(submission, submission))[0]
+        (first, retry) = history.store.apply(entry_body(submission, submission))[0]
         head = history.store.head
         assert results(first) == [
             *("log/0000000000000002-0000", 105, 98, True, "raw/0000000000000002-0007"),
         ]
         assert first.versions == (1, 2, 3, 1, 1, 2, 3, 1)
-        assert first == retry == history.store.apply(group(submission))[0][0]
+        assert first == retry == history.store.apply(entry_body(submission))[0][0]
         assert history.store.head == head
 
     def test_retry_returns_the_original_result_after_other_writes(self, history):
         submission = history.writer.submit(*self.operations())
-        ((first,),) = history.store.apply(group(submission))
+        ((first,),) = history.store.apply(entry_body(submission))
         history.commit(add("n", 1), write("k"), write("log/0000000000000001-0000", b"9"))
-        assert history.store.apply(group(submission)) == [[first]]
+        assert history.store.apply(entry_body(submission)) == [[first]]
 
     @pytest.mark.parametrize(
         "other",
@@ -290,9 +290,9 @@ class TestRetries:
     def test_rejection_is_repeated_even_if_it_would_now_succeed(self, history):
         history.commit(write("n", b'"text"'))
         submission = history.writer.submit(add("n", 1))
-        ((rejected,),) = history.store.apply(group(submission))
+        ((rejected,),) = history.store.apply(entry_body(submission))
         history.commit(delete("n"))
-        assert history.store.apply(group(submission)) == [[rejected]]
+        assert history.store.apply(entry_body(submission)) == [[rejected]]
 
 
 def test_batching_does_not_affect_results_across_fork_generations():
@@ -307,7 +307,7 @@ def test_batching_does_not_affect_results_across_fork_generations():
             [system_operation(Fork("b", 2), **fork)],
             [add("k", 1, **fork), create("z", **fork), append("l/", **fork)],
         ]
-        return [group(writer.submit(*operations)) for operations in transactions]
+        return [entry_body(writer.submit(*operations)) for operations in transactions]
 
     expected = None
     for steps in splits(7):

@@ -12,7 +12,7 @@ from statehouse_server.core.model import Committed
 from statehouse_server.core.system_records import Fork
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import Writer, group, system_operation, write
+from tests.oracle.writing import Writer, entry_body, system_operation, write
 
 FIRST = agent_key("default", "a")
 
@@ -25,7 +25,7 @@ def splits(length):
 
 
 def log():
-    """Writes, with forks at points before and after them, as groups of one transaction."""
+    """Writes, with forks at points before and after them, one transaction per log entry."""
     writer = Writer()
     operations = [
         [write("k", b"1"), write("k", b"2")],
@@ -37,7 +37,7 @@ def log():
         [write("k", agent="g"), write("j", agent="g"), write("k", agent="f")],
         [system_operation(Fork("g", 4), agent="h")],
     ]
-    return [group(writer.submit(*batch)) for batch in operations]
+    return [entry_body(writer.submit(*batch)) for batch in operations]
 
 
 def test_batching_does_not_affect_the_rows():
@@ -80,10 +80,10 @@ def test_latest_rows_of_a_fork_contain_only_its_own_writes():
 def test_fork_of_a_missing_agent_or_of_itself_stops_the_node(parent):
     store, writer = MemoryStore(), Writer()
     row = generations.encode_agent(AgentGeneration(1, parent, 1))
-    store.apply(group(writer.submit()))
+    store.apply(entry_body(writer.submit()))
     store.rows.write([(Table.AGENTS, agent_key("default", "f"), row)], [])
     with pytest.raises(InvariantViolation, match="has no valid parent"):
-        store.apply(group(writer.submit(write("k", agent="f"))))
+        store.apply(entry_body(writer.submit(write("k", agent="f"))))
 
 
 @pytest.mark.parametrize("row", [b"", b"1234567", b"123456789", b"0" * 16 + b"\xff"])
@@ -94,7 +94,7 @@ def test_a_malformed_agent_row_is_an_error(row):
 
 def test_plain_agent_needs_no_extra_reads():
     store, writer = MemoryStore(), Writer()
-    store.apply(group(writer.submit(write("k"))))
+    store.apply(entry_body(writer.submit(write("k"))))
     tables = []
     get = store.rows.get
 
@@ -103,7 +103,7 @@ def test_plain_agent_needs_no_extra_reads():
         return get(table, key)
 
     store.rows.get = counting_get
-    ((result, _),) = store.apply(group(writer.submit(write("k")), writer.submit(write("new"))))
+    ((result, _),) = store.apply(entry_body(writer.submit(write("k")), writer.submit(write("new"))))
     assert isinstance(result, Committed)
     # Two keys, and the number of the agent's events.
     assert sorted(tables) == [*[Table.LATEST] * 3, Table.SESSIONS, Table.AGENTS]
@@ -111,9 +111,9 @@ def test_plain_agent_needs_no_extra_reads():
 
 def test_key_is_indexed_as_live_under_its_writer_only():
     store, writer = MemoryStore(), Writer()
-    store.apply(group(writer.submit(write("j"), write("k"))))
-    store.apply(group(writer.submit(system_operation(Fork("a", 1), agent="f"))))
-    store.apply(group(writer.submit(write("k", agent="f"))))
+    store.apply(entry_body(writer.submit(write("j"), write("k"))))
+    store.apply(entry_body(writer.submit(system_operation(Fork("a", 1), agent="f"))))
+    store.apply(entry_body(writer.submit(write("k", agent="f"))))
     live = {names(key) for key in store.rows.tables[Table.LIVE]}
     own_keys = {("default", "a", "j"), ("default", "a", "k"), ("default", "f", "k")}
     assert {name for name in live if name[2] in "jk"} == own_keys

@@ -1,4 +1,4 @@
-"""How a group changes the state: versions, events, conflicts and timestamps."""
+"""How a log entry changes the state: versions, events, conflicts and timestamps."""
 
 import gc
 
@@ -27,8 +27,8 @@ from tests.oracle.writing import (
     START_US,
     Writer,
     delete,
+    entry_body,
     expect,
-    group,
     submission,
     transaction,
     version_is,
@@ -47,7 +47,7 @@ def writer():
 
 
 def apply(store, *submissions, at_us=START_US):
-    return store.apply(group(*submissions, at_us=at_us))[0]
+    return store.apply(entry_body(*submissions, at_us=at_us))[0]
 
 
 def test_commits_and_versions_start_at_one(store, writer):
@@ -69,7 +69,7 @@ def test_apply_creates_no_reference_cycles(store, writer):
         gc.enable()
 
 
-def test_versions_continue_in_later_groups(store, writer):
+def test_versions_continue_in_later_log_entries(store, writer):
     apply(store, writer.submit(write("k")))
     assert apply(store, writer.submit(write("k")))[0].versions == (2,)
 
@@ -160,7 +160,7 @@ class TestPreconditions:
         )
         assert result.versions == (1, 2)
 
-    def test_preconditions_see_earlier_commits_of_the_same_group(self, store, writer):
+    def test_preconditions_see_earlier_commits_of_the_same_log_entry(self, store, writer):
         results = apply(
             store,
             writer.submit(write("k"), preconditions=[version_is("k", 0)]),
@@ -196,9 +196,9 @@ class TestContentNeverStopsTheNode:
         assert isinstance(result, Rejected)
         assert result.reason == Reason.INVALID_ARGUMENT
         assert store.head == before
-        assert store.count(Table.SESSIONS) == store.count(Table.RECEIPTS) == 0
+        assert store.count(Table.SESSIONS) == store.count(Table.RESULTS) == 0
 
-    def test_rest_of_the_group_still_commits(self, store, writer):
+    def test_rest_of_the_log_entry_still_commits(self, store, writer):
         results = apply(store, writer.submit(write("k")), b"garbage", writer.submit(write("k")))
         assert [isinstance(result, Committed) for result in results] == [True, False, True]
         assert store.head.commit_ts == 2
@@ -216,7 +216,7 @@ class TestContradictionsStopTheNode:
         with pytest.raises(InvariantViolation, match="only 0 are committed"):
             apply(store, writer.submit(write("k")))
 
-    def test_a_receipt_without_a_session(self, store, writer):
+    def test_a_stored_result_without_a_session(self, store, writer):
         apply(store, writer.submit(write("k")), Writer(2).submit(write("k")))
         store.rows.write([], [(Table.SESSIONS, bytes(15) + b"\x01")])
         apply(store, Writer(3).submit(write("k")))
@@ -226,16 +226,16 @@ class TestContradictionsStopTheNode:
 
 def test_batching_does_not_affect_the_rows():
     writers = [Writer(1), Writer(2)]
-    groups = [
-        group(
+    entries = [
+        entry_body(
             *[writers[n % 2].submit(write(f"k{n % 3}"), acknowledged=max(0, n // 4)) for _ in "ab"],
             at_us=START_US + n * 600_000_000,
         )
         for n in range(30)
     ]
     batched, unbatched = MemoryStore(), MemoryStore()
-    results = batched.apply(*groups)
-    assert results == [unbatched.apply(entry)[0] for entry in groups]
+    results = batched.apply(*entries)
+    assert results == [unbatched.apply(entry)[0] for entry in entries]
     assert batched.head == unbatched.head
     assert batched.rows.tables == unbatched.rows.tables
 
@@ -267,13 +267,13 @@ def test_apply_does_not_write_to_the_view(store, writer):
             return None
 
     engine = Engine(EmptyView())
-    assert engine.apply(group(writer.submit(write("k"))), 1) == [Committed(1, START_US, (1,))]
+    assert engine.apply(entry_body(writer.submit(write("k"))), 1) == [Committed(1, START_US, (1,))]
     effects = engine.effects()
     assert effects.head.commit_ts == 1
     assert {table for table, _, _ in effects.puts} == {
         *(Table.EVENTS, Table.RECORDS, Table.LATEST, Table.LIVE, Table.AGENT_EVENTS),
         Table.TIMES,
-        *(Table.RECEIPTS, Table.RECEIPT_GROUPS, Table.SESSIONS, Table.AGENTS, Table.NAMESPACES),
+        *(Table.RESULTS, Table.RESULT_EXPIRIES, Table.SESSIONS, Table.AGENTS, Table.NAMESPACES),
     }
 
 

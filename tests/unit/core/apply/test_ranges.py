@@ -15,8 +15,8 @@ from tests.oracle.writing import (
     START_US,
     Writer,
     delete,
+    entry_body,
     expect,
-    group,
     read_range,
     system_operation,
     write,
@@ -36,7 +36,7 @@ def writer():
 
 
 def apply(store, *submissions, at_us=START_US):
-    return store.apply(group(*submissions, at_us=at_us))[0]
+    return store.apply(entry_body(*submissions, at_us=at_us))[0]
 
 
 def commits(store, writer, *ranges, **options):
@@ -105,8 +105,8 @@ def test_writes_in_the_same_entry_or_batch_conflict(store, writer):
     assert second.reason == Reason.CONFLICT
     reads = [read_range("job/", commit_ts=2)]
     (first,), (second,) = store.apply(
-        group(writer.submit(write("job/3"), ranges=reads)),
-        group(writer.submit(write("job/4"), ranges=reads)),
+        entry_body(writer.submit(write("job/3"), ranges=reads)),
+        entry_body(writer.submit(write("job/4"), ranges=reads)),
     )
     assert isinstance(first, Committed)
     assert second.reason == Reason.CONFLICT
@@ -152,7 +152,7 @@ def test_removal_and_later_writes_conflict(store, writer):
 def test_erasure_conflicts(store, writer):
     apply(store, writer.submit(write("job/1")))
     apply(store, writer.submit(system_operation(Erasure(key="job/1"))))
-    store.apply(group(erases=True))
+    store.apply(entry_body(erases=True))
     assert not commits(store, writer, read_range("job/", commit_ts=1))
 
 
@@ -162,10 +162,10 @@ def test_erasure_conflicts_with_reads_of_inheriting_forks(store, writer):
     apply(store, writer.submit(system_operation(Fork("a", 1), agent="f")))
     apply(store, writer.submit(system_operation(Fork("f", 3), agent="g")))
     apply(store, writer.submit(system_operation(Erasure(key="job/1"), agent="other")))
-    store.apply(group(erases=True))
+    store.apply(entry_body(erases=True))
     assert commits(store, writer, read_range("job/", agent="g", commit_ts=4))
     erased_at = apply(store, writer.submit(system_operation(Erasure(key="job/1"))))[0].commit_ts
-    store.apply(group(erases=True))
+    store.apply(entry_body(erases=True))
     assert not commits(store, writer, read_range("job/", agent="g", commit_ts=erased_at - 1))
     assert commits(store, writer, read_range("job/", agent="g", commit_ts=erased_at))
 
@@ -176,7 +176,7 @@ def test_many_ranges_of_forks_read_each_erasure_once(store, writer, monkeypatch)
     for _ in range(9):
         apply(store, writer.submit(write("job/1", agent="other")))
         apply(store, writer.submit(system_operation(Erasure(key="job/1"), agent="other")))
-        store.apply(group(erases=True))
+        store.apply(entry_body(erases=True))
     seeks, first = [], store.rows.first
     monkeypatch.setattr(
         store.rows, "first", lambda *arguments: seeks.append(arguments) or first(*arguments)
@@ -201,7 +201,7 @@ def test_a_merge_fails_if_its_source_was_erased_after_it_was_read(store, writer,
         read_at = apply(store, writer.submit(write("a", agent="t")))[0].commit_ts
         apply(store, writer.submit(system_operation(Erasure(key="job/2"), agent=source)))
         assert merge(read_at).reason == Reason.OVERLOADED
-        store.apply(group(erases=True))
+        store.apply(entry_body(erases=True))
         rejected = merge(read_at)
         assert rejected.reason == Reason.CONFLICT
         assert "merge again" in rejected.message
@@ -255,7 +255,7 @@ def test_events_of_other_agents_do_not_use_the_budget(store, writer):
 
 
 def test_log_entry_budget_rejects_only_the_transactions_that_exceed_it(store, writer, monkeypatch):
-    monkeypatch.setattr(limits, "GROUP_RANGE_EVENTS_MAX", 10)
+    monkeypatch.setattr(limits, "ENTRY_RANGE_EVENTS_MAX", 10)
     for agent in ("b", "c"):
         apply(store, *[writer.submit(write("a", agent=agent)) for _ in range(8)])
     b, c = (read_range("job/", agent=agent) for agent in ("b", "c"))
@@ -275,12 +275,12 @@ def test_commits_if_and_only_if_the_range_is_unchanged():
     for _ in range(300):
         store, writer, writes = MemoryStore(), Writer(), []
         for _ in range(random.randint(1, 4)):
-            groups = []
+            entries = []
             for _ in range(random.randint(1, 3)):
                 names = [(random.choice("ab"), random.choice(KEYS)) for _ in range(2)]
                 writes.append(names)
-                groups.append(group(writer.submit(*[write(k, agent=a) for a, k in names])))
-            store.apply(*groups)
+                entries.append(entry_body(writer.submit(*[write(k, agent=a) for a, k in names])))
+            store.apply(*entries)
         at = random.randint(0, len(writes))
         after, last = sorted(random.sample(["", *KEYS[1:6]], 2))
         reverse = random.random() < 0.5

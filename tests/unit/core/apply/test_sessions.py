@@ -17,14 +17,14 @@ from tests.oracle.writing import (
     START_US,
     client_id,
     delete,
-    group,
+    entry_body,
     submission,
     transaction,
     version_is,
     write,
 )
 
-WINDOW_US = limits.RECEIPT_WINDOW_US
+WINDOW_US = limits.DEDUP_WINDOW_US
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def store():
 
 def send(store, txn, *, at_us=START_US, born_at=0, acknowledged=0):
     encoded = submission(txn, born_at=born_at, acknowledged=acknowledged)
-    return store.apply(group(encoded, at_us=at_us))[0][0]
+    return store.apply(entry_body(encoded, at_us=at_us))[0][0]
 
 
 def make_txn(sequence, *operations, client=1, **options):
@@ -55,8 +55,8 @@ def test_retry_returns_the_original_result_and_changes_nothing(store):
     assert store.rows.tables == rows
 
 
-def test_retry_in_the_same_group_returns_the_original_result(store):
-    results = store.apply(group(submission(make_txn(1)), submission(make_txn(1))))[0]
+def test_retry_in_the_same_log_entry_returns_the_original_result(store):
+    results = store.apply(entry_body(submission(make_txn(1)), submission(make_txn(1))))[0]
     assert results[0] == results[1]
     assert store.head.commit_ts == 1
 
@@ -88,8 +88,10 @@ def test_sequences_may_come_in_any_order(store):
 def test_different_content_is_rejected_within_one_batch(store):
     same, other = make_txn(1), make_txn(1, write("other"))
     first, second, third = (
-        store.apply(group(submission(same), submission(other)), group(submission(same)))[0]
-        + store.apply(group(submission(other)))[0]
+        store.apply(entry_body(submission(same), submission(other)), entry_body(submission(same)))[
+            0
+        ]
+        + store.apply(entry_body(submission(other)))[0]
     )
     assert isinstance(first, Committed)
     assert second.reason == third.reason == Reason.OP_ID_REUSED
@@ -114,16 +116,16 @@ def test_transactions_that_differ_in_any_part_are_not_retries(store, other):
     assert store.head.commit_ts == 1
 
 
-def test_receipts_of_one_group_share_a_row(store):
-    store.apply(group(*[submission(make_txn(number)) for number in (3, 1, 2)]))
-    assert store.count(Table.RECEIPTS) == 1
+def test_stored_results_of_one_log_entry_share_a_row(store):
+    store.apply(entry_body(*[submission(make_txn(number)) for number in (3, 1, 2)]))
+    assert store.count(Table.RESULTS) == 1
     assert [send(store, make_txn(number)).commit_ts for number in (1, 2, 3)] == [2, 3, 1]
 
 
-def test_receipt_is_found_after_rows_that_lack_it(store):
+def test_stored_result_is_found_after_rows_that_lack_it(store):
     """Late sequences create intermediate rows whose highest sequence exceeds the one sought."""
     for late in ((9, 1), (5,), (7, 2), (3,)):
-        store.apply(group(*[submission(make_txn(number)) for number in late]))
+        store.apply(entry_body(*[submission(make_txn(number)) for number in late]))
     assert [send(store, make_txn(number)).commit_ts for number in (1, 2, 3, 5, 7, 9)] == [
         *(2, 5, 6, 3, 4, 1)
     ]
@@ -151,7 +153,7 @@ class TestAcknowledged:
     def test_large_acknowledgement_jump_is_cheap(self, store):
         send(store, make_txn(1))
         assert isinstance(send(store, make_txn(2**62), acknowledged=2**62 - 1), Committed)
-        assert store.count(Table.RECEIPTS) == 2
+        assert store.count(Table.RESULTS) == 2
 
 
 class TestExpiry:
@@ -191,7 +193,7 @@ class TestExpiry:
         assert isinstance(send(store, make_txn(1, client=8), born_at=2), Committed)
 
     def test_conflict_of_an_expired_session_cannot_commit_later(self, store):
-        """A group with only a conflict adds no commit, so its commit_ts equals `born_at`."""
+        """A log entry with only a conflict adds no commit, so its commit_ts equals `born_at`."""
         send(store, make_txn(1))
         conflicting = make_txn(1, client=2, preconditions=[version_is("k", 2)])
         assert send(store, conflicting, born_at=1).reason == Reason.CONFLICT
@@ -209,15 +211,15 @@ class TestExpiry:
             assert result.reason == Reason.CONFLICT
         assert store.head.commit_ts == 1
 
-    def test_groups_expire_in_bounded_steps_until_none_is_left(self, store):
+    def test_log_entries_expire_in_bounded_steps_until_none_is_left(self, store):
         for number in range(1, 11):
             send(store, make_txn(1, client=number), born_at=store.head.commit_ts)
         later_us = START_US + WINDOW_US + 1
         send(store, make_txn(1, client=50), at_us=later_us, born_at=store.head.commit_ts)
-        assert store.count(Table.RECEIPT_GROUPS) == 11 - limits.RECEIPT_GROUPS_EXPIRED_MAX
+        assert store.count(Table.RESULT_EXPIRIES) == 11 - limits.RESULT_EXPIRY_ENTRIES_MAX
         for number in (51, 52, 53):
             send(store, make_txn(1, client=number), at_us=later_us, born_at=store.head.commit_ts)
-        assert store.count(Table.RECEIPT_GROUPS) == store.count(Table.RECEIPTS) == 4
+        assert store.count(Table.RESULT_EXPIRIES) == store.count(Table.RESULTS) == 4
         assert store.count(Table.SESSIONS) == 4
 
 
@@ -241,7 +243,7 @@ class Client:
 
 
 def test_no_op_id_is_decided_twice_under_network_and_clock_faults(monkeypatch):
-    monkeypatch.setattr(limits, "RECEIPT_WINDOW_US", 100)
+    monkeypatch.setattr(limits, "DEDUP_WINDOW_US", 100)
     for seed in range(150):
         with failure_context(f"seed {seed}"):
             _decide_once(Random(seed))
@@ -261,7 +263,7 @@ def _decide_once(random):
         clock_us += random.choice([0, 1, 10, 50, -20, 150])
         arriving = [random.choice(in_flight) for _ in range(random.randrange(4))]
         encoded = [submission(txn, born_at=b, acknowledged=a) for txn, b, a in arriving]
-        results = store.apply(group(*encoded, at_us=clock_us))[0]
+        results = store.apply(entry_body(*encoded, at_us=clock_us))[0]
         for (txn, _, _), result in zip(arriving, results, strict=True):
             _record_result(clients, observed, txn, result)
     names = [event.txn_id for event in store.view().events()]
@@ -289,7 +291,7 @@ def _record_result(clients, observed, txn, result):
 
 
 def send_as(store, user, txn, level=OWNER_LEVEL):
-    entry = structs.replace(group(submission(txn, user=user)), level=level)
+    entry = structs.replace(entry_body(submission(txn, user=user)), level=level)
     return store.apply(entry)[0][0]
 
 

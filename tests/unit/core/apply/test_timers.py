@@ -16,7 +16,15 @@ from statehouse_server.core.model import (
 from statehouse_server.core.system_records import Fork, Lease
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import START_US, Writer, delete, expect, group, system_operation, write
+from tests.oracle.writing import (
+    START_US,
+    Writer,
+    delete,
+    entry_body,
+    expect,
+    system_operation,
+    write,
+)
 
 TTL_US = 5_000_000
 
@@ -29,11 +37,11 @@ class Log:
 
     def commit(self, *operations, after_us=0, preconditions=()):
         submission = self.writer.submit(*operations, preconditions=preconditions)
-        return self.store.apply(group(submission, at_us=START_US + after_us))[0][0]
+        return self.store.apply(entry_body(submission, at_us=START_US + after_us))[0][0]
 
-    def end(self, *expirations, after_us=0):
+    def expire(self, *expirations, after_us=0):
         submission = codec.encode_submission(Submission(0, 0, b"", expirations=expirations))
-        return self.store.apply(group(submission, at_us=START_US + after_us))[0][0]
+        return self.store.apply(entry_body(submission, at_us=START_US + after_us))[0][0]
 
     def expirations(self):
         """All expirations that a leader may propose now."""
@@ -75,9 +83,9 @@ class TestValues:
     def test_value_expires_with_an_event_once_log_time_reaches_its_ttl(self, log):
         log.commit(write_with_ttl("k"))
         (due,) = log.expirations()
-        assert log.end(due, after_us=TTL_US - 1).versions == ()
+        assert log.expire(due, after_us=TTL_US - 1).versions == ()
         assert log.keys() == ["k"]
-        assert log.end(due, after_us=TTL_US) == Committed(2, START_US + TTL_US, (2,))
+        assert log.expire(due, after_us=TTL_US) == Committed(2, START_US + TTL_US, (2,))
         assert log.keys() == []
         *_, event = log.store.view().events()
         assert (event.txn_id, event.operations[0].kind) == ("expired", Kind.TOMBSTONE)
@@ -85,15 +93,15 @@ class TestValues:
     def test_duplicate_expiration_is_ignored(self, log):
         log.commit(write_with_ttl("k"))
         (due,) = log.expirations()
-        assert log.end(due, due, after_us=TTL_US).versions == (2,)
-        assert log.end(due, after_us=TTL_US).versions == ()
+        assert log.expire(due, due, after_us=TTL_US).versions == (2,)
+        assert log.expire(due, after_us=TTL_US).versions == ()
         assert log.store.head.commit_ts == 2
 
     @pytest.mark.parametrize("later", [write("k"), delete("k")])
     def test_later_write_without_a_ttl_cancels_the_ttl(self, log, later):
         log.commit(write_with_ttl("k"))
         log.commit(later)
-        assert log.end(*log.expirations(), after_us=TTL_US).versions == ()
+        assert log.expire(*log.expirations(), after_us=TTL_US).versions == ()
         assert log.store.count(Table.EXPIRIES) == 0
 
     def test_last_write_of_a_key_in_a_transaction_decides(self, log):
@@ -105,14 +113,14 @@ class TestValues:
     def test_inherited_value_does_not_expire_in_the_fork(self, log):
         log.commit(write_with_ttl("k"))
         log.commit(system_operation(Fork("a", 1), agent="b"))
-        log.end(*log.expirations(), after_us=TTL_US)
+        log.expire(*log.expirations(), after_us=TTL_US)
         assert (log.keys("a"), log.keys("b")) == ([], ["k"])
 
     def test_value_inherited_from_an_earlier_generation_does_not_expire(self, log):
         log.commit(write_with_ttl("k"))
         log.commit(system_operation(system_records.Removal()))
         log.commit(system_operation(Fork("a", 1), agent="a"))
-        assert log.end(*log.expirations(), after_us=TTL_US).versions == ()
+        assert log.expire(*log.expirations(), after_us=TTL_US).versions == ()
         assert log.keys("a") == ["k"]
 
 
@@ -121,15 +129,15 @@ class TestLeases:
         acquired_at = log.commit(acquire()).commit_ts
         (early,) = log.expirations()
         assert isinstance(log.commit(renew(acquired_at)), Committed)
-        assert log.end(early).versions == ()
-        assert log.end(*log.expirations()).versions == (2,)
+        assert log.expire(early).versions == ()
+        assert log.expire(*log.expirations()).versions == (2,)
         assert log.expirations() == []
 
     def test_renewal_creates_no_event_and_fails_after_expiry(self, log):
         acquired_at = log.commit(acquire()).commit_ts
         log.commit(renew(acquired_at))
         assert log.store.head.commit_ts == acquired_at
-        log.end(*log.expirations())
+        log.expire(*log.expirations())
         rejected = log.commit(renew(acquired_at))
         assert rejected.reason == Reason.LEASE_LOST
         assert "it is free now" in rejected.message
@@ -168,13 +176,13 @@ class TestClaims:
     def test_value_of_a_claimed_agent_expires(self, log):
         log.commit(write_with_ttl("k"), acquire(""))
         (due, _) = log.expirations()
-        assert log.end(due, after_us=TTL_US).versions == (2,)
+        assert log.expire(due, after_us=TTL_US).versions == (2,)
 
     def test_claim_count_is_correct_however_claims_end(self, log):
         log.commit(acquire(""), acquire("", agent="b"), acquire("", agent="c"))
         log.commit(release(""))
         key = latest_key("default", "b", system_records.LEASE)
-        log.end(*[end for end in log.expirations() if end.key == key])
+        log.expire(*[lease for lease in log.expirations() if lease.key == key])
         assert log.store.head.claims == 1
         log.commit(acquire("", agent="d"), release("", agent="d"))
         assert log.store.head.claims == 1

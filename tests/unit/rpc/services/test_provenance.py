@@ -42,8 +42,10 @@ def test_during_an_upgrade_a_transaction_commits_without_its_provenance(tmp_path
             await node.commit(("a", "k", b"1"))
             consensus, proposed = node.consensus, []
             consensus._status = replace(consensus._status, level=PROVENANCE_LEVEL - 1)
-            group = consensus.machine.group
-            consensus.machine.group = lambda *entry: proposed.append(entry) or group(*entry)
+            build_payload = consensus.machine.build_payload
+            consensus.machine.build_payload = lambda *entry: (
+                proposed.append(entry) or build_payload(*entry)
+            )
             response = await node.commit(
                 ("b", "k", b"1"), observations=[OBSERVATION | {"key": "input"}]
             )

@@ -272,9 +272,9 @@ def test_expired_identity_is_replaced(tmp_path, monkeypatch):
     async def scenario():
         async with serving(tmp_path) as node:
             assert await commit_values(node, k={"n": 1}) == 1
-            # An hour later by the store's clock, the session and its receipts are gone.
+            # An hour later by the store's clock, the session and its stored results are gone.
             store = node.consensus.machine._machine
-            real_now_us, hour_us = store._now_us, limits.RECEIPT_WINDOW_US
+            real_now_us, hour_us = store._now_us, limits.DEDUP_WINDOW_US
             store._now_us = lambda: real_now_us() + hour_us + 10**6
             for _ in range(3):
                 await node.commit(("b", "x", "1"))

@@ -26,7 +26,15 @@ from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreOpenError
 
 from tests.oracle.stores import OnRocksDB
-from tests.oracle.writing import START_US, Writer, create, delete, group, system_operation, write
+from tests.oracle.writing import (
+    START_US,
+    Writer,
+    create,
+    delete,
+    entry_body,
+    system_operation,
+    write,
+)
 
 SECOND_US = 1_000_000
 DAY_US = 86_400 * SECOND_US
@@ -128,7 +136,7 @@ def make_history(directory, random):
         if random.random() < 0.2:
             with store.view() as view:
                 commands = [due_expirations(view, random)]
-        store.apply([Entry(index, 1, store.group(commands))], Position(index, 1), None)
+        store.apply([Entry(index, 1, store.build_payload(commands))], Position(index, 1), None)
         states[store.head.commit_ts] = store.head, rows(store._database)
     store.close()
     return states
@@ -156,7 +164,7 @@ def test_ttls_and_skipped_writes_are_restored(tmp_path):
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     states = {}
     for index, operation in enumerate(transactions, 1):
-        store.apply([Entry(index, 1, store.group([operation]))], Position(index, 1), None)
+        store.apply([Entry(index, 1, store.build_payload([operation]))], Position(index, 1), None)
         states[index] = store.head, rows(store._database)
     assert store.head.commit_ts == len(transactions)
     store.close()
@@ -172,7 +180,9 @@ def test_moved_label_pins_its_earlier_point_again(tmp_path):
     states = {}
     for index, operation in enumerate((write("k"), label, label), 1):
         store.apply(
-            [Entry(index, 1, store.group([writer.submit(operation)]))], Position(index, 1), None
+            [Entry(index, 1, store.build_payload([writer.submit(operation)]))],
+            Position(index, 1),
+            None,
         )
         states[index] = store.head, rows(store._database)
     store.close()
@@ -187,7 +197,9 @@ def test_erasures_are_never_rolled_back(tmp_path):
     erasure = system_operation(system_records.Erasure("k"))
     for index, operation in enumerate((write("k"), write("l"), erasure, write("l"), write("l")), 1):
         store.apply(
-            [Entry(index, 1, store.group([writer.submit(operation)]))], Position(index, 1), None
+            [Entry(index, 1, store.build_payload([writer.submit(operation)]))],
+            Position(index, 1),
+            None,
         )
     assert store.head.erased[0] == 3
     store.close()
@@ -204,7 +216,9 @@ def test_retention_rules_are_rolled_back(tmp_path):
     rules = rule, system_records.Rule("b", versions=1), replace(rule, versions=0, deleted=True)
     for index, operation in enumerate((write("k"), *map(system_operation, rules)), 1):
         store.apply(
-            [Entry(index, 1, store.group([writer.submit(operation)]))], Position(index, 1), None
+            [Entry(index, 1, store.build_payload([writer.submit(operation)]))],
+            Position(index, 1),
+            None,
         )
     store.close()
     (source,) = (tmp_path / "state").glob("db-*")
@@ -227,9 +241,9 @@ def test_commits_that_wrote_nothing_may_be_trimmed(tmp_path):
     )
     for number, operation in enumerate(operations):
         store.commit(writer.submit(operation), at_us=START_US + number * SECOND_US)
-    later_us = START_US + 2 * limits.RECEIPT_WINDOW_US
+    later_us = START_US + 2 * limits.DEDUP_WINDOW_US
     store.commit(writer.submit(write("m")), at_us=later_us)
-    store.apply(group(at_us=later_us, trims=True))
+    store.apply(entry_body(at_us=later_us, trims=True))
     with store.view() as view:
         assert [event.commit_ts for event in view.events() if event] == [1, 2, 5, 6]
     store.close()
@@ -249,8 +263,8 @@ def test_admins_are_rolled_back(tmp_path):
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     users = User("root", ("admin",), (token,)), User("ada", ("admin",)), User("ada", deleted=True)
     for index, operation in enumerate((write("k"), *map(system_operation, users)), 1):
-        group = store.group([writer.submit(operation)], FEATURE_LEVEL)
-        store.apply([Entry(index, 1, group)], Position(index, 1), None)
+        payload = store.build_payload([writer.submit(operation)], FEATURE_LEVEL)
+        store.apply([Entry(index, 1, payload)], Position(index, 1), None)
     assert store.head.access == (4, 1, 1)
     store.close()
     (source,) = (tmp_path / "state").glob("db-*")
@@ -270,7 +284,7 @@ TRIMMED_SEEDS = range(2)
 def sweep(store, time_us):
     """Applies enough steps of trimming for several passes over a short history."""
     for _ in range(4):
-        store.apply(group(at_us=time_us, trims=True))
+        store.apply(entry_body(at_us=time_us, trims=True))
 
 
 def visible_state(store):
@@ -315,10 +329,10 @@ def make_trimmed_history(directory, random):
         time_us += SECOND_US
         store.commit(command, at_us=time_us)
         while store.store.head.erasures:
-            store.apply(group(at_us=time_us, erases=True))
+            store.apply(entry_body(at_us=time_us, erases=True))
         expected.setdefault(store.store.head.commit_ts, visible_state(store.store))
         if client < 55 and random.random() < 0.15:
-            time_us += 2 * limits.RECEIPT_WINDOW_US
+            time_us += 2 * limits.DEDUP_WINDOW_US
             sweep(store, time_us)
     store.close()
     return expected

@@ -22,7 +22,7 @@ from statehouse_server.core.system_records import Erasure, Fork, Removal, Rule
 from statehouse_server.storage.integrity.verification import Verification
 
 from tests.oracle.stores import InMemory, OnRocksDB
-from tests.oracle.writing import START_US, Writer, group, system_operation, write
+from tests.oracle.writing import START_US, Writer, entry_body, system_operation, write
 
 RULES = agent_key("default", RULES_AGENT)
 DAY_US = 24 * 60 * 60 * 1_000_000
@@ -44,15 +44,15 @@ class History:
     def erase(self, **scope):
         self.commit(system_operation(Erasure(**scope)))
         while self.store.store.head.erasures:
-            self.store.apply(group(at_us=self.now_us, erases=True))
+            self.store.apply(entry_body(at_us=self.now_us, erases=True))
 
     def trim(self):
         self.commit(system_operation(Rule("", "", versions=1)))
         self.commit(write("now", agent="other"))
         for _ in range(2):
-            self.store.apply(group(at_us=self.now_us, trims=True))
+            self.store.apply(entry_body(at_us=self.now_us, trims=True))
             while sweep_of(self.store.rows).through:
-                self.store.apply(group(at_us=self.now_us, trims=True))
+                self.store.apply(entry_body(at_us=self.now_us, trims=True))
 
     def remove(self):
         self.commit(system_operation(Removal()))
@@ -166,7 +166,7 @@ def test_value_without_a_rule_cannot_pass_as_trimmed(history, with_digest):
     history.commit(system_operation(Rule("ab", "", versions=1)))
     history.commit(write("now", agent="other"))
     for _ in range(2):
-        history.store.apply(group(at_us=history.now_us, trims=True))
+        history.store.apply(entry_body(at_us=history.now_us, trims=True))
     assert history.faults() == []
     rows, row_key = history.store.rows, u64(2)
     key = record_key(latest_key("default", "a", "k"), 2, 2)

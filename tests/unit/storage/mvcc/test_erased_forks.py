@@ -11,37 +11,37 @@ from statehouse_server.storage.mvcc import erasure_preview
 
 from tests.helpers.chain import check_chain
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.writing import START_US, Writer, add, group, system_operation, write
+from tests.oracle.writing import START_US, Writer, add, entry_body, system_operation, write
 
 
 class History:
     """A store, and commits to it at one feature level."""
 
-    def __init__(self, **group_fields):
-        self.store, self._writer, self._group_fields = MemoryStore(), Writer(), group_fields
+    def __init__(self, **entry_fields):
+        self.store, self._writer, self._entry_fields = MemoryStore(), Writer(), entry_fields
 
     def commit(self, *operations):
-        ((result,),) = self._apply(group(self._writer.submit(*operations)))
+        ((result,),) = self._apply(entry_body(self._writer.submit(*operations)))
         while self.store.head.erasures:
-            self._apply(group(erases=True))
+            self._apply(entry_body(erases=True))
         return result
 
     def _apply(self, entry):
-        return self.store.apply(structs.replace(entry, **self._group_fields))
+        return self.store.apply(structs.replace(entry, **self._entry_fields))
 
     def trim(self):
         day_us = 24 * 60 * 60 * 1_000_000
         for at_us in (START_US + day_us, START_US + 2 * day_us):
-            self._apply(group(self._writer.submit(write("tick")), at_us=at_us))
+            self._apply(entry_body(self._writer.submit(write("tick")), at_us=at_us))
             for _ in range(4):
-                self._apply(group(at_us=at_us, trims=True))
+                self._apply(entry_body(at_us=at_us, trims=True))
 
     def fork(self, parent, agent):
         self.commit(system_operation(Fork(parent, self.store.head.commit_ts), agent=agent))
 
 
-def erased_between_two_forks(**group_fields):
-    history = History(**group_fields)
+def erased_between_two_forks(**entry_fields):
+    history = History(**entry_fields)
     history.commit(write("k", b"41"))
     history.commit(write("k", b"42"))
     history.fork("a", "f")

@@ -10,7 +10,7 @@ from statehouse_server.core.system_records import Erasure, Fork, Removal
 
 from tests.helpers.chain import check_chain
 from tests.oracle.stores import InMemory, OnRocksDB
-from tests.oracle.writing import Writer, expect, group, system_operation, write
+from tests.oracle.writing import Writer, entry_body, expect, system_operation, write
 
 
 @pytest.fixture(params=[InMemory, OnRocksDB])
@@ -29,7 +29,7 @@ def finish_erasures(store):
     """Applies log entries until all erasures complete; returns the number of steps."""
     steps = 0
     while store.store.head.erasures:
-        store.apply(group(erases=True))
+        store.apply(entry_body(erases=True))
         steps += 1
     return steps
 

@@ -1,4 +1,4 @@
-"""Decides which versions rules, labels, forks, cursors and receipts require to be kept."""
+"""Decides which versions rules, labels, forks, cursors and stored results require to be kept."""
 
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
@@ -93,7 +93,7 @@ class RetentionPolicy:
         # Without them a later merge cannot tell which changes two agents already share.
         if is_merge_label(row.key) and self._commits.level >= feature_levels.RETAINED_MERGE_LEVEL:
             return None
-        return self._now_us - max(rule.duration_us, limits.RECEIPT_WINDOW_US)
+        return self._now_us - max(rule.duration_us, limits.DEDUP_WINDOW_US)
 
     def rules(self, namespace: str) -> list[Rule]:
         """The rules that are set in a namespace."""
