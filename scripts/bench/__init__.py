@@ -1,1 +1,1 @@
-"""Benchmarks Statehouse against other stores; the entry point is scripts/bench.py."""
+"""The benchmarks; the entry point is scripts/bench.py."""

@@ -1,51 +1,72 @@
-"""Describes the benchmark machine, including its fsync latency."""
+"""Describes the machine, and measures what processes use of it."""
 
 import os
 import platform
+import subprocess
 import time
+from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from statistics import median
+from typing import Final
 
 import psutil
 
-SYNCS = 200
-SYNC_BYTES = 4096
+from scripts.bench.run import ROOT
+
+SYNCS: Final = 100
+SYNC_BYTES: Final = 4096
+IDLE_PROBE_S: Final = 0.3
+BUSY_PERCENT: Final = 25
 
 
 def describe(directory: Path) -> dict[str, str]:
-    """Describe the CPUs, memory, operating system and the disk that holds the directory."""
-    sync_us = _sync_us(directory)
+    """Describe this checkout, the machine, and the disk that holds the directory."""
+    is_busy = psutil.cpu_percent(IDLE_PROBE_S) > BUSY_PERCENT
     return {
+        "Date": time.strftime("%Y-%m-%d", time.gmtime()),
+        "Statehouse": f"commit {git('rev-parse', '--short=8', 'HEAD') or 'unknown'}",
         "CPUs": f"{os.cpu_count()} x {_cpu_model()}",
-        "memory": f"{psutil.virtual_memory().total / 2**30:.0f} GiB",
-        "system": f"Linux {platform.release()}, Python {platform.python_version()}",
-        "disk": f"{_file_system(directory)}, fdatasync of 4 KiB: {sync_us:.0f} us (median)",
+        "Memory": f"{psutil.virtual_memory().total / 2**30:.0f} GiB",
+        "System": f"{platform.system()} {platform.release()}, Python {platform.python_version()}",
+        "fsync of 4 KiB": f"{_fsync_ms(directory):.1f} ms",
+        "Machine at the start": "busy" if is_busy else "idle",
     }
 
 
+def git(*arguments: str) -> str:
+    """Return the output of a git command in this checkout, or "" if it fails."""
+    command = ["git", "-C", ROOT, *arguments]
+    return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+
+
+def cpu_s(pids: Iterable[int]) -> float:
+    """Return the CPU time used so far by these processes and their running descendants."""
+    total_s = 0.0
+    for root in map(psutil.Process, pids):
+        for process in (root, *root.children(recursive=True)):
+            with suppress(psutil.NoSuchProcess):
+                times = process.cpu_times()
+                total_s += times.user + times.system
+    return total_s
+
+
 def _cpu_model() -> str:
-    for line in Path("/proc/cpuinfo").read_text().splitlines():
-        if line.startswith("model name"):
-            return line.partition(":")[2].strip()
+    with suppress(FileNotFoundError):
+        for line in Path("/proc/cpuinfo").read_text().splitlines():
+            if line.startswith("model name"):
+                return line.partition(":")[2].strip()
     return platform.machine()
 
 
-def _file_system(directory: Path) -> str:
-    """Return the type of the file system that contains the directory."""
-    mounts = [line.split() for line in Path("/proc/mounts").read_text().splitlines()]
-    resolved = directory.resolve()
-    parents = [fields for fields in mounts if resolved.is_relative_to(fields[1])]
-    return max(parents, key=lambda fields: len(fields[1]))[2] if parents else "unknown"
-
-
-def _sync_us(directory: Path) -> float:
-    probe = directory / "sync"
-    durations_us = []
+def _fsync_ms(directory: Path) -> float:
+    probe = directory / "fsync"
+    durations_s = []
     with probe.open("wb", buffering=0) as file:
         for _ in range(SYNCS):
             file.write(bytes(SYNC_BYTES))
-            started_ns = time.perf_counter_ns()
-            os.fdatasync(file.fileno())
-            durations_us.append((time.perf_counter_ns() - started_ns) / 1000)
+            started_s = time.perf_counter()
+            os.fsync(file.fileno())
+            durations_s.append(time.perf_counter() - started_s)
     probe.unlink()
-    return median(durations_us)
+    return median(durations_s) * 1000

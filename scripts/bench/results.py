@@ -1,106 +1,85 @@
-"""The results of a benchmark run, with comparisons and JSON serialization."""
-
-from __future__ import annotations
+"""The results of a section, and their file format."""
 
 import json
-import re
-from dataclasses import asdict, dataclass, field
-from itertools import chain
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from statistics import median
+from typing import Final, Self
 
-from scripts.bench.stats import Sample, Spread, spread_of
-from scripts.bench.workloads import Workload
-
-FORMAT = 1
-_INNERMOST = re.compile(r"\{[^{}]*\}")
-
-
-class UnknownFormatError(ValueError):
-    """The file was written by an incompatible version of the benchmark."""
+STATEHOUSE: Final = "Statehouse"
+OTHER_SYSTEMS: Final = ("etcd", "PostgreSQL", "SQLite")
+"""A column whose name starts with one of these is a peer; others are variants of Statehouse."""
 
 
 @dataclass(frozen=True, slots=True)
-class System:
-    """The version and configuration of a benchmarked system."""
+class Target:
+    """A bound on a row's value, or on its ratio to the column `relative_to`."""
 
-    version: str
-    setup: str
+    bound: float
+    relative_to: str | None = None
 
 
-@dataclass
-class Results:
-    """All results of one run. `machine` and `settings` are for display only."""
+@dataclass(frozen=True, slots=True)
+class Row:
+    """One metric, with a value per round in each column. The first column is the subject."""
 
-    machine: dict[str, str]
-    settings: dict[str, str]
-    systems: dict[str, System] = field(default_factory=dict)
-    skipped: dict[str, str] = field(default_factory=dict)
-    samples: dict[str, list[Sample]] = field(default_factory=dict)
-    """Per system, in round order."""
-    failovers_s: dict[str, dict[str, list[float]]] = field(default_factory=dict)
-    """Seconds without commits for each failover, by failure mode and system."""
-
-    def background_cpu(self) -> Spread | None:
-        """Return the fraction of CPU that unrelated processes used during measurements."""
-        shares = [sample.background_cpu for sample in chain(*self.samples.values())]
-        return spread_of(shares) if shares else None
-
-    def workloads(self) -> list[Workload]:
-        """Return the workloads that ran, in order of first appearance."""
-        return list(dict.fromkeys(sample.workload for sample in chain(*self.samples.values())))
-
-    def spread(self, system: str, workload: Workload, measure: str) -> Spread | None:
-        """Return the spread over the rounds, or None if the system did not run the workload."""
-        values = self._values(system, workload, measure)
-        return spread_of(values) if values else None
-
-    def ratio(
-        self, measure: str, ours: tuple[str, Workload], theirs: tuple[str, Workload]
-    ) -> Spread | None:
-        """Return ours divided by theirs, or None if either is missing.
-
-        The ratio is taken within each round, so that a temporary slowdown of the machine affects
-        both sides.
-        """
-        pairs = zip(self._values(*ours, measure), self._values(*theirs, measure), strict=False)
-        ratios = [item / other for item, other in pairs]
-        return spread_of(ratios) if ratios else None
-
-    def _values(self, system: str, workload: Workload, measure: str) -> list[float]:
-        values = [
-            getattr(s, measure) for s in self.samples.get(system, ()) if s.workload == workload
-        ]
-        return [value for value in values if value is not None]
-
-    def to_json(self) -> str:
-        """Serialize with one line per sample."""
-        samples = {
-            name: [s.to_dict() for s in samples_of_system]
-            for name, samples_of_system in self.samples.items()
-        }
-        document = {"format": FORMAT, **asdict(self), "samples": samples}
-        document["left_out"] = document.pop("skipped")
-        lines = _INNERMOST.sub(
-            lambda item: " ".join(item[0].split()), json.dumps(document, indent=1)
-        )
-        return lines + "\n"
+    name: str
+    unit: str
+    samples: dict[str, list[float]]
+    target: Target | None = None
+    higher_is_better: bool = False
 
     @classmethod
-    def from_json(cls, text: str) -> Results:
-        """Parse saved results; raise UnknownFormatError."""
-        document = json.loads(text)
-        if document.get("format") != FORMAT:
-            raise UnknownFormatError(
-                f"the results have format {document.get('format')!r}, "
-                f"but this version reads {FORMAT}; run the benchmark again"
-            )
-        return cls(
-            machine=document["machine"],
-            settings=document["settings"],
-            systems={name: System(**item) for name, item in document["systems"].items()},
-            skipped=document["left_out"],
-            samples={
-                name: [Sample.from_dict(item) for item in samples_of_system]
-                for name, samples_of_system in document["samples"].items()
-            },
-            failovers_s=document["failovers_s"],
-        )
+    def single(cls, name: str, unit: str, value: float, target: Target | None = None) -> Self:
+        """Return a row for one measurement of Statehouse, in which lower is better."""
+        return cls(name, unit, {STATEHOUSE: [value]}, target)
+
+    @property
+    def values(self) -> list[float]:
+        """The samples of the subject."""
+        return next(iter(self.samples.values()))
+
+    @property
+    def peers(self) -> list[str]:
+        """The columns of other systems."""
+        return [column for column in self.samples if column.startswith(OTHER_SYSTEMS)]
+
+    def ratios(self, column: str) -> list[float]:
+        """Return the subject's ratio to a column within each round."""
+        return [a / b for a, b in zip(self.values, self.samples[column], strict=True)]
+
+    def target_values(self) -> list[float] | None:
+        """Return the samples that the target bounds, or None if its column was not measured."""
+        column = self.target.relative_to
+        if column is None:
+            return self.values
+        return self.ratios(column) if column in self.samples else None
+
+    def reaches(self, values: list[float], bound: float) -> bool:
+        """Return whether the median is at least as good as the bound."""
+        return median(values) >= bound if self.higher_is_better else median(values) <= bound
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """The rows of a section, and the conditions under which they were measured."""
+
+    rows: list[Row]
+    environment: dict[str, str]
+    rounds: int
+    quick: bool
+
+    def save(self, file: Path) -> None:
+        """Write the report as JSON."""
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(json.dumps(asdict(self), indent=1) + "\n")
+
+    @classmethod
+    def load(cls, file: Path) -> Self:
+        """Read a file that `save` wrote."""
+        fields = json.loads(file.read_text())
+        rows = [
+            Row(**row | {"target": row["target"] and Target(**row["target"])})
+            for row in fields["rows"]
+        ]
+        return cls(**fields | {"rows": rows})

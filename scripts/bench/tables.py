@@ -1,134 +1,108 @@
-"""Formats results as Markdown tables. Every value is the median over the rounds."""
+"""Formats results as Markdown, for the terminal and for the docs."""
 
-from collections.abc import Callable, Sequence
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import groupby
 from statistics import median
 
-from scripts.bench.results import Results
-from scripts.bench.stats import P50, P99, RATE
-from scripts.bench.targets import OURS, TARGETS
-from scripts.bench.workloads import Workload
-
-NAMES = {
-    "statehouse": "Statehouse",
-    "etcd": "etcd",
-    "postgresql": "PostgreSQL",
-    "redis": "Redis",
-}
-NOTHING = "-"
-
-Row = list[str]
+from scripts.bench.results import Report, Row
 
 
-def report(results: Results) -> str:
-    """All tables, with a heading each."""
-    sections = [
-        ("Targets", targets(results)),
-        ("Throughput: operations per second", rates(results)),
-        ("Latency: p50 / p99 in milliseconds", latencies(results)),
-        ("Relative throughput: ratio of Statehouse to each system", ratios(results)),
-        ("CPU time per operation: client / servers, in microseconds", cpu_time(results)),
-        ("Failover time", failovers(results)),
-        ("Systems and environment", context(results)),
+def section(report: Report) -> str:
+    """Return the tables of a section. Consecutive rows with the same columns share one."""
+    tables = [
+        _table(["", *columns], [_cells(row) for row in rows])
+        for columns, rows in groupby(report.rows, lambda row: list(row.samples))
     ]
-    return "\n\n".join(f"### {heading}\n\n{table}" for heading, table in sections if table)
+    if any(row.target for row in report.rows):
+        tables.append(targets(report.rows))
+    if report.quick:
+        tables.append("These results are from a `--quick` run, which is too short to rely on.")
+    return "\n\n".join(tables)
 
 
-def targets(results: Results) -> str:
-    rows = [["workload", "target", "measured: median (lowest to highest)", ""]]
-    for target in TARGETS:
-        spread = target.measured(results)
-        if spread is not None:
-            verdict = "yes" if target.met(spread) else "**no**"
-            rows.append([target.text, target.requirement, target.format(spread), verdict])
-    return _table(rows)
+def targets(rows: Iterable[Row]) -> str:
+    """Return a table of the rows that have targets."""
+    return _table(
+        ["", "Target", "Measured", "Result"], [_target_cells(row) for row in rows if row.target]
+    )
 
 
-def rates(results: Results) -> str:
-    def cell(system: str, workload: Workload) -> str:
-        spread = results.spread(system, workload, RATE)
-        if spread is None:
-            return NOTHING
-        return f"{spread.median:,.0f} ({spread.low:,.0f} to {spread.high:,.0f})"
-
-    return _by_system(results, cell)
-
-
-def latencies(results: Results) -> str:
-    def cell(system: str, workload: Workload) -> str:
-        p50, p99 = (results.spread(system, workload, measure) for measure in (P50, P99))
-        return f"{p50.median:.2f} / {p99.median:.2f}" if p50 and p99 else NOTHING
-
-    return _by_system(results, cell)
+def comparisons(rows: Iterable[Row], *, wins: bool) -> str:
+    """Return a table of every comparison with a peer that Statehouse wins, or that it loses."""
+    lines = []
+    for row in rows:
+        ratios = [
+            f"{_number(median(row.ratios(peer)))}x {peer}"
+            for peer in row.peers
+            if row.reaches(row.ratios(peer), 1) == wins
+        ]
+        if ratios:
+            lines.append([row.name, _quantity(median(row.values), row.unit), "; ".join(ratios)])
+    return _table(["", "Statehouse", "Ratio"], lines) if lines else "In none of the measurements."
 
 
-def ratios(results: Results) -> str:
-    def cell(system: str, workload: Workload) -> str:
-        if system == OURS:
-            return NOTHING
-        spread = results.ratio(RATE, (OURS, workload), (system, workload))
-        if spread is None:
-            return NOTHING
-        # Highlight where the other system is faster.
-        times = f"{spread.median:.2f}x"
-        bold = f"**{times}**" if spread.median < 1 else times
-        return f"{bold} ({spread.low:.2f} to {spread.high:.2f})"
-
-    others = [system for system in results.samples if system != OURS]
-    return _by_system(results, cell, others) if OURS in results.samples else ""
-
-
-def cpu_time(results: Results) -> str:
-    def cell(system: str, workload: Workload) -> str:
-        client = results.spread(system, workload, "client_us")
-        servers = results.spread(system, workload, "server_us")
-        return f"{client.median:,.0f} / {servers.median:,.0f}" if client and servers else NOTHING
-
-    return _by_system(results, cell)
-
-
-def failovers(results: Results) -> str:
-    rows = [["the leader", "system", "median", "all, in seconds"]]
-    for loss, by_system in results.failovers_s.items():
-        for system, all_s in by_system.items():
-            formatted = ", ".join(f"{seconds:.2f}" for seconds in all_s)
-            rows.append([loss, NAMES[system], f"{median(all_s):.2f} s", formatted])
-    return _table(rows)
-
-
-def context(results: Results) -> str:
-    rows = [["", ""]]
-    rows += [
-        [NAMES[name], f"{system.version}: {system.setup}"]
-        for name, system in results.systems.items()
-    ]
-    rows += [[NAMES[name], f"skipped: {reason}"] for name, reason in results.skipped.items()]
-    rows += [[name, value] for name, value in (results.machine | results.settings).items()]
-    if (background := results.background_cpu()) is not None:
-        used = f"used {background.median:.0%} of the CPUs, at most {background.high:.0%}"
-        rows.append(["other processes", used])
-    return _table(rows)
-
-
-def _by_system(
-    results: Results, cell: Callable[[str, Workload], str], systems: Sequence[str] | None = None
-) -> str:
-    columns = list(results.samples if systems is None else systems)
-    rows = [["workload", *(NAMES[system] for system in columns)]]
-    for workload in results.workloads():
-        cells = [cell(system, workload) for system in columns]
-        if set(cells) != {NOTHING}:
-            rows.append([str(workload), *cells])
-    return _table(rows)
-
-
-def _table(rows: list[Row]) -> str:
-    """Return a table padded for reading in a terminal, or "" if it has no data."""
-    if len(rows) < 2 or len(rows[0]) < 2:
-        return ""
-    widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
+def environment(reports: Mapping[str, Report]) -> str:
+    """Return a table of machines and versions. Where sections differ, it names them."""
+    sections: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
+    for name, report in reports.items():
+        for label, value in (report.environment | {"Rounds": str(report.rounds)}).items():
+            sections[label][value].append(name)
     lines = [
-        "| " + " | ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) + " |"
-        for row in rows
+        [label, value if len(values) == 1 else f"{value} ({', '.join(names)})"]
+        for label, values in sections.items()
+        for value, names in values.items()
     ]
-    rule = "|" + "|".join("-" * (width + 2) for width in widths) + "|"
-    return "\n".join([lines[0], rule, *lines[1:]])
+    return _table(["", "Value"], lines)
+
+
+def _cells(row: Row) -> list[str]:
+    cells = [row.name, _spread(row.values, row.unit)]
+    for column, values in list(row.samples.items())[1:]:
+        cell = _quantity(median(values), row.unit)
+        if all(values):
+            ratios = row.ratios(column)
+            is_loss = column in row.peers and not row.reaches(ratios, 1)
+            cell += f", **{_spread(ratios, 'x')}**" if is_loss else f", {_spread(ratios, 'x')}"
+        cells.append(cell)
+    return cells
+
+
+def _target_cells(row: Row) -> list[str]:
+    column = row.target.relative_to
+    unit = "x" if column else row.unit
+    target = f"{'≥' if row.higher_is_better else '≤'} {_quantity(row.target.bound, unit)}"
+    if column:
+        target += f" {column}"
+    if (values := row.target_values()) is None:
+        return [row.name, target, "", "**not measured**"]
+    result = "met" if row.reaches(values, row.target.bound) else "**missed**"
+    return [row.name, target, _spread(values, unit), result]
+
+
+def _spread(values: Sequence[float], unit: str) -> str:
+    """Format the median, with the range unless it is empty."""
+    low, high = _number(min(values)), _number(max(values))
+    return _quantity(median(values), unit) + ("" if low == high else f" ({low} to {high})")
+
+
+def _quantity(value: float, unit: str) -> str:
+    separator = "" if unit in ("", "x", "%", "/s") else " "
+    return f"{_number(value)}{separator}{unit}"
+
+
+def _number(value: float) -> str:
+    """Format with three significant digits, or as a whole number."""
+    if value == int(value):
+        return f"{int(value):,}"
+    decimals = max(0, 2 - math.floor(math.log10(abs(value))))
+    return f"{value:,.{decimals}f}"
+
+
+def _table(header: list[str], lines: list[list[str]]) -> str:
+    widths = [max(3, *map(len, column)) for column in zip(header, *lines, strict=True)]
+    rule = ["-" * width for width in widths]
+    return "\n".join(
+        f"| {' | '.join(map(str.ljust, cells, widths))} |" for cells in (header, rule, *lines)
+    )

@@ -1,7 +1,5 @@
 """Benchmarks how much one user's abuse affects another user. Takes about two minutes.
 
-usage: python -m scripts.bench.tenants [--forwarded] [ABUSE ...]
-
 Each abuse gets a new node with TLS and tokens. The victim repeats a put, a get and a scan, first
 alone and then during the abuse. The abuser runs in another process, and has a quota of 50 commits
 per second: user limits cap the resources that it holds, and quotas cap its rate. With
@@ -12,19 +10,19 @@ import argparse
 import multiprocessing
 import os
 import statistics
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import grpc
 import psutil
 from statehouse_proto.services import V1_SERVICE
 
+from scripts.bench.results import Row
+from scripts.bench.run import Run, log
 from statehouse import Grant, Quota, Statehouse, StatehouseError
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.tenant import Tenant, acquire, put, rejection
@@ -168,11 +166,8 @@ def _prepare(cluster: SecureCluster, name: str) -> str:
     return (followers or cluster.nodes)[0].client_address
 
 
-def _row(name: str, pool: ProcessPoolExecutor, node_count: int) -> str:
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        SecureCluster(Path(directory), nodes=node_count) as cluster,
-    ):
+def _rows(run: Run, name: str, pool: ProcessPoolExecutor) -> Iterator[Row]:
+    with SecureCluster(run.directory / name, nodes=3 if run.options.forwarded else 1) as cluster:
         address = _prepare(cluster, name)
         nodes = [psutil.Process(node.pid()) for node in cluster.nodes]
         with cluster.client("victim") as victim:
@@ -180,28 +175,24 @@ def _row(name: str, pool: ProcessPoolExecutor, node_count: int) -> str:
             usual = _measure(victim, nodes, BASELINE_S)
             abuse = pool.submit(_abuse, name, address, cluster.credentials("guest"))
             during = _measure(victim, nodes, ABUSE_S)
-        rejections = ", ".join(f"{count} {error}" for error, count in abuse.result().most_common())
-    return (
-        f"| {name} | {during.errors} | {during.p99_ms:.1f} / {usual.p99_ms:.1f} ms = "
-        f"{during.p99_ms / usual.p99_ms:.1f}x | {during.expiry_s:.1f} s | "
-        f"{during.memory_mib:.0f} MiB | {rejections or 'none'} |"
-    )
+        log(f"{name}: the abuser's errors were {dict(abuse.result())}")
+    for field, metric, unit in (
+        ("errors", "the victim's errors", ""),
+        ("p99_ms", "the victim's p99", "ms"),
+        ("expiry_s", "lifetime of a 1 s TTL", "s"),
+        ("memory_mib", "node memory", "MiB"),
+    ):
+        samples = {"During the abuse": [getattr(during, field)], "Before": [getattr(usual, field)]}
+        yield Row(f"{name}: {metric}", unit, samples)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("abuses", nargs="*", metavar="ABUSE", help=", ".join(ABUSES))
-    parser.add_argument("--forwarded", action="store_true")
-    arguments = parser.parse_args()
-    if unknown := set(arguments.abuses) - ABUSES.keys():
-        parser.error(f"unknown abuses: {', '.join(sorted(unknown))}")
-    print("| Abuse | Victim's errors | p99 / usual | 1 s TTL lasts | Memory | Abuser's errors |")
-    print("|---|---|---|---|---|---|")
-    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
-        pool.submit(put, "", "").result()  # Finish its imports before measuring.
-        for name in arguments.abuses or ABUSES:
-            print(_row(name, pool, 3 if arguments.forwarded else 1), flush=True)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--abuses", nargs="+", choices=ABUSES, default=list(ABUSES))
+    parser.add_argument("--forwarded", action="store_true", help="the abuser calls a follower")
 
 
-if __name__ == "__main__":
-    main()
+def measure(run: Run) -> Iterator[Row]:
+    pool = run.enter(ProcessPoolExecutor(1, multiprocessing.get_context("spawn")))
+    pool.submit(put, "", "").result()  # Finish its imports before measuring.
+    for name in run.options.abuses:
+        yield from _rows(run, name, pool)

@@ -1,10 +1,7 @@
 """Benchmarks search: recall on LoCoMo, and time and memory against a full scan.
 
-usage: python -m scripts.bench.search recall LOCOMO [--embeddings FILE]
-       python -m scripts.bench.search cost LOCOMO [--memories N...]
-
-LOCOMO is `data/locomo10.json` of github.com/snap-research/locomo, or a directory with one file per
-conversation. Each turn is one memory. `--embeddings` names a cache of all-MiniLM-L6-v2 vectors;
+`--locomo` is `data/locomo10.json` of github.com/snap-research/locomo, or a directory with one file
+per conversation. Each turn is one memory. `--embeddings` names a cache of all-MiniLM-L6-v2 vectors;
 computing missing ones requires `sentence-transformers`.
 """
 
@@ -13,12 +10,11 @@ import json
 import re
 import statistics
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from itertools import cycle, islice
 from multiprocessing import get_context
-from operator import truediv
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,13 +22,15 @@ import numpy as np
 import psutil
 from statehouse.testing import Server
 
+from scripts.bench.results import STATEHOUSE, Row
+from scripts.bench.run import Run
 from statehouse import Embedder, Statehouse
 
 MODEL, DIMS = "sentence-transformers/all-MiniLM-L6-v2", 384
 ADVERSARIAL = 5
 """The category of questions that the conversation does not answer."""
 TUNING_CONVERSATIONS = 5
-ROUNDS, SEARCHES_PER_ROUND = 5, 20
+SEARCHES_PER_ROUND = 20
 
 
 class Conversation(NamedTuple):
@@ -94,10 +92,8 @@ def fill(
                 tx.put(agent, key, value)
 
 
-def report_recall(url: str, conversations: list[Conversation], cache: Path | None) -> None:
+def recall_rows(url: str, conversations: list[Conversation], cache: Path | None) -> Iterator[Row]:
     embedder = cache and cached_model(conversations, cache)
-    count = sum(len(item.questions) for item in conversations)
-    print(f"recall@10 of {count} questions\n{'':10}{'tuning':>9}{'held out':>10}{'all':>7}")
     with Statehouse(url, timeout=600) as client:
         for name, turns, _ in conversations:
             fill(client, name, turns.items(), embedder)
@@ -108,8 +104,10 @@ def report_recall(url: str, conversations: list[Conversation], cache: Path | Non
                 for question, evidence in questions:
                     hits = client.search(name, question, embedder=embedder, mode=mode)
                     recalls.append(len(evidence & {hit.key for hit in hits}) / len(evidence))
-            means = [statistics.mean(part) for part in (tuning, held_out, tuning + held_out)]
-            print(f"{mode:10}{means[0]:9.3f}{means[1]:10.3f}{means[2]:7.3f}", flush=True)
+            parts = {"tuning": tuning, "held-out": held_out, "all": tuning + held_out}
+            for part, recalls in parts.items():
+                name = f"Recall@10, {mode}, {part} questions ({len(recalls):,})"
+                yield Row(name, "", {STATEHOUSE: [statistics.mean(recalls)]}, higher_is_better=True)
 
 
 def random_model() -> Embedder:
@@ -124,7 +122,9 @@ def elapsed_ms(call: Callable[..., object], *arguments: Any, **options: Any) -> 
     return 1000 * (time.perf_counter() - started_s)
 
 
-def measure(url: str, agent: str, is_hybrid: bool, questions: list[str]) -> str:
+def search_costs(
+    url: str, agent: str, is_hybrid: bool, questions: list[str], rounds: int
+) -> list[Row]:
     """Runs in a new process, so that its growth is that of the index."""
     embedder, process = random_model() if is_hybrid else None, psutil.Process()
     with Statehouse(url, timeout=600) as client:
@@ -135,7 +135,7 @@ def measure(url: str, agent: str, is_hybrid: bool, questions: list[str]) -> str:
         cache_mib = client._session.search_cache.size_bytes / 2**20
         scans, repeated, after_write, remaining = [], [], [], cycle(questions)
         search = partial(elapsed_ms, client.search, agent, embedder=embedder)
-        for _ in range(ROUNDS):
+        for _ in range(rounds):
             scans.append(elapsed_ms(client.scan_prefix, agent, ""))
             asked = list(islice(remaining, SEARCHES_PER_ROUND))
             repeated.append(statistics.median(map(search, asked)))
@@ -144,50 +144,38 @@ def measure(url: str, agent: str, is_hybrid: bool, questions: list[str]) -> str:
                 client.put(agent, "latest", question)
                 times.append(search(question))
             after_write.append(statistics.median(times))
-    cells = [
-        f"{statistics.median(times):.1f} ({statistics.median(map(truediv, times, scans)):.3f})"
-        for times in (repeated, after_write)
+    return [
+        Row.single(f"{agent}: first search", "ms", first_ms),
+        Row.single(f"{agent}: size of the cache", "MiB", cache_mib),
+        Row.single(f"{agent}: growth of the process", "MiB", grown_mib),
+        Row(f"{agent}: repeated search", "ms", {STATEHOUSE: repeated, "Full scan": scans}),
+        Row(f"{agent}: search after a write", "ms", {STATEHOUSE: after_write, "Full scan": scans}),
     ]
-    return (
-        f"{statistics.median(scans):9.0f}{first_ms:10.0f}{cells[0]:>21}{cells[1]:>26}"
-        f"{cache_mib:11.0f}{grown_mib:9.0f}"
-    )
 
 
-def report_cost(url: str, conversations: list[Conversation], sizes: list[int]) -> None:
+def cost_rows(run: Run, url: str, conversations: list[Conversation]) -> Iterator[Row]:
     texts = [text for item in conversations for text in item.turns.values()]
     questions = [question for item in conversations for question, _ in item.questions][::15]
-    print(
-        "memories  mode     scan ms  first ms  repeated ms (/scan)  after a write ms (/scan)"
-        "  cache MiB  RSS MiB"
-    )
-    for size in sizes:
+    for size in run.options.memories:
         for mode in ("keyword", "hybrid"):
             agent, is_hybrid = f"{mode}-{size}", mode == "hybrid"
             items = zip((f"{number:07}" for number in range(size)), cycle(texts))
             with Statehouse(url, timeout=600) as client:
                 fill(client, agent, items, random_model() if is_hybrid else None)
             with ProcessPoolExecutor(1, get_context("spawn")) as worker:
-                row = worker.submit(measure, url, agent, is_hybrid, questions).result()
-            print(f"{size:8}  {mode:7}{row}", flush=True)
+                rows = worker.submit(search_costs, url, agent, is_hybrid, questions, run.rounds)
+                yield from rows.result()
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("part", choices=("recall", "cost"))
-    parser.add_argument("locomo", type=Path)
-    parser.add_argument("--embeddings", type=Path)
-    parser.add_argument("--memories", type=int, nargs="+", default=[10_000, 100_000])
-    arguments = parser.parse_args()
-    conversations = load(arguments.locomo)
-    with Server() as server:
-        if arguments.part == "recall":
-            report_recall(server.url, conversations, arguments.embeddings)
-        else:
-            report_cost(server.url, conversations, arguments.memories)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    option = parser.add_argument
+    option("--locomo", type=Path, required=True, help="the data set")
+    option("--embeddings", type=Path, help="a cache of vectors; without it, only keyword recall")
+    option("--memories", type=int, nargs="*", default=[10_000, 100_000], help="sizes to time")
 
 
-if __name__ == "__main__":
-    main()
+def measure(run: Run) -> Iterator[Row]:
+    conversations = load(run.options.locomo)
+    url = run.enter(Server()).url
+    yield from recall_rows(url, conversations, run.options.embeddings)
+    yield from cost_rows(run, url, conversations)

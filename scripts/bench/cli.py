@@ -1,0 +1,105 @@
+"""Benchmarks Statehouse, beside etcd, PostgreSQL and SQLite where they can do the same work.
+
+The benchmark starts all servers itself, on loopback. Without a SECTION it runs all but the
+optional ones. It exits with 1 if a measurement fails; the other sections still run.
+"""
+
+import argparse
+import importlib
+import resource
+import signal
+import sys
+import time
+import traceback
+from itertools import takewhile
+from pathlib import Path
+from types import ModuleType
+from typing import Final
+
+from scripts.bench import machine, pages, tables
+from scripts.bench.results import Report
+from scripts.bench.run import PEERS, ROOT, Run, log
+
+SECTIONS: Final = {
+    "tenants": "the effect of one user's abuse on another user",
+    "search": "recall and cost of search; needs the LoCoMo data set",
+}
+OPTIONAL: Final = ("capacity", "tenants", "search")
+
+
+def _parser() -> argparse.ArgumentParser:
+    sections = [
+        f"  {name:<14}{summary}{' (optional)' if name in OPTIONAL else ''}"
+        for name, summary in SECTIONS.items()
+    ]
+    parser = argparse.ArgumentParser(
+        usage="scripts/bench.py [SECTION ...] [options]",
+        description="\n".join([__doc__, "sections:", *sections]),
+        epilog="`scripts/bench.py SECTION --help` also shows the options of that section.",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    option = parser.add_argument
+    option("--quick", action="store_true", help="one short round with little data")
+    option("--rounds", type=int, help="samples of each system (default: 3)")
+    option("--seconds", type=float, help="duration of a sample (default: depends on the section)")
+    option("--peers", nargs="*", choices=PEERS, default=PEERS, help="systems to compare with")
+    option("--etcd-current", type=Path, metavar="FILE", help="default: build/etcd/bin/etcd")
+    option("--directory", type=Path, default=Path("/var/tmp"), help="for data (default: /var/tmp)")
+    option("--save", action="store_true", help="save each section's results and update the docs")
+    option("--render", action="store_true", help="only update the docs from the saved results")
+    return parser
+
+
+def _measure(section: ModuleType, options: argparse.Namespace) -> Report:
+    with Run(options) as run:
+        environment = machine.describe(run.directory)
+        rows = list(section.measure(run))
+        return Report(rows, environment | run.versions, run.rounds, run.quick)
+
+
+def _run_section(name: str, section: ModuleType, options: argparse.Namespace) -> bool:
+    """Measure, print and save one section. Returns whether it succeeded."""
+    log(name)
+    started_s = time.monotonic()
+    try:
+        report = _measure(section, options)
+    except Exception:
+        traceback.print_exc()
+        return False
+    print(f"## {name}\n\n{tables.section(report)}\n", flush=True)
+    if options.save:
+        report.save(pages.results_file(ROOT / "docs", name))
+        pages.update(ROOT / "docs")
+    log(f"{name} took {time.monotonic() - started_s:.0f} s")
+    return True
+
+
+def main(arguments: list[str]) -> int:
+    """Run the command, and return its exit status."""
+    parser = _parser()
+    named = list(takewhile(lambda argument: not argument.startswith("-"), arguments))
+    if unknown := [name for name in named if name not in SECTIONS]:
+        parser.error(f"unknown section {unknown[0]}; choose from {', '.join(SECTIONS)}")
+    if arguments == ["--render"]:
+        pages.update(ROOT / "docs")
+        return 0
+    names = named or [name for name in SECTIONS if name not in OPTIONAL]
+    sections = {name: importlib.import_module(f"scripts.bench.sections.{name}") for name in names}
+    for section in sections.values():
+        if hasattr(section, "add_arguments"):
+            section.add_arguments(parser)
+    options = parser.parse_args(arguments[len(named) :])
+    if options.render:
+        parser.error("--render takes no other arguments")
+
+    # Thousands of clients need as many sockets, and SIGTERM must stop the servers too.
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(files_max, 65_536), files_max))
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        failed = [name for name in names if not _run_section(name, sections[name], options)]
+    except KeyboardInterrupt:
+        return 130
+    if failed:
+        print(f"bench: these sections failed: {' '.join(failed)}", file=sys.stderr)
+    return 1 if failed else 0

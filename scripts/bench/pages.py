@@ -1,0 +1,55 @@
+"""Fills the generated blocks of the docs from the saved results.
+
+A block starts with `<!-- results: NAME -->`, where NAME is a section or one of the summaries:
+`targets`, `losses`, `wins` and `environment`.
+"""
+
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from scripts.bench import tables
+from scripts.bench.results import Report
+
+BLOCK: Final = re.compile(r"(<!-- results: (\w+) -->\n).*?(<!-- end of results -->)", re.DOTALL)
+
+
+def results_file(docs: Path, section: str) -> Path:
+    """Return the file that holds a section's results."""
+    return docs / "performance" / "results" / f"{section}.json"
+
+
+def outdated(docs: Path) -> dict[Path, str]:
+    """Return the correct text of each page that does not match the saved results."""
+    files = sorted(results_file(docs, "any").parent.glob("*.json"))
+    texts = {page: page.read_text("utf-8") for page in sorted(docs.rglob("*.md"))}
+    # The summaries follow the order in which the main page shows the sections.
+    order = [match[2] for match in BLOCK.finditer(texts[docs / "performance.md"])]
+    files.sort(key=lambda file: order.index(file.stem) if file.stem in order else len(order))
+    reports = {file.stem: Report.load(file) for file in files}
+
+    def fill(match: re.Match[str]) -> str:
+        return f"{match[1]}\n{_block(match[2], reports)}\n\n{match[3]}"
+
+    filled = {page: BLOCK.sub(fill, text) for page, text in texts.items()}
+    return {page: text for page, text in filled.items() if text != texts[page]}
+
+
+def update(docs: Path) -> None:
+    """Rewrite the pages that do not match the saved results."""
+    for page, text in outdated(docs).items():
+        page.write_text(text, "utf-8")
+
+
+def _block(name: str, reports: Mapping[str, Report]) -> str:
+    rows = [row for report in reports.values() for row in report.rows]
+    if name == "targets":
+        quick = ", ".join(section for section, report in reports.items() if report.quick)
+        warning = f"**Do not rely on these sections, which are from `--quick` runs: {quick}.**\n\n"
+        return (warning if quick else "") + tables.targets(rows)
+    if name in ("wins", "losses"):
+        return tables.comparisons(rows, wins=name == "wins")
+    if name == "environment":
+        return tables.environment(reports)
+    return tables.section(reports[name]) if name in reports else "Not measured."
