@@ -309,7 +309,7 @@ class Consensus:
             return
         external: list[Outcome] = []
         for outcome in outcomes:
-            # Futures are this class's own waiters, for membership changes and transfers.
+            # This class uses futures as the waiters of membership changes and leadership transfers.
             if not isinstance(outcome.waiter, Future):
                 external.append(outcome)
             elif outcome.error is not None:

@@ -4,10 +4,10 @@ import math
 
 
 class LagTimer:
-    """Decides whether a log position keeps up with a moving goal. No I/O.
+    """Decides whether a log index keeps up with an advancing target index. No I/O.
 
-    It samples the goal, and takes the next sample once the position has reached it. A member lags
-    from when a sample is overdue until it reaches a later one in time.
+    It samples the target (`goal`), and takes the next sample once the position has reached it. A
+    member is lagging from when it misses a sample's deadline until it meets a later one's.
 
     Args:
         limit_s: How long reaching a sample may take.

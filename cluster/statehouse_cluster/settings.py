@@ -27,7 +27,7 @@ class Timing:
     was heard from within this time cannot be deposed."""
     election_max_s: float = 1.6
     early_election_max_s: float = 0.3
-    """When the leader's connection closes, a follower campaigns after a delay of 0.05 s to this."""
+    """When the leader's connection closes, a follower campaigns after 0.05 s up to this long."""
     prevote_retry_s: float = 0.1
     """Interval between PreVote retries."""
     leader_fallback_s: float = 2.0

@@ -38,7 +38,7 @@ class BodyAction(NamedTuple):
     ttl_us: int
     digest: bytes
     skipped: BodyOperation | None
-    """The existing record, if the operation was skipped and so is not among the event's."""
+    """The existing record, if the operation was skipped and so is not listed in the event."""
 
 
 class Body(msgspec.Struct, frozen=True, array_like=True):

@@ -28,8 +28,8 @@ class Embedder:
     Args:
         function: Maps a list of texts to one vector each; it may be async. Or a LangChain
             `Embeddings` object, whose `embed_query` is then used for queries.
-        model: The name to store with each vector. A search ignores the vectors of other names, so
-            change it whenever `function` or `text` changes.
+        model: The name to store with each vector. A search ignores vectors stored under other
+            names, so change it whenever `function` or `text` changes.
         dims: The number of dimensions of a vector.
         text: Maps a JSON value to the text to embed, or to a list of texts, of which the most
             similar one counts. By default, all field names, strings and numbers are one text.
@@ -105,7 +105,7 @@ class Embedder:
         return self._grouped(texts, await self._avectors(list(chain.from_iterable(texts))))
 
     def matches(self, embedding: Embedding | None) -> bool:
-        """Return whether a record's `embedding` is one of this model."""
+        """Return whether a record's `embedding` was computed by this model."""
         return bool(embedding and embedding.model == self.model and embedding.dims == self.dims)
 
     def _texts_of(self, value: Any) -> Sequence[str]:
@@ -165,7 +165,7 @@ class Embedder:
 
 
 def _copies(items: Iterable[Any]) -> list[Any]:
-    """Copy values, so that a later change of the caller's object cannot outdate its vectors."""
+    """Copy values, so that a later change of the caller's object cannot make its vectors stale."""
     return [values.as_stored(item) for item in items]
 
 

@@ -111,7 +111,7 @@ class NotAnIntegerError(TransactionError):
 
 
 class IdempotencyKeyError(TransactionError):
-    """The idempotency key has already committed, and that commit cannot stand in for this one.
+    """The idempotency key has already committed, and this call is not a valid retry of it.
 
     Its operations were different, or its results can no longer be read. This call wrote nothing.
 
@@ -189,8 +189,9 @@ class OutcomeUnknownError(TransactionError):
         transaction: The transaction to commit again, including one that a method such as `put`
             created. It is not pickled.
         cause: Why the last attempt failed.
-        is_final: True if the cluster no longer has the transaction's result, so that retrying
-            cannot help. Read the keys to learn the outcome.
+        is_final: True if the cluster no longer has the transaction's result, which it keeps for a
+            limited time to deduplicate retries, so that retrying cannot help. Read the keys to
+            learn the outcome.
     """
 
     transaction: Any = None

@@ -33,7 +33,7 @@ PROVENANCE_ENTRIES_MAX: Final = 1024
 """Provenance entries of one transaction: reads and causes from `tx.observe` and `tx.link`."""
 
 PROVENANCE_BYTES_MAX: Final = 256 * 1024
-"""UTF-8 bytes of the names in those observations and links."""
+"""UTF-8 bytes of the names in those entries."""
 
 JSON_DEPTH_MAX: Final = 512
 """Levels of nesting of a JSON value."""
@@ -45,7 +45,7 @@ MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 """Bytes of one gRPC message, in either direction."""
 
 EXCHANGE_CALLS_MAX: Final = 1024
-"""Calls in one message of an exchange."""
+"""Calls batched in one message of the multiplexed `Exchange` stream."""
 
 INTEGER_DIGITS_MAX: Final = 4300
 """Decimal digits of an integer inside a value. Only the SDK enforces this."""

@@ -91,7 +91,7 @@ MANAGED_KEYS: Final = (
         allowed=_WHOLE_AGENT,
         alternative="fork or roll back the whole agent, or use the store's branch and fork",
     ),
-    # Parts are written and deleted in other commits than the key that refers to them.
+    # The chunks (parts) of a large value are committed separately from its key.
     ManagedKeys(
         owner="a large value",
         keys=r"\.statehouse/part/.*",
@@ -105,7 +105,7 @@ MANAGED_KEYS: Final = (
         allowed=_WHOLE_AGENT,
         alternative="fork or roll back the whole agent, or copy values with mget and mset",
     ),
-    # A job erases what is older than its own commit, so a copy would erase newer values.
+    # An erasure job erases what is older than its own commit, so a copy would erase newer values.
     ManagedKeys(
         owner="a pending erasure job",
         keys=r"(pending-erasure|deleted/[^/]*)/[0-9a-f]{32}",
@@ -166,13 +166,13 @@ def check_erasable(agent_id: str, key_or_prefix: str) -> None:
     """Check that an erasure of this key or prefix cannot change a value unnoticed.
 
     Raises:
-        ManagedKeyError: It selects a part of an integration's data that nothing refers to.
+        ManagedKeyError: It selects integration data whose loss a reader could not detect.
     """
     for layout in MANAGED_KEYS:
         part = layout.erased_with_owner
         if not part or not _is_agent_of(layout, agent_id):
             continue
-        # A prefix that reaches into the last segment of `part` selects it without its siblings.
+        # A prefix that extends into the last segment of `part` would erase only that part.
         siblings = part.rstrip("/").rpartition("/")[0] + "/"
         is_narrow = part.startswith(key_or_prefix) and len(key_or_prefix) > len(siblings)
         if is_narrow or key_or_prefix.startswith(part):

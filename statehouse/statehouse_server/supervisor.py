@@ -1,6 +1,7 @@
 """Restarts background jobs that fail.
 
-Only for jobs that write no state. If one that does fails, the node stops: see `start_work`.
+Only for jobs that write no state. If one that does fails, the node stops: see `start_work` in
+node/async_bridge.py.
 """
 
 import asyncio

@@ -8,7 +8,8 @@ No false positives: anything a member saw was persisted here first, boot IDs are
 a log that acknowledged an entry in some term keeps that entry for the rest of the term. A boot ID
 that is too old to be presented is ignored.
 
-Detection: a copy that predates a start has either fewer boot IDs or a different ID for that start.
+Detection: a copy that predates a restart has either fewer boot IDs or a different ID for that
+    restart.
 A copy taken from a running node has all boot IDs, but its log ends before the last entry that the
 node acknowledged. Both checks need one reachable member that saw the newer state; see
 docs/decisions/0023 for the remaining risk.

@@ -71,7 +71,7 @@ class RollbackDetector:
                 return "two-processes", _two_processes_message(member)
             return "unconfirmed", _unconfirmed_message(member, hello)
         # Skip this for a directory that was never verified: a joining node accepts any member, so
-        # the acknowledgement may be more recent than the start that the hello describes.
+        # the acknowledgement may be more recent than the boot that the hello describes.
         if seen.boot and acknowledged > (seen.term, seen.acknowledged):
             seen = _with_progress(seen, acknowledged)
         if reason := detect_rollback(hello.boots, seen):
@@ -83,7 +83,8 @@ class RollbackDetector:
     def report_last_seen(self, member: Member, me: Hello) -> None:
         """Send what this node last saw of a member to that member, which no longer knows us.
 
-        An older copy may have a smaller configuration, and so never dial a node that can detect it.
+        A rolled-back node may have an outdated member list, and so never dial a node that can
+        detect the rollback.
         """
         seen = self._seen.get(member.uuid)
         if seen is not None:

@@ -161,7 +161,7 @@ class NodeCertificates:
         ca, certificate, key = self._paths
         try:
             stat = key.stat()
-            # Kubernetes gives secrets to root and lets the node's group read them.
+            # Kubernetes mounts secrets as owned by root and readable by the node's group.
             if stat.st_mode & (0o037 if stat.st_uid == 0 else 0o077):
                 raise CertificateError(f"{key} is accessible to other users: chmod 600 {key}")
             pem = ca.read_bytes(), certificate.read_bytes(), key.read_bytes()

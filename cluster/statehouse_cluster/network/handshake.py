@@ -88,15 +88,15 @@ class HelloReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: Name
     uuid: Id
     cluster_id: Id
-    """In state "forming": the ID of the initial configuration it is bound to, or empty."""
+    """In state "forming" (bootstrap): the ID of the initial configuration it agreed to, if any."""
     peer_address: Address
     client_address: Address
     state: State
     members: tuple[Member, ...] = ()
-    """In state "forming": the initial members, with empty UUIDs until the node is bound."""
+    """In state "forming": the initial members, with empty UUIDs until it has agreed to them."""
     rejected_uuid: Id = ""
-    """With "removed", "old-copy" or a final "outdated": the UUID that is rejected. Such a rejection
-    stops a node, so the receiver first compares this with its own UUID."""
+    """With "removed", "old-copy", or "outdated" for a committed feature level: the rejected UUID.
+    Such a rejection stops a node, so the receiver first compares this with its own UUID."""
     owns_boot: bool = False
     """Whether `Hello.boot_to_verify` is this process's boot ID."""
     level: int = 0

@@ -53,7 +53,7 @@ def probe(
     address: str, identity: Hello, timeout_s: float, certificates: Certificates | None = None
 ) -> HelloReply:
     """Ask the node at an address for its identity. Raises ProbeError without a timely reply."""
-    # The listener may not be a member, and only members may see boot IDs.
+    # The probed node may not be a member, and only members may see boot IDs.
     hello = msgspec.structs.replace(identity, purpose="probe", boots=BootHistory())
     connection, reply = open_stream(address, hello, timeout_s, certificates)
     connection.close()

@@ -3,8 +3,8 @@
 A frame is a u32 length, a u32 CRC-32 of the payload, and the payload; all integers are big-endian.
 A message is a one-byte kind, the sender's term, and the fields of that kind. Each message has
 exactly one encoding, and `decode` rejects anything else with `WireError`. Messages are dictionaries
-with pysyncobj's keys. The only Raft rule enforced here is that the entries in a message are
-consecutive. The handshake is defined in handshake.py.
+with pysyncobj's keys; those that start with `x_` are our extensions. The only Raft rule enforced
+here is that the entries in a message are consecutive. The handshake is defined in handshake.py.
 """
 
 import re

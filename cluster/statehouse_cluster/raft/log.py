@@ -154,7 +154,7 @@ class RaftLog(LibraryJournal):  # type: ignore[misc]  # pysyncobj has no types
         return self.journal.vote
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Do not store it: a stale commit index makes logs diverge. The leader sends it again."""
+        """Do not persist the commit index: a stale one makes logs diverge. The leader resends."""
 
     def getRaftCommitIndex(self) -> int:
         return self._committed()

@@ -186,7 +186,7 @@ class Snapshots(Protocol):
         """Return the index of the snapshot in use, if any. The log after it is still needed."""
 
     def receivers_since(self, since: float) -> list[str]:
-        """Return the followers that were first offered the snapshot, or made progress, since."""
+        """Return the followers that got their first offer or made progress after this time."""
 
     def pinned_bytes(self) -> int:
         """Return the size of the snapshot in use, or 0."""

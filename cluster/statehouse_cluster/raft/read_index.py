@@ -3,7 +3,8 @@
 A leader may serve a read once a quorum has responded, in its term, to a message sent after the read
 arrived. No later leader can have been elected before the read, so every write acknowledged by then
 is at or below the commit index recorded with it. Each message carries a round number, which the
-response echoes. A rejected append confirms the round too.
+response echoes. A rejected append confirms the round too. A read is represented by its `Waiter`, an
+opaque handle from the caller.
 """
 
 from collections.abc import Collection

@@ -50,7 +50,7 @@ class SlowLeaderDetector:
         if len(faster) >= quorum:
             self._slow_since = min(self._slow_since, self._started_at)
             self._slow_writes += 1
-            # Doubling prevents flapping if the slowness follows the leadership, as under CPU load.
+            # Doubling prevents flapping if every leader becomes slow, as under CPU load.
             wait_s = self._timing.slow_leader_s * 2 ** min(self._transfers, _DOUBLINGS_MAX)
             if self._slow_writes >= _WRITES_MIN and now - self._slow_since >= wait_s:
                 self._successors = faster

@@ -347,7 +347,7 @@ class AsyncStatehouse:
             key: The key.
             namespace: Overrides the client's namespace.
             at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
-            version: Read this version of the key; versions start at 1. Excludes `at`.
+            version: Read this version of the key; versions start at 1. Not allowed with `at`.
             stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
             preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
             verified: Check the data against the hash chain. With a `Head`, also check that history
@@ -755,8 +755,8 @@ class AsyncStatehouse:
             text: Maps a record to its searchable text, or to None to leave it out. Defaults to the
                 key and the value's field names, strings and numbers. The index is cached per
                 function, so pass the same pure function each time.
-            distinct: Maps a record to what it describes, like `text`. Of the records with the same
-                result, only the last written can be a hit.
+            distinct: Maps a record to a deduplication key. Of the records with the same key, only
+                the last written can be a hit. As with `text`, pass the same pure function.
             namespace: Overrides the client's namespace.
             verified: Have the node verify the hits, as in `get_state`.
 
@@ -783,7 +783,7 @@ class AsyncStatehouse:
         namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> Backfill:
-        """Give vectors to the records that have none of this model, replacing those of others.
+        """Embed the records that have no embedding from this model, replacing any other model's.
 
         Each such record gets a new version with the same value and expiry time. Concurrent writes
         are never overwritten. If the backfill is interrupted, call it again to resume.
@@ -827,7 +827,7 @@ class AsyncStatehouse:
         Args:
             agent_id: The agent that owns the key. Its first write creates it.
             key: At most 1,024 bytes of UTF-8.
-            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
+            value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
@@ -895,7 +895,7 @@ class AsyncStatehouse:
         Args:
             agent_id: The agent.
             prefix: The start of the new key; not empty. The commit adds a sequence number to it.
-            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
+            value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
@@ -983,7 +983,7 @@ class AsyncStatehouse:
         Args:
             agent_id: The agent.
             key: The key.
-            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
+            value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
             namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
@@ -1041,8 +1041,9 @@ class AsyncStatehouse:
             extra: Arbitrary string pairs. All metadata together is limited to 16 KiB.
             verified: Check everything that the transaction reads against the hash chain.
             idempotency_key: Commit at most once with this key in the namespace, from any process.
-                A repeat reads what the original read, writes nothing, and gets its commit_ts and
-                results. With different writes, `commit` raises an IdempotencyKeyError.
+                A retry sees the original transaction's snapshot, writes nothing, and gets its
+                commit_ts and results. With different writes, `commit` raises an
+                IdempotencyKeyError.
 
         Returns:
             The open transaction.
@@ -1349,25 +1350,25 @@ class AsyncStatehouse:
             end_ts: The last point to include.
             namespace: Overrides the client's namespace.
             limit: Yield at most this many events.
-            last: Start with the last this many events. Excludes `limit`.
-            follow: Keep yielding new events indefinitely. Excludes `end_ts`, `limit`, `run_id` and
-                `caused_by`.
+            last: Start this many events before the end, like `tail -n`. Not allowed with `limit`.
+            follow: Keep yielding new events indefinitely. Not allowed with `end_ts`, `limit`,
+                `run_id` or `caused_by`.
             stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
             prefix: Only operations on keys with this prefix.
             run_id: Only events of this run.
-            caused_by: Only events that name this commit_ts as a cause. Excludes `run_id`.
+            caused_by: Only events that name this commit_ts as a cause. Not allowed with `run_id`.
             with_proof: Include the input of each event's hash, for `check_events`.
             with_reads: Include what each transaction read.
             with_before: Include the previous record of each key.
             preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
             everything: Replay the whole cluster, including changes to users and roles. For admins
-                only. Excludes `agent_id`, `namespace` and `run_id`.
+                only. Not allowed with `agent_id`, `namespace` or `run_id`.
 
         Yields:
             One event per transaction, with the operations that match.
 
         Raises:
-            InvalidRequestError: The arguments exclude each other.
+            InvalidRequestError: Mutually exclusive arguments were passed.
             TrimmedError: Retention has removed events from `start_ts` on. Without `start_ts`, the
                 replay starts at the oldest retained event.
 
@@ -1424,14 +1425,14 @@ class AsyncStatehouse:
             namespace: Overrides the client's namespace.
             verbose: Show complete values and transaction ids.
             limit: Yield at most this many events.
-            last: Start with the last this many events. Excludes `limit`.
-            follow: Keep yielding new events indefinitely. Excludes `end_ts` and `limit`.
+            last: Start this many events before the end, like `tail -n`. Not allowed with `limit`.
+            follow: Keep yielding new events indefinitely. Not allowed with `end_ts` or `limit`.
 
         Yields:
             One string per operation.
 
         Raises:
-            InvalidRequestError: The arguments exclude each other.
+            InvalidRequestError: Mutually exclusive arguments were passed.
             TrimmedError: Retention has removed events from `start_ts` on.
         """
         format_event = format_event_verbose if verbose else format_event_pretty
@@ -1564,7 +1565,7 @@ class AsyncStatehouse:
             agent_id: The agent.
             key: The key.
             at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
-            version: Explain this version of the key. Excludes `at`.
+            version: Explain this version of the key. Not allowed with `at`.
             limit: Include at most this many commits, nearest first.
             namespace: Overrides the client's namespace.
             stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
@@ -2465,7 +2466,8 @@ class AsyncStatehouse:
                 `EffectContext`.
             type: Return the result as this type, such as `Receipt`.
             key: Distinguishes effects with the same name.
-            arguments: A JSON or typed value that is recorded, and must be equal at every attempt.
+            arguments: Any value that `put` accepts as JSON. It is recorded, and must be equal at
+                every attempt.
             on_unknown: What to do if an earlier attempt began and recorded no outcome. None raises
                 EffectUnknownError. "retry" runs the action again. A function, called like `action`,
                 returns the result, or None if the effect did not happen.
@@ -2736,7 +2738,7 @@ class AsyncStatehouse:
         namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> ErasureStatus:
-        """Erase values permanently: from all history, every generation of the id, and all disks.
+        """Erase values permanently: from all history and all disks, even if the id was reused.
 
         Forks lose what they inherited from the agent. What the agent itself inherited can no longer
         be read through it, but stays in its ancestor. Key names and metadata are not erased. Check
@@ -2767,8 +2769,8 @@ class AsyncStatehouse:
 
         Raises:
             AgentNotFoundError: The agent never existed.
-            ManagedKeyError: An integration could not detect that this part of its data is gone.
-            NotFoundError: No generation of the agent ever wrote or inherited such a key.
+            ManagedKeyError: Erasing only these keys would silently corrupt an integration's data.
+            NotFoundError: No agent with this id ever wrote or inherited such a key.
             OutcomeUnknownError: The erasure may have committed. It is safe to repeat.
 
         Example:
@@ -2811,7 +2813,7 @@ class AsyncStatehouse:
         async def scan(prefix: str) -> list[StateResult]:
             return await self.scan_prefix(agent_id, prefix, namespace, preview_bytes=0)
 
-        # The permission to erase does not include reading, and must be enough to erase.
+        # Skip the check for a caller who has the erase permission but not the read permission.
         with suppress(PermissionDeniedError):
             if writes := await scan(PENDING_WRITES):
                 check_erasable_before(agent_id, before, writes, await scan(CHECKPOINTS))
@@ -2863,7 +2865,7 @@ class AsyncStatehouse:
             agent_id: Check only this agent's events; "" means all events of the cluster.
             namespace: Overrides the client's namespace.
             address: The `host:port` of the node. Defaults to any live node.
-            after: Start after this commit_ts. Excludes `agent_id`.
+            after: Start after this commit_ts. Not allowed with `agent_id`.
 
         Yields:
             Progress reports. The last one has `finished` set, and `ok` is the result: corruption
@@ -3034,7 +3036,8 @@ class AsyncClaim(AsyncLease):
                 `EffectContext`.
             type: Return the result as this type, such as `Receipt`.
             key: Distinguishes effects with the same name.
-            arguments: A JSON or typed value that is recorded, and must be equal at every attempt.
+            arguments: Any value that `put` accepts as JSON. It is recorded, and must be equal at
+                every attempt.
             on_unknown: What to do if an earlier attempt began and recorded no outcome. None raises
                 EffectUnknownError. "retry" runs the action again. A function, called like `action`,
                 returns the result, or None if the effect did not happen.
@@ -3089,7 +3092,7 @@ class AsyncClaim(AsyncLease):
 
         Args:
             key: The key.
-            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
+            value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             **metadata: `actor`, `reason`, `idempotency_key` and so on; see
@@ -3518,10 +3521,10 @@ class AsyncAsOf:
             start_ts: The first point to include: a commit_ts, timezone-aware datetime or label.
             namespace: Overrides the view's namespace.
             limit: Yield at most this many events.
-            last: Start with the last this many events. Excludes `limit`.
+            last: Start this many events before the end, like `tail -n`. Not allowed with `limit`.
             prefix: Only operations on keys with this prefix.
             run_id: Only events of this run.
-            caused_by: Only events that name this commit_ts as a cause. Excludes `run_id`.
+            caused_by: Only events that name this commit_ts as a cause. Not allowed with `run_id`.
 
         Yields:
             One event per transaction, with the operations that match.

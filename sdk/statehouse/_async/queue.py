@@ -122,7 +122,7 @@ class AsyncQueue(Generic[Value]):
         """Add a task to the end of the queue.
 
         Args:
-            task: A JSON value or a typed value.
+            task: JSON data, a Pydantic model or a dataclass.
             delay: Do not hand it out for this long, in seconds or as a timedelta.
 
         Returns:
@@ -353,7 +353,7 @@ class AsyncTask(Generic[Value]):
 
 
 def _prefix_after(delay_s: float) -> str:
-    """Return what precedes the key of a task that is due after this long."""
+    """Return the key prefix for a task that is due after this delay."""
     return _prefix_at(time.time_ns() // 1000 + round(delay_s * 1e6)) if delay_s else ""
 
 

@@ -14,11 +14,11 @@ from statehouse._wire.commits import OP_ID, field
 from statehouse.errors import OutcomeUnknownError, StatehouseError, TransactionAbortedError
 
 RENEWALS_MAX: Final = 3
-"""How many new client identities one commit may use before it gives up."""
+"""How many new client ids (sessions) one commit may use before it gives up."""
 
 
 class PendingCommit:
-    """A commit in flight. Its op id is released when the object is garbage-collected."""
+    """A commit in flight. Its op id (idempotency key) is released on garbage collection."""
 
     _op: Op | None = None
     _response: state.CommitResponse | None = None
@@ -48,7 +48,8 @@ class PendingCommit:
                     # Later commits need a new identity, regardless of this one's outcome.
                     session.op_ids.renew(op.identity)
                     if self._response is not None:
-                        # A concurrent call has committed, and its traceparent was not ours.
+                        # A concurrent call has already committed this transaction. This request was
+                        # not recognized as its retry, because the two differ in their traceparent.
                         self.uncertain = False
                         return self._response
                     if retry.uncertain:
@@ -66,7 +67,7 @@ class PendingCommit:
             raise
 
     def finish(self) -> None:
-        """Release the op id, which allows the cluster to drop its stored result."""
+        """Release the op id, so that the cluster can drop the result that it keeps for retries."""
         op = vars(self).pop("_op", None)
         if op is not None:
             self._session.op_ids.close(op)
@@ -100,7 +101,7 @@ def _identity_fields(client_id: bytes, born_at: int) -> tuple[bytes, bytes]:
 
 
 async def _reached_commit_ts(session: Session) -> int:
-    """Return a commit_ts that the cluster has reached. Also checks for mixed clusters.
+    """Return a commit_ts that the cluster has reached. Also checks the cluster id.
 
     Any node that knows a leader can respond. A lagging node may return a commit_ts that is too old,
     so after an identity has expired, an empty read is sent to the leader instead.

@@ -165,7 +165,7 @@ async def _erase_fork(
 async def _erase_agent(
     session: Session, request: ErasureRequest, own: wire.ErasureReach
 ) -> ErasureStatus:
-    """Erase the selected keys of one agent, and the parts of their large values."""
+    """Erase the selected keys of one agent, and the chunks (parts) of their large values."""
     parts = await _preview_parts(session, request)
     # Parts first: a write that loses its parts then conflicts, and cannot commit without them.
     for change, reach in parts:
@@ -195,7 +195,7 @@ async def _commit(session: Session, request: ErasureRequest, own: wire.ErasureRe
 async def _preview_parts(
     session: Session, request: ErasureRequest
 ) -> list[tuple[ErasureChange, wire.ErasureReach]]:
-    """Return the erasures of the parts that were ever stored for the selected keys."""
+    """Return the erasures that cover all chunks ever stored for the selected keys."""
     erasures = []
     for change in await part_erasures(session, request.namespace, request.agent_id, request.change):
         own = (await _preview(session, request._replace(change=change))).own

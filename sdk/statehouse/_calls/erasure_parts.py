@@ -1,4 +1,4 @@
-"""Finds the parts of the large values that an erasure of a key or a prefix selects."""
+"""Finds the chunks (parts) of the large values that an erasure of a key or a prefix covers."""
 
 from contextlib import aclosing
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Reads history: points, versions, diffs, provenance, activity and proofs."""
+"""Reads history: points in time, versions, diffs, provenance, activity and proofs."""
 
 import math
 import time

@@ -30,7 +30,7 @@ class IdempotencyKey:
 
     def __init__(self, namespace: str, key: str) -> None:
         self._key = requests.checked_name(key, "idempotency_key")
-        # Names cannot be erased, so the key itself is not stored.
+        # Key names cannot be erased, so the idempotency key is stored only as a hash.
         self._name = sha256(key.encode()).hexdigest()
         self._address = commits.key_address(namespace, AGENT_ID, self._name)
 
@@ -91,7 +91,7 @@ class IdempotencyKey:
         return response
 
     def _fingerprint(self, operations: Sequence[bytes]) -> str:
-        # Keyed, so that only someone who knows the key can test a guess of an erased value.
+        # A keyed hash: testing a guess of an erased value requires the idempotency key.
         writes = b"".join(map(_without_vectors, operations))
         return hmac.digest(self._key.encode(), writes, "sha256").hex()
 

@@ -37,7 +37,7 @@ from statehouse.models.merge import Merge, MergedKey
 from statehouse.models.state import At
 
 Bases = tuple[State, ...]
-"""The newest states that both sides contain, latest first. None of them contains another."""
+"""The merge bases: the best common ancestors, as in git, latest first."""
 
 
 class MergeRequest(NamedTuple):
@@ -190,7 +190,7 @@ class _MergeState:
         return groups
 
     async def _merge_bases(self, source: Ancestry, target: Ancestry, key: str) -> Bases:
-        """Return the states that both sides contain, except those contained in a newer one."""
+        """Return the common ancestor states, except those that are ancestors of another."""
         points = source.points(key), target.points(key)
         latest = {name: max(side.get(name, 0) for side in points) for name in points[0]}
         common = common_states(*points)
@@ -203,7 +203,8 @@ class _MergeState:
             later = State(base.agent_id, latest[base.agent_id])
             removed_at = 0 if later == base else (await self._ancestry(later)).removed_at
             if removed_at > base.commit_ts:
-                # The name was reused. Both sides may contain a state of the previous generation.
+                # The name was reused. Both sides may contain a state of the agent that had it
+                # before.
                 earlier = [
                     await self._point_before(side, later.agent_id, removed_at, key)
                     for side in (source, target)
@@ -230,12 +231,13 @@ class _MergeState:
         return not (await self._diff(State(state.agent_id, since), state)).keys
 
     async def _point_before(self, side: Ancestry, agent_id: str, commit_ts: int, key: str) -> int:
-        """Return the last point before `commit_ts` up to which a side contains an agent, or 0."""
+        """Return an agent's last commit before `commit_ts` that is in a side's ancestry, or 0."""
         point = side.point_before(agent_id, commit_ts, key)
-        # Merges of a later generation of the name have moved the label, here and in agents that
-        # were merged into this one. At `commit_ts` they still had the old label.
+        # Merging a later agent with the same name has moved the label that records the merge, here
+        # and in agents that were merged into this one. At `commit_ts` they still had the old label.
         for other_id, through in side.points(key).items():
-            # A merge label covers only the latest generation, so also search the merged states.
+            # A merge's label covers only the latest agent with a name, so also search the merged
+            # states.
             contained = await self._ancestry(State(other_id, through))
             point = max(point, contained.point_before(agent_id, commit_ts, key))
             if other_id == agent_id:

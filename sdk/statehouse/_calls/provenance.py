@@ -1,4 +1,7 @@
-"""The observations and links of a transaction."""
+"""Collects a transaction's provenance: the versions it read, and links to its other causes.
+
+An `address` is an encoded namespace, agent id and key, from `commits.key_address`.
+"""
 
 from typing import Final
 
@@ -20,11 +23,11 @@ class Provenance:
         self._size_bytes = 0
 
     def observe(self, address: bytes, version: int, read_at: int) -> None:
-        """Add an observation."""
+        """Record that the transaction read this version of a key at commit_ts `read_at`."""
         self._add(address, version, commits.observation(address, version, read_at))
 
     def link(self, address: bytes) -> None:
-        """Add a link to the keys that begin with an address."""
+        """Record as causes the commits that write keys with the prefix in `address`."""
         self._add(address, None, commits.link(address))
 
     def _add(self, address: bytes, version: int | None, field: bytes) -> None:

@@ -12,7 +12,7 @@ from statehouse.errors import TooLargeError, UpgradeNeededError
 from statehouse.models.state import StateResult
 
 _VERIFIED: Final = state.GetRequest(verified=common.Verified()).SerializeToString()
-"""Appended to an encoded request. Protobuf merges it with a head that is already set."""
+"""Appended to an encoded request. If `verified` is already set, protobuf keeps its fields."""
 
 
 async def get_by_address(
@@ -77,7 +77,7 @@ async def read_one(session: Session, request: Any) -> Any:
 
 
 async def model(session: Session, request: Any, kind: type[decode.ModelT]) -> decode.ModelT:
-    """Make a unary call and build a model from the response, falling back to the request."""
+    """Make a unary call and build a model. Fields not in the response come from the request."""
     return decode.to_model(kind, await read_one(session, request), request)
 
 

@@ -24,7 +24,7 @@ class _ReplayPosition:
         self._through = 0
         """Every event in scope up to this commit_ts was delivered."""
         self.head_at_start = 0
-        """The latest commit when a watch began that starts with the untrimmed history."""
+        """For a watch from the oldest retained event: the latest commit when it began."""
 
     def next_request(self) -> state.ReplayRequest | None:
         request = self._request

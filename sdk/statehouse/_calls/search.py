@@ -137,7 +137,7 @@ async def _resolve(session: Session, query: Search, at: At | None) -> Head:
 async def _rank(
     session: Session, query: Search, vector: bytes, head: Head, commit_ts: int | None
 ) -> tuple[list[SearchHit], int]:
-    """Rank the records of a commit, or else of one that is at least as recent as `head`."""
+    """Rank the records as of the given commit, or by default as of `head` or later."""
     cache, key = session.search_cache, query.cache_key
     generation = cache.generation
     cached: _CachedIndex | None = cache.get(key)
@@ -179,7 +179,7 @@ async def _catch_up(session: Session, query: Search, cached: _CachedIndex, head:
         if current.chain_hash != cached_head.chain_hash:
             return False
         events = await _events(session, query, through + 1, head.commit_ts)
-        # A replay omits the earlier generations of a reused name, including their removal.
+        # A replay omits earlier agents that had the same name, including their removal.
         if through < head.commit_ts and await _removed_at(session, query, head) > through:
             return False
     except TrimmedError:

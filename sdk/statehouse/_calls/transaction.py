@@ -153,7 +153,7 @@ class BaseTransaction:
         Args:
             agent_id: The agent that owns the key. Its first write creates it.
             key: At most 1,024 bytes of UTF-8.
-            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
+            value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             if_version: Commit only if the key has this version; 0 means never written.
@@ -226,7 +226,7 @@ class BaseTransaction:
         Args:
             agent_id: The agent.
             prefix: The start of the new key; not empty.
-            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
+            value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             namespace: Overrides the transaction's namespace.
@@ -295,7 +295,7 @@ class BaseTransaction:
         Args:
             agent_id: The agent.
             key: The key.
-            value: A JSON value, a typed value or bytes, at most 1 MiB encoded.
+            value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             namespace: Overrides the transaction's namespace.
@@ -354,7 +354,7 @@ class BaseTransaction:
         """Record a version that was read outside this transaction as one of its inputs.
 
         `explain` and `impact` follow it like a read, but it is not a precondition: the transaction
-        commits even if the key has changed since. The commit omits an observation if the user may
+        commits even if the key has changed since. The commit omits such an input if the user may
         not read its agent, or if the cluster is below feature level 7. It keeps the first 1,024;
         if there were more, its metadata has `extra["provenance.truncated"]`.
 
@@ -379,7 +379,7 @@ class BaseTransaction:
         self._inputs().observe(address, record.version, record.served_at)
 
     def link(self, agent_id: str, prefix: str, *, namespace: str | None = None) -> None:
-        """Name as causes the commits that write keys with a prefix, even if they come later.
+        """Record every commit that writes under a key prefix, even a later one, as a cause.
 
         Use it instead of `caused_by` when a cause is committed concurrently. `explain` resolves
         the link when it is called. Links are limited and omitted as in `observe`.
@@ -522,7 +522,7 @@ class BaseTransaction:
             raise
 
     async def _send_once(self, session: Session, key: IdempotencyKey) -> state.CommitResponse:
-        """Commit, or return the response of the transaction that has used the key."""
+        """Commit, or return the response of an earlier commit with the same idempotency key."""
         rejection = None
         if self._original is None:
             try:
@@ -561,7 +561,7 @@ class BaseTransaction:
         return response
 
     async def _choose_snapshot(self, session: Session, key: IdempotencyKey) -> None:
-        """Make a repeat read what the original read, so that it computes the same writes."""
+        """Pin a retry to the original transaction's snapshot, so it computes the same writes."""
         record = await key.read(session)
         if self._read_at is None:
             self._original = record if record.exists else None
@@ -937,7 +937,7 @@ class BaseTransaction:
         """
         page, own_writes = request.page, []
         for address in self._written:
-            # An address is a valid encoding of a GetRequest.
+            # The encoded namespace, agent id and key are already a valid GetRequest.
             names = state.GetRequest.FromString(address)
             if (
                 (names.namespace, names.agent_id) == (request.namespace, request.agent_id)

@@ -104,7 +104,7 @@ async def written_by(
 class _Origin(NamedTuple):
     requested: int
     first: int
-    """The version that wrote the value. Those after it, up to `requested`, are refreshes."""
+    """The version that wrote the value. Those after it, up to `requested`, only refresh its TTL."""
     commit_ts: int
     """The commit_ts of `first`; 0 if it was trimmed."""
     is_trimmed: bool
@@ -182,7 +182,7 @@ def _readers(responses: Sequence[wire.ImpactResponse], key: Key) -> list[AgentCo
 
 
 def _agent_commit(commit: ReplayEvent | ExplainedCommit, key: Key) -> AgentCommit:
-    """Assign a commit to its conversation, or else preferably to an agent other than the key's."""
+    """Pick a commit's main agent: one with a conversation, else preferably not the key's owner."""
     # Operations on agents that the caller may not read have no namespace.
     visible = [operation for operation in commit.operations if operation.namespace]
     main = max(

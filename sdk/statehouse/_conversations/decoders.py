@@ -21,7 +21,7 @@ from statehouse.models.state import At
 _PATHS_SHOWN: Final = 5
 
 _DECODED_ONLY_WITH_STEPS: Final = ("google-adk", "pydantic-ai")
-"""For these frameworks, a commit without steps sets state or a title, or is not theirs."""
+"""For these frameworks, a commit without steps sets state or a title, or is unrelated."""
 
 
 class Decoder(Protocol):

@@ -96,7 +96,7 @@ class PydanticAIDecoder(SessionDecoder):
     async def page(
         self, source: Source, path: str, limit: int | None, before: str | None
     ) -> tuple[list[Entry], str | None]:
-        """Follow the entries from the head backwards, one line at a time."""
+        """Follow the entries from the head backwards, one `line/` (branch segment) at a time."""
         head_id = before or as_text((await _record(source, path)).get("head_id"))
         entries: list[Entry] = []
         visited: set[str] = set()
@@ -108,7 +108,7 @@ class PydanticAIDecoder(SessionDecoder):
         return entries, head_id if head_id and head_id not in visited else None
 
     async def _line(self, source: Source, head_id: str, limit: int | None) -> list[Entry]:
-        """Return the entries of a line up to this one."""
+        """Return the entries of a branch segment up to this one."""
         key = f"entry/{quote(head_id, safe='')}"
         (location,) = await source.get([source.key(key)])
         match None if isinstance(location, Placeholder) else location.value:

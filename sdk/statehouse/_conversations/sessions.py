@@ -44,7 +44,7 @@ class SessionDecoder(ABC):
 
     @abstractmethod
     def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
-        """Return how to continue a fork after an entry, whose commit may also have later ones."""
+        """Return where to fork to resume after an entry. Its commit may include later entries."""
 
     def path_of(self, key: str) -> str | None:
         """Return the conversation of an item's key, or None for any other key."""
@@ -199,7 +199,7 @@ async def read_value(source: Source, row: StateResult) -> Any:
 
 
 async def _erased(source: Source, prefix: str, boundary: StateResult | None) -> Rows:
-    """Return the erased rows after the boundary. Scans skip them, but the events have them."""
+    """Return the erased rows after the row `boundary`. Scans skip them, so read the events."""
     events = await source.events(prefix, boundary.commit_ts if boundary else None)
     events_by_key = {
         operation.key: event
@@ -228,7 +228,7 @@ def _link_steps(decoded_steps: list[Step | None]) -> list[Step]:
             for message in step.messages
         )
         if steps and step.run_id and steps[-1].run_id:
-            # An input always starts a run: a resumed one keeps its id.
+            # An input always starts a run, even if the id is unchanged because the run was resumed.
             starts_run = step.run_id != steps[-1].run_id or step.name == "input"
         else:
             starts_run = step.name == "input" and not (steps and steps[-1].name == "input")

@@ -61,7 +61,7 @@ def quoted(name: str) -> str:
 class GraphKeys:
     """The keys of one graph in a thread; `ns` is "" for the outer graph, else names a subgraph.
 
-    Either name may also be given in the shortened form that its agent id or its keys have.
+    The thread id and `ns` may also be given in the shortened form used in agent ids and keys.
     """
 
     thread_id: str = field(compare=False)
@@ -79,12 +79,15 @@ class GraphKeys:
 
     @property
     def shortened_names(self) -> list[str] | None:
-        """The "names" field of a checkpoint's record, if its address does not have them in full."""
+        """The "names" field of a checkpoint's record, if its agent id or key is shortened."""
         is_whole = self.thread == self.thread_id and not is_shortened(self.segment)
         return None if is_whole else [self.thread_id, self.ns]
 
     def named(self, names: list[str] | None) -> Self:
-        """Return the same graph with the full names from a record. A copy keeps its thread id."""
+        """Return the same graph with the unshortened names from a checkpoint's record.
+
+        A copied thread keeps its own id, although its records name the original.
+        """
         thread_id, ns = names or (self.thread_id, self.ns)
         return type(self)(thread_id if fit(thread_id) == self.thread else self.thread_id, ns)
 
@@ -205,7 +208,7 @@ def unpack_records(thread: str, rows: Iterable[Any]) -> tuple[list[Packed], list
                 raise LostValueError(f"thread {thread}: parts of {row.key} were erased or trimmed")
             data = b"".join(parts.pop(key) for key in keys)
         packed.append(Packed(row.key, header, data))
-    # A hashed key does not name its record, so deleting it could race with that record's commit.
+    # Never report a part with a hashed key as orphaned: its record may be about to commit.
     return packed, [key for key in parts if not key.rpartition("/")[2].startswith(".")]
 
 

@@ -1,6 +1,6 @@
 """Fits a framework's names, of any length and in any script, into keys and agent ids.
 
-A name that the engine accepts is never changed, so data of earlier releases stays where it is. Any
+A name that the server accepts is never changed, so data of earlier releases stays where it is. Any
 other name is truncated, and `%%` and a hash are appended. That is irreversible: an integration that
 lists such names also stores them in a value.
 """
@@ -79,7 +79,7 @@ def path_names(agent_id: str, shortened: Mapping[str, str]) -> tuple[str, ...]:
 
 
 def _paths(root: str, names: Sequence[str], depth: int) -> tuple[str, str]:
-    """Return the whole path, and the one that leaves room for a segment at each further level."""
+    """Return the full path, and a shortened one that leaves room for the deeper levels."""
     full_path = shortened = root
     for level, name in enumerate(names, 1):
         available_bytes = NAME_BYTES_MAX - len(shortened) - 1 - (depth - level) * (SUFFIX_BYTES + 1)

@@ -1,4 +1,4 @@
-"""Values that exceed the engine's limit: the key holds a reference, and other keys hold the parts.
+"""Values that exceed the server's limit: the key holds a reference, and other keys hold the parts.
 
     <key>                                      {"$statehouse_parts": [token, count, is_json], ...}
     .statehouse/part/<key>%%/<token>/<number>  the value's bytes
@@ -49,12 +49,12 @@ def parts_of_row(row: Any) -> str:
 
 
 def upload_of(key: str) -> str:
-    """Return the key prefix that a part shares with the others of its write."""
+    """Return the key prefix shared by all parts of the same write."""
     return key[: key.rindex("/") + 1]
 
 
 def refers_to(row: StateResult, upload: str) -> bool:
-    """Return whether a row's value is the parts with this key prefix."""
+    """Return whether a row refers to the parts with this key prefix."""
     return is_reference(row.value) and parts_of_row(row) == upload
 
 

@@ -40,7 +40,7 @@ def is_item(key: str) -> bool:
 
 
 def has_names_in_record(agent_id: str, key: str) -> bool:
-    """Return whether an item's namespace and key cannot be derived from its address."""
+    """Return whether an item's namespace and key cannot be derived from where it is stored."""
     return is_shortened(agent_id) or is_shortened(key)
 
 

@@ -52,7 +52,7 @@ class State(NamedTuple):
 
 
 class Ancestor(NamedTuple):
-    """A state that another one contains, for a key range. Each state is its own ancestor."""
+    """An ancestor state, possibly limited to a key range by a partial merge."""
 
     state: State
     keys: KeyRange
@@ -67,7 +67,7 @@ class Ancestor(NamedTuple):
 
 
 class Ancestry:
-    """Everything that one state contains."""
+    """The ancestors of a state, which include the state itself."""
 
     def __init__(self, state: State, lineage: Lineage, labels: Iterable[Label]) -> None:
         """`labels` are the agent's labels as of that state."""
@@ -81,7 +81,7 @@ class Ancestry:
         self.forked_at = lineage.ancestry[0].forked_at if lineage.ancestry else 0
         """The commit that created the agent, if it is a fork."""
         self.removed_at = lineage.removed_at
-        """The preceding removal. Earlier states belong to a previous generation of the name."""
+        """The preceding removal. Earlier states belong to a previous agent with this name."""
         point = state.commit_ts
         self.ancestors = [
             Ancestor(State(agent_id, point if end is None else min(end, point)), ALL_KEYS)

@@ -14,7 +14,7 @@ from statehouse.models.events import LabelChange
 from statehouse.models.merge import MergedKey
 
 _STEP_BYTES_MAX: Final = TRANSACTION_BYTES_MAX // 2
-"""A step ends at the key that reaches this size; one value is at most a third of a transaction."""
+"""A commit ends at the key that reaches this size. A value is at most 1/3 of a transaction."""
 
 _KEY_OVERHEAD_BYTES: Final = 64
 

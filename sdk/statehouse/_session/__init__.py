@@ -1,1 +1,1 @@
-"""Node selection, retries and op ids."""
+"""Node selection, retries and op ids (per-commit idempotency keys)."""

@@ -18,7 +18,7 @@ AVOID_AFTER_TIMEOUT_S: Final = 1.0
 redirecting to it until then.
 """
 REROUTE_AFTER_FAILURES: Final = 5
-"""After this many failures in a row, a client tries the other way to the leader: forwarding if it
+"""After this many failures in a row, a client switches how it reaches the leader: forwarding if it
 was calling directly, and untried members if it was relying on forwarding.
 """
 

@@ -18,9 +18,7 @@ class Identity:
         self.client_id = secrets.token_bytes(CLIENT_ID_BYTES)
         self.born_at = born_at
         self.acknowledged_through = 0
-        """All outcomes up to this sequence number are known, so the cluster may drop their
-        stored results.
-        """
+        """All outcomes up to this sequence number are known, so the cluster may discard them."""
         self._last = 0
         self._closed: set[int] = set()
 
@@ -80,7 +78,7 @@ class OpIds:
         return op.identity.acknowledged_through
 
     def close(self, op: Op) -> None:
-        """Allow the cluster to drop this op's stored result.
+        """Allow the cluster to drop the result that it keeps to deduplicate this op's retries.
 
         Lock-free, because finalizers call it and may run while the lock is held.
         """

@@ -88,7 +88,7 @@ class StreamPosition(Protocol):
 
 
 class Session:
-    """One client's view of the cluster, and its op ids. Thread-safe."""
+    """One client's view of the cluster, and its op ids (idempotency keys). Thread-safe."""
 
     repeat: Callable[..., object]
     """Schedules a periodic background call. Subclasses use a thread or an asyncio task."""
@@ -112,7 +112,7 @@ class Session:
         after_fork.register(self)
 
     def after_fork(self) -> None:
-        """Use new op ids in a forked child, or its commits would be taken for the parent's."""
+        """Use new op ids in a forked child, or its commits would look like the parent's retries."""
         self.op_ids = OpIds()
         self._lock = threading.Lock()
         # Another thread may have been updating an index.
@@ -154,7 +154,7 @@ class Session:
         retry: RetryState | None = None,
         attempt: Attempt | None = None,
     ) -> Any:
-        """Make a unary call, retrying as its rule and the timeout allow.
+        """Make a unary call, retrying as the method's retry rule and the timeout allow.
 
         `attempt` replaces the function that makes a single attempt. FailedAttempt escapes only if a
         commit needs a new op id, because the request must then change.

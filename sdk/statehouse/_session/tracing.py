@@ -158,7 +158,8 @@ def _span(name: str, attributes: Attributes) -> Iterator[Span]:
     try:
         yield span
     except (FailedAttempt, GeneratorExit):
-        # Not errors: the commit is retried under a new op id, or the caller stopped reading.
+        # Not errors: the commit is retried with a new idempotency key, or the caller stopped
+        # reading.
         raise
     except BaseException as error:
         span.set_attribute("error.type", type(error).__name__)

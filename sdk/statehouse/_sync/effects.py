@@ -121,7 +121,7 @@ class EffectStore:
         if not record.commit_ts:
             return None
         if record.exists and (recorded := Effect.of(record)).state == DONE:
-            # Any other outcome may be a fork's, which a merge wrote over this agent's own.
+            # Any other outcome may have been merged in from a fork, hiding this agent's.
             own_effect = effect.in_agent(self._namespace, self._agent_id)
             if recorded.idempotency_key == own_effect.idempotency_key and not recorded.error:
                 return recorded
@@ -159,7 +159,7 @@ class EffectStore:
         return best_record
 
     def _previous_generation_end(self, at: int) -> int:
-        """Return the last commit_ts of an earlier generation that `history` omits, or 0.
+        """Return the last commit_ts of a removed agent with this id that `history` omits, or 0.
 
         If an agent id was reused for a fork, `history` shows the parent's past instead of its own.
         """
@@ -213,7 +213,7 @@ class EffectStore:
         except EffectUnknownError:
             recorded, read_at = self.find(final_record)
             if recorded is not None and recorded.state == LOST:
-                # Writing would restore erased arguments. A lost effect never reruns.
+                # Writing would restore erased arguments. An erased effect never reruns.
                 return final_record
             if recorded is not None and (
                 recorded.has_ended or recorded.commit_ts != final_record.commit_ts

@@ -122,7 +122,7 @@ class Queue(Generic[Value]):
         """Add a task to the end of the queue.
 
         Args:
-            task: A JSON value or a typed value.
+            task: JSON data, a Pydantic model or a dataclass.
             delay: Do not hand it out for this long, in seconds or as a timedelta.
 
         Returns:
@@ -347,7 +347,7 @@ class Task(Generic[Value]):
 
 
 def _prefix_after(delay_s: float) -> str:
-    """Return what precedes the key of a task that is due after this long."""
+    """Return the key prefix for a task that is due after this delay."""
     return _prefix_at(time.time_ns() // 1000 + round(delay_s * 1e6)) if delay_s else ""
 
 

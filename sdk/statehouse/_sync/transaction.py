@@ -273,7 +273,8 @@ class Transaction(BaseTransaction):
         Raises:
             ConflictError: A precondition failed, or something that was read has changed. Nothing
                 was written; begin a new transaction.
-            IdempotencyKeyError: Its key has committed with other writes. Nothing was written.
+            IdempotencyKeyError: Its idempotency key was used by a commit with different writes.
+                Nothing was written.
             TransactionAbortedError: Nothing was written; `cause` is the reason. If that is an
                 UnavailableError, you can call `commit` again.
             OutcomeUnknownError: It may have committed. Call `commit` again to find out; that never

@@ -21,7 +21,7 @@ class _NodeChannel(NodeChannel):
         self._exchange: Exchange | None = None
 
     def exchange(self) -> Exchange:
-        """Return the open exchange, creating one if necessary."""
+        """Return the open `Exchange` stream, creating one if necessary."""
         with self._lock:
             if self._exchange is None or self._exchange.ended:
                 self._exchange = Exchange(self.grpc_channel, self.metadata)

@@ -49,7 +49,7 @@ CONNECT_TIMEOUT_S: Final = 1.5
 CONNECTED_S: Final = 1.0
 """After this much idle time, the next call first checks the node's cluster id. gRPC reconnects
 silently, and `statehoused recover` may have replaced the cluster in the meantime. Calls on an open
-exchange need no check.
+`Exchange` stream, which multiplexes calls, need no check.
 """
 
 REDIAL_S: Final = 0.5
@@ -128,7 +128,7 @@ class NodeChannel:
         return now_s - self.used_s < CONNECTED_S
 
     def has_open_exchange(self) -> bool:
-        """Return whether an exchange is open. Unlike a channel, it never reconnects."""
+        """Return whether an `Exchange` stream is open. Unlike a channel, it never reconnects."""
         return self._exchange is not None and not self._exchange.ended
 
     def call_on_exchange(self, field: str, request: Any, timeout_s: float) -> Awaitable[Any]:
@@ -172,7 +172,7 @@ class ChannelPool(Generic[C]):
         self._retired: list[C] = []
         """Channels that take no new calls, but may still have calls in flight."""
         self._abandoned: list[C] = []
-        """The same for channels that `redial` has replaced."""
+        """Channels that `redial` has replaced, which may also have calls in flight."""
         self._closed = False
         self.cluster_id = ""
         """The id of this client's cluster, or empty until a node has responded."""
@@ -278,7 +278,7 @@ class ChannelPool(Generic[C]):
         return channel
 
     def reconnect(self, address: str, timeout_s: float) -> Awaitable[C]:
-        """Like `connect`, but a concurrent caller's check may count too."""
+        """Like `connect`, but may reuse the result of a concurrent caller's check."""
         return self.connect(address, timeout_s)
 
     def _is_checked(self, channel: C) -> bool:

@@ -32,7 +32,7 @@ class FailedAttempt(Exception):
     leader_address: str = ""
     leader_term: int = 0
     needs_new_op_id: bool = False
-    """The op id has expired, or a copy of this process has already used it."""
+    """The op id (idempotency key) has expired, or a copy of this process has already used it."""
 
     def __post_init__(self) -> None:
         super().__init__(str(self.error))

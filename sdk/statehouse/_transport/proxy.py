@@ -29,7 +29,8 @@ class Proxy(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stubs
 
     def __init__(self, config: ClientConfig) -> None:
         self._transport = AsyncTransport(config.credentials)
-        # Bind immediately: the proxy cannot see what its clients have read or written.
+        # Pin to the cluster immediately: the proxy cannot see what its clients have read or
+        # written.
         self._transport.is_cluster_pinned = True
         self._endpoints = deque(config.endpoints)
         """The first is in use. The proxy stays with it, because it holds the open transactions."""

@@ -198,7 +198,7 @@ def connection_replaced() -> FailedAttempt:
 
 
 def exchange_failure(details: common.ErrorDetails, code_number: int, address: str) -> FailedAttempt:
-    """Translate the error reply to one call of an exchange."""
+    """Translate the error reply to one call on an `Exchange` stream."""
     if details.reason in REASONS:
         return rejection_from_details(details, address)
     code = _CODES_BY_NUMBER.get(code_number, grpc.StatusCode.UNKNOWN)

@@ -18,7 +18,7 @@ TXN_ID = _TXN_ID + varint(32)
 
 
 def key_address(namespace: str, agent_id: str, key: str) -> bytes:
-    """Encode a key's address, which is the prefix of an operation, a precondition and a get."""
+    """Encode namespace, agent id and key: the first fields of operations, preconditions, gets."""
     try:
         return _key_address(namespace, agent_id, key)
     except TypeError:
@@ -79,7 +79,7 @@ def observation(address: bytes, version: int, read_at: int) -> bytes:
 
 
 def link(address: bytes) -> bytes:
-    """Encode a link to the keys that begin with an address."""
+    """Encode a `Link`, whose key prefix is the key in `address` (see `key_address`)."""
     return field(b"\x4a", address)
 
 
@@ -107,7 +107,7 @@ def renewal(lease: HeldLease, token: int) -> bytes:
 
 
 def read_at(commit_ts: int) -> bytes:
-    """Encode the point of a GetRequest, to be appended to the key's address."""
+    """Encode the `at` field of a GetRequest, to be appended to the result of `key_address`."""
     return field(b"\x22", b"\x08" + varint(commit_ts))
 
 

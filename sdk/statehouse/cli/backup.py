@@ -1,7 +1,8 @@
 """The `backup` commands: write a backup of a running cluster to a file, pipe or URL; verify one.
 
-A backup consists of immutable tables. An interrupted backup therefore resumes with the tables it
-already has, from another node if necessary, and an incremental backup omits those of its base.
+A backup consists of immutable SST files (tables). An interrupted backup therefore resumes with the
+tables it already has, from another node if necessary, and an incremental backup omits those of its
+base.
 
 A node cannot know that it is up to date, because it may be partitioned from its peers. A backup
 therefore starts with a linearizable read of the last commit and accepts only a copy that has it.

@@ -120,7 +120,7 @@ async def _is_written_by(view: NamespaceView, item: Read, step: ReplayEvent) -> 
     writer = await view.written_by(item.agent_id, item.key, item.version)
     if writer is None or writer.steps:
         return writer is not None and writer.commit_ts == step.commit_ts
-    # With exit durability, a write names only its thread.
+    # With LangGraph's `durability="exit"`, a write names only its thread.
     return writer.metadata.extra.get("thread_id") == step.agent_id
 
 

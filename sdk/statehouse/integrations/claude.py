@@ -213,7 +213,8 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
             agent_id, [fit(prefix + item.marker) for item in batch if item.marker]
         )
         digests: dict[str, Any] = {key: row.value or [] for key, row in rows.items() if row.exists}
-        # Earlier releases put the hash in the key. A transaction would store the names it reads.
+        # Earlier releases put the hash in the key. Read those keys outside the transaction, whose
+        # stored read set would keep the hashes where they cannot be erased.
         old_keys = [fit(f"{prefix}+{item.digest}") for item in batch if item.digest]
         old_markers = await self._client.get_many(agent_id, old_keys)
         new = []
@@ -256,7 +257,7 @@ async def _delete_batch(tx: AsyncTransaction, key: SessionKey, erase: bool) -> b
     agent_id, subpath = _agent_id(key), _subpath(key)
     prefixes = [f"{kind}/{subpath}/" for kind in _TRANSCRIPT_KINDS]
     keys: list[str] = []
-    # Parts are deleted even if no entry refers to them yet, so that its commit conflicts.
+    # Also delete parts that no entry refers to yet, so that a concurrent append conflicts.
     for prefix in filter(None, [*prefixes, parts_of_prefix(prefixes[0])]):
         keys += await tx.list_keys(agent_id, prefix=prefix, limit=OPERATIONS_MAX - len(keys))
     has_more = len(keys) == OPERATIONS_MAX

@@ -30,8 +30,8 @@ ClientOrUrl: TypeAlias = Statehouse | AsyncStatehouse | str | PathLike[str] | Se
 class Clients:
     """One blocking client for all threads, and one asyncio client for all event loops.
 
-    A client that the caller passed in serves the calls of its kind and is never closed. The others
-    are created on first use, with the same settings.
+    A client that the caller passed in is used for the matching calls (sync or async) and is never
+    closed. Any other is created on first use, with the same settings.
     """
 
     def __init__(

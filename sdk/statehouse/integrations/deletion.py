@@ -1,6 +1,6 @@
 """Deletes data for the integrations, and erases it where `erase_on_delete` is set.
 
-A crash must not leave a value deleted but never erased, and an erasure must not reach what was
+A crash must not leave a value deleted but never erased, and an erasure must not affect what was
 written after the delete. There are two ways to get both:
 
 - An erasure also deletes the keys that it erases. An unconditional delete therefore erases *instead

@@ -358,7 +358,7 @@ async def _write_state(writer: ValueWriter, session: Session, state: dict[str, A
     """Write each value to the agent of its scope."""
     app, user = _agent_id(session.app_name), _agent_id(session.app_name, session.user_id)
     session_scope = _agent_id(session.app_name, session.user_id, session.id)
-    addresses = []
+    written_keys = []
     for key, value in state.items():
         if key.startswith(State.APP_PREFIX):
             agent_id, name = app, key.removeprefix(State.APP_PREFIX)
@@ -368,8 +368,8 @@ async def _write_state(writer: ValueWriter, session: Session, state: dict[str, A
             agent_id, name = session_scope, key
         stored_key, stored = adk_state_entry(name, value)
         writer.put(agent_id, stored_key, encoded(stored)[0])
-        addresses.append((agent_id, stored_key))
-    await writer.release_keys(addresses)
+        written_keys.append((agent_id, stored_key))
+    await writer.release_keys(written_keys)
 
 
 def _session(names: tuple[str, ...], head: Any, state: dict[str, Any]) -> Session:

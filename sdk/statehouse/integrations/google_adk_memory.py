@@ -149,7 +149,7 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
         user_id: str,
         on_progress: Callable[[Backfill], object] | None = None,
     ) -> Backfill:
-        """Embed a user's memories that have no vector of the model. Call it again to resume."""
+        """Embed a user's memories that this model has not embedded. Call it again to resume."""
         if self._embedder is None:
             raise InvalidRequestError("this service has no embedder=; nothing was written")
         agent_id = _agent_id(app_name, user_id)
@@ -214,7 +214,7 @@ def _segment(name: str) -> str:
 
 
 def _in_effect(events: Sequence[Event]) -> list[Event]:
-    """Omit each rewind, and the events from the invocation that it went back to."""
+    """Omit each rewind event, and the events that it undid."""
     invocations = [event.invocation_id for event in events]
     remaining_events: list[Event] = []
     position = len(events)

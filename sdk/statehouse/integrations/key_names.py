@@ -30,14 +30,14 @@ def key_of(secret: bytes, name: str) -> str:
 
 
 def start_of(value: Any) -> bytes:
-    """Return a bytes entry, or the beginning that the reference of a large one repeats."""
+    """Return an entry's bytes. For a large entry, return the header stored in its reference."""
     if is_reference(value):
         return bytes.fromhex(value.get("start", ""))
     return value if isinstance(value, bytes) else b""
 
 
 class HashedKeys:
-    """Reads and writes the keys of one agent by names that must not be stored."""
+    """Reads and writes one agent's entries under hashed keys, so their names are not stored."""
 
     def __init__(self, agent_id: str) -> None:
         self._agent_id = agent_id

@@ -2,8 +2,8 @@
 
 Key names cannot be erased, and both prompts and store keys may reveal user data:
 `CacheBackedEmbeddings` derives its keys by hashing the text. Both are therefore stored under a
-keyed hash (see `key_names`). A store entry consists of the secret, a two-byte key length, the UTF-8
-key, and the value. Legacy keys are still read.
+keyed hash (see `key_names`). A store entry consists of the hash's secret, a two-byte key length,
+the UTF-8 key, and the value. Legacy keys are still read.
 """
 
 from __future__ import annotations

@@ -179,7 +179,7 @@ class ValueWriter:
         """Commit the queued parts, and make the transaction depend on them."""
         for batch in batches(self._parts, _part_bytes, operations=2, bytes_max=PARTS_BYTES_MAX):
             tx = self._client.begin_transaction(actor=actor, reason="parts of a large value")
-            # Every commit names the owner, in case a sweep has deleted the earlier parts.
+            # Every commit rewrites the `owner` key, in case a sweep has deleted the earlier parts.
             for part in {part.prefix: part for part in batch}.values():
                 tx.write(part.agent_id, part.prefix + OWNER, part.owner, ttl=part.ttl)
                 self.uploaded.add(part.prefix)

@@ -22,7 +22,7 @@ INPUT: Final = "input"
 """The name of a step that adds the caller's input."""
 
 EARLIER: Final = "earlier messages"
-"""The name of a step that has the messages whose own steps were deleted, erased or trimmed."""
+"""The name of a synthetic step for messages whose steps were deleted, erased or trimmed."""
 
 
 class _Part:

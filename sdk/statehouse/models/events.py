@@ -151,8 +151,8 @@ class ErasureChange(Model):
         key: The erased key, or empty if `prefix` selects the keys.
         prefix: The prefix of the erased keys.
         before: If not 0, only values written before this commit_ts were erased.
-        through: If an ancestor erased after the replayed fork was created, the last commit_ts that
-            the fork inherited from it. Otherwise 0.
+        through: When replaying a fork whose ancestor was erased after the fork was created, the
+            last commit_ts that the fork inherited from that ancestor. Otherwise 0.
     """
 
     kind: ClassVar = "erasure"
@@ -181,7 +181,7 @@ class LeaseChange(Model):
     """A lease was acquired, or it ended.
 
     Attributes:
-        name: The lease's name, or empty for a claim.
+        name: The lease's name, or empty for a claim (a lease on the whole agent).
         holder: The name that the holder gave.
         ttl_us: Its TTL in microseconds, or 0 if it was released, was revoked or expired.
     """

@@ -31,8 +31,8 @@ class ExplainedCommit(Model):
         distance: The number of steps from the commit that set the value.
         ranges: The key ranges that it read.
         trimmed: Whether retention removed its details.
-        linked: The causes that it named by key, such as the step that made a store write. They may
-            have committed after it.
+        linked: The causes that it referred to by key prefix (see `Transaction.link`), such as the
+            step that made a store write. They may have committed after it.
     """
 
     commit_ts: int
@@ -173,7 +173,7 @@ def _branches(commit: ExplainedCommit, child_indent: str) -> list[_Branch]:
         ("caused by ", cause) for cause in commit.metadata.caused_by
     ]
     edges += [(one_line(f"scanned {scan} at {scan.commit_ts}"), None) for scan in commit.ranges]
-    # Observations come first: the other edges of a step lead through its whole conversation.
+    # Reads recorded by `observe` come first: a step's other edges span its conversation.
     edges += _read_edges([read for read in commit.reads if read.observed])
     edges += [("caused by ", cause) for cause in commit.linked]
     edges += _read_edges([read for read in commit.reads if not read.observed])

@@ -142,7 +142,7 @@ class Lineage(Model):
         agent_id: The agent.
         ancestry: Its own fork point, then its parent's, and so on.
         forks: Its forks, oldest first, at most 1,000.
-        removed_at: The commit that removed the previous generation of this name, or 0.
+        removed_at: The commit that removed an earlier agent with this name, or 0.
     """
 
     agent_id: str

@@ -1,4 +1,4 @@
-"""Leases and their fencing tokens."""
+"""Leases and their fencing tokens. A claim is an exclusive write lease on a whole agent."""
 
 import time
 from dataclasses import dataclass

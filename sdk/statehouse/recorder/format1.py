@@ -1,4 +1,4 @@
-"""Builds requests as format 1 stored them, to match the calls that earlier releases recorded.
+"""Builds requests in the legacy recording format (version 1), to match calls recorded in it.
 
 That format kept no trace of secrets, and only the type of values such as a Path or a Decimal.
 Nothing here is ever stored.

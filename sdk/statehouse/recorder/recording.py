@@ -1,4 +1,4 @@
-"""The core of the recorder: records each wrapped call, or serves it from an earlier run."""
+"""Records each wrapped call, or serves it from the calls of an earlier run (its `Tape`)."""
 
 from __future__ import annotations
 
@@ -284,7 +284,7 @@ class Recorder:
         return CallRequest(call_request.kind, name, request | {REDACTED: digests})
 
     def _format_1(self, call_request: CallRequest, format_1: CallRequest) -> CallRequest | None:
-        """Return the request to compare with format 1 calls, or None if none may be served."""
+        """Return the request in the legacy recording format, or None if it must not match."""
         if REDACTED in call_request.request or not format1.is_complete(format_1):
             if self._tape.is_resuming:
                 return None
@@ -421,5 +421,5 @@ def _is_named_by_path(call_request: CallRequest) -> bool:
 
 
 def _name_in_reason(call_request: CallRequest) -> str:
-    """Reasons cannot be erased, and the path of a URL may hold personal data."""
+    """A commit's `reason` cannot be erased, and the path of a URL may hold personal data."""
     return "HTTP request" if _is_named_by_path(call_request) else str(call_request)

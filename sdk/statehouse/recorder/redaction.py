@@ -88,7 +88,7 @@ def json_without_credentials(text: str, hide: Hide) -> str:
 
 
 def _may_be_secret(value: Any) -> bool:
-    """Return whether the value may be a secret itself. An object would be a secret's schema."""
+    """Return whether the value may be a secret. An object is assumed to be a JSON Schema."""
     if isinstance(value, list):
         return any(map(_may_be_secret, value))
     return isinstance(value, str | int | float) and not isinstance(value, bool)

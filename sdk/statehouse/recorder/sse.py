@@ -30,7 +30,7 @@ class Event:
     data: str | None
 
     def with_data(self, data: str, edit: Callable[[str], str] = str) -> str:
-        """Return the text with other data, which has no line break. `edit` changes other lines."""
+        """Return the text with its data replaced by one line. `edit` changes the other lines."""
         lines, is_written = [_BOM] if self.text.startswith(_BOM) else [], False
         for line, ending in _LINE.findall(self.text.removeprefix(_BOM)):
             if _field(line)[0] != "data":

@@ -73,7 +73,7 @@ class Tape:
         self._ignore = ignore
         self._live = live
         self.is_resuming = resuming
-        # Concurrent calls interleave differently each time, so order applies to one thread only.
+        # Concurrent calls interleave differently each time, so only one thread's order is checked.
         self._in_order = in_order and all(call.info.get("line", 0) == 0 for call in self.remaining)
         self._has_begun = not live
         self._failed: list[Call] = []
@@ -92,8 +92,9 @@ class Tape:
     ) -> Call | None:
         """Consume and return the matching call, or None if the request must be executed.
 
-        `retry` is the number of earlier attempts by the provider's SDK. `format_1` is the request
-        to compare with calls of that format. Raises DivergenceError.
+        `retry` is the number of earlier attempts by the provider's SDK. `format_1` is the same
+        request in the legacy recording format, to match calls that were recorded in it. Raises
+        DivergenceError.
         """
         if retry:
             for call in self._failed:

@@ -58,7 +58,7 @@ class Usage:
     model: str
     """The model that the response names, or ""."""
     tokens: dict[str, int]
-    """`input`, `output`, and those parts of them that are not 0."""
+    """The `input` and `output` token counts, and their nonzero subcategories."""
     web_searches: int = 0
     service_tier: str = ""
 

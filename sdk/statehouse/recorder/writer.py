@@ -221,7 +221,7 @@ class RunWriter:
 
     def _commit(self, batch: list[Entry]) -> None:
         agent_id, _, run_key = self._names
-        # The reason for a call's end replaces the one for its start.
+        # If a call starts and ends in one batch, keep only the `reason` of its end.
         reasons = {min(entry.rows.keys() - {""}, default=""): entry.reason for entry in batch}
         reason = "; ".join(filter(None, reasons.values()))[:REASON_MAX]
         may_be_large = any(entry.size_bytes > VALUE_BYTES_MAX for entry in batch)

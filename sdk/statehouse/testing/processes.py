@@ -82,7 +82,7 @@ def _started_ticks(pid: int) -> int | None:
             and process.num_threads() <= 1
         ):
             return None
-        # Setting the clock moves the boot time. On Linux it moves the start time too; on macOS not.
+        # Setting the clock moves the boot time. On Linux only, it moves the start time too.
         origin_s = psutil.boot_time() if psutil.LINUX else 0
         return round((process.create_time() - origin_s) * 100)
     except (psutil.NoSuchProcess, psutil.AccessDenied):  # Another user may have the PID by now.

@@ -22,7 +22,7 @@ _FINGERPRINT_BYTES = 16
 
 
 def fingerprint(transaction: bytes) -> bytes:
-    """Hashes a transaction to 16 bytes; every retry of an op id must match."""
+    """Hashes a transaction to 16 bytes; every retry of an op id (idempotency key) must match."""
     return sha256(transaction).digest()[:_FINGERPRINT_BYTES]
 
 

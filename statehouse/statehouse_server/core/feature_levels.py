@@ -62,7 +62,7 @@ MASKED_ERASURE_LEVEL: Final = 6
 REMOVING_ERASURE_LEVEL: Final = 6
 """One transaction can erase an agent and remove it."""
 PROVENANCE_LEVEL: Final = 7
-"""Events record observations and links."""
+"""Events record their provenance: the versions read, and links to other causes."""
 OWNER_LEVEL: Final = 7
 """Client sessions, leases and TTLs record their user."""
 MEMBER_UPDATE_LEVEL: Final = 7

@@ -103,7 +103,7 @@ class Observation(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Link(Struct, frozen=True, array_like=True, gc=False):
-    """Names as causes the commits, earlier or later, that write keys with a prefix."""
+    """Records every commit, earlier or later, that writes under a key prefix as a cause."""
 
     namespace: str
     agent_id: str
@@ -167,9 +167,9 @@ class Submission(Struct, frozen=True, array_like=True, gc=False):
     trims: bool = False
     """Set instead of `transaction` if the log entry trims history."""
     read_at: int = 0
-    """The earliest commit_ts at which the client read a version that it requires; 0: unknown."""
+    """The earliest commit_ts at which a version in a precondition was read; 0 if unknown."""
     provenance: Provenance | None = None
-    """What the leader accepts depends on the feature level and on permissions."""
+    """The leader filters it by feature level and by the user's permissions."""
 
 
 class Origin(Struct, frozen=True, array_like=True, gc=False):
@@ -184,7 +184,7 @@ class Origin(Struct, frozen=True, array_like=True, gc=False):
 
 
 class OperationResult(Struct, frozen=True, array_like=True, gc=False):
-    """The result of an append, an increment or a skipped create."""
+    """The result of an append, an increment, or a create skipped because its key exists."""
 
     index: int
     """The operation's index in the transaction."""

@@ -111,7 +111,7 @@ class HeldLease(Struct, frozen=True, gc=False):
 
     agent_id: str
     name: str
-    """Empty for a claim on the agent."""
+    """Empty for a claim (a lease on the whole agent)."""
     holder: str
     ttl_us: int
     commit_ts: int
@@ -126,7 +126,7 @@ class ExplainedCommit(Struct, frozen=True, gc=False):
     reads: tuple[ReadRow, ...]
     distance: int
     linked: tuple[int, ...] = ()
-    """The commits that its links resolve to."""
+    """The causes that it refers to by key prefix (its `Link`s)."""
 
 
 class ScanEnd(Struct, frozen=True, gc=False):
@@ -157,7 +157,7 @@ class ErasureRow(Struct, frozen=True, gc=False):
     """The first few keys."""
     removed: bool
     reused: bool = False
-    """For a fork: its name also had a generation that does not descend from the erased agent."""
+    """For a fork: its name was also used by an agent that is unrelated to the erased one."""
     found: bool = False
     """For "self": the agent ever wrote or inherited such a key."""
     incomplete: bool = False

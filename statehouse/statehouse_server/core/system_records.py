@@ -7,7 +7,7 @@ before all client keys, so scans skip it. Values are canonical JSON:
 label    a named point in an agent's history   commit_ts
 fork     an agent's parent and fork point      [parent, commit_ts]
 erasure  erases values of an agent             [key, prefix, before]
-removal  ends an agent's generation            null
+removal  removes an agent and its keys         null
 lease    a lock on a name, or the whole agent  [holder, ttl_us]
 cursor   a named consumer's position             [through, agent or "", prefix]
 rule     retention for agent and key prefixes  [versions, duration_us]

@@ -1,7 +1,7 @@
 """Validates names, values, numbers and sizes before a transaction enters the log.
 
-Each check raises `RequestError`, naming the field and any exceeded limit. The engine relies on
-these checks and repeats only `shape_error`, which covers input that could crash it.
+Each check raises `RequestError`, naming the field and any exceeded limit. The state machine relies
+on these checks and repeats only `shape_error`, which covers input that could crash it.
 """
 
 import re
@@ -158,7 +158,7 @@ def check_metadata(metadata: Metadata) -> None:
 
 
 def check_provenance(provenance: Provenance) -> None:
-    """Checks the names, numbers and size of observations and links."""
+    """Checks the names, numbers and size of a transaction's provenance entries."""
     names: list[str] = []
     for number, observation in enumerate(provenance.observations):
         field = _element("observations", number)
@@ -177,7 +177,7 @@ def check_provenance(provenance: Provenance) -> None:
 def shape_error(
     submission: Submission, transaction: Transaction, *, has_system: bool
 ) -> str | None:
-    """Returns an error message if the engine could not handle the transaction, else None.
+    """Returns an error message if the state machine could not apply the transaction, else None.
 
     `has_system` indicates whether the transaction may contain system records.
     """

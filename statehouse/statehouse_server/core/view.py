@@ -1,4 +1,4 @@
-"""The engine's interface to a store: what it reads, and the changes that it returns."""
+"""What the state machine (`Engine`) reads from a store, and the changes that it returns."""
 
 from typing import NamedTuple, Protocol
 
@@ -20,7 +20,7 @@ class StoredRows(Protocol):
 
 
 class View(StoredRows, Protocol):
-    """The stored state before a batch; it does not change while the batch is applied."""
+    """The stored state before a batch of log entries; it is constant while the batch is applied."""
 
     def head(self) -> Head:
         """Returns the head of the history."""

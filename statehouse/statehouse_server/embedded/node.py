@@ -99,7 +99,7 @@ async def _serve(
 
 
 async def _catch_up(node: Node, files: NodeFiles, clock: process.Clock, reporter: Reporter) -> None:
-    """Wait until the node leads, and values whose TTL ended while it was closed are deleted."""
+    """Wait until the node is the leader and has deleted the values that expired while closed."""
     while not node.is_leader():
         await asyncio.sleep(_STARTUP_POLL_S)
     if files.store.access().changed_at:

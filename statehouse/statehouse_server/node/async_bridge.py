@@ -26,7 +26,7 @@ _BUSY_GRACE_S = 0.02
 
 
 class BarrierBatch:
-    """Reads that share one barrier. Serves as the waiter of the barrier request."""
+    """Reads that share one read barrier. Raft returns this object with the barrier's outcome."""
 
     def __init__(self, durations: Histogram) -> None:
         self.readers: list[asyncio.Future[None]] = []
@@ -61,7 +61,7 @@ class Barriers:
         self._next: BarrierBatch | None = None
 
     async def wait(self) -> None:
-        """Return after a barrier requested after this call; raises the barrier's error."""
+        """Wait for a read barrier that starts after this call, and raise its error if it fails."""
         if self._next is None:
             self._next = BarrierBatch(self._durations)
             self._loop.call_soon(self._send)
@@ -77,7 +77,7 @@ class Barriers:
 
 @dataclass(slots=True, eq=False)
 class CommitWaiter:
-    """A commit in flight. Serves as the waiter of its proposal."""
+    """A commit in flight. Raft returns this object with the outcome of the proposal."""
 
     callback: CommitCallback
     size_bytes: int

@@ -1,9 +1,9 @@
 """Streams a RocksDB checkpoint of a running node, for backups.
 
 A checkpoint is mostly hard links to immutable SST files. It blocks no writes, and uses disk space
-only for files that the database deletes in the meantime. It therefore works on a full node too,
-where reclaimer.py aborts it before those files exhaust the reserve. An erasure waits for
-checkpoints that may hold its values, and aborts only those that have stalled.
+only for files that the database deletes in the meantime. It therefore works when the disk is nearly
+full too; reclaimer.py aborts it before those files use up the reserved disk space. An erasure waits
+for checkpoints that may hold its values, and aborts only those that have stalled.
 """
 
 import asyncio

@@ -159,7 +159,7 @@ def is_urgent(submission: Submission, settings: ClusterSettings) -> bool:
 
 
 def _frees_space(operation: Operation) -> bool:
-    """True for rules, erasures, removals, and deleting a label or cursor that pins history."""
+    """True for retention rules, erasures, agent removals, and deleting a label or a cursor."""
     if operation.agent_id == system_records.RULES or operation.key in _ERASURE_KEYS:
         return True
     pins_history = operation.agent_id == system_records.CURSORS or operation.key.startswith(

@@ -96,7 +96,7 @@ class LeaseClock:
 def clock_lead_us(ahead_s: Collection[float]) -> int:
     """Return how far the leader's clock is ahead of the median, or 0 if at most an hour.
 
-    Log time never goes backwards: one commit dated next month affects all commits for a month.
+    Commit times never go backwards: one commit dated next month affects all commits for a month.
     `ahead_s` is how far each other member's clock is ahead of the leader's.
     """
     clocks_s = sorted([0.0, *ahead_s])
@@ -105,7 +105,7 @@ def clock_lead_us(ahead_s: Collection[float]) -> int:
 
 
 def future_timestamp_problem(name: str, ahead_s: float) -> str:
-    """Describe the problem if log time is ahead of the leader's clock, or return ""."""
+    """Describe the problem if the last commit is dated after the leader's clock, or return ""."""
     if ahead_s <= CLOCK_DIFFERENCE_S_MAX:
         return ""
     return (

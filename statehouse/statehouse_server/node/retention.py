@@ -1,8 +1,8 @@
 """Trims history on the leader. reclaimer.py then frees the disk space.
 
-The leader proposes steps, and core/apply/retention decides what each removes. Each pass scans all
-events. A pass starts when there are half as many new events as the last one kept, or after a day.
-While a member is low on disk space, passes run every few seconds.
+The leader proposes steps, and core/apply/retention decides what each removes. Each pass (sweep)
+scans all events. A pass starts when there are half as many new events as the last one kept, or
+after a day. While a member is low on disk space, passes run every few seconds.
 """
 
 import asyncio

@@ -34,7 +34,7 @@ from statehouse_server.rpc.services.watch import WatchHub
 _MEMORY_INTERVAL_S = 0.1
 _MEMORY_STEP_BYTES = 16 * 1024 * 1024
 _MEMORY_RETRIM_DELAY_S = 3.0
-"""The delay until a second trim, by which time most of a memory spike has been freed."""
+"""The delay until a second malloc_trim, by which time most of a memory spike has been freed."""
 
 
 class Api:

@@ -1,4 +1,4 @@
-"""gRPC connections to the other members, for forwarded calls and for this node's own.
+"""gRPC connections to the other members, for forwarded calls and calls that this node makes.
 
 A member that cannot be reached raises NOT_READY: nothing was sent. An error response raises the
 `RequestError` that the member sent. A broken or stalled connection raises OUTCOME_UNKNOWN, because
@@ -71,7 +71,8 @@ def server_credentials(
         previous, pem = pem, certificates()
         return None if pem is previous else configuration(*pem)
 
-    return grpc.dynamic_ssl_server_credentials(configuration(*pem), renewed, require_client_cert)  # type: ignore[arg-type]  # None: as before
+    # gRPC keeps the current certificates when `renewed` returns None; its type stubs omit that.
+    return grpc.dynamic_ssl_server_credentials(configuration(*pem), renewed, require_client_cert)  # type: ignore[arg-type]
 
 
 @dataclass(slots=True, eq=False)
@@ -124,7 +125,7 @@ class Channels:
     ) -> Any:
         """Send a request and return the response; `timeout_s` bounds the call once connected.
 
-        `credentials` are those of the caller. None calls as this node.
+        `credentials` are those of the caller. None uses this node's identity.
         """
         async with self.connect(member) as channel:
             call = channel.unary_unary(
@@ -163,7 +164,7 @@ class Channels:
                 call.cancel()
 
     def metadata(self, member: MemberStatus, credentials: Metadata) -> tuple[tuple[str, str], ...]:
-        """The headers of a call that `member` must serve itself. None calls as this node."""
+        """The headers of a call that `member` must serve itself. None uses this node's identity."""
         route = routing.HEADER, routing.FORWARDED + member.member.uuid
         return route, *(credentials or self._own_credentials())
 

@@ -271,7 +271,7 @@ class Forwarder:
                 hop.end_within(_DEPOSED_GRACE_S)
 
     def end(self) -> None:
-        """End the forwarded exchanges, which would otherwise delay a shutdown."""
+        """End the forwarded `Exchange` streams, which would otherwise delay a shutdown."""
         for hop in self._hops:
             if hop.method is _EXCHANGE:
                 hop.end_within(0)

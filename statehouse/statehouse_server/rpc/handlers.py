@@ -94,7 +94,8 @@ class Handlers:
             pass_connection: Pass the client's connection to `respond` as a second argument.
             pass_caller: Pass the caller, as the last argument.
             is_large: Requests may be megabytes, so read only a few at a time.
-            expands: Decoding may take ten times their size, so process one at a time.
+            expands: Decoding a request may take ten times its size in memory, so process one at a
+                time.
         """
         forwarder = self._forwarder
 

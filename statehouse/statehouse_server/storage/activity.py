@@ -1,8 +1,8 @@
 """Reports which agents and runs were active last, and how many events an agent had over time.
 
-Most recently active agents and runs appear in the latest events. The rest are looked up by name,
-since each has an index of its events. Both steps are bounded, so a result may end early with a
-`NextPage`.
+It first scans the latest events, which usually fill a page. It then looks up the remaining agents
+or runs by name, since each has an index of its events. Both steps are bounded, so a result may end
+early with a `NextPage`.
 
 Long scans yield None periodically, so that other calls can run.
 """
@@ -58,7 +58,7 @@ class ActiveName(NamedTuple):
 
 
 class Names(Protocol):
-    """The names of one kind in a namespace."""
+    """The names of either the agents or the runs in a namespace."""
 
     def of_event(self, body: EventBody) -> Iterator[str]:
         """Yields the names that appear in an event."""
@@ -329,7 +329,8 @@ class Activity:
     def counts(self, namespace: str, agent_id: str, points: Sequence[int]) -> Iterator[int]:
         """Yields the agent's event count at each point, including its ancestors' events.
 
-        Counts the generation at the last point. Each point costs one seek.
+        If the name was reused, only the agent that has it at the last point is counted. Each point
+        costs one seek.
         """
         if not points:
             return

@@ -1,7 +1,7 @@
 """Finds events: all of them, or those of an agent, a run or a cause.
 
 An event row holds no values; each value is in the record of its version. A fork's events are those
-of its ancestors up to the fork points, followed by its own. Lineage segments share no commit, so
+of its ancestors up to the fork points, followed by its own. These segments share no commit, so
 this is commit order.
 
 Long scans yield None periodically, so that other calls can run.
@@ -51,7 +51,7 @@ class Scope:
     """The last commit_ts in scope for each agent; None for all agents."""
     prefix: str = ""
     other_generations: tuple[tuple[str, int, int], ...] = ()
-    """Excluded generations: agent, start commit_ts (exclusive) and end commit_ts (inclusive)."""
+    """Other agents that had the same name: name, start (exclusive) and end commit_ts."""
     later_erasures: Collection[int] = ()
     """The commits in which ancestors erased values after the fork point."""
 

@@ -57,7 +57,7 @@ _RANGE_KEYS_MAX = 100
 """The maximum number of keys that an explanation lists for one range read."""
 
 _LINKED_ROWS_MAX = 8192
-"""The maximum number of rows that are read to resolve the links of one commit."""
+"""The maximum number of rows read to find the causes that one commit's `Link`s refer to."""
 
 _VALUES_MAX = 16
 """The maximum number of values shown for a cause that is not limited to specific keys."""
@@ -93,7 +93,10 @@ class History:
         newest_first: bool,
         generation_at: int,
     ) -> Iterator[VersionRow]:
-        """Yields the versions from first to last, inclusive, in the generation at that point."""
+        """Yields a key's versions from first to last, inclusive.
+
+        If the agent's name was reused, `generation_at` selects the agent that had it then.
+        """
         segments = self._lineage.event_segments(namespace, agent_id, generation_at)
         for record, writer in self._records_of(segments, key, first, last, newest_first):
             yield self._version_row(record, writer)
@@ -110,7 +113,7 @@ class History:
             self._records.check_gap(prefix, end)
             for ref in self._records.walk(prefix, begin, end, newest_first):
                 if ref[1][1] <= since:
-                    continue  # A marker for trimmed versions of an earlier generation.
+                    continue  # A trim marker of a removed agent that had this name.
                 yield self._records.record_or_trimmed(key, masked(ref, segment)), segment.agent_id
                 self._records.check_gap(prefix, ref[1][1] - 1)
 
@@ -161,7 +164,7 @@ class History:
         if origins.complete:
             return
         yield_point = YieldPoint()
-        # The removal that preceded this generation deleted the key.
+        # If the name was reused, the earlier agent's removal deleted the key.
         first = segments[0].since + 1 if len(segments) == 1 else 1
         versions = self._records_of(segments, newest.key, first, newest.commit_ts, True)
         for record, writer in versions:
@@ -236,7 +239,7 @@ class History:
     def _resolve_links(
         self, event: Event, may_read: Callable[[str, str], bool], linked: set[int]
     ) -> Iterator[None]:
-        """Adds the commits that an event's links name to `linked`."""
+        """Adds to `linked` the causes that an event refers to by key prefix (its `Link`s)."""
         links = () if event.body.provenance is None else event.body.provenance.links
         commits = chain.from_iterable(
             self._records.commits_under(link.namespace, link.agent_id, link.prefix, event.commit_ts)
@@ -283,12 +286,12 @@ class History:
         if self._lineage.removals and not self._lineage.generation_at(
             agent_key(namespace, agent_id), at
         ):
-            # A removal had deleted it. The name may since have been reused for a fork with a
-            # history.
+            # The agent had been removed, which deleted the key. Its name may since have been reused
+            # for a fork, whose inherited versions must not match.
             commit_ts, latest = self._lineage.removal(namespace, agent_id, at)
             return commit_ts if latest == version else 0
         ref = self._records.locate_or_trimmed(*names, at)
-        # A marker for trimmed versions has the number of the first of them.
+        # Consecutive trimmed versions leave one marker, with the first one's version number.
         return ref[1][1] if ref is not None and ref[1][0] == version else 0
 
     def _read_within(self, key_range: KeyRange) -> Iterator[ReadRow]:

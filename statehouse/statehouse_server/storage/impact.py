@@ -64,6 +64,7 @@ class _Lookup(NamedTuple):
     version: int | None
     """The version that the transaction named. None for a range read, which skips tombstones."""
     observed: bool = False
+    """Whether it is an observation: a read that was only recorded, not checked for conflicts."""
 
 
 class ImpactSearch:
@@ -138,7 +139,7 @@ class ImpactSearch:
             return None
         version, commit_ts, kind, _ = ref[1]
         if kind == TRIMMED:
-            # One marker stands for several versions, so only the transaction knows which it read.
+            # One trim marker covers several versions, so use the one that the transaction named.
             version, commit_ts = lookup.version or 0, 0
         is_read = not _is_delete(ref) if lookup.version is None else version == lookup.version
         if not is_read or not target.includes(ref, version):

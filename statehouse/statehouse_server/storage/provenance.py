@@ -128,7 +128,7 @@ class CauseSearch:
 
 
 def observations_of(body: EventBody) -> Iterator[Observation]:
-    """Yields an event's observations, except any that claim to have read the future."""
+    """Yields an event's recorded but unchecked reads, except any that claim to read the future."""
     for observation in () if body.provenance is None else body.provenance.observations:
         if observation.read_at < body.commit_ts:
             yield observation

@@ -1,4 +1,4 @@
-"""The read interface to tables, the store's errors, and caches for the engine."""
+"""The read interface to tables, the store's errors, and caches for applying log entries."""
 
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -152,7 +152,7 @@ _ROWS_AHEAD: Final = 32
 
 
 class EngineView:
-    """The stored state for the next batch, with caches for what most batches read."""
+    """The state that the next batch of log entries is applied to, with caches for common reads."""
 
     def __init__(self, rows: Rows, head: Head) -> None:
         self._rows = rows

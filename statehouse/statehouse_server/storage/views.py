@@ -254,7 +254,7 @@ class StateView:
     def preview_erasure(
         self, namespace: str, agent_id: str, erasure: Erasure, may_read: Callable[[str], bool]
     ) -> Iterator[ErasureRow | None]:
-        """Yields the related agents that have values under an erasure's keys, then the agent.
+        """Yields related agents that may hold copies of the keys to erase, then the agent.
 
         It reads no values, so it does not wait for erasures in progress.
         """

@@ -54,7 +54,7 @@ class MessageChannel:
         """Writing one of these messages again edits it."""
 
     async def changes(self, edges: Sequence[Edge]) -> list[Change]:
-        """Return the change along each edge."""
+        """Return the change between each checkpoint and its parent."""
         changed = [item for edge in edges if self._has_changed(*edge) for item in edge if item]
         await self._reader.chunks(
             [

@@ -58,7 +58,7 @@ class Transition:
 async def read_transitions(
     reader: GraphReader, channel: MessageChannel, edges: Sequence[Edge]
 ) -> list[Transition]:
-    """Read what happened along each edge."""
+    """Read what happened between each checkpoint and its parent."""
     parents = [parent for parent, _ in edges if parent]
     await reader.tasks(parents)
     await reader.values([(parent, SENDS) for parent in parents if SENDS in parent.descriptors])
@@ -199,7 +199,7 @@ class StepBuilder:
         if child.loss:
             return Step(child.id, child.commit_ts, path=self._path)
         nodes = [] if transition.tasks else _nodes_run(parent, child)
-        # With exit durability, one checkpoint is all that a run stores.
+        # With LangGraph's `durability="exit"`, a run stores only one checkpoint.
         is_whole_run = parent is None or _START in nodes
         name = ", ".join(node for node in nodes if node != _START) or (INPUT if nodes else "")
         starts_run = is_whole_run or source in _SOURCE_NAMES
@@ -304,8 +304,9 @@ class StepBuilder:
     ) -> ResumePoint:
         """Return how to continue from a checkpoint.
 
-        With asynchronous durability, the results of the next nodes can be committed before the
-        checkpoint, so a fork has them. LangGraph reuses them unless the call names the checkpoint.
+        With LangGraph's `durability="async"`, the results of the next nodes can be committed before
+        the checkpoint, so a fork has them. LangGraph reuses them unless the call names the
+        checkpoint.
         """
         _, sends, _ = checkpoint.descriptors.get(SENDS, ("", "", ()))
         has_work = self._path or next_nodes(checkpoint) or sends not in ("", "90")

@@ -192,7 +192,7 @@ async def _path_of(source: Source, segment: str) -> str:
 
 
 def _page(chain: list[Checkpoint], limit: int | None, since: int) -> tuple[list[Edge], str | None]:
-    """Return the edges of a page, and the checkpoint that ends the previous page."""
+    """Return the transitions of a page, and the checkpoint that ends the previous page."""
     edges: list[Edge] = [(None, chain[0])] if len(chain) == 1 or not chain[0].loss else []
     edges += pairwise(chain)
     if since:

@@ -188,7 +188,7 @@ def _retrieve_error(task: asyncio.Task[None]) -> None:
 
 
 def _in_thread(function: Callable[[], Result]) -> asyncio.Future[Result]:
-    """Run `function` in a new thread: all of asyncio's own may be waiting for this client."""
+    """Run `function` in a new thread: the default executor may be full of calls to this client."""
     executor = ThreadPoolExecutor(1, "statehouse-connect")
     future = asyncio.wrap_future(executor.submit(function))
     executor.shutdown(wait=False)

@@ -1,7 +1,7 @@
 """What the blocking and the asyncio transport for a data directory have in common.
 
 The death of the node is handled like a failover: calls in flight fail, their next attempt starts
-another node, and op ids keep commits from being applied twice.
+another node, and op ids (idempotency keys) keep commits from being applied twice.
 """
 
 import os

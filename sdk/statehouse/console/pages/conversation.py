@@ -38,6 +38,7 @@ async def locate(
     )
     transcript = await read_transcript(view, agent_id, position)
     entries = await accesses(view, agent_id, transcript.steps)
+    # Hide the middleware steps that did nothing.
     return transcript.without_idle_hooks({access.step.id for access in entries}), entries
 
 

@@ -117,7 +117,7 @@ async def _of_namespace(context: RequestContext, view: NamespaceView) -> Listing
 async def _conversations(
     view: NamespaceView, agent: RecentAgent
 ) -> tuple[list[Conversation], list[tuple[str, str]]]:
-    """Return the last page of an agent's conversations, and the addresses of those left out."""
+    """Return the last page of an agent's conversations and the (agent, path) of those omitted."""
     paths = await view.list_conversations(agent.agent_id)
     paths = [""] if "" in paths else paths
     pages = []

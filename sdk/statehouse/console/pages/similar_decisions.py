@@ -74,7 +74,7 @@ class Cell:
     more: int = 0
     """How many other keys with the same prefix the commit read."""
     changes: tuple[FieldChange, ...] | None = None
-    """Changes since the previous row, or None if that row read another key or none."""
+    """Changes since the previous row, or None if that row did not read this key."""
     is_highlighted: bool = False
 
     @property

@@ -49,7 +49,7 @@ async def copy_thread(
 async def _was_continued(
     client: AsyncStatehouse, source: SaverTables, thread: str, ids: list[tuple[GraphKeys, str]]
 ) -> bool:
-    """Whether Statehouse has checkpoints, or writes after its newest, that the source lacks."""
+    """Whether the thread in Statehouse has checkpoints or newer writes that the source lacks."""
     keys = await client.list_keys(fit(thread), prefix=CHECKPOINTS)
     stored = [GraphKeys.of_checkpoint(thread, key) for key in keys]
     if not set(ids).issuperset(stored):

@@ -44,7 +44,7 @@ _REASON: Final = "erasing deleted checkpoints"
 
 
 async def copies_of(client: AsyncStatehouse, thread: str) -> set[str]:
-    """Return the agents that descend from any generation of a thread."""
+    """Return the agents that descend from a thread or from a deleted one with its id."""
     try:
         preview = await client.erase(thread, everything=True, forks=True, remove=True, dry_run=True)
     except NotFoundError:
@@ -70,7 +70,7 @@ async def erase_deleted(client: AsyncStatehouse, codec: Codec, begin: Begin, thr
     """Erase every value of the saver that no live checkpoint of the thread needs."""
     start = (await client.get_state(thread, NEWEST)).served_at
     begin = partial(begin, client, thread, reason=_REASON)
-    # A writer that finds its pointer deleted rewrites all channels, and reuses no older chunk.
+    # A writer that finds the `NEWEST` key deleted rewrites all channels, and reuses no older chunk.
     for keys in batches((await client.list_keys(thread, prefix=NEWEST)), len):
         tx = begin()
         for key in keys:

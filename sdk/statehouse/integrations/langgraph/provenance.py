@@ -29,10 +29,11 @@ class CallingStep:
     recorder: tuple[StepInputs, Task] | None = None
 
     def read(self, rows: Iterable[tuple[str, StateResult]]) -> None:
-        """Record the records that the step was given, each with its agent."""
+        """Note the records that the step read, each with its agent."""
         if self.recorder is not None:
             inputs, task = self.recorder
-            # A name that was never written may be user content, and could not be erased.
+            # Skip keys that never existed: the looked-up key may contain personal data, and keys
+            # in a commit's stored read set cannot be erased.
             reads = [(agent_id, row) for agent_id, row in rows if row.committed_at is not None]
             inputs.add(task, self.namespace, reads)
 
@@ -89,7 +90,8 @@ def _task_of(settings: Mapping[str, Any]) -> Task | None:
     task_id, levels = settings.get("__pregel_task_id"), settings.get("checkpoint_map")
     if not task_id or not levels or settings.get("thread_id") is None:
         return None
-    # A function's `@task` has a level of its own, but is stored with its caller's checkpoint.
+    # A function's `@task` has its own checkpoint namespace, but is stored with its caller's
+    # checkpoint.
     by_id = {levels[ns]: ns for ns in sorted(levels, key=len, reverse=True)}
     checkpoints = {ns: checkpoint_id for checkpoint_id, ns in by_id.items()}
     names = {"thread_id": settings["thread_id"], "checkpoint_ns": max(checkpoints, key=len)}

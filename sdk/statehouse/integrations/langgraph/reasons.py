@@ -1,4 +1,4 @@
-"""The reasons of the saver's commits.
+"""Builds the `reason` metadata of the saver's commits.
 
 A reason cannot be erased, so it names only what comes from the graph's code: nodes and exception
 classes. Error messages and interrupts may contain user data, and stay in values.

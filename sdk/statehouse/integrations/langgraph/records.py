@@ -19,13 +19,13 @@ from statehouse.integrations.batching import batches, to_bytes
 # A transaction is limited to 3 MiB. Leave headroom for keys, headers and the checkpoint's record.
 COMMIT_BYTES_MAX: Final = 2_900_000
 INLINE_BYTES_MAX: Final = 1_000_000
-"""Applies to channels and to transcripts separately. Any excess is committed beforehand."""
+"""Bytes that one `pack_records` call stores inline. The rest is committed earlier, as parts."""
 
 Versions = dict[str, int]
 
 
 class _PassThrough:
-    """A serializer that leaves values serialized, so copying them needs no class and no key."""
+    """Leaves values serialized, so copying needs neither their classes nor an encryption key."""
 
     def dumps_typed(self, value: Any) -> Serialized:
         return value if isinstance(value, Serialized) else Serialized.of_json(value)

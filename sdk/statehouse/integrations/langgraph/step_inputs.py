@@ -1,7 +1,10 @@
 """Holds the store reads of running tasks, until the saver commits them with each task's result.
 
+The store is LangGraph's long-term memory, and the saver is its checkpointer. A task's inputs are
+the store items that it read, which `explain` shows as provenance.
+
 LangGraph commits checkpoints and task results concurrently, so neither can name the other by its
-commit_ts. They are connected by links to each other's keys instead. See docs/decisions/0044.
+commit_ts. Each refers to the other by a key prefix instead (`tx.link`). See docs/decisions/0044.
 """
 
 import logging
@@ -120,7 +123,7 @@ class StepInputs:
                 self._mark(thread, checkpoint_id)
             reads, before = pending.reads, len(pending.reads)
             for agent_id, row in rows:
-                # One more than a commit holds, so that it is marked as truncated.
+                # Keep one read more than a commit can hold, so that it is marked as truncated.
                 if len(reads) <= PROVENANCE_ENTRIES_MAX:
                     reads.setdefault((namespace, agent_id, row.key, row.version), row.served_at)
             self._size += len(reads) - before
@@ -148,7 +151,7 @@ class StepInputs:
         inputs, tasks = self._take(graph, prefix, is_covered)
         if tasks:
             inputs.links.append(graph.checkpoint(checkpoint_id))
-            # A subgraph's first checkpoint does not lead to the conversation around it.
+            # A subgraph's first checkpoint has no link to the enclosing graph's conversation.
             inputs.links += [
                 GraphKeys(graph.thread, ns).checkpoint(outer_id)
                 for ns, outer_id in tasks[0].checkpoints.items()

@@ -94,7 +94,7 @@ class StatehouseStore(ClientOwner, BaseStore):
         namespace_prefix: tuple[str, ...] = (),
         on_progress: Callable[[Backfill], object] | None = None,
     ) -> Backfill:
-        """Embed the items that have no vectors of the index's model, such as imported ones.
+        """Embed the items that the index's model has not embedded, such as imported ones.
 
         They keep their `updated_at`, and their TTL restarts. Call it again to resume.
 
@@ -204,5 +204,5 @@ class StatehouseStore(ClientOwner, BaseStore):
 
 
 def _vectors_fit(item: StoredItem) -> bool:
-    """Return whether its vectors fit into one record. Unlike its value, they cannot be split."""
+    """Return whether an item's vectors fit in one record; unlike values, they are not split."""
     return item.row.embedding is None or item.row.embedding.stored_bytes <= PART_BYTES_MAX

@@ -85,7 +85,7 @@ def put_record(
 
 
 def engine_ttl(ttl_minutes: float | None) -> timedelta | None:
-    """Convert LangGraph's TTL to the nearest one that the engine accepts."""
+    """Convert LangGraph's TTL to the nearest one that the server accepts."""
     if ttl_minutes is None:
         return None
     return timedelta(microseconds=min(max(ttl_minutes * 60e6, TTL_US_MIN), TTL_US_MAX))

@@ -17,7 +17,7 @@ from statehouse.integrations.langgraph.store_items import StoredItem
 
 
 class Match(NamedTuple):
-    """An item that a search returns. It has no score if it only fills up the page."""
+    """An item that a search returns. It has no score if it only pads the page."""
 
     item: StoredItem
     score: float | None = None

@@ -140,7 +140,7 @@ def _change_bytes(change: Change) -> int:
 
 
 def _item_bytes(address: tuple[str, str], item: StoredItem) -> int:
-    # The address is repeated in the precondition.
+    # The agent id and key are repeated in the precondition.
     return 2 * len("".join(address).encode()) + _record_bytes(item.record, item.row.embedding)
 
 

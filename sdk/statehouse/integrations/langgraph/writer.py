@@ -105,7 +105,7 @@ async def put(
     tx = begin()
     inputs.add_to(tx, thread)
     if state is None and new.parent_id is not None:
-        # With a state, `explain` finds the parent through the version condition below.
+        # If `state` is given, `explain` finds the parent through the version condition below.
         tx.link(thread, graph.checkpoint(new.parent_id))
     condition = None if state is None else state.version
     tx.write(thread, graph.newest, checkpoint_id, if_version=condition)

@@ -66,7 +66,7 @@ class Writes:
         self.results: list[OperationResult] = []
         self.rejected: Rejected | None = None
         self._skipped: dict[int, int] = {}
-        """Existing version of each skipped create, by operation index."""
+        """For each create that was skipped because its key exists: that version, by index."""
         self._commits = commits
         self._commit_ts = commits.commit_ts + 1
         self._written: dict[bytes, list[Operation]] = {}

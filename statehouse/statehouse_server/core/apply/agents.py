@@ -1,7 +1,8 @@
 """Tracks agents during a batch: first writes, forks, and the versions that forks inherit.
 
 A fork stores only its own writes. Its other keys read as the parent's at the fork point, and both
-key versions and event numbers continue from there.
+key versions and event numbers continue from there. A removed agent's name can be reused; each
+lifetime of a name is a generation.
 """
 
 from typing import NamedTuple
@@ -187,7 +188,7 @@ class Agents:
         return None
 
     def _masks_of(self, agent: bytes) -> list[Mask]:
-        """Returns the mask through which a fork reads each of its ancestors."""
+        """Returns, for each ancestor, the versions that the fork's erasures hide from it."""
         if agent not in self._masks:
             ancestry = self.ancestry(agent)
             forks = [(agent, self.last_generation(agent))]

@@ -4,6 +4,8 @@ One `Engine` applies one batch of log entries; each sees the changes of those be
 engine is pure: it reads through a `View` and returns its changes as `Effects`. An invalid
 submission gets the same `Rejected` on every node. On InvariantViolation (the store is inconsistent)
 or CodecError (a row or log entry cannot be decoded) the node must stop.
+
+A pin keeps retention from trimming the history that a label or a fork needs.
 """
 
 from collections.abc import Iterable, Iterator

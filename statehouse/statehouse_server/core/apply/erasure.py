@@ -68,7 +68,7 @@ class Step:
             if commit_ts < job.before and codec.decode_record_header(row)[0] not in _WITHOUT_VALUE:
                 self.puts.append((Table.RECORDS, key, codec.erased_record(row)))
                 latest = self._commits.latest_of(agent, key[:-SUFFIX_BYTES])
-                # An earlier generation's value that is inherited may already be masked.
+                # A value inherited from a removed agent of this name may already read as erased.
                 if latest and latest[:2] == (version, commit_ts) and latest[2] != _TOMBSTONE:
                     self._delete_key(key[:-SUFFIX_BYTES], version, job)
             if not self._rows_left:

@@ -92,7 +92,7 @@ class Ranges:
         """The last erasure of each agent after `_erased_since`; each row is read once."""
         self._writes: dict[bytes, _Writes] = {}
         self._index = 0
-        """The log index of the current log entry."""
+        """The index of the current log entry."""
         self._counts: dict[bytes, int] = {}
         """Number of events that the current log entry has scanned, by agent."""
         self._events = 0
@@ -101,7 +101,7 @@ class Ranges:
     def check(self, ranges: Sequence[KeyRange], index: int) -> Rejected | None:
         """Rejects a transaction if any range that it read has changed; otherwise returns None.
 
-        `index` is the log index of its log entry. Each log entry has its own scan budget.
+        `index` is the index of its log entry. Each entry has its own scan budget.
         """
         if index != self._index:
             self._index, self._counts, self._events = index, {}, 0

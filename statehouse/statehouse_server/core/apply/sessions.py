@@ -1,9 +1,9 @@
 """Exactly-once commits: stores the first result of each op id, and expires old results.
 
 An op id is an idempotency key: a client id and a sequence number. Its first result, a commit or a
-rejection, is stored atomically with its effects (compare client sessions in section
-6.3 of Ongaro's Raft dissertation). One client's results from one log entry share a row, keyed by
-their highest sequence. Each client has a session row:
+rejection, is stored atomically with its effects (compare client sessions in section 6.3 of Ongaro's
+Raft dissertation). One client's results from one log entry share a row, keyed by their highest
+sequence. Each client has a session row:
 
 acknowledged  the client will never retry sequences up to here
 expired       the highest sequence whose result has expired
@@ -15,10 +15,10 @@ its fields only grow, so highest >= s. If s <= acknowledged, the retry is reject
 still exists, it is found, because its row's key is at least s and all such rows of c are searched.
 If it has expired, then s <= expired, and the retry is rejected. The session row itself is deleted
 only when its newest result expires, and `sessions_floor` then rises above that log entry's last
-commit_ts. The client's `born_at` was reached before it proposed anything, so it is at most that
-commit_ts and below the floor: the retry is rejected. This holds however attempts are lost,
-duplicated, delayed or reordered. Such a rejection means only that the window has passed; it never
-claims that nothing was written.
+commit_ts. The client's `born_at`, the commit_ts it saw at startup, precedes its proposals, so it is
+at most that commit_ts and below the floor: the retry is rejected. This holds however attempts are
+lost, duplicated, delayed or reordered. Such a rejection means only that the window has passed; it
+never claims that nothing was written.
 
 A new client is never locked out. The floor rises to t + 1 only once a commit after t exists, so a
 client that fetches the current commit_ts when it starts is at or above the floor. Until such a

@@ -117,7 +117,7 @@ class Counts:
         self.quota_rejections[name] += 1
 
     def confirm_history(self) -> None:
-        """Record that a quorum has just confirmed this node's history."""
+        """Record a successful consistency check: a quorum has the same history hash."""
         self.history_confirmed_s = time.monotonic()
 
     def record_backup(self) -> None:

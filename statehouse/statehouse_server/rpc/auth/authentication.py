@@ -1,4 +1,4 @@
-"""Authenticates clients, and authorizes each call against the current rules.
+"""Authenticates clients, and authorizes each call against the current RBAC rules.
 
 A linearizable read is authorized again after its read barrier, so that it cannot use a permission
 whose revocation was already acknowledged. Open streams are authorized again with each message.
@@ -35,7 +35,7 @@ TOKENS: Final = "tokens"
 
 
 _COMMITS: Final = {methods(STATE_SERVICE)[name].path for name in ("Commit", "Exchange")}
-"""These do not count as reads. The calls inside an exchange are counted individually."""
+"""These do not count as reads. The calls on an `Exchange` stream are counted individually."""
 LEADER_ONLY: Final = _COMMITS | {
     methods(service)[name].path
     for service, name in (

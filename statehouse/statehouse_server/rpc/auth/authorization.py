@@ -61,11 +61,11 @@ class Caller:
 
     @property
     def tenant(self) -> str:
-        """The user, if the user limits apply: not to admins, nodes, or without access control."""
+        """The user that limits are charged to. Empty for admins, nodes, or with auth disabled."""
         return ""
 
     def require_within(self, limit: UserLimit, actual: int) -> None:
-        """Raise RequestError if the user may not hold this amount."""
+        """Raise RequestError if this amount exceeds the user's limit for the resource."""
 
     def require_unsent_within(self, size_bytes: int) -> None:
         """`require_within` for the response budget, which cannot import this package."""
@@ -119,7 +119,7 @@ class Caller:
         return True
 
     def credentials(self) -> Headers:
-        """The headers for forwarding a call on the caller's behalf. None calls as the node."""
+        """The headers to forward a call on the caller's behalf; None to use the node's own."""
         return None
 
 
@@ -452,7 +452,7 @@ class KnownCaller(Caller):
             raise self._denied(Requirement(access.READ, namespace, merged))
 
     def _merged_sources(self, permissions: Permissions, namespace: str, source: str) -> Merged:
-        """The other agents whose history the merge source contains, and up to which commit."""
+        """The agents in the merge source's ancestry, each with the last commit it includes."""
         if not permissions.may_read(namespace, source):
             return []
         with self._controller.backend.applied() as view:
@@ -464,7 +464,7 @@ class KnownCaller(Caller):
             ]
 
     def _check_first_rule(self, transaction: Transaction) -> None:
-        """Require the first rule to make the caller an admin, so that the cluster has one."""
+        """Require the first RBAC change to make the caller an admin, so that there is one."""
         for operation in transaction.operations:
             if operation.agent_id == access.AGENT and operation.key != access.USERS + self.user:
                 raise invalid_argument(

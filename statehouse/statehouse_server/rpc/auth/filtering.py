@@ -53,7 +53,7 @@ def without_unreadable_reads(event: Event, caller: Caller) -> Event:
 
 
 def readable_provenance(provenance: Provenance, caller: Caller) -> Provenance | None:
-    """Omit the agents that a writer may not read. Explaining its commit would let it probe them."""
+    """Omit provenance from agents that the writer may not read, or `explain` would leak it."""
     may_read = caller.may_read
     observations = [row for row in provenance.observations if may_read(row.namespace, row.agent_id)]
     links = [row for row in provenance.links if may_read(row.namespace, row.agent_id)]

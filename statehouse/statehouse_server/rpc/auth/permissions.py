@@ -83,7 +83,7 @@ class Permissions:
         self.budget = budget or Budget()
         is_exempt = budget is None or Requirement(ADMIN).is_in(grants)
         self.tenant = "" if is_exempt else user
-        """As `Caller.tenant`. Nodes have no budget of their own."""
+        """The user that per-user limits are charged to. Empty for admins and nodes."""
         self.writable: set[tuple[str, str]] = set()
         """A cache of the (namespace, agent) pairs that the user may write."""
         self._readable: set[tuple[str, str]] = set()
@@ -153,7 +153,7 @@ class AccessRules:
             if isinstance(user, User):
                 self._tokens.update(_token_entries(user))
         self.clients: dict[str, Permissions] = {}
-        """Permissions by header, for tokens that never expire. Halves the cost of authorizing."""
+        """A cache keyed by the `authorization` header, for tokens that never expire."""
 
     @cached_property
     def revoked(self) -> tuple[frozenset[str], dict[str, int]]:

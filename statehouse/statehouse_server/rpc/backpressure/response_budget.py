@@ -1,7 +1,7 @@
 """Bounds the memory used by responses that clients have not read yet.
 
-Each user has a share of it. A user who has filled that share waits alone, so the node's limit is
-not reached and other users are unaffected.
+Each user has a share of it. When that share is full, only that user's calls wait, so the node's
+limit is not reached and other users are unaffected.
 """
 
 import asyncio
@@ -21,11 +21,11 @@ _log = Log("rpc")
 _STALLED_S = 0.5
 """A client that stalls for this long may be disconnected under memory pressure."""
 _USER_STALLED_S = 2.0
-"""The same if only its user's share is full, which delays nobody else."""
+"""The stall timeout when only the user's share is full. It is longer: no other user is delayed."""
 _POLL_S = 0.05
 """The minimum interval between disconnections while responses are waiting for memory."""
 _RESUME_S = 0.002
-"""The interval at which a user's waiting calls resume. All at once, they would delay others."""
+"""The interval between resuming a user's waiting calls, so that a burst does not delay others."""
 _GIVE_UP_S = limits.CALL_TIME_MS_MAX / 1000
 """The call of a client that stalls for this long is always cancelled."""
 SWEEP_INTERVAL_S = 5.0

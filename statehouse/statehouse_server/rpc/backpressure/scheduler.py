@@ -1,8 +1,8 @@
 """Shares the event loop fairly between long reads and all other calls.
 
-Long reads take turns: one runs for about 2 ms, then yields to every other call. While
-commits are in flight, a read that has already run for 0.2 s is throttled to a tenth of the time,
-so that reading the whole history has little effect on writers.
+Long reads are time-sliced: one runs for a turn of about 2 ms, then yields to every other call.
+While commits are in flight, a read that has already run for 0.2 s is throttled to a tenth of the
+time, so that reading the whole history has little effect on writers.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class Pacer:
             raise
         if not self._response_budget.is_share_full():
             return True
-        # Other users read meanwhile.
+        # This user has used up its share of the response budget, so let other users read.
         self.release()
         await self.wait_for_share()
         return False
@@ -129,7 +129,7 @@ class Pacer:
         self._is_locked = False
 
     def throttle_until_s(self, cpu_used_s: float) -> float:
-        """When a throttled read that just ran for `cpu_used_s` may resume. Pauses add up."""
+        """When a throttled read that just ran for `cpu_used_s` may resume. Pauses accumulate."""
         now_s = self.now_s()
         if not self.is_busy():
             return now_s

@@ -25,8 +25,9 @@ async def messages(
     """Yield encoded messages, at least one; `build` makes one from a list of rows.
 
     `size` returns the size of a row's variable-length fields. A message ends with the row that
-    reaches CHUNK_BYTES_MAX or CHUNK_ROWS_MAX, so it exceeds them by at most one row. While `rows`
-    yields only None, or the read waits for its turn, an empty keepalive is sent every half second.
+    reaches CHUNK_BYTES_MAX or CHUNK_ROWS_MAX, so it exceeds them by at most one row. `rows` yields
+    None to let other calls run. While it produces no rows, or the read waits to be scheduled, an
+    empty keepalive is sent every half second.
     """
     read, now_s = pacer.start(), pacer.now_s
     bytes_max, rows_max = limits.CHUNK_BYTES_MAX, limits.CHUNK_ROWS_MAX
@@ -74,7 +75,7 @@ async def _encoded(
 
 
 def limit_rows(rows: Iterable[Row | None], count: int) -> Iterator[Row | None]:
-    """Yield the first `count` rows (all if 0) and every None between them, without reading on."""
+    """Yield the first `count` rows (all if 0). A None is a pause in the scan, and is passed on."""
     yielded = 0
     for row in rows:
         yield row

@@ -34,13 +34,13 @@ class EventScope:
     complete: bool = False
     """Fails if anything in scope was trimmed, instead of skipping it."""
     follows: bool = False
-    """Continues a watch, so it also includes the removal that ended an earlier generation."""
+    """Continues a watch, so it includes the agent's removal even if the name was reused since."""
     caller: Caller | None = None
     """Filters `with_reads` by this caller's permissions. None disables filtering."""
 
     @property
     def is_indexed(self) -> bool:
-        """Whether the store finds these events without searching others."""
+        """Whether an index finds these events, so that no others are scanned."""
         return bool(self.agent_id) and not (self.prefix or self.run_id or self.caused_by)
 
     def events(

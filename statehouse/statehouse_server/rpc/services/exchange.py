@@ -74,7 +74,7 @@ class _Read(NamedTuple):
 
 
 class Exchange:
-    """The exchange streams of one node."""
+    """The `Exchange` streams of one node."""
 
     def __init__(
         self,

@@ -63,7 +63,7 @@ def range_start(point: common_pb2.Point, view: StateView, scope: LabelScope) -> 
 
 
 def range_end(point: common_pb2.Point, view: StateView, scope: LabelScope) -> int:
-    """The last commit_ts of a range that ends at `point`, inclusive; at most the view's own."""
+    """The last commit_ts of a range that ends at `point`, capped at the view's commit_ts."""
     point_kind = point.WhichOneof("point")
     if point_kind == "time_us":
         return view.resolve_time(_time_us(point))
@@ -136,7 +136,7 @@ def _at_label(name: str, view: StateView, scope: LabelScope) -> int:
 
 
 def _label_names(view: StateView, scope: LabelScope) -> str:
-    """List the first labels for an error message. Stops at the first None, to stay fast."""
+    """List the first labels for an error message. Stops early if the scan pauses (None)."""
     names: list[str] = []
     for row in view.labels(scope.namespace, scope.agent_id):
         if row is None or len(names) == _LABELS_LISTED:

@@ -58,7 +58,7 @@ def check(queries: Sequence[state_pb2.Query]) -> None:
 def results(
     view: StateView, queries: Sequence[state_pb2.Query], timestamps: Sequence[int]
 ) -> Iterator[FoundRecord | None]:
-    """Yield the records of validated queries in order, passing on the view's None yield points.
+    """Yield the records of validated queries in order, and None whenever the scan pauses.
 
     `timestamps` holds the commit_ts that each query reads at.
     """

@@ -180,7 +180,7 @@ class Reads:
     def resolve(
         self, view: StateView, request: Any, field: str, scope: point_resolution.LabelScope
     ) -> int:
-        """The commit_ts of the point in a field of the request; without one, the view's own."""
+        """Resolve the point in a request field to a commit_ts; the default is the view's."""
         if not request.HasField(field):
             return view.commit_ts
         return point_resolution.state_at(getattr(request, field), view, self.now_us, scope)
@@ -213,7 +213,7 @@ class Reads:
 
 
 def _turn(steps: Iterator[int]) -> int | None:
-    """Run steps for one turn. Returns the last step's value, or None if all are done."""
+    """Run steps for one time slice. Returns the last step's value, or None if all are done."""
     pause_at_s = time.monotonic() + TURN_S
     for size_bytes in steps:
         if time.monotonic() >= pause_at_s:

@@ -52,7 +52,7 @@ class Replays:
                 and start > 1
                 and not view.lineage(request.namespace, request.agent_id)
             ):
-                # In a fork, the reader may still be among the inherited events.
+                # Not for a fork: its watcher may still be reading the events that it inherited.
                 scope = replace(scope, follows=True)
             if request.last:
                 async for first in self._start_of_last(scope, view, start, end, request.last):
@@ -137,7 +137,7 @@ class Replays:
     async def _stream_range(
         self, scope: EventScope, view: StateView, start: int, end: int, limit: int
     ) -> AsyncGenerator[bytes, None]:
-        """Stream at most `limit` events of [start, end]. Finally report `end`, if reached."""
+        """Stream at most `limit` events of [start, end], then report progress up to `end`."""
         now_s = self._reads.pacer.now_s
         reader = EventReader(scope, self._reads.pacer)
         sent_at_s, sent_through, remaining = now_s(), -1, limit

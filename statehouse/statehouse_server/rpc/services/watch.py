@@ -36,7 +36,7 @@ _WAKE_BATCH_SIZE: Final = 32
 """The number of messages sent before yielding to other calls: about 2 ms."""
 _WAKE_BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
 _THROTTLE_FACTOR: Final = 4.0
-"""Allows for unmeasured CPU time: half of the send cost is in gRPC, and the client's is equal."""
+"""Allows for unmeasured CPU time: gRPC's half of the send cost, and as much for the client."""
 _SENT_BYTES_PER_SECOND: Final = 100_000_000
 """The bandwidth limit while commits are in flight."""
 _LAGGING_WATCHERS_MAX: Final = 256
@@ -295,7 +295,7 @@ class _Watcher:
 
 
 class _Feed:
-    """The latest events of one scope, encoded: all from after `start` up to `through`."""
+    """The latest events of one scope, encoded: those with `start` < commit_ts <= `through`."""
 
     def __init__(self, scope: EventScope, through: int) -> None:
         self.scope = scope

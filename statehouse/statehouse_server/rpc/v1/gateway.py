@@ -128,7 +128,8 @@ class V1Gateway:
         staged = self._staging.find(request.txn_id, self._monotonic_s())
         if staged.op_id is None:
             identity = self._identities.get(caller.user) or await self._new_identity(caller)
-            # Meanwhile another Commit of the same transaction may have taken an op id.
+            # Meanwhile another Commit of the same transaction may have allocated an idempotency
+            # key.
             staged = self._staging.find(request.txn_id, self._monotonic_s())
             staged.op_id = staged.op_id or identity.take()
         response = await self._commit(staged, caller)

@@ -1,4 +1,4 @@
-"""Keeps the open transactions of v1 clients, and the op ids under which the node commits them.
+"""Keeps the open transactions of v1 clients, and the op ids (idempotency keys) of their commits.
 
 The v1 protocol has no op ids, so the node acts as the client: it has an identity for each user
 and numbers its commits. The cluster drops an identity after an hour without commits; the node then

@@ -206,7 +206,7 @@ class _Rollback:
         return count
 
     def _set_pins(self) -> None:
-        """Restores the pins of labels and forks as of `last`.
+        """Restores the pins, which protect labels and forks from retention, as of `last`.
 
         Trimming drops the pin rows of labels and forks that changed, so these are rebuilt.
         """

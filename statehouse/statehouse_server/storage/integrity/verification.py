@@ -49,7 +49,7 @@ from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.table_rows import MissingRowError, Row, Rows, YieldPoint
 
 _PROGRESS_YIELDS = 16
-"""Progress is reported once per this many yields."""
+"""Progress is reported once per this many pauses of the scan."""
 
 _HEADER = codec.RECORD_HEADER_BYTES
 
@@ -246,7 +246,7 @@ class Verification:
                     is_explained = self._erasures.account_for(key, row)
                     if not kind and is_explained:
                         continue
-                    # An erased value without an erasure makes the sums differ.
+                    # A value that is marked erased without an erasure record makes the sums differ.
                     actual += bool(kind) and not is_explained
                 elif is_trimmed(row):
                     actual += not self._rules.may_trim(key)

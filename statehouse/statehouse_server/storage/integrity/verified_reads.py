@@ -76,7 +76,7 @@ class ReadVerifier:
         self._last = last
         self._head = head
         self._digests: dict[int, dict[bytes, bytes]] = {}
-        """Expected record summaries, by commit_ts and record key."""
+        """The expected header and value digest of each record, by commit_ts and record key."""
 
     # -- Before an agent is read
 
@@ -242,7 +242,7 @@ class ReadVerifier:
         return _rewritten_key(key, commit_ts, f"version {version} of key {{}} is missing")
 
     def _digests_of(self, commit_ts: int) -> dict[bytes, bytes]:
-        """Returns the expected summary of each record of a commit; empty if it is forged."""
+        """Returns the header and digest of each record of a commit; empty if it is forged."""
         digests = self._digests.get(commit_ts)
         if digests is None:
             if len(self._digests) == _COMMITS_MAX:

@@ -1,9 +1,10 @@
 """Identifies the records that erasures produced, and applies erasures to the events of a replay.
 
-A fork's events include its ancestors', so they need the fork's masks (core/erasures.py). A reader
-that received a value must also receive its erasure, even if an ancestor committed that after the
-fork point. Erasures that cannot affect the reader are omitted: they would disclose the names of
-keys that it may not read.
+A fork's events include its ancestors', so values that the fork has erased must be hidden ("masked",
+core/erasures.py) in them. A segment is the history that one ancestor contributes. A reader that
+received a value must also receive its erasure, even if an ancestor committed that after the fork
+point. Erasures that cannot affect the reader are omitted: they would disclose the names of keys
+that it may not read.
 """
 
 from collections.abc import Generator, Iterable, Iterator, Sequence
@@ -53,7 +54,7 @@ class Erasures:
         return False
 
     def _excludes(self, key: bytes, erasure: StoredErasure) -> bool:
-        """Whether the version before this delete was too new for the erasure."""
+        """Whether the version before this delete is newer than the erasure's cutoff."""
         if erasure.before >= erasure.commit_ts:
             return False
         entry = self._rows.first(Table.RECORDS, key + b"\x00")
@@ -92,7 +93,7 @@ def later_erasures(
     # A reused name can have two segments; the nearer one covers everything after its start.
     ends = {segment.agent: segment.since for segment in segments[:1]}
     for index, segment in enumerate(segments[1:], 1):
-        # A fork point can precede the parent's generation, and so can the erasures after it.
+        # The fork point can precede the parent's creation; skip erasures from before that.
         after = max(first - 1, segment.through, segment.since)
         end = min(last, ends.get(segment.agent, last))
         ends[segment.agent] = segment.since

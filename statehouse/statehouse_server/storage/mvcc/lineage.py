@@ -99,7 +99,7 @@ class Lineage:
     def event_segments(self, namespace: str, agent_id: str, at: int) -> list[LineageSegment]:
         """Like `segments`, but for a removed agent returns those of its last generation."""
         generation = self._row_at(agent_key(namespace, agent_id), at) if self.removals else None
-        # A fork has its parent's history, back to the removal.
+        # If the name was reused for a fork, its inherited history also covers earlier points.
         history_end = at if generation is None or generation.parent_id is None else self._last
         if (
             generation is None
@@ -115,7 +115,7 @@ class Lineage:
         return self.removal(namespace, agent_id, at)[0]
 
     def removal(self, namespace: str, agent_id: str, at: int) -> tuple[int, int]:
-        """Returns the last removal's commit_ts, and the version from which its keys continue."""
+        """Returns the last removal's commit_ts, and the floor for key versions after it."""
         generation = self._row_at(agent_key(namespace, agent_id), at)
         return (0, 0) if generation is None else (generation.removed_at, generation.version)
 

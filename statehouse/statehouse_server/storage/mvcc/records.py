@@ -1,8 +1,9 @@
 """Finds the version of a key, or of all keys of an agent, at any commit_ts.
 
 A key's `LATEST` row has its last version. If that is newer than the requested commit_ts, one seek
-in the records finds the right one. Forks are searched segment by segment (lineage.py). The result
-is a `VersionRef`, which locates a version without necessarily reading its value.
+in the records finds the right one. A fork is searched one segment at a time: its own history, then
+what it inherited from each ancestor (lineage.py). The result is a `VersionRef`, which locates a
+version without necessarily reading its value.
 
 Long scans yield None periodically, so that other calls can run.
 """
@@ -99,7 +100,7 @@ class Records:
             ref = self.find(segment.agent + terminated(key), segment.through, segment.since)
             if ref is not None:
                 return masked(ref, segment)
-        # A removal deletes every key, also those that were never written.
+        # After an agent's removal every key reads as deleted, even one never written.
         return (prefix, (version, removed_at, _TOMBSTONE, 0), None) if removed_at else None
 
     def locate_in_generation(
@@ -107,7 +108,7 @@ class Records:
     ) -> VersionRef | None:
         """Like `locate_or_trimmed`, but None if the agent did not exist at `at`.
 
-        A fork that was created later has a history at `at` too, but nobody read it then.
+        A fork that was created later inherits a state at `at`, but no client could have read it.
         """
         if self._lineage.generation_at(agent_key(namespace, agent_id), at) is None:
             return None
@@ -277,7 +278,7 @@ class Records:
     ) -> Iterator[int | None]:
         """Yields the commit_ts of each write to a key with `prefix`, and None for other rows.
 
-        It covers the whole generation that the agent had at `at`, including later writes.
+        It includes writes after `at`, until the agent is removed.
         """
         own, *ancestors = self._lineage.segments(namespace, agent_id, at)
         removed_at = next_removal(self._rows, own.agent, at)
@@ -404,7 +405,7 @@ class Records:
 
 
 def masked(ref: VersionRef, segment: LineageSegment) -> VersionRef:
-    """Applies a segment's erasure mask to one of its versions."""
+    """Returns a version as erased if an erasure in the fork hides it, otherwise unchanged."""
     erased = segment.mask.erased(ref[0][len(segment.agent) :], ref[1]) if segment.mask else None
     return ref if erased is None else (ref[0], *erased)
 

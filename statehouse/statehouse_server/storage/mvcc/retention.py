@@ -23,9 +23,9 @@ class Retention:
         return RetentionPolicy(self._rows, Commits(self._rows), 0).rules(namespace)
 
     def preview(self, namespace: str, rule: Rule, now_us: int) -> Iterator[Trimmed | None]:
-        """Yields None while scanning, then what this rule would trim within an hour.
+        """Yields None while scanning, then what this rule would have trimmed an hour from now.
 
-        Nothing is trimmed within that deduplication window, as a client may still retry a commit.
+        It looks ahead because commits are kept for at least an hour, to deduplicate retries.
         """
         now_us += limits.DEDUP_WINDOW_US
         scope = rule.agent_prefix, rule.key_prefix

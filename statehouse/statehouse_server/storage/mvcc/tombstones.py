@@ -3,7 +3,7 @@
 Readers fill a per-node cache of key ranges without values. The store reports each key that gains a
 value before any view can see it, so a view never skips a live key.
 
-The `LIVE` table lists the keys that have a value now. A view is older: keys deleted since then
+The `LIVE` table lists the keys that have a value now. A view may be older: keys deleted since then
 still had a value in it, so the later events are searched for deletes. They are read after `LIVE`,
 so that no delete is missed between the two reads.
 """

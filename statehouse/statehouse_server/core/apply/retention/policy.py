@@ -1,4 +1,4 @@
-"""Decides which versions rules, labels, forks, cursors and stored results require to be kept."""
+"""Decides which versions to keep for retention rules, labels, forks, cursors and retries."""
 
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
@@ -81,7 +81,7 @@ class RetentionPolicy:
         return end
 
     def is_skip_needed(self, row: EventOperationRow, committed_at_us: int) -> bool:
-        """Whether an event with only a skipped create of this key must be kept."""
+        """Whether to keep an event whose only operation was a create of this existing key."""
         since_us = self._retention_cutoff_us(row)
         return since_us is None or committed_at_us >= since_us
 
@@ -90,7 +90,7 @@ class RetentionPolicy:
         rule = self._rule(row)
         if rule is None or rule.keeps_all or row.key in system_records.NEVER_TRIMMED:
             return None
-        # Without them a later merge cannot tell which changes two agents already share.
+        # Without merge labels a later merge cannot tell which changes two agents already share.
         if is_merge_label(row.key) and self._commits.level >= feature_levels.RETAINED_MERGE_LEVEL:
             return None
         return self._now_us - max(rule.duration_us, limits.DEDUP_WINDOW_US)
@@ -119,7 +119,7 @@ class RetentionPolicy:
         return Replacement(newer_ts, at_us, newer[0], watermarks.is_trimmed_with_event(newer[1]))
 
     def _removed(self, agent: bytes, commit_ts: int) -> Replacement | None:
-        """Returns the removal that ended the generation that a commit belongs to."""
+        """Returns the agent's first removal after a commit, if there is one."""
         if not self._commits.removals:
             return None
         removed_at = next_removal(self._rows, agent, commit_ts)

@@ -72,7 +72,11 @@ class Trimming:
         sweep: Sweep,
         rules: Mapping[str, list[Rule]] | None = None,
     ) -> None:
-        """`horizon` comes from `Sessions.horizon`. See `RetentionPolicy` for `rules`."""
+        """See `RetentionPolicy` for `rules`.
+
+        `horizon` is the time from which commits must be kept to deduplicate retries, and whether
+        that time will advance soon.
+        """
         self.puts: dict[tuple[Table, bytes], bytes] = {}
         self.deletes: dict[tuple[Table, bytes], None] = {}
         self.sweep = sweep
@@ -154,7 +158,7 @@ class Trimming:
         ):
             self.trimmed.unread += 1
             replacements = [None]
-        # Some events contain only skipped creates.
+        # Some events contain only creates that were skipped because the key existed.
         skipped = [action.skipped for action in event.actions if action.skipped]
         at_us, is_skip_needed = event.committed_at_us, self._policy.is_skip_needed
         is_needed = (
@@ -270,7 +274,7 @@ class Trimming:
         )
 
     def _is_covered(self, agent: bytes, key: bytes, commit_ts: int, version: int) -> bool:
-        """Whether the previous version is trimmed and belongs to the same generation."""
+        """Whether the previous version is trimmed, and the agent was not removed in between."""
         before, before_ts = self._last.get(key) or watermarks.last_trimmed(self._rows, key)
         if before != version - 1:
             # This seek crosses RocksDB tombstones, so it must be rare.
