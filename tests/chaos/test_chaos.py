@@ -1,4 +1,7 @@
-"""G1-G8: a real cluster keeps its guarantees under faults, according to both checkers."""
+"""A real cluster keeps its guarantees under faults, according to both checkers.
+
+Covers G1 to G8 of docs/guarantees.md.
+"""
 
 import json
 import subprocess

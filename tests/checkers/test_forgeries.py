@@ -17,7 +17,7 @@ VISIBLE_TO_BOTH = sorted(
 
 
 def forged(name, count):
-    """Return `count` forged histories of one kind, from the first seeds that are suitable."""
+    """Return `count` forged histories of one kind, skipping seeds where it does not apply."""
     runs = []
     for seed in range(count * 20):
         rng = random.Random(f"{name} {seed}")

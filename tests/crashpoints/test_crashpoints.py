@@ -1,4 +1,7 @@
-"""G1, G4, G6, G9: a node killed at any system call recovers all acknowledged writes."""
+"""A node killed at any system call recovers all acknowledged writes.
+
+Covers G1, G4, G6 and G9 of docs/guarantees.md.
+"""
 
 import json
 import random

@@ -1,4 +1,4 @@
-"""Checks each integration against each generic operation, and against `erase_on_delete`.
+"""Checks each integration with fork, merge, rollback, erasure and other client operations.
 
 Data must read exactly as it was written, or the operation is rejected before it writes, or the read
 raises a typed error or skips exactly what was erased. LangGraph has its own tests.
@@ -298,7 +298,7 @@ async def test_a_removed_name_starts_empty(client, kind):
 
 @pytest.mark.parametrize("kind", ALL)
 async def test_reads_need_no_version_that_retention_may_trim(client, kind):
-    """Retention trims only replaced versions, and erasing exactly those is deterministic."""
+    """Simulates retention deterministically, by erasing every superseded version."""
     driver = kind(client, "s")
     await add_texts(driver, "a", LARGE, "x")
     for row in await client.scan_prefix(driver.agent_id, ""):

@@ -1,4 +1,4 @@
-"""The engine's limits on values and names do not reach the users of any integration."""
+"""The server's limits on values and names do not reach the users of any integration."""
 
 import os
 from types import SimpleNamespace

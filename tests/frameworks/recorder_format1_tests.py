@@ -1,4 +1,4 @@
-"""recorder_format1_run.json is `application`, recorded by the last release that wrote format 1."""
+"""Replays recorder_format1_run.json: a run of `application` in the legacy recording format."""
 
 from __future__ import annotations
 

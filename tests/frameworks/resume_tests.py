@@ -1,4 +1,4 @@
-"""The line of code of a resume point continues the fork right after its step."""
+"""The code that a resume point suggests continues the fork right after that step."""
 
 import ast
 import threading

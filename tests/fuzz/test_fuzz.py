@@ -1,4 +1,7 @@
-"""G10: untrusted input raises only typed errors, in bounded memory and time."""
+"""Untrusted input raises only typed errors, in bounded memory and time.
+
+Covers G10 of docs/guarantees.md.
+"""
 
 import os
 import re

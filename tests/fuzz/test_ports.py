@@ -1,4 +1,7 @@
-"""G10: input on a node's ports is never executed, and the node keeps serving."""
+"""Input on a node's ports is never executed, and the node keeps serving.
+
+Covers G10 of docs/guarantees.md.
+"""
 
 import os
 import pickle

@@ -36,7 +36,7 @@ class Tenant:
         return start(method.request(**fields), metadata=self._headers, timeout=120)
 
     def commit(self, *operations, **op_id):
-        """Start a commit, by default with the next op id. Returns a future."""
+        """Start a commit, by default with the next idempotency key. Returns a future."""
         op_id = op_id or {"client_id": self._client_id, "sequence": next(self._sequences)}
         return self.start("Commit", op_id=op_id, operations=operations)
 

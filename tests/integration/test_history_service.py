@@ -66,7 +66,7 @@ class RawClient:
                     self.leader, STATE["Commit"], op_id=op_id, operations=operations, **fields
                 )
             except grpc.RpcError as error:
-                # A stalled leader may have been replaced; the op ID makes the retry idempotent.
+                # A stalled leader may have been replaced; the idempotency key makes the retry safe.
                 if error.code() not in (CODE.UNAVAILABLE, CODE.FAILED_PRECONDITION):
                     raise
                 self.leader = self.find_leader()

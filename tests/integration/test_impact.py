@@ -1,4 +1,4 @@
-"""Observations, links, and the search for the readers of a version."""
+"""Provenance (`observe` and `link`), and the search for the readers of a version."""
 
 import asyncio
 import json
@@ -79,6 +79,7 @@ def test_observations_beyond_the_limit_are_marked_as_omitted(client):
 
 
 def test_a_link_resolves_to_later_commits_of_the_same_generation(client):
+    """It ignores the commits of an earlier or later agent with the same name."""
     client.put("thread", "step/1/a", "earlier generation")
     client.remove_agent("thread")
     with client.begin_transaction() as tx:

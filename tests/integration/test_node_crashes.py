@@ -1,4 +1,7 @@
-"""G1, G6: acknowledged writes survive kill -9 of any node exactly once, and replicas agree."""
+"""Acknowledged writes survive kill -9 of any node exactly once, and replicas agree.
+
+Covers G1, G6 and G8 of docs/guarantees.md.
+"""
 
 import random
 import threading
@@ -71,7 +74,7 @@ def test_random_kills_lose_and_duplicate_nothing(fresh_cluster: StartCluster, se
 @pytest.mark.timeout(300)
 @pytest.mark.essential
 def test_waiting_client_commits_after_the_leader_dies(fresh_cluster: StartCluster) -> None:
-    """G8. `scripts/bench.py` checks how long the failover takes."""
+    """Covers guarantee G8. `scripts/bench.py` checks how long the failover takes."""
     cluster = fresh_cluster(nodes=3)
     with Statehouse(cluster.endpoints, timeout=60) as client:
         for number in range(LEADER_KILLS):

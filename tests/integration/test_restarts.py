@@ -1,4 +1,7 @@
-"""G4: versions and commit_ts continue across restarts of one, two and all nodes."""
+"""Versions and commit_ts continue across restarts of one, two and all nodes.
+
+Covers G4 of docs/guarantees.md.
+"""
 
 import pytest
 

@@ -79,7 +79,7 @@ def test_clients_keep_writing_during_a_rolling_upgrade(
         upgrade(cluster, 3)
         eventually(lambda: client.cluster.status().level == LEVEL, description="the level raised")
         first_after = client.put("upgrade", "raised", True)
-        # The leader may have changed; retrying is safe because the op ID is the same.
+        # The leader may have changed; retrying is safe with the same idempotency key.
         eventually(
             lambda: write_twice(cluster, 2) == "", description="the new action to be accepted"
         )

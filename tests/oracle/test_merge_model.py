@@ -1,4 +1,4 @@
-"""Random forks and merges, also through third agents, against a model without bases or labels."""
+"""Random forks and merges, also through third agents, against a model without merge bases."""
 
 import time
 from random import Random

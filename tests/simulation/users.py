@@ -132,7 +132,7 @@ class User:
         request = _request(operation)
         if self._world.options.tallies and not unconditional:
             self._world.tallies.add_to(request, random)
-        # Protobuf messages can be concatenated: the SDK adds the op id.
+        # Protobuf messages can be concatenated: the SDK adds the idempotency key (`op_id`).
         pending = PendingCommit(self._session, [request.SerializeToString()])
         self._send(pending, operation, _TRIES, callback)
 

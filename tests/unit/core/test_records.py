@@ -364,7 +364,7 @@ def test_rejection_is_deduplicated_like_a_conflict(store, writer):
     late = writer.submit(system_operation(Label("l", 2)))
     first = rejected(store, late)
     apply(store, writer.submit(write("k")))
-    # The point is in the past now, but this op id already has its result.
+    # The point is in the past now, but this idempotency key already has its result.
     assert rejected(store, late) == first
 
 

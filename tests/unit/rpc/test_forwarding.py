@@ -35,7 +35,7 @@ def route(node, value):
 
 @asynccontextmanager
 async def pair(tmp_path):
-    """A leader, and a follower whose client sends no route."""
+    """A leader, and a follower whose client sends no routing header."""
     async with serving(tmp_path / "leader") as leader, serving(tmp_path / "follower") as follower:
         follow(follower, leader.address)
         follower.metadata = ()

@@ -45,6 +45,8 @@ def test_quota_error_of_a_stream_is_delayed_too():
 
 
 def test_expanding_requests_are_processed_one_at_a_time():
+    """These are requests that take many times their size in memory once decoded."""
+
     async def scenario():
         in_flight = []
 

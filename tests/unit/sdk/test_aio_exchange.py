@@ -1,4 +1,4 @@
-"""The asyncio exchange batches concurrent calls and routes each reply to its caller."""
+"""The asyncio `Exchange` stream batches concurrent calls and routes each reply to its caller."""
 
 import asyncio
 import time

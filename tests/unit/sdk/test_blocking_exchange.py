@@ -1,4 +1,4 @@
-"""The blocking exchange batches concurrent calls and routes each reply to its caller."""
+"""The blocking `Exchange` stream batches concurrent calls and routes replies to their callers."""
 
 import threading
 import time
@@ -150,6 +150,7 @@ class TestOneStream:
     def test_caller_that_does_not_return_is_awaited_once_and_briefly(
         self, wire, exchange, monkeypatch
     ):
+        """A batch waits for the previous batch's threads to call again, but only up to HOLD_S."""
         monkeypatch.setattr(exchange_module, "HOLD_S", 0.02)
         reply_in_one_batch(wire, exchange, 3)
         callers = [Caller(exchange) for _ in range(2)]

@@ -1,4 +1,4 @@
-"""Op ids are unique and consecutive, and acknowledged only when no retry is possible."""
+"""Op ids (idempotency keys) are unique, consecutive, and acknowledged only after all retries."""
 
 import random
 import threading

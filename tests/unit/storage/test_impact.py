@@ -1,4 +1,4 @@
-"""Observations in the log: feature levels, retries and retention."""
+"""Reads recorded by `observe`, with feature levels, retries and retention."""
 
 import pytest
 from msgspec import structs

@@ -1,3 +1,5 @@
+"""Bootstrap decisions. A node prepares an initial configuration, and then commits it."""
+
 import itertools
 from random import Random
 

@@ -10,7 +10,7 @@ REMOVED = Member("B", "uuid of an earlier B", "B:9", "B:9")
 
 @pytest.fixture
 def cluster():
-    """A reaches only B's former disk, which responds under the name of its successor."""
+    """A reaches only a node on B's old data directory, which has the same name as the new B."""
     cluster = RaftCluster("ABC")
     yield cluster
     cluster.close()

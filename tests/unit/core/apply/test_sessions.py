@@ -42,7 +42,7 @@ def make_txn(sequence, *operations, client=1, **options):
 
 
 def advance_time(store, at_us):
-    """Advances time with two commits of another client, the second past the first one's window."""
+    """Advances time with two commits of another client, more than a retry window apart."""
     send(store, make_txn(1, client=98), at_us=at_us, born_at=store.head.commit_ts)
     send(store, make_txn(1, client=99), at_us=at_us, born_at=store.head.commit_ts)
 
@@ -123,7 +123,7 @@ def test_stored_results_of_one_log_entry_share_a_row(store):
 
 
 def test_stored_result_is_found_after_rows_that_lack_it(store):
-    """Late sequences create intermediate rows whose highest sequence exceeds the one sought."""
+    """A result is found even if sequence numbers arrived out of order, in several rows."""
     for late in ((9, 1), (5,), (7, 2), (3,)):
         store.apply(entry_body(*[submission(make_txn(number)) for number in late]))
     assert [send(store, make_txn(number)).commit_ts for number in (1, 2, 3, 5, 7, 9)] == [

@@ -108,7 +108,7 @@ class TestValues:
         log.commit(
             write_with_ttl("k"), write("k"), write_with_ttl("j"), write_with_ttl("j", 2 * TTL_US)
         )
-        assert [end.number for end in log.expirations()] == [START_US + 2 * TTL_US]
+        assert [expiration.number for expiration in log.expirations()] == [START_US + 2 * TTL_US]
 
     def test_inherited_value_does_not_expire_in_the_fork(self, log):
         log.commit(write_with_ttl("k"))

@@ -31,7 +31,7 @@ def get(call_id, **fields):
 
 
 def commit(call_id, text="1", sequence=None, key="k", **fields):
-    """A commit call whose op id has the same number as the call."""
+    """A commit call whose idempotency key (`op_id`) has the same number as the call."""
     op_id = {"client_id": CLIENT, "sequence": sequence or call_id}
     return {
         "id": call_id,

@@ -1,4 +1,4 @@
-"""What a client read from a removed agent does not hold for a fork that reuses its name."""
+"""Reads of a removed agent fail as preconditions on a fork that reuses its name."""
 
 import pytest
 

@@ -78,7 +78,7 @@ def test_response_includes_results_where_present():
         OperationResult(0, key="log/1"),
         OperationResult(1, number=0),
         OperationResult(2, skipped=True),
-        OperationResult(3),  # a sum that was erased since
+        OperationResult(3),  # an increment whose result has since been erased
     )
     response = committed_to_wire(Committed(7, 1, (1, 1, 1, 1), results))
     kinds = [(action.operation, action.WhichOneof("result")) for action in response.results]

@@ -111,7 +111,7 @@ def test_history_verifies_with_erasures_around_a_removal(history):
 
 
 def test_verification_stays_on_the_fast_path_during_trimming(history, monkeypatch):
-    """Records are looked up one by one, which is much slower, only if the two sums differ."""
+    """The slow record-by-record check runs only if the event and record checksums differ."""
     monkeypatch.setattr("statehouse_server.storage.table_rows.YIELD_AFTER_ROWS", 1)
     lookups = []
     monkeypatch.setattr(Verification, "_check_record", lambda *args: lookups.append(args) or 0)
