@@ -18,6 +18,7 @@ from click.types import convert_type
 from statehouse_cluster import addresses
 from statehouse_cluster.settings import HEARTBEATS_PER_ELECTION_MIN
 
+from statehouse_server.core import limits
 from statehouse_server.logs import FORMATS, LEVELS
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -274,6 +275,15 @@ class NodeConfig:
         "MIB",
         "Disk space to keep free, in MiB. Below it, writes are rejected and reads continue. 0 "
         "means 2% of the disk, at least 512 and at most 4096.",
+    )
+    cache_size_mib: int = _setting(
+        limits.CACHE_BYTES_DEFAULT // 2**20,
+        "--cache-size-mib",
+        "STATEHOUSE_CACHE_SIZE_MIB",
+        click.IntRange(16, 1_048_576),
+        "MIB",
+        "Memory for the block cache, in MiB; at least 16. It holds recently read data, indexes "
+        "and filters. The operating system caches the files as well.",
     )
     http_listen: str = _setting(
         "",

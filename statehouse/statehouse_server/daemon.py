@@ -48,6 +48,7 @@ from statehouse_server.node.monitor import Monitor
 from statehouse_server.node.monitoring.http import Authenticator, HttpServer
 from statehouse_server.node.node import Node, bounds
 from statehouse_server.rpc.server import BindError, RpcServer, check_safe_to_expose
+from statehouse_server.storage import options
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
 
 EXIT_STARTUP_FAILED = 1
@@ -147,6 +148,7 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
     if settings.log_format == "text":
         click.echo(banner(settings, str(bound_address), version(), git_sha()), nl=False)
     clock = process.Clock()
+    options.set_cache_size(settings.cache_size_mib * 1024 * 1024)
     files = NodeFiles(
         None if settings.use_memory else settings.data_dir,
         settings.name,

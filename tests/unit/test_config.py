@@ -171,6 +171,14 @@ def test_disk_reserve_is_an_integer(tmp_path):
             load_config(flags={"disk_reserve_mib": invalid})
 
 
+def test_cache_size_default_and_validation(tmp_path):
+    assert load_config().cache_size_mib == 64
+    assert load_config(file=write_config(tmp_path, "cache_size_mib = 2048")).cache_size_mib == 2048
+    for invalid in ("1GB", "0", "15", "9" * 10):
+        with pytest.raises(ConfigError, match="cache_size_mib"):
+            load_config(flags={"cache_size_mib": invalid})
+
+
 def test_max_stale_read_time_default_and_validation():
     assert load_config().max_stale_read_time_s == 300
     assert load_config(flags={"max_stale_read_time_s": "0"}).max_stale_read_time_s == 0

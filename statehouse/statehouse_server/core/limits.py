@@ -178,6 +178,9 @@ DISK_RESERVE_BYTES_MIN: Final = 512 * 1024 * 1024
 DISK_RESERVE_BYTES_MAX: Final = 4 * 1024 * 1024 * 1024
 """Upper bound of that reserve, for large disks."""
 
+CACHE_BYTES_DEFAULT: Final = 64 * 1024 * 1024
+"""Memory for the block cache, unless `cache_size_mib` is set."""
+
 RESULT_EXPIRY_ENTRIES_MAX: Final = 4
 """Earlier log entries whose expired results are deleted while one log entry is applied."""
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import NamedTuple
 
 from rocksdict import (
@@ -16,9 +15,9 @@ from rocksdict import (
 )
 
 from statehouse_server.core.keys import Table
+from statehouse_server.core.limits import CACHE_BYTES_DEFAULT
 
-_CACHE_BYTES = 48 * 1024 * 1024
-_ROW_CACHE_BYTES = 16 * 1024 * 1024
+_ROW_CACHE_BYTES_MAX = 16 * 1024 * 1024
 _WRITE_BUFFERS_BYTES = 32 * 1024 * 1024
 _TABLE_WRITE_BUFFER_BYTES = 16 * 1024 * 1024
 _WAL_BYTES = 64 * 1024 * 1024
@@ -64,6 +63,32 @@ class Sizes(NamedTuple):
         return cls(size_bytes, file_bytes, min(size_bytes, _BASE_LEVEL_BYTES_MAX))
 
 
+class _Caches(NamedTuple):
+    """The read caches, which all databases and tables of a process share."""
+
+    blocks: Cache
+    """Holds data, index and filter blocks."""
+    rows: Cache
+    """A few keys get most reads, and each would take a whole block of about thirty rows."""
+
+    @classmethod
+    def of_size(cls, size_bytes: int) -> _Caches:
+        row_bytes = min(size_bytes // 4, _ROW_CACHE_BYTES_MAX)
+        # RocksDB's default cache has many shards, and a block larger than a shard, such as the
+        # filter of a large file, is read again for every get. This type has few shards.
+        return cls(Cache.new_hyper_clock_cache(size_bytes - row_bytes, 0), Cache(row_bytes))
+
+
+_caches = _Caches.of_size(CACHE_BYTES_DEFAULT)
+
+
+def set_cache_size(size_bytes: int) -> None:
+    """Sets the total size of the read caches of the databases that this process opens next."""
+    # A clock cache cannot grow far beyond its initial capacity, so it is replaced, not resized.
+    global _caches
+    _caches = _Caches.of_size(size_bytes)
+
+
 def database(create: bool) -> Options:
     """Returns the database-wide options, which bound memory use regardless of database size.
 
@@ -89,16 +114,8 @@ def database(create: bool) -> Options:
     options.set_max_log_file_size(_LOG_FILE_BYTES)
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)
-    options.set_row_cache(_row_cache)
+    options.set_row_cache(_caches.rows)
     return options
-
-
-# One cache for all tables. RocksDB's default cache has many shards, and a block larger than a
-# shard, such as the filter of a large file, is read again for every get. This type has few shards.
-_new_block_cache = partial(Cache.new_hyper_clock_cache, _CACHE_BYTES, 0)
-_cache = _new_block_cache()
-# A few keys get most reads, and each takes a whole block of about thirty rows: cache rows too.
-_row_cache = Cache(_ROW_CACHE_BYTES)
 
 
 def table(table_id: Table, sizes: Sizes) -> Options:
@@ -122,7 +139,7 @@ def _block_options(table: Table) -> BlockBasedOptions:
     Unpartitioned, each would take megabytes and evict data blocks whenever it is read.
     """
     blocks = BlockBasedOptions()
-    blocks.set_block_cache(_cache)
+    blocks.set_block_cache(_caches.blocks)
     blocks.set_block_size(_BLOCK_BYTES)
     blocks.set_cache_index_and_filter_blocks(True)
     blocks.set_pin_l0_filter_and_index_blocks_in_cache(True)

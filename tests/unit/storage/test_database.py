@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rocksdict import Options, Rdict
 from statehouse_server.core.keys import Table
+from statehouse_server.core.limits import CACHE_BYTES_DEFAULT
 from statehouse_server.storage import options
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
@@ -105,16 +106,34 @@ def test_database_with_other_tables_is_rejected(tmp_path):
 @pytest.fixture
 def empty_cache(monkeypatch):
     """The block cache is shared by the whole process, so earlier tests may have filled it."""
-    monkeypatch.setattr(options, "_cache", options._new_block_cache())
+    monkeypatch.setattr(options, "_caches", options._Caches.of_size(CACHE_BYTES_DEFAULT))
 
 
 def test_cache_holds_large_blocks(empty_cache, database):
     """Every get consults the filter of a large file, so it must not be reread from disk."""
     database.write([(Table.EVENTS, b"k", os.urandom(4_000_000))], [])
     database._tables[Table.EVENTS].flush()
-    before = options._cache.get_usage()
+    before = options._caches.blocks.get_usage()
     database.get(Table.EVENTS, b"k")
-    assert options._cache.get_usage() - before > 4_000_000
+    assert options._caches.blocks.get_usage() - before > 4_000_000
+
+
+@pytest.mark.parametrize("size_mib", [16, 32])
+def test_reads_fill_the_configured_cache_and_no_more(empty_cache, tmp_path, size_mib):
+    options.set_cache_size(size_mib * 2**20)
+    database = Database(tmp_path / "db", create=True)
+    keys = [b"%05d" % number for number in range(4_000)]
+    try:
+        database.write([(Table.RECORDS, key, os.urandom(9_000)) for key in keys], [])
+        database.flush()
+        assert all(database.get(Table.RECORDS, key) for key in keys)
+        cached_mib = sum(cache.get_usage() for cache in options._caches) / 2**20
+        assert 0.8 * size_mib < cached_mib < 1.02 * size_mib
+        # Indexes and filters are in the cache: the open files themselves hold next to nothing.
+        records = database._tables[Table.RECORDS]
+        assert records.property_int_value("rocksdb.estimate-table-readers-mem") < 16 * 1024
+    finally:
+        database.release()
 
 
 def test_missing_database_is_rejected_and_not_created(tmp_path):
