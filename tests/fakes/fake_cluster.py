@@ -158,6 +158,12 @@ class FakeNode:
 
     def _handle_call(self, call, context):
         kind = call.WhichOneof("call")
+        if kind not in CALLS:
+            # Like an older release, so that scans use their own streams.
+            self.calls.append("unknown")
+            text = f"call {call.id} is of an unknown kind"
+            error = common.ErrorDetails(reason=common.REASON_INVALID_ARGUMENT, message=text)
+            return state.Reply(id=call.id, error=error)
         method = CALLS[kind]
         self.calls.append(method)
         step = self._scripts[method].popleft() if self._scripts[method] else None

@@ -24,6 +24,7 @@ from statehouse import (
     OverloadedError,
     PermissionDeniedError,
     Quota,
+    Scan,
     Statehouse,
     StatehouseError,
     TransactionError,
@@ -58,6 +59,14 @@ def denied(call, *arguments, **options):
         error = error.cause
     assert isinstance(error, PermissionDeniedError)
     return f"{error.user} {error.verb} {error.scope}"
+
+
+def test_short_range_reads_need_permission_for_every_agent(secure):
+    with secure.client("clerk") as clerk:
+        assert denied(clerk.list_keys, "bob") == "clerk read default/bob"
+        assert denied(clerk.scan_prefix, "bob", "") == "clerk read default/bob"
+        queries = Scan("bill-0", ""), Scan("bob", "")
+        assert denied(clerk.read, *queries) == "clerk read default/bob"
 
 
 def test_erasure_reports_and_erases_only_permitted_agents(secure):

@@ -3,9 +3,10 @@
 import threading
 from collections.abc import Callable
 
+from statehouse._session.session import Session
 from statehouse.testing import LocalCluster
 
-from statehouse import ConflictError, Statehouse, TooLargeError, TransactionError
+from statehouse import ConflictError, Get, Statehouse, TooLargeError, TransactionError
 from tests.conftest import StartCluster
 from tests.helpers.agents import put
 from tests.helpers.waiting import eventually
@@ -149,3 +150,19 @@ def test_graceful_leader_stop_fails_no_call_on_open_streams(
         rejected = {value for writer in writers.outcomes.values() for value in writer.rejected}
         assert rejected == set()
         check_history(client, writers.outcomes)
+
+
+def test_only_long_scans_open_a_stream(cluster: LocalCluster, agent_id: str, monkeypatch) -> None:
+    streams, stream = [], Session.stream
+    monkeypatch.setattr(Session, "stream", lambda *call: streams.append(call[1]) or stream(*call))
+    keys = [f"k{number:03}" for number in range(600)]
+    with Statehouse(cluster.endpoints) as client:
+        with client.begin_transaction() as tx:
+            for key in keys:
+                tx.write(agent_id, key, 1)
+        assert client.list_keys(agent_id, limit=2) == keys[:2]
+        assert [result.key for result in client.scan_prefix(agent_id, "k599")] == ["k599"]
+        assert client.read(Get(agent_id, "k000"))[0].value == 1
+        assert streams == []
+        assert [result.key for result in client.scan_prefix(agent_id, "")] == keys
+        assert streams == ["Scan"]

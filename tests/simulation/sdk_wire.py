@@ -37,6 +37,8 @@ class Next(_Step):
 class SimulatedWire:
     """The SDK's transport: every call becomes a step."""
 
+    has_exchange = False
+
     async def call(self, address, spec, request, timeout_s):
         return await Call(spec.method.name, address, request, timeout_s)
 

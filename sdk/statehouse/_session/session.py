@@ -188,16 +188,26 @@ class Session:
             return response
 
     async def collect(self, request: Any) -> list[Any]:
-        """Return all messages of a finite stream from one attempt, so they share one commit_ts."""
+        """Return all messages of a finite stream from one attempt, so they share one commit_ts.
+
+        A short result arrives on the exchange, which saves opening a stream.
+        """
         name = method_of(request)
         retry = self.retry_state(name)
+        stale = is_stale(request)
 
-        async def attempt(address: str, *_: object) -> list[Any]:
+        async def attempt(address: str, *call: Any) -> list[Any]:
+            if name in FIELDS and self._transport.has_exchange:
+                response = await self._transport.call(address, *call)
+                if response is not None:
+                    if stale:
+                        self._note_seen(response)
+                    return [response]
             timeout_s = retry.time_left_s(time.monotonic())
             return [message async for message in self.stream(name, address, request, timeout_s)]
 
         messages: list[Any] = await self.unary(
-            name, request, stale=is_stale(request), retry=retry, attempt=attempt
+            name, request, stale=stale, retry=retry, attempt=attempt
         )
         return messages
 

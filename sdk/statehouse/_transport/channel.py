@@ -11,7 +11,7 @@ from statehouse_proto.services import CLUSTER_SERVICE, Method, methods
 from statehouse_proto.v2 import cluster_pb2 as cluster
 
 from statehouse import _certificate_expiry
-from statehouse._transport import forked_process, grpc_setup, routes, status_codes
+from statehouse._transport import forked_process, framing, grpc_setup, routes, status_codes
 from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse._transport.framing import ExchangeClosed, ReplyLost, TooLargeForExchange
 from statehouse.config import Credentials
@@ -60,6 +60,8 @@ ABANDONED_MAX: Final = 3
 
 _DNS_ERRORS: Final = ("DNS resolution failed", "errors resolving")
 """How different releases of gRPC report a name that does not resolve."""
+
+_EXCHANGE_FIELDS: Final = frozenset(framing.FIELDS.values())
 
 _STATUS: Final = methods(CLUSTER_SERVICE)["Status"]
 
@@ -118,8 +120,8 @@ class NodeChannel:
         """When a call last completed or timed out. Minus infinity after the connection broke."""
         self.is_unresolved = False
         """Whether the last check failed in DNS. gRPC then backs off for up to two minutes."""
-        self.has_exchange = True
-        """Whether the node implements Exchange."""
+        self.exchange_fields = _EXCHANGE_FIELDS
+        """The kinds of calls that the node accepts on an exchange, as far as is known."""
         self._exchange: Any = None
         self._callables: dict[str, Any] = {}
 
@@ -163,6 +165,7 @@ class ChannelPool(Generic[C]):
 
     client: ClassVar[str]
     """The name of the client's class, for errors."""
+    has_exchange: ClassVar[bool] = True
 
     def __init__(self, credentials: Credentials | None) -> None:
         self._lock = threading.Lock()
@@ -185,7 +188,10 @@ class ChannelPool(Generic[C]):
         """
 
     async def call(self, address: str, spec: CallSpec, request: Any, timeout_s: float) -> Any:
-        """Make one attempt of a unary call. Raises FailedAttempt."""
+        """Make one attempt of a call with a single response. Raises FailedAttempt.
+
+        For a streaming method, returns None unless the exchange can carry the whole result.
+        """
         channel = self._channels.get(address) or self.channel(address)
         now_s = time.monotonic()
         deadline_s = now_s + timeout_s
@@ -194,7 +200,7 @@ class ChannelPool(Generic[C]):
             if probe or not (channel.is_connected(now_s) or (field and self._is_checked(channel))):
                 channel = await (self.connect if probe else self.reconnect)(address, timeout_s)
                 timeout_s = _remaining_s(deadline_s)
-            while field is not None and channel.has_exchange:
+            while field is not None and field in channel.exchange_fields:
                 try:
                     reply = await channel.call_on_exchange(field, request, timeout_s)
                 except ExchangeClosed:
@@ -209,12 +215,19 @@ class ChannelPool(Generic[C]):
                 except ReplyLost as error:
                     if not error.unknown_method:
                         raise self._reply_lost(channel, error) from None
-                    channel.has_exchange = False
+                    channel.exchange_fields = frozenset()
                     break
-                if reply.HasField("error"):
+                if reply.HasField(field):
+                    channel.used_s = time.monotonic()
+                    return getattr(reply, field)
+                if framing.is_unknown_call(reply):
+                    channel.exchange_fields -= {field}
+                elif reply.HasField("error"):
                     raise status_codes.exchange_failure(reply.error, reply.code, channel.address)
                 channel.used_s = time.monotonic()
-                return getattr(reply, field)
+                break
+            if method.server_streaming:
+                return None
             response = await channel.call_unary(method, request, _remaining_s(deadline_s))
         except grpc.RpcError as error:
             raise self.failure(channel, error) from None
@@ -397,7 +410,7 @@ class ChannelPool(Generic[C]):
             return failure
         channel.used_s = -math.inf
         # The node may restart with another release.
-        channel.has_exchange = True
+        channel.exchange_fields = _EXCHANGE_FIELDS
         return failure
 
     def _reply_lost(self, channel: C, error: ReplyLost) -> FailedAttempt:

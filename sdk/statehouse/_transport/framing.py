@@ -4,11 +4,19 @@ from typing import Any, Final
 
 import grpc
 from statehouse_proto.services import STATE_SERVICE, methods
+from statehouse_proto.v2 import state_pb2 as state
 from statehouse_proto.varints import varint
 
 METHOD: Final = methods(STATE_SERVICE)["Exchange"]
 
-FIELDS: Final = {"Commit": "commit", "Get": "get", "GetMany": "get_many"}
+FIELDS: Final = {
+    "Commit": "commit",
+    "Get": "get",
+    "GetMany": "get_many",
+    "ListKeys": "list_keys",
+    "Scan": "scan",
+    "ReadMany": "read_many",
+}
 """The methods whose calls an exchange may carry, and the field that holds each."""
 
 FULL_BYTES: Final = 512 * 1024
@@ -42,7 +50,16 @@ class ReplyLost(Exception):
         """The node does not implement Exchange, so the call had no effect."""
 
 
-_TAGS: Final = {"commit": b"\x12", "get": b"\x1a", "get_many": b"\x22"}
+def is_unknown_call(reply: state.Reply) -> bool:
+    """Return whether the node's release does not accept this kind of call on an exchange."""
+    return reply.error.message == f"call {reply.id} is of an unknown kind"
+
+
+_LENGTH_DELIMITED: Final = 2
+_TAGS: Final = {
+    field.name: varint(field.number << 3 | _LENGTH_DELIMITED)
+    for field in state.Call.DESCRIPTOR.fields
+}
 
 
 def encode(call_id: int, field: str, request: Any) -> bytes:

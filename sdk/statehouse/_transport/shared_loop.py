@@ -22,6 +22,8 @@ _loop: asyncio.AbstractEventLoop | None = None
 class SharedTransport:
     """Runs the calls of an `AsyncTransport` on the background loop. Thread-safe."""
 
+    has_exchange = True
+
     def __init__(self, transport: AsyncTransport) -> None:
         self._transport = transport
         self.sleep = transport.sleep

@@ -1207,6 +1207,9 @@ class Call(_message.Message):
     COMMIT_FIELD_NUMBER: _builtins.int
     GET_FIELD_NUMBER: _builtins.int
     GET_MANY_FIELD_NUMBER: _builtins.int
+    LIST_KEYS_FIELD_NUMBER: _builtins.int
+    SCAN_FIELD_NUMBER: _builtins.int
+    READ_MANY_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Chosen by the client and returned in the reply, to match replies to calls."""
     @_builtins.property
@@ -1215,6 +1218,16 @@ class Call(_message.Message):
     def get(self) -> Global___GetRequest: ...
     @_builtins.property
     def get_many(self) -> Global___GetManyRequest: ...
+    @_builtins.property
+    def list_keys(self) -> Global___ListKeysRequest:
+        """These are served only if the result is short: see Reply.needs_stream. Older releases reject
+        them with INVALID_ARGUMENT.
+        """
+
+    @_builtins.property
+    def scan(self) -> Global___ScanRequest: ...
+    @_builtins.property
+    def read_many(self) -> Global___ReadManyRequest: ...
     def __init__(
         self,
         *,
@@ -1222,12 +1235,15 @@ class Call(_message.Message):
         commit: Global___CommitRequest | None = ...,
         get: Global___GetRequest | None = ...,
         get_many: Global___GetManyRequest | None = ...,
+        list_keys: Global___ListKeysRequest | None = ...,
+        scan: Global___ScanRequest | None = ...,
+        read_many: Global___ReadManyRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "commit", b"commit", "get", b"get", "get_many", b"get_many"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "commit", b"commit", "get", b"get", "get_many", b"get_many", "list_keys", b"list_keys", "read_many", b"read_many", "scan", b"scan"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "commit", b"commit", "get", b"get", "get_many", b"get_many", "id", b"id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "commit", b"commit", "get", b"get", "get_many", b"get_many", "id", b"id", "list_keys", b"list_keys", "read_many", b"read_many", "scan", b"scan"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["commit", "get", "get_many"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["commit", "get", "get_many", "list_keys", "scan", "read_many"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
@@ -1305,9 +1321,15 @@ class Reply(_message.Message):
     GET_FIELD_NUMBER: _builtins.int
     GET_MANY_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    LIST_KEYS_FIELD_NUMBER: _builtins.int
+    SCAN_FIELD_NUMBER: _builtins.int
+    READ_MANY_FIELD_NUMBER: _builtins.int
+    NEEDS_STREAM_FIELD_NUMBER: _builtins.int
     CODE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The ID of the call."""
+    needs_stream: _builtins.bool
+    """The result exceeds one message, or takes long to read. Call the streaming method instead."""
     code: _builtins.int
     """Set with error: the gRPC status code that the equivalent unary call would return."""
     @_builtins.property
@@ -1318,6 +1340,14 @@ class Reply(_message.Message):
     def get_many(self) -> Global___GetManyResponse: ...
     @_builtins.property
     def error(self) -> _common_pb2.ErrorDetails: ...
+    @_builtins.property
+    def list_keys(self) -> Global___ListKeysResponse:
+        """Each of these is the whole result."""
+
+    @_builtins.property
+    def scan(self) -> Global___ScanResponse: ...
+    @_builtins.property
+    def read_many(self) -> Global___ReadManyResponse: ...
     def __init__(
         self,
         *,
@@ -1326,13 +1356,17 @@ class Reply(_message.Message):
         get: Global___GetResponse | None = ...,
         get_many: Global___GetManyResponse | None = ...,
         error: _common_pb2.ErrorDetails | None = ...,
+        list_keys: Global___ListKeysResponse | None = ...,
+        scan: Global___ScanResponse | None = ...,
+        read_many: Global___ReadManyResponse | None = ...,
+        needs_stream: _builtins.bool = ...,
         code: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "error", b"error", "get", b"get", "get_many", b"get_many", "reply", b"reply"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "error", b"error", "get", b"get", "get_many", b"get_many", "list_keys", b"list_keys", "needs_stream", b"needs_stream", "read_many", b"read_many", "reply", b"reply", "scan", b"scan"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "commit", b"commit", "error", b"error", "get", b"get", "get_many", b"get_many", "id", b"id", "reply", b"reply"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "commit", b"commit", "error", b"error", "get", b"get", "get_many", b"get_many", "id", b"id", "list_keys", b"list_keys", "needs_stream", b"needs_stream", "read_many", b"read_many", "reply", b"reply", "scan", b"scan"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_reply: _TypeAlias = _typing.Literal["commit", "get", "get_many", "error"]  # noqa: Y015
+    _WhichOneofReturnType_reply: _TypeAlias = _typing.Literal["commit", "get", "get_many", "error", "list_keys", "scan", "read_many", "needs_stream"]  # noqa: Y015
     _WhichOneofArgType_reply: _TypeAlias = _typing.Literal["reply", b"reply"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_reply) -> _WhichOneofReturnType_reply | None: ...
 

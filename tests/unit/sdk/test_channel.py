@@ -138,3 +138,13 @@ def test_channel_is_replaced_after_a_dns_failure(monkeypatch):
         with pytest.raises(UnavailableError):
             client.cluster.status()
         assert transport.channel(address) is not first
+
+
+def test_scans_use_streams_on_a_node_whose_exchange_rejects_them(connect):
+    fake = FakeCluster(1)
+    with connect(fake.url) as client:
+        client.put("a", "k", 1)
+        for _ in range(3):
+            assert [result.value for result in client.scan_prefix("a", "")] == [1]
+        assert (fake.nodes[0].count("unknown"), fake.nodes[0].count("Scan")) == (1, 3)
+    fake.stop()

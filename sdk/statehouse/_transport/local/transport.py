@@ -92,6 +92,8 @@ class LocalTransport:
 
     client: ClassVar[str]
     """The name of the client's class, for errors."""
+    has_exchange: ClassVar[bool] = False
+    """All calls share the socket, so a stream costs no more than any other call."""
 
     def __init__(self, directory: Path, config: ClientConfig) -> None:
         self._directory = directory

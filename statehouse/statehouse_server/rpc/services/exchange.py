@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterable, Iterator, Sequence
+from collections.abc import AsyncIterable, Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -34,7 +34,7 @@ from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import TURN_S
 from statehouse_server.rpc.forwarding import Forwarder, no_longer_leader
 from statehouse_server.rpc.handlers import Context, abort_call, failure_of, with_metrics
-from statehouse_server.rpc.services import point_reads
+from statehouse_server.rpc.services import point_reads, range_reads
 from statehouse_server.rpc.services.point_reads import is_stale
 from statehouse_server.rpc.services.reads import Reads, view_key
 from statehouse_server.rpc.services.state import submission
@@ -47,9 +47,25 @@ _METHOD_OF = {
     "commit": _METHODS["Commit"],
     "get": _METHODS["Get"],
     "get_many": _METHODS["GetMany"],
+    "list_keys": _METHODS["ListKeys"],
+    "scan": _METHODS["Scan"],
+    "read_many": _METHODS["ReadMany"],
     None: _EXCHANGE,
 }
 """The method of each kind of call. None stands for a kind that this node does not know."""
+
+_CHECK_OF: dict[str, Callable[[Any], None]] = {
+    "get": point_reads.check_get,
+    "get_many": point_reads.check_get_many,
+    "list_keys": range_reads.check_range,
+    "scan": range_reads.check_range,
+    "read_many": range_reads.check_read_many,
+}
+_RANGE_READS: dict[str, range_reads.Serve] = {
+    "list_keys": range_reads.list_keys,
+    "scan": range_reads.scan,
+    "read_many": range_reads.read_many,
+}
 
 _EOF = grpc.aio.EOF  # type: ignore[attr-defined]  # stubs lack it
 
@@ -65,7 +81,7 @@ _QUOTA_PAUSE_S, _QUOTA_PAUSE_S_MAX = 0.01, 1.0
 
 
 class _Read(NamedTuple):
-    """A validated Get or GetMany."""
+    """A validated read."""
 
     call_id: int
     kind: str
@@ -244,7 +260,7 @@ class _Stream:
                     if self._caller.is_restricted:
                         self._caller.charge_read()
                     read = _read_of(call_id, kind, call, started_s)
-                    if read.request.at.time_us:
+                    if any(point.time_us for point in range_reads.points_of(read.request)):
                         # It may have to wait until the state at that time is final.
                         self._start_reads([read])
                     else:
@@ -270,7 +286,7 @@ class _Stream:
         try:
             if is_stale(first.consistency):
                 self._caller.require_recent_rules()
-            view = await self._reads.open(first, first.at)
+            view = await self._reads.open(first, *range_reads.points_of(first))
         except Exception as error:
             for read in reads:
                 self._fail(read.call_id, read.kind, read.started_s, error)
@@ -279,7 +295,10 @@ class _Stream:
             now_s = asyncio.get_running_loop().time
             pause_at_s = now_s() + TURN_S
             for read in reads:
-                await self._run_read(view, read, is_separate=len(reads) == 1)
+                if read.kind in _RANGE_READS:
+                    await self._run_range_read(view, read)
+                else:
+                    await self._run_read(view, read, is_separate=len(reads) == 1)
                 if now_s() >= pause_at_s:
                     await asyncio.sleep(0)
                     pause_at_s = now_s() + TURN_S
@@ -311,6 +330,23 @@ class _Stream:
         else:
             self._counts[read.kind].end("OK", read.started_s)
             self._caller.charge_response(self._send(response))
+
+    async def _run_range_read(self, view: StateView, read: _Read) -> None:
+        request, serve = read.request, _RANGE_READS[read.kind]
+        try:
+            await self._response_budget.wait_for_capacity()
+            for query in range_reads.queries_of(request):
+                self._caller.require_read(query.namespace, query.agent_id)
+            message = range_reads.single_message(serve, self._reads, view, request)
+        except Exception as error:
+            self._fail(read.call_id, read.kind, read.started_s, error)
+            return
+        result: dict[str, Any] = {"needs_stream": True}
+        if message is not None:
+            result = {read.kind: message}
+            self._counts[read.kind].end("OK", read.started_s)
+        reply = state_pb2.Reply(id=read.call_id, **result)
+        self._caller.charge_response(self._send(state_pb2.ExchangeResponse(replies=[reply])))
 
     # -- Outgoing replies
 
@@ -376,10 +412,9 @@ def _id_of(call: bytes) -> int:
 
 def _read_of(call_id: int, kind: str | None, call: state_pb2.Call, started_s: float) -> _Read:
     """Validate a read."""
-    if kind == "get":
-        point_reads.check_get(call.get)
-        return _Read(call_id, kind, call.get, started_s)
-    if kind == "get_many":
-        point_reads.check_get_many(call.get_many)
-        return _Read(call_id, kind, call.get_many, started_s)
-    raise invalid_argument(f"call {call_id} is of an unknown kind")
+    if kind is None:
+        # Clients recognize this text, and then use the method's own RPC.
+        raise invalid_argument(f"call {call_id} is of an unknown kind")
+    request = getattr(call, kind)
+    _CHECK_OF[kind](request)
+    return _Read(call_id, kind, request, started_s)

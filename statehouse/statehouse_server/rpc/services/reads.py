@@ -126,6 +126,14 @@ class Reads:
         verifiers = _verifiers(view, request, [request]).values()
         return all(next(verify(), _VERIFIED) is _VERIFIED for verify in verifiers)
 
+    def verification_steps(
+        self, view: StateView, request: Any, queries: Iterable[Any]
+    ) -> Iterator[None]:
+        """Verify the queried agents if the request asks for that, yielding after each step."""
+        for verify in _verifiers(view, request, queries).values():
+            yield from verify()
+            yield
+
     async def verify_read(self, view: StateView, request: Any) -> None:
         """Verify the agent that the request reads, if it asks for a verified read."""
         async for _ in self._verify_agents(view, request, [request]):

@@ -7,25 +7,24 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterator
 from functools import partial
+from typing import Any
 
 from msgspec import structs
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import feature_levels, system_records, validation
 from statehouse_server.core.keys import latest_key
-from statehouse_server.core.model import Action, Kind, Provenance, Record, Submission, Transaction
+from statehouse_server.core.model import Action, Kind, Provenance, Submission, Transaction
 from statehouse_server.core.query_results import AgentRow, HeldLease
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.filtering import readable_provenance
 from statehouse_server.rpc.auth.quotas import UserLimit
-from statehouse_server.rpc.backend import Backend, StateView
-from statehouse_server.rpc.services import point_reads, queries
-from statehouse_server.rpc.services.point_resolution import LabelScope
-from statehouse_server.rpc.services.queries import FoundRecord, page_of
+from statehouse_server.rpc.backend import Backend
+from statehouse_server.rpc.services import point_reads, range_reads
+from statehouse_server.rpc.services.queries import page_of
 from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.rpc.services.replay import Replays
-from statehouse_server.rpc.wire import commits, state
-from statehouse_server.rpc.wire.previews import truncate_record, truncate_rows
+from statehouse_server.rpc.wire import commits
 
 _WAIT_MS_MAX = 30_000
 """Shorter than the time limit of a call."""
@@ -67,75 +66,26 @@ class StateService:
             await self._reads.fill_get_many(response, view, request)
             return response
 
-    async def list_keys(self, request: state_pb2.ListKeysRequest) -> AsyncGenerator[bytes, None]:
-        names = request.namespace, request.agent_id
-        validation.check_scope(*names, request.prefix)
-        validation.check_page(request.prefix, request.page.after)
-        async with self._reads.view(request, request.at) as view:
-            at = self._reads.resolve(view, request, "at", LabelScope(*names))
+    def list_keys(self, request: state_pb2.ListKeysRequest) -> AsyncGenerator[bytes, None]:
+        range_reads.check_range(request)
+        return self._stream_range(range_reads.list_keys, request)
 
-            def build(keys: list[str]) -> state_pb2.ListKeysResponse:
-                return state_pb2.ListKeysResponse(keys=keys, served_at=at, verified=verified)
+    def scan(self, request: state_pb2.ScanRequest) -> AsyncGenerator[bytes, None]:
+        range_reads.check_range(request)
+        return self._stream_range(range_reads.scan, request)
 
-            page, verified = request.page, request.HasField("verified")
-            matches = view.keys(*names, request.prefix, at, page.after, page.reverse)
-            read, rows = (view, request, [request]), page_of(matches, page)
-            async for message in self._reads.stream_verified(*read, rows, len, build):
+    def read_many(self, request: state_pb2.ReadManyRequest) -> AsyncGenerator[bytes, None]:
+        range_reads.check_read_many(request)
+        return self._stream_range(range_reads.read_many, request)
+
+    async def _stream_range(
+        self, serve: range_reads.Serve, request: Any
+    ) -> AsyncGenerator[bytes, None]:
+        reads, queries = self._reads, range_reads.queries_of(request)
+        async with reads.view(request, *range_reads.points_of(request)) as view:
+            rows = serve(reads, view, request)
+            async for message in reads.stream_verified(view, request, queries, *rows):
                 yield message
-
-    async def scan(self, request: state_pb2.ScanRequest) -> AsyncGenerator[bytes, None]:
-        names = request.namespace, request.agent_id
-        validation.check_scope(*names, request.prefix)
-        validation.check_page(request.prefix, request.page.after)
-        async with self._reads.view(request, request.at) as view:
-            at = self._reads.resolve(view, request, "at", LabelScope(*names))
-
-            def build(records: list[Record]) -> state_pb2.ScanResponse:
-                response = state_pb2.ScanResponse(served_at=at, verified=verified)
-                for record in records:
-                    state.fill_record(response.records.add(), record.key, record)
-                return response
-
-            page, verified = request.page, request.HasField("verified")
-            matches = view.scan(*names, request.prefix, at, page.after, page.reverse)
-            rows = truncate_rows(page_of(matches, page), truncate_record, request)
-            read = view, request, [request]
-            async for message in self._reads.stream_verified(
-                *read, rows, state.record_bytes, build
-            ):
-                yield message
-
-    async def read_many(self, request: state_pb2.ReadManyRequest) -> AsyncGenerator[bytes, None]:
-        queries.check(request.queries)
-        points = [query.at for query in request.queries]
-        async with self._reads.view(request, request.at, *points) as view:
-            at = self._reads.resolve(view, request, "at", LabelScope("", ""))
-            timestamps = [self._timestamp(view, query, at) for query in request.queries]
-            reported = timestamps if any(query.HasField("at") for query in request.queries) else ()
-
-            def build(batch: list[FoundRecord]) -> state_pb2.ReadManyResponse:
-                response = state_pb2.ReadManyResponse(
-                    served_at=at, moments=reported, verified=verified
-                )
-                for query, key, record in batch:
-                    state.fill_record(response.answers.add(query=query).record, key, record)
-                return response
-
-            verified = request.HasField("verified")
-            rows = truncate_rows(
-                queries.results(view, request.queries, timestamps), FoundRecord.truncated, request
-            )
-            read = view, request, request.queries
-            async for message in self._reads.stream_verified(
-                *read, rows, FoundRecord.size_bytes, build
-            ):
-                yield message
-
-    def _timestamp(self, view: StateView, query: state_pb2.Query, default: int) -> int:
-        """The commit_ts that a query reads."""
-        if not query.HasField("at"):
-            return default
-        return self._reads.resolve(view, query, "at", LabelScope(query.namespace, query.agent_id))
 
     async def list_agents(
         self, request: state_pb2.ListAgentsRequest, caller: Caller = UNRESTRICTED

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 from contextlib import asynccontextmanager
 
 import grpc
@@ -104,6 +105,75 @@ def test_each_call_gets_a_reply_with_its_id(tmp_path):
             ]
             assert [record.value.json for record in replies[11].get_many.records] == [b"2", b"1"]
             assert {replies[7].get.served_at, replies[11].get_many.served_at} == {2}
+
+    run(scenario)
+
+
+def range_calls(**fields):
+    agent = {"namespace": "ns", "agent_id": "a"}
+    return [
+        {"id": 1, "list_keys": {**agent, **fields}},
+        {"id": 2, "scan": {**agent, **fields}},
+        {"id": 3, "read_many": {"queries": [{**agent, "prefix": ""}], **fields}},
+    ]
+
+
+@pytest.mark.parametrize("fields", [{}, {"at": {"commit_ts": 1}}, {"verified": {}}])
+def test_short_range_reads_equal_their_streams(tmp_path, monkeypatch, fields):
+    monkeypatch.setattr("statehouse_server.rpc.services.range_reads._SHORT_CPU_S", 60.0)
+
+    async def scenario():
+        async with open_exchange(tmp_path) as (node, stream):
+            await stream.round_trip(commit(1, key="k"), commit(2, key="j"))
+            calls = range_calls(**fields)
+            replies = await stream.round_trip(*calls)
+            for call, name in zip(calls, ("ListKeys", "Scan", "ReadMany"), strict=True):
+                kind = replies[call["id"]].WhichOneof("reply")
+                streamed = await node.call("state", name, **call[kind])
+                assert [getattr(replies[call["id"]], kind)] == streamed
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    "limit",
+    [
+        "core.limits.CHUNK_ROWS_MAX",
+        "core.limits.CHUNK_BYTES_MAX",
+        "rpc.services.range_reads._SHORT_CPU_S",
+    ],
+)
+def test_long_range_reads_need_a_stream(tmp_path, monkeypatch, limit):
+    async def scenario():
+        async with open_exchange(tmp_path) as (_, stream):
+            await stream.round_trip(commit(1))
+            monkeypatch.setattr(f"statehouse_server.{limit}", -1)
+            replies = await stream.round_trip(*range_calls())
+            assert all(reply.needs_stream for reply in replies.values())
+
+    run(scenario)
+
+
+def test_range_reads_with_a_long_verification_need_a_stream(tmp_path, monkeypatch):
+    monkeypatch.setattr(StateView, "verify_agent", lambda *_: itertools.repeat(None))
+
+    async def scenario():
+        async with open_exchange(tmp_path) as (_, stream):
+            replies = await stream.round_trip(*range_calls(verified={}))
+            assert all(reply.needs_stream for reply in replies.values())
+
+    run(scenario)
+
+
+def test_range_reads_are_validated(tmp_path):
+    async def scenario():
+        async with open_exchange(tmp_path) as (_, stream):
+            replies = await stream.round_trip(
+                {"id": 1, "list_keys": {"namespace": "ns"}},
+                {"id": 2, "scan": {"namespace": "ns"}},
+                {"id": 3, "read_many": {"queries": [{"namespace": "ns", "prefix": ""}]}},
+            )
+            assert set(map(reason, replies.values())) == {"REASON_INVALID_ARGUMENT"}
 
     run(scenario)
 

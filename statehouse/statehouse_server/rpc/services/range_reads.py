@@ -1,0 +1,133 @@
+"""Serves ListKeys, Scan and ReadMany from a view, as a stream or as a single message."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
+from typing import Any, Final, NamedTuple
+
+from google.protobuf.message import Message
+from statehouse_proto.v2 import state_pb2
+
+from statehouse_server.core import limits, validation
+from statehouse_server.core.model import Record
+from statehouse_server.rpc.backend import StateView
+from statehouse_server.rpc.backpressure.scheduler import TURN_S
+from statehouse_server.rpc.services import queries
+from statehouse_server.rpc.services.point_resolution import LabelScope
+from statehouse_server.rpc.services.queries import FoundRecord, page_of
+from statehouse_server.rpc.services.reads import Reads
+from statehouse_server.rpc.wire import state
+from statehouse_server.rpc.wire.previews import truncate_record, truncate_rows
+
+_SHORT_CPU_S: Final = 2 * TURN_S
+"""A read that needs more CPU time is long, and must take turns with other calls."""
+
+
+class Rows(NamedTuple):
+    """The result of a read, which is evaluated lazily."""
+
+    rows: Iterable[Any]
+    """None marks a point at which other calls may run."""
+    size: Callable[[Any], int]
+    build: Callable[[list[Any]], Message]
+
+
+Serve = Callable[[Reads, StateView, Any], Rows]
+
+
+def single_message(serve: Serve, reads: Reads, view: StateView, request: Any) -> Message | None:
+    """Return the whole result, or None if it exceeds one message or takes too long."""
+    stop_at_s = time.monotonic() + _SHORT_CPU_S
+    stop_at_cpu_s = time.thread_time() + _SHORT_CPU_S
+    result = serve(reads, view, request)
+    rows: list[Any] = []
+    size_bytes = 0
+    for row in chain(reads.verification_steps(view, request, queries_of(request)), result.rows):
+        if row is not None:
+            rows.append(row)
+            size_bytes += result.size(row)
+            if len(rows) > limits.CHUNK_ROWS_MAX or size_bytes > limits.CHUNK_BYTES_MAX:
+                return None
+        # The CPU clock is a system call, so the cheaper clock is checked first.
+        if time.monotonic() > stop_at_s and time.thread_time() > stop_at_cpu_s:
+            return None
+    return result.build(rows)
+
+
+def queries_of(request: Any) -> Sequence[Any]:
+    """The messages that name what a read accesses: its queries, or the request itself."""
+    return request.queries if type(request) is state_pb2.ReadManyRequest else (request,)
+
+
+def points_of(request: Any) -> list[Any]:
+    """The points that a read's view must include."""
+    return [request.at, *(query.at for query in getattr(request, "queries", ()))]
+
+
+def check_range(request: state_pb2.ListKeysRequest | state_pb2.ScanRequest) -> None:
+    """Reject invalid names."""
+    validation.check_scope(request.namespace, request.agent_id, request.prefix)
+    validation.check_page(request.prefix, request.page.after)
+
+
+def check_read_many(request: state_pb2.ReadManyRequest) -> None:
+    """Reject too many queries, and invalid names."""
+    queries.check(request.queries)
+
+
+def list_keys(reads: Reads, view: StateView, request: state_pb2.ListKeysRequest) -> Rows:
+    """Serve a validated request."""
+    names, page = (request.namespace, request.agent_id), request.page
+    at, verified = reads.resolve(view, request, "at", LabelScope(*names)), _is_verified(request)
+
+    def build(keys: list[str]) -> state_pb2.ListKeysResponse:
+        return state_pb2.ListKeysResponse(keys=keys, served_at=at, verified=verified)
+
+    matches = view.keys(*names, request.prefix, at, page.after, page.reverse)
+    return Rows(page_of(matches, page), len, build)
+
+
+def scan(reads: Reads, view: StateView, request: state_pb2.ScanRequest) -> Rows:
+    """Serve a validated request."""
+    names, page = (request.namespace, request.agent_id), request.page
+    at, verified = reads.resolve(view, request, "at", LabelScope(*names)), _is_verified(request)
+
+    def build(records: list[Record]) -> state_pb2.ScanResponse:
+        response = state_pb2.ScanResponse(served_at=at, verified=verified)
+        for record in records:
+            state.fill_record(response.records.add(), record.key, record)
+        return response
+
+    matches = view.scan(*names, request.prefix, at, page.after, page.reverse)
+    rows = truncate_rows(page_of(matches, page), truncate_record, request)
+    return Rows(rows, state.record_bytes, build)
+
+
+def read_many(reads: Reads, view: StateView, request: state_pb2.ReadManyRequest) -> Rows:
+    """Serve a validated request."""
+    at, verified = reads.resolve(view, request, "at", LabelScope("", "")), _is_verified(request)
+    timestamps = [_timestamp(reads, view, query, at) for query in request.queries]
+    reported = timestamps if any(query.HasField("at") for query in request.queries) else ()
+
+    def build(batch: list[FoundRecord]) -> state_pb2.ReadManyResponse:
+        response = state_pb2.ReadManyResponse(served_at=at, moments=reported, verified=verified)
+        for query, key, record in batch:
+            state.fill_record(response.answers.add(query=query).record, key, record)
+        return response
+
+    results = queries.results(view, request.queries, timestamps)
+    rows = truncate_rows(results, FoundRecord.truncated, request)
+    return Rows(rows, FoundRecord.size_bytes, build)
+
+
+def _is_verified(request: Message) -> bool:
+    return request.HasField("verified")
+
+
+def _timestamp(reads: Reads, view: StateView, query: state_pb2.Query, default: int) -> int:
+    """The commit_ts that a query reads."""
+    if not query.HasField("at"):
+        return default
+    return reads.resolve(view, query, "at", LabelScope(query.namespace, query.agent_id))
