@@ -160,3 +160,4 @@ def test_shutdown_on_a_full_disk_reports_lack_of_space(tmp_path, agent_id):
     log = (tmp_path / "log").read_text()
     assert "No space left on device" in log
     assert "remove this member" not in log
+    assert "Replace this member" not in log

@@ -39,7 +39,7 @@ def test_call_page_has_the_whole_prompt_until_a_part_is_erased(node):
     with record("desk", "one/1", client=client) as recorder:
         converse(recorder, *questions)
     run_page = browser.get("/run?run=one/1").text
-    assert "-&gt;" not in run_page
+    assert "[calls pay]" in run_page
     address = unescape(re.findall(r'href="(/call[^"]*)"', run_page)[-1])
     page = browser.get(address).text
     assert "Never refund <script>" not in page

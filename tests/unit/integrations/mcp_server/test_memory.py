@@ -76,8 +76,9 @@ def test_erased_fact_is_removed_from_history(with_memory):
     async def use(memory):
         original = await memory.remember("user/phone", "555-0199")
         erased = await memory.forget("user/phone", erase=True, reason="asked for it")
-        assert erased["outcome"].startswith("erased")
-        assert "disks" not in erased["outcome"]
+        assert erased["outcome"] == (
+            "erased, also from history; this cannot be undone; backups are not affected"
+        )
         assert await memory.recall() == []
         past = await memory.recall(at=original["change"]), await memory.history("user/phone")
         assert "555-0199" not in str(past)
