@@ -36,7 +36,7 @@ from statehouse_cluster.membership.bootstrap import BootstrapStoppedError
 from statehouse_cluster.raft.configuration import Change
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.settings import ClusterSettings
-from statehouse_cluster.startup import Parts, start_parts
+from statehouse_cluster.startup import Components, start_components
 
 _CALL_TIMEOUT_S = 10.0
 _CONNECT_WAIT_S = 1.0
@@ -84,7 +84,7 @@ class Consensus:
         self._readers: deque[Waiter] = deque()
         self._wake: Callable[[], None] = lambda: None
         self._stop = threading.Event()
-        self._parts: Parts | None = None
+        self._components: Components | None = None
         self._status = Status(settings.name)
         self._published_at = 0.0
         self._ticked_at = math.inf
@@ -108,7 +108,7 @@ class Consensus:
 
     def clocks_ahead_s(self) -> dict[str, float]:
         """Return how far each follower's wall clock is ahead of this leader's, in seconds."""
-        return {} if self._parts is None else self._parts.raft.clocks_ahead_s()
+        return {} if self._components is None else self._components.raft.clocks_ahead_s()
 
     def leader_silent_s(self) -> float:
         """Return the seconds since this node last had a live leader, or infinity if never."""
@@ -168,14 +168,14 @@ class Consensus:
             MembershipRejectedError: The node cannot be added.
             OutcomeUnknownError: Leadership was lost, and the change may still commit.
         """
-        return learner.add_member(self, self._require_parts(), peer_address, progress)
+        return learner.add_member(self, self._require_components(), peer_address, progress)
 
     def update_member(self, peer_address: str) -> Member:
         """Record the addresses that the member at `peer_address` now advertises, and return it.
 
         Blocks until the change is committed. Raises the same errors as `add_member`.
         """
-        return relocation.update_member(self, self._require_parts(), peer_address)
+        return relocation.update_member(self, self._require_components(), peer_address)
 
     def remove_member(self, name: str) -> None:
         """Remove a member permanently. Blocks until the change is committed.
@@ -244,49 +244,49 @@ class Consensus:
 
     def _run(self) -> None:
         try:
-            self._parts = start_parts(
+            self._components = start_components(
                 self._settings, self._machine, stop=self._stop, report=self._report
             )
-            self._wake = self._parts.wakeup.set
-            raft = self._parts.raft
-            self._parts.gate.before_wait = partial(self._before_wait, self._parts)
+            self._wake = self._components.wakeup.set
+            raft = self._components.raft
+            self._components.gate.before_wait = partial(self._before_wait, self._components)
             raft.before_flush = lambda: self._deliver_outcomes(raft.take_outcomes())
             try:
                 while not self._stop.is_set():
-                    self._tick(self._parts)
+                    self._tick(self._components)
             finally:
-                self._shut_down(self._parts)
+                self._shut_down(self._components)
         except BootstrapStoppedError:
             return
         except BaseException as error:
             self._on_fatal(error)
 
-    def _tick(self, parts: Parts) -> None:
-        raft = parts.raft
+    def _tick(self, components: Components) -> None:
+        raft = components.raft
         self._take_requests(raft)
         raft.step(self._settings.timing.heartbeat_s)
         now = self._ticked_at = time.monotonic()
         if now >= self._timers_due_at:
             self._timers_due_at = now + _TIMER_INTERVAL_S
-            parts.links.tick()
-            parts.snapshots.tick()
+            components.links.tick()
+            components.snapshots.tick()
         if now >= self._progress_due_at:
             self._progress_due_at = now + _PROGRESS_INTERVAL_S
-            parts.admission.record_progress()
-        parts.install_fetched()
-        parts.record_removal()
-        parts.transfer_if_slow(Future)
+            components.admission.record_progress()
+        components.install_fetched()
+        components.record_removal()
+        components.transfer_if_slow(Future)
         self._deliver_outcomes(raft.take_outcomes())
-        self._publish(parts, now)
+        self._publish(components, now)
 
-    def _before_wait(self, parts: Parts) -> float:
-        raft = parts.raft
+    def _before_wait(self, components: Components) -> float:
+        raft = components.raft
         self._deliver_outcomes(raft.take_outcomes())
         if raft.awaits_disk:
             return 0.0 if self._take_readers(raft) else math.inf
         if raft.has_work() or self._inbox or self._commands or self._readers:
             return 0.0
-        if not parts.links.is_settled:
+        if not components.links.is_settled:
             return self._settings.timing.poll_s
         return raft.idle_s()
 
@@ -319,23 +319,23 @@ class Consensus:
         if external:
             self._deliver(external)
 
-    def _publish(self, parts: Parts, now: float) -> None:
+    def _publish(self, components: Components, now: float) -> None:
         # Indexes change with almost every tick, so such updates are rate-limited.
-        status_key = parts.raft.status_key()
+        status_key = components.raft.status_key()
         if (
             status_key == self._status_key
             and now < self._published_at + self._settings.timing.status_s
         ):
             return
         self._published_at, self._status_key = now, status_key
-        if parts.raft.has_live_leader():
+        if components.raft.has_live_leader():
             self._leader_seen_at = now
-        raft = parts.raft
-        goal = max(raft.commit_index(), raft.leader_commit_index)
+        raft = components.raft
+        target_index = max(raft.commit_index(), raft.leader_commit_index)
         is_lagging = self._own_lag.is_lagging(
-            raft.applied_index(), goal if raft.has_live_leader() else math.inf, now
+            raft.applied_index(), target_index if raft.has_live_leader() else math.inf, now
         )
-        status = _status(parts, is_lagging, self._lagging_members(raft, now))
+        status = _status(components, is_lagging, self._lagging_members(raft, now))
         if status != self._status:
             self._status = status
             self._on_status(status)
@@ -353,36 +353,36 @@ class Consensus:
             if timer.is_lagging(raft.match_index(name), raft.commit_index(), now)
         }
 
-    def _shut_down(self, parts: Parts) -> None:
+    def _shut_down(self, components: Components) -> None:
         """Fail all outstanding requests, whatever stopped the thread."""
-        parts.close()
-        parts.raft.mark_stopped()
-        self._deliver_outcomes(parts.raft.take_outcomes())
+        components.close()
+        components.raft.mark_stopped()
+        self._deliver_outcomes(components.raft.take_outcomes())
         unsent = [Outcome(waiter, error=NotLeaderError()) for _, waiter in self._commands]
         unsent += [Outcome(waiter, error=NotLeaderError()) for waiter in self._readers]
         if unsent:
             self._deliver(unsent)
 
-    def _require_parts(self) -> Parts:
-        if self._parts is None:
+    def _require_components(self) -> Components:
+        if self._components is None:
             raise NotLeaderError
-        return self._parts
+        return self._components
 
 
-def _status(parts: Parts, is_lagging: bool, lagging_members: set[str]) -> Status:
-    raft = parts.raft
+def _status(components: Components, is_lagging: bool, lagging_members: set[str]) -> Status:
+    raft = components.raft
     configuration, learners = raft.configuration(), raft.learners()
     members, standalone = configuration.members, is_standalone(configuration.members)
     if standalone:
         # No peer relies on the recorded address, so it may change with every start.
-        members = (replace(members[0], client_address=parts.settings.client_address),)
+        members = (replace(members[0], client_address=components.settings.client_address),)
     known = [(member, True) for member in members]
     known += [(m, False) for m in learners.values() if configuration.get(m.name) is None]
     leader = raft.leader_name()
     return Status(
         name=raft.name,
-        uuid=parts.identity.uuid,
-        cluster_id=parts.identity.cluster_id,
+        uuid=components.identity.uuid,
+        cluster_id=components.identity.cluster_id,
         role=raft.role(),
         term=raft.term(),
         leader=next((member for member, _ in known if member.name == leader), None),
@@ -394,7 +394,7 @@ def _status(parts: Parts, is_lagging: bool, lagging_members: set[str]) -> Status
                 connected=raft.is_connected(member.name),
                 match_index=raft.match_index(member.name),
                 has_disk_space=raft.has_disk_space(member.name),
-                problem=parts.snapshots.problem(member.name),
+                problem=components.snapshots.problem(member.name),
                 level=raft.level_of(member),
                 client_listen=raft.client_listen_of(member.name),
                 is_lagging=member.name in lagging_members,

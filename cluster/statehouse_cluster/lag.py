@@ -6,8 +6,8 @@ import math
 class LagTimer:
     """Decides whether a log index keeps up with an advancing target index. No I/O.
 
-    It samples the target (`goal`), and takes the next sample once the position has reached it. A
-    member is lagging from when it misses a sample's deadline until it meets a later one's.
+    It samples the target, and takes the next sample once the index has reached it. A member is
+    lagging from when it misses a sample's deadline until it meets a later one's.
 
     Args:
         limit_s: How long reaching a sample may take.
@@ -20,16 +20,16 @@ class LagTimer:
         self._sample = math.inf
         self._sampled_at: float | None = None
 
-    def is_lagging(self, position: int, goal: float, now: float) -> bool:
-        """Record the current position and goal, which is infinite while it is unknown."""
+    def is_lagging(self, index: int, target: float, now: float) -> bool:
+        """Record the current index and target, which is infinite while it is unknown."""
         if self._sampled_at is None:
             self._sampled_at = now
         if self._sample == math.inf:
-            self._sample = goal
+            self._sample = target
         is_overdue = now - self._sampled_at > self._limit_s
-        if position >= min(self._sample, goal):
-            self._is_lagging = is_overdue and position < goal
-            self._sample, self._sampled_at = goal, now
+        if index >= min(self._sample, target):
+            self._is_lagging = is_overdue and index < target
+            self._sample, self._sampled_at = target, now
         elif is_overdue:
             self._is_lagging = True
         return self._is_lagging

@@ -46,7 +46,7 @@ class StartupError(Exception):
 
 
 @dataclass
-class Parts:
+class Components:
     """The components of a running node's consensus layer, owned by the Raft thread."""
 
     settings: ClusterSettings
@@ -122,13 +122,13 @@ class Parts:
             self.journal.close()
 
 
-def start_parts(
+def start_components(
     settings: ClusterSettings,
     machine: StateMachine,
     *,
     stop: threading.Event,
     report: Callable[[str], None],
-) -> Parts:
+) -> Components:
     """Start all components, blocking until the Raft loop can run.
 
     Raises:
@@ -258,14 +258,14 @@ def _assemble(
     identity: Identity,
     listener: socket.socket | None,
     report: Callable[[str], None],
-) -> Parts:
+) -> Components:
     files = settings.directory.files
     identity, journal, marker = open_disk(settings, identity, machine, files, report)
     poller = Poller()
     gate = WaitGate(poller)
     wakeup = Wakeup(poller, lambda: None)
     me = build_hello(settings, identity)
-    admission = _admission(settings, me, identity, lambda: parts, report)
+    admission = _admission(settings, me, identity, lambda: components, report)
     randomness = random.Random()
     certificates = settings.certificates
     links = PeerLinks(me, poller, time.monotonic, randomness, admission, report, certificates)
@@ -300,7 +300,7 @@ def _assemble(
         level=settings.level,
     )
     admission.raft, admission.snapshots = raft, snapshots
-    parts = Parts(
+    components = Components(
         settings=settings,
         identity=identity,
         raft=raft,
@@ -317,23 +317,23 @@ def _assemble(
     )
     if listener is not None:
         links.serve(listener)
-    return parts
+    return components
 
 
 def _admission(
     settings: ClusterSettings,
     me: Hello,
     identity: Identity,
-    parts: Callable[[], Parts],
+    components: Callable[[], Components],
     report: Callable[[str], None],
 ) -> Admission:
     return Admission(
         me,
-        lambda cluster_id: parts().adopt_cluster(cluster_id),
+        lambda cluster_id: components().adopt_cluster(cluster_id),
         report,
-        disconnect=lambda name: parts().links.disconnect(name),
-        update=lambda **changes: parts().update_identity(**changes),
-        send_probe=lambda address, hello, done: parts().links.send_probe(address, hello, done),
+        disconnect=lambda name: components().links.disconnect(name),
+        update=lambda **changes: components().update_identity(**changes),
+        send_probe=lambda address, hello, done: components().links.send_probe(address, hello, done),
         clock=time.monotonic,
         seen=identity.peers,
         peer_level_min=settings.peer_level_min,

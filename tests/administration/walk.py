@@ -20,11 +20,11 @@ from random import Random
 
 from statehouse import Statehouse
 from tests.administration import steps
-from tests.administration.site import Site
+from tests.administration.deployment import Deployment
 from tests.helpers.waiting import eventually
 from tests.helpers.workload import Writers, check_history
 
-Step = Callable[[Site, Random], None]
+Step = Callable[[Deployment, Random], None]
 
 WRITERS = 2
 WRITES_WITHIN_S = 30.0
@@ -33,18 +33,18 @@ WRITES_WITHIN_S = 30.0
 def run_steps(directory: Path, walk: Iterator[Step], rng: Random) -> list[str]:
     """Bootstrap three nodes, apply the steps, and return their names."""
     step_names: list[str] = []
-    site = Site(directory)
+    deployment = Deployment(directory)
     try:
-        site.bootstrap(3)
-        with Statehouse(site.endpoints, timeout=60) as client:
+        deployment.bootstrap(3)
+        with Statehouse(deployment.endpoints, timeout=60) as client:
             writers = Writers(client, WRITERS, pause_s=0.1)
             writers.start()
             try:
                 for step in walk:
                     step_names.append(step.__name__)
                     before = writers.acknowledged_count
-                    step(site, rng)
-                    site.settle()
+                    step(deployment, rng)
+                    deployment.settle()
                     eventually(
                         lambda before=before: writers.acknowledged_count > before,
                         timeout_s=WRITES_WITHIN_S,
@@ -57,7 +57,7 @@ def run_steps(directory: Path, walk: Iterator[Step], rng: Random) -> list[str]:
                 writers.stop()
             check_history(client, writers.outcomes)
     finally:
-        site.close()
+        deployment.close()
     return step_names
 
 

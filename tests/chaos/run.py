@@ -99,9 +99,9 @@ def run(arguments: argparse.Namespace) -> verdict.Verdict:
         cleanup.close()
         cluster.end()
         nemesis.close()
-    lasted_s = time.monotonic() - started_s
+    duration_s = time.monotonic() - started_s
     problems += cluster.violations
-    return verdict.evaluate(directory, nemesis.injected, logs, problems, lasted_s)
+    return verdict.evaluate(directory, nemesis.injected, logs, problems, duration_s)
 
 
 def _settle(cluster: Cluster) -> verdict.Logs:

@@ -40,7 +40,7 @@ class Verdict:
     faults: int = 0
     faults_by_kind: dict[str, int] = field(default_factory=dict)
     events: int = 0
-    lasted_s: float = 0.0
+    duration_s: float = 0.0
     longest_silence_s: float = 0.0
     """The longest gap between two acknowledged commits of any clients."""
     writes_again_s: list[float] = field(default_factory=list)
@@ -55,7 +55,7 @@ def evaluate(
     injected: Sequence[InjectedFault],
     logs: Logs,
     problems: Iterable[str],
-    lasted_s: float,
+    duration_s: float,
 ) -> Verdict:
     """Check the recorded histories and the nodes' logs."""
     operations = history.read_history(sorted(directory.glob("history-*.jsonl")))
@@ -67,7 +67,7 @@ def evaluate(
         faults=len(injected),
         faults_by_kind=dict(Counter(fault.kind for fault in injected)),
         events=len(events),
-        lasted_s=round(lasted_s, 1),
+        duration_s=round(duration_s, 1),
         longest_silence_s=_longest_silence_s(operations),
         writes_again_s=sorted(round(fault.writes_again_s, 2) for fault in injected),
         violations=violations,

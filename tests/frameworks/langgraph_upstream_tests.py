@@ -1,4 +1,4 @@
-"""Runs LangGraph's own saver and store tests. The graph tests are in `by_hand`, except a few."""
+"""Runs LangGraph's own saver and store tests. The graph tests are in `manual`, except a few."""
 
 import pytest
 

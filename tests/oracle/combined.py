@@ -2,7 +2,7 @@
 
     python -m tests.oracle.combined --seeds 100 --start 5000 --jobs 2
 
-A seed is three days of random steps. Each night the node is killed, and often replaced by a
+A seed is three days of random steps. Between days the node is killed, and often replaced by a
 restored backup. It starts with its clock 25 hours later, so that values expire and retention trims.
 At the end its files are searched for erased values. A seed always gives the same steps.
 """
@@ -44,8 +44,8 @@ from tests.oracle.combined_steps import AGENTS, Steps
 
 DAYS, STEPS_PER_DAY = 3, 60
 TIMEOUT_S = 600
-NIGHT_S = 25 * 3600
-NIGHTS = (
+DOWNTIME_S = 25 * 3600
+RECOVERIES = (
     "restart",
     "restore",
     "restore an earlier backup",
@@ -55,7 +55,7 @@ NIGHTS = (
 
 
 class Scenario:
-    """One seed's run: simulated days of steps, with a restart or restore each night."""
+    """One seed's run: simulated days of steps, with a restart or restore between days."""
 
     def __init__(self, seed, directory):
         secure = directory / "secure"
@@ -72,10 +72,10 @@ class Scenario:
             self.node.start()
             self.add_user()
             for _ in range(DAYS - 1):
-                night = steps.random.choice(NIGHTS)
-                self.night(night, self.day(night))
+                recovery = steps.random.choice(RECOVERIES)
+                self.recover(recovery, self.run_day(recovery))
                 steps.read_everything()
-            self.day("")
+            self.run_day("")
             steps.read_everything()
             self.search_files()
 
@@ -92,17 +92,17 @@ class Scenario:
         self.steps.limited = self.connect(self.limited_file)
         self.steps.adopt()
 
-    def day(self, night):
-        """Returns a mid-day copy of the oracle, which the night's restore may return to."""
+    def run_day(self, recovery):
+        """Returns a mid-day copy of the oracle, which the next restore may return to."""
         steps = self.steps
         for _ in range(STEPS_PER_DAY * 3 // 4):
             steps.step()
         earlier_model = deepcopy(steps.model)
         steps.erasures = []
-        if night == "restore an earlier backup":
+        if recovery == "restore an earlier backup":
             self.back_up()
         # A restore cannot go back to before an erasure.
-        steps.may_erase = "a point" not in night
+        steps.may_erase = "a point" not in recovery
         for _ in range(STEPS_PER_DAY // 4):
             steps.step()
         steps.may_erase = True
@@ -118,36 +118,36 @@ class Scenario:
             code = statehousectl(list(map(str, arguments)))
         require(code == 0, f"the backup failed: {output.getvalue()}")
 
-    def night(self, night, earlier_model):
+    def recover(self, recovery, earlier_model):
         steps, latest_model = self.steps, self.steps.model
-        steps.log("night:", night)
-        steps.counts[night] += 1
-        if night == "trim, restore a point":
+        steps.log("recovery:", recovery)
+        steps.counts[recovery] += 1
+        if recovery == "trim, restore a point":
             self.stop()
-            self.morning()
-        if night not in ("restart", "restore an earlier backup"):
+            self.start()
+        if recovery not in ("restart", "restore an earlier backup"):
             self.back_up()
         self.stop()
-        if night == "restart":
-            self.morning()
-        elif night == "restore":
+        if recovery == "restart":
+            self.start()
+        elif recovery == "restore":
             self.restore("--no-erasures")
-            self.morning(is_restored=True)
-        elif night == "restore an earlier backup":
+            self.start(is_restored=True)
+        elif recovery == "restore an earlier backup":
             (self.node.directory / "erasures").write_text(json.dumps(steps.erasures))
             self.restore(*(["--erased", "erasures"] if steps.erasures else ["--no-erasures"]))
-            self.go_back(earlier_model)
-            self.morning(is_restored=True, repeats_erasures=True)
+            self.roll_back_model(earlier_model)
+            self.start(is_restored=True, repeats_erasures=True)
             check_still_erased(earlier_model, latest_model)
         else:
-            self.morning(is_restored=self.restore_point(earlier_model))
+            self.start(is_restored=self.restore_point(earlier_model))
 
     def stop(self):
         """Kills the node, and advances the clock of its next start by a day."""
         self.clients.close()
         self.steps.leases.clear()
         self.node.kill()
-        self.node.clock_offset_s += NIGHT_S
+        self.node.clock_offset_s += DOWNTIME_S
 
     def restore(self, *options):
         self.node.restore("backup", f"data-{self.node.clock_offset_s}", *options)
@@ -166,17 +166,17 @@ class Scenario:
             self.node.data = data
             return False
         earlier_model.highest_undone = self.steps.model.highest_version()
-        self.go_back(earlier_model)
+        self.roll_back_model(earlier_model)
         return True
 
-    def go_back(self, earlier):
+    def roll_back_model(self, earlier):
         trimmable = self.steps.model.trimmable.items()
         earlier.trimmable |= {
             version: end for version, end in trimmable if end <= earlier.commit_ts
         }
         self.steps.model = earlier
 
-    def morning(self, *, is_restored=False, repeats_erasures=False):
+    def start(self, *, is_restored=False, repeats_erasures=False):
         """Starts the node, and checks the commits made by expiry and by the restore."""
         steps, model = self.steps, self.steps.model
         self.node.start()
@@ -190,7 +190,7 @@ class Scenario:
         leases = {
             (agent, system_records.LEASE + name) for agent in AGENTS for name in model.leases(agent)
         }
-        steps.log("morning; values that expire:", due)
+        steps.log("start; values that expire:", due)
         eventually(lambda: not any(steps.admin.get_state(*name).exists for name in due))
         eventually(lambda: not (is_restored and steps.admin.list_leases()))
         model.horizon = model.commit_ts

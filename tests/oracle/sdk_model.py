@@ -25,7 +25,7 @@ def identity(version):
 
 
 class SdkModel(Model):
-    """One namespace. Time passes in days: values expire and history is trimmed overnight."""
+    """One namespace. Time passes in days: values expire and history is trimmed between days."""
 
     def __init__(self):
         super().__init__()

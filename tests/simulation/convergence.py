@@ -242,7 +242,7 @@ class Convergence:
         with leader.machine.view() as view:
             check_chain(view)
             events = events_of(view)
-            self._world.tallies.check(view)
+            self._world.atomic_operations.check(view)
             self._bookings.check(view)
         self._erasers.check(leader)
         restores.check(self._world, leader)

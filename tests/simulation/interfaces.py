@@ -9,7 +9,7 @@ from random import Random
 from typing import Any, Protocol
 
 from statehouse_cluster.raft.node import RaftNode
-from statehouse_cluster.startup import Parts
+from statehouse_cluster.startup import Components
 from statehouse_server.core.model import Submission
 
 from tests.simulation.checker import Checker
@@ -35,7 +35,7 @@ class Node(Protocol):
     lag_s: float
     sync_s: float
     raft: RaftNode | None
-    parts: Parts
+    components: Components
     machine: SimulatedMachine
     disk: Any
     links: Any

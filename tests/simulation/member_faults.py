@@ -114,7 +114,7 @@ class MemberFaults:
         """Add a learner and promote it once it has nearly caught up, as learner.py does."""
         del self._clients.open[request]
         try:
-            learner.begin(raft, leader.parts, node.member)
+            learner.begin(raft, leader.components, node.member)
         except (NotLeaderError, MembershipBusyError, MembershipRejectedError):
             self._learner_name = None
             return
@@ -234,7 +234,7 @@ class MemberFaults:
             node = self._world.node_of(self._random.choice(leader.raft.configuration().members))
             if node is not None and node.is_up:
                 node.kill()
-                copied_configuration = node.parts.raft.configuration()
+                copied_configuration = node.components.raft.configuration()
                 self._copied = node, node.disk.copy_to(node), copied_configuration
                 self._world.restart_later(node)
             return
@@ -267,7 +267,7 @@ class MemberFaults:
             other = self._world.node_of(member)
             if other is None or not other.is_up:
                 return False
-            boot_by_uuid = {disk.uuid: disk.boot for disk in other.parts.identity.peers}
+            boot_by_uuid = {disk.uuid: disk.boot for disk in other.components.identity.peers}
             if (
                 other is not node
                 and boot_by_uuid.get(node.uuid, copied_boot_ids[-1]) in copied_boot_ids
@@ -291,7 +291,7 @@ class MemberFaults:
             return
         if self._world.options.rocksdb:  # Its files are on the real disk.
             return
-        known_members = node.parts.raft.configuration().members
+        known_members = node.components.raft.configuration().members
         if len(known_members) < 2 or not all(
             self._has_state(member) for member in (*members, *known_members)
         ):

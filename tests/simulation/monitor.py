@@ -38,7 +38,7 @@ class NodeMonitor:
 
     def _check_acknowledgement(self, leader: Node, index: int) -> None:
         """Check that the log is durable and matches the leader's up to the acknowledged entry."""
-        journal, raft = self._node.parts.journal, self._node.raft
+        journal, raft = self._node.components.journal, self._node.raft
         if journal.dirty or index > journal.last_index:
             raise Violation(f"{self._node.label} acknowledges entry {index} before it is synced")
         if raft is None or leader.raft is None or not leader.raft.is_leader():
@@ -63,7 +63,7 @@ class NodeMonitor:
             self._world.cover("prevote denied")
 
     def _record_coverage(self, message: Mapping[str, Any]) -> None:
-        raft = self._node.parts.raft
+        raft = self._node.components.raft
         kind, stale, cover = message["type"], message["x_term"] < raft.term(), self._world.cover
         if kind == "next_node_idx" and stale and raft.is_leader():
             cover("acknowledgement of an earlier term dropped")

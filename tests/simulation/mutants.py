@@ -195,7 +195,7 @@ _ALL = (
         "old snapshot installed",
         (
             Edit(
-                startup.Parts,
+                startup.Components,
                 "install_fetched",
                 "or fetched.position.index <= self.raft.applied_index():",
                 "or False:",

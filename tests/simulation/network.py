@@ -125,7 +125,7 @@ class Network:
                 node.enqueue(partial(waiting.pop(), reply))
 
         def respond() -> None:
-            reply = peer.parts.admission.admit(hello)
+            reply = peer.components.admission.admit(hello)
             self._world.at(self._world.now + self.draw_delay_s(), partial(end, reply))
 
         peer = self._world.at_address(address)

@@ -1,9 +1,9 @@
 """One simulated node: the production consensus code on a virtual clock, disk and network.
 
-Identity, startup, journal, Raft, admission and `startup.Parts` are real. A tick does what it does
-in consensus.py. The process can be killed (unsynced data survives) or lose power (only synced data
-is certain to survive), and restart. Between ticks it sleeps until a message arrives or a deadline
-passes.
+Identity, startup, journal, Raft, admission and `startup.Components` are real. A tick does what it
+does in consensus.py. The process can be killed (unsynced data survives) or lose power (only synced
+data is certain to survive), and restart. Between ticks it sleeps until a message arrives or a
+deadline passes.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class SimulatedPoller:
 class SimulatedNode:
     """A host and its process, which may be up or down. Its name and disk can be replaced."""
 
-    parts: startup.Parts
+    components: startup.Components
     """The components of the current or most recent process."""
     links: SimulatedLinks
 
@@ -178,7 +178,7 @@ class SimulatedNode:
             self.wake(self._world.now)
 
     def _assemble(self) -> None:
-        """Assemble the node like `startup.start_parts`, without threads and sockets."""
+        """Assemble the node like `startup.start_components`, without threads and sockets."""
         world, disk = self._world, self.disk
         identity = startup.identify(settings := replace(disk.settings(self.name), level=self.level))
         disk.uuid = identity.uuid
@@ -195,10 +195,10 @@ class SimulatedNode:
         self._reset_process_state()
         admission = Admission(
             startup.build_hello(settings, identity),
-            lambda cluster_id: self.parts.adopt_cluster(cluster_id),
+            lambda cluster_id: self.components.adopt_cluster(cluster_id),
             self.report,
             disconnect=lambda name: self.links.disconnect(name),
-            update=lambda **changes: self.parts.update_identity(**changes),
+            update=lambda **changes: self.components.update_identity(**changes),
             send_probe=lambda address, hello, done: self.links.send_probe(address, hello, done),
             clock=world.clock,
             seen=identity.peers,
@@ -231,7 +231,7 @@ class SimulatedNode:
             level=settings.level,
         )
         admission.raft, admission.snapshots = raft, self.snapshots
-        self.parts = startup.Parts(
+        self.components = startup.Components(
             settings=settings,
             identity=identity,
             raft=raft,
@@ -429,9 +429,9 @@ class SimulatedNode:
             self.expiry.poll(raft, self._world.now)
         raft.step(0.0)
         self.snapshots.tick()
-        self.parts.install_fetched()
-        self.parts.record_removal()
-        self.parts.transfer_if_slow(NullWaiter)
+        self.components.install_fetched()
+        self.components.record_removal()
+        self.components.transfer_if_slow(NullWaiter)
         self.deliver_outcomes()
 
     def _schedule_next_tick(self, raft: RaftNode) -> None:

@@ -154,7 +154,7 @@ class Options:
         return (1, 300, 3_000)[self.seed % 3]
 
     @property
-    def tallies(self) -> bool:
+    def atomic_operations(self) -> bool:
         """Whether users also append, increment and create."""
         return self.seed >= UPGRADES_FROM
 

@@ -82,7 +82,7 @@ class SnapshotConnection:
 
     def connect(self) -> None:
         """Connect to the leader, as startup.py does."""
-        admission = self._follower.parts.admission
+        admission = self._follower.components.admission
         try:
             leader = self._world.at_address(admission.address_of(self._leader_name))
         except KeyError:
@@ -101,7 +101,7 @@ class SnapshotConnection:
 
     def _on_hello(self, hello: Hello) -> None:
         """Handle the hello during a tick of the leader."""
-        admission = self._leader.parts.admission
+        admission = self._leader.components.admission
         if admission.admit(hello).ok:
             admission.on_snapshot_request(self, hello)
         else:

@@ -130,8 +130,8 @@ class User:
         )
         self._world.history.append(operation)
         request = _request(operation)
-        if self._world.options.tallies and not unconditional:
-            self._world.tallies.add_to(request, random)
+        if self._world.options.atomic_operations and not unconditional:
+            self._world.atomic_operations.add_to(request, random)
         # Protobuf messages can be concatenated: the SDK adds the idempotency key (`op_id`).
         pending = PendingCommit(self._session, [request.SerializeToString()])
         self._send(pending, operation, _TRIES, callback)
@@ -212,7 +212,7 @@ class User:
             status, operation.outcome, operation.conflict = "conflict", FAILED, True
         elif isinstance(result, errors.NotAnIntegerError):
             status, operation.outcome = "not an integer", FAILED
-            self._world.tallies.record_rejection(operation.txn_id)
+            self._world.atomic_operations.record_rejection(operation.txn_id)
         elif isinstance(result, errors.TransactionError):
             self._check_unavailable(result)
             status, operation.outcome = "failed", FAILED
@@ -221,7 +221,7 @@ class User:
         else:
             operation.outcome, operation.commit_ts = OK, result.commit_ts
             operation.versions = tuple(result.versions[: len(operation.writes)])
-            self._world.tallies.record_response(operation.txn_id, result)
+            self._world.atomic_operations.record_response(operation.txn_id, result)
             self._world.checker.acknowledged(result.commit_ts)
         if status != "unknown":
             operation.returned_at_ns = self._world.now_ns

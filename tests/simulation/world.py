@@ -26,13 +26,13 @@ from statehouse_server.core.errors import Reason
 from statehouse_server.core.model import Rejected, Submission
 
 from tests.checkers.history import Operation
+from tests.simulation.atomic_operations import AtomicOperations
 from tests.simulation.checker import Checker, Violation
 from tests.simulation.files import SimulatedFiles
 from tests.simulation.network import Network
 from tests.simulation.node import SimulatedNode
 from tests.simulation.options import Options
 from tests.simulation.stores import MemoryStore, RocksStore, Store
-from tests.simulation.tallies import Tallies
 
 _BEGIN = 1000.0
 _BEGIN_US = 1_700_000_000_000_000
@@ -67,7 +67,7 @@ class World:
         self.checker = Checker()
         self.checker.clock = self.clock
         self.history: list[Operation] = []
-        self.tallies = Tallies()
+        self.atomic_operations = AtomicOperations()
         self.report = Report(options.seed)
         self.is_healed = False
         self.nodes: dict[str, SimulatedNode] = {}

@@ -32,8 +32,8 @@ _POLL_S = 0.05
 _PROMOTION_LAG_MAX = 64
 
 
-class Parts(Protocol):
-    """The subset of `startup.Parts` that is needed to add a member."""
+class Components(Protocol):
+    """The subset of `startup.Components` that is needed to add a member."""
 
     settings: ClusterSettings
     identity: Identity
@@ -52,15 +52,15 @@ class RaftThread(Protocol):
 
 def add_member(
     consensus: RaftThread,
-    parts: Parts,
+    components: Components,
     peer_address: str,
     progress: Callable[[AddProgress], None],
 ) -> Member:
     """See `Consensus.add_member`."""
     configuration = consensus.call(lambda raft: raft.configuration())
-    reply = _probe_candidate(parts, configuration, peer_address)
-    member = advertised_member(parts, reply, peer_address)
-    if reply.level < parts.settings.peer_level_min:
+    reply = _probe_candidate(components, configuration, peer_address)
+    member = advertised_member(components, reply, peer_address)
+    if reply.level < components.settings.peer_level_min:
         raise MembershipRejectedError(unsupported(reply.name, reply.level))
     if reply.level < configuration.level:
         raise MembershipRejectedError(outdated(reply.name, reply.level, configuration.level))
@@ -68,7 +68,7 @@ def add_member(
 
     def start(raft: RaftNode) -> None:
         nonlocal started
-        begin(raft, parts, member)
+        begin(raft, components, member)
         started = True
 
     def end(raft: RaftNode) -> None:
@@ -78,23 +78,25 @@ def add_member(
 
     try:
         consensus.call(start)
-        _catch_up(consensus, parts, member, progress)
+        _catch_up(consensus, components, member, progress)
         consensus.change(Change.ADD, member)
     finally:
         # After a timeout the Raft thread still runs the queued calls, in order: `start`, `end`.
         with suppress(TimeoutError):
             consensus.call(end)
-    _, sent, total = parts.snapshots.progress(member.name)
+    _, sent, total = components.snapshots.progress(member.name)
     progress(AddProgress("voting", sent, total, 0, member))
     return member
 
 
-def probe_node(parts: Parts, peer_address: str) -> HelloReply:
+def probe_node(components: Components, peer_address: str) -> HelloReply:
     """Ask the node at an address to identify itself. Raises ProbeError."""
-    return probe(peer_address, parts.hello("probe"), _PROBE_TIMEOUT_S, parts.settings.certificates)
+    return probe(
+        peer_address, components.hello("probe"), _PROBE_TIMEOUT_S, components.settings.certificates
+    )
 
 
-def advertised_member(parts: Parts, reply: HelloReply, probed_address: str) -> Member:
+def advertised_member(components: Components, reply: HelloReply, probed_address: str) -> Member:
     """Return the node with the addresses that it advertises.
 
     Raises:
@@ -103,7 +105,7 @@ def advertised_member(parts: Parts, reply: HelloReply, probed_address: str) -> M
     advertised = reply.peer_address or probed_address
     try:
         is_usable = not parse(advertised).is_wildcard() and (
-            advertised == probed_address or probe_node(parts, advertised).uuid == reply.uuid
+            advertised == probed_address or probe_node(components, advertised).uuid == reply.uuid
         )
     except (AddressError, ProbeError):
         is_usable = False
@@ -115,10 +117,12 @@ def advertised_member(parts: Parts, reply: HelloReply, probed_address: str) -> M
     return Member(reply.name, reply.uuid, advertised, reply.client_address)
 
 
-def _probe_candidate(parts: Parts, configuration: Configuration, peer_address: str) -> HelloReply:
+def _probe_candidate(
+    components: Components, configuration: Configuration, peer_address: str
+) -> HelloReply:
     """Probe the node at an address. Raises MembershipRejectedError unless it can be added."""
     try:
-        reply = probe_node(parts, peer_address)
+        reply = probe_node(components, peer_address)
     except ProbeError as error:
         raise MembershipRejectedError(
             f"cannot reach a node at {error}; start it with --join, and specify its peer address, "
@@ -129,7 +133,7 @@ def _probe_candidate(parts: Parts, configuration: Configuration, peer_address: s
             f"the node {reply.name} at {peer_address} is already a member of this cluster; "
             "`statehousectl cluster members` shows whether it is a voter"
         )
-    if not _can_join(reply, parts.identity.cluster_id, configuration):
+    if not _can_join(reply, components.identity.cluster_id, configuration):
         raise MembershipRejectedError(
             f"the node {reply.name} at {peer_address} is {reply.state}"
             f"{f' in cluster {reply.cluster_id}' if reply.cluster_id else ''}; only a node started "
@@ -153,7 +157,7 @@ def _can_join(reply: HelloReply, cluster_id: str, configuration: Configuration) 
     return same_cluster and shared_count >= quorum_size(len(reply.members))
 
 
-def begin(raft: RaftNode, parts: Parts, member: Member) -> None:
+def begin(raft: RaftNode, components: Components, member: Member) -> None:
     """Start replicating to a learner.
 
     Raises:
@@ -185,28 +189,28 @@ def begin(raft: RaftNode, parts: Parts, member: Member) -> None:
         raise MembershipRejectedError(
             f"{member.name} was removed from this cluster; start it with an empty data directory"
         )
-    parts.snapshots.forget(member.name)
+    components.snapshots.forget(member.name)
     raft.add_learner(member)
 
 
 def _catch_up(
     consensus: RaftThread,
-    parts: Parts,
+    components: Components,
     member: Member,
     progress: Callable[[AddProgress], None],
 ) -> None:
-    timeout_s = parts.settings.timing.learner_silence_s
+    timeout_s = components.settings.timing.learner_silence_s
     last_progress: tuple[int, int] = (-1, -1)
     progressed_at = time.monotonic()
     while True:
         lag, match_index = consensus.call(lambda raft: _replication_lag(raft, member.name))
-        phase, sent, total = parts.snapshots.progress(member.name)
+        phase, sent, total = components.snapshots.progress(member.name)
         if match_index > 0:
             phase = "catching up"
         progress(AddProgress(phase, sent, total, lag, member))
         if lag <= _PROMOTION_LAG_MAX and match_index > 0:
             return
-        if problem := parts.snapshots.problem(member.name):
+        if problem := components.snapshots.problem(member.name):
             raise MembershipRejectedError(
                 f"{member.name} cannot store the cluster's snapshot: {problem}; fix that, then add "
                 "it again"

@@ -6,15 +6,20 @@ after any restart.
 """
 
 from statehouse_cluster.interfaces import Member, MembershipRejectedError
-from statehouse_cluster.membership.learner import Parts, RaftThread, advertised_member, probe_node
+from statehouse_cluster.membership.learner import (
+    Components,
+    RaftThread,
+    advertised_member,
+    probe_node,
+)
 from statehouse_cluster.network.probe import ProbeError
 from statehouse_cluster.raft.configuration import Change
 
 
-def update_member(consensus: RaftThread, parts: Parts, peer_address: str) -> Member:
+def update_member(consensus: RaftThread, components: Components, peer_address: str) -> Member:
     """See `Consensus.update_member`."""
     try:
-        reply = probe_node(parts, peer_address)
+        reply = probe_node(components, peer_address)
     except ProbeError as error:
         raise MembershipRejectedError(
             f"cannot reach a node at {error}; nothing was changed: start the member at its new "
@@ -26,8 +31,8 @@ def update_member(consensus: RaftThread, parts: Parts, peer_address: str) -> Mem
             f"the node {reply.name} at {peer_address} does not have the data directory of a "
             "member; nothing was changed: use `cluster add` for a new node"
         )
-    member = advertised_member(parts, reply, peer_address)
-    if _runs_elsewhere(parts, current, member):
+    member = advertised_member(components, reply, peer_address)
+    if _runs_elsewhere(components, current, member):
         raise MembershipRejectedError(
             f"{current.name} is still running at {current.peer_address}, so the node at "
             f"{peer_address} uses a copy of its data directory; nothing was changed: stop the copy"
@@ -36,9 +41,9 @@ def update_member(consensus: RaftThread, parts: Parts, peer_address: str) -> Mem
     return member
 
 
-def _runs_elsewhere(parts: Parts, current: Member, moved: Member) -> bool:
+def _runs_elsewhere(components: Components, current: Member, moved: Member) -> bool:
     try:
-        reply = probe_node(parts, current.peer_address)
+        reply = probe_node(components, current.peer_address)
     except ProbeError:
         return False
     # Both addresses may lead to the same process, as when a DNS name replaces an IP address.

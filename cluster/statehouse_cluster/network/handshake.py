@@ -187,8 +187,10 @@ def check_hello(hello: Hello, me: HelloReply, known: Iterable[Member] = ()) -> H
         # Not "removed": a dialer that mistook this for its own removal would stop permanently.
         return rejected(me, "retired", f"node {me.name!r} was itself removed from its cluster")
     if me.state == "forming" or not hello.cluster_id:
-        unformed = me.name if me.state == "forming" else hello.name
-        return rejected(me, "not-ready", f"{unformed!r} has no cluster yet; no action is needed")
+        bootstrapping = me.name if me.state == "forming" else hello.name
+        return rejected(
+            me, "not-ready", f"{bootstrapping!r} has no cluster yet; no action is needed"
+        )
     if hello.cluster_id != me.cluster_id and not (me.state == "joining" and not me.cluster_id):
         text = (
             f"{me.name!r} belongs to cluster {me.cluster_id!r}, but {hello.name!r} does not. If "

@@ -246,8 +246,8 @@ class Recorder:
         if error is not None and not (isinstance(error, SystemExit) and not error.code):
             outcome["state"] = FAILED
             outcome["error"] = self._redaction.of(described(error))[:ERROR_MAX]
-        if left_out := self._unrepeated_calls():
-            outcome["left_out"] = left_out
+        if skipped_calls := self._calls_not_replayed():
+            outcome["skipped_calls"] = skipped_calls
         with self._lock:
             self._writer.write({"": self._info | outcome}, f"run {outcome['state']}")
         self._writer.close()
@@ -263,15 +263,15 @@ class Recorder:
                 delta = self._delta_encoder.encode(call.number, call.request)
                 self._writer.write(rows_of(replace(call, request=delta)))
 
-    def _unrepeated_calls(self) -> list[int]:
+    def _calls_not_replayed(self) -> list[int]:
         """Return the calls of earlier attempts that this one did not repeat, even within a tool."""
-        repeated, left_out = set(self._tape.served), []
+        repeated, skipped_calls = set(self._tape.served), []
         for call in self._earlier:
             if call.number in repeated or call.info.get("within") in repeated:
                 repeated.add(call.number)
             else:
-                left_out.append(call.number)
-        return left_out
+                skipped_calls.append(call.number)
+        return skipped_calls
 
     def _redacted(self, call_request: CallRequest) -> CallRequest:
         """Apply `redact=`, and keep a digest of each string that it changed."""

@@ -73,7 +73,7 @@ def hint_of(leader: Member | None, term: int) -> LeaderHint | None:
 def upgrade_needed(status: Status, level: int) -> RequestError:
     """The error for a call that needs a higher feature level. It names the outdated members."""
     outdated_names = ", ".join(member.name for member in status.members if member.level < level)
-    remedy = (
+    advice = (
         f"run a newer release on {outdated_names}"
         if outdated_names
         else "it is being raised; try again"
@@ -81,7 +81,7 @@ def upgrade_needed(status: Status, level: int) -> RequestError:
     return RequestError(
         Reason.UPGRADE_NEEDED,
         f"this needs feature level {level}, and the cluster has {status.level}; nothing was "
-        f"written: {remedy}",
+        f"written: {advice}",
     )
 
 

@@ -63,7 +63,7 @@ def test_single_node_cluster(tmp_path: Path) -> None:
 def test_idle_node_ticks_once_per_heartbeat(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 1)
     cluster.commit("word")
-    raft = cluster.leader().consensus._require_parts().raft
+    raft = cluster.leader().consensus._require_components().raft
     step, ticks = raft.step, []
     raft.step = lambda timeout_s: (ticks.append(1), step(timeout_s))  # type: ignore[method-assign]  # counts ticks
     time.sleep(1.0)
@@ -94,7 +94,7 @@ def test_leader_reports_followers_low_on_disk_space(tmp_path: Path) -> None:
         return [status.member.name for status in members if not status.has_disk_space]
 
     for free_bytes, expected in ((0, [follower.name]), (1, [])):
-        journal = follower.consensus._require_parts().raft.log.journal
+        journal = follower.consensus._require_components().raft.log.journal
         journal.free_bytes = lambda free_bytes=free_bytes: free_bytes  # type: ignore[method-assign]  # fakes the disk
         eventually(
             lambda expected=expected: low_on_disk_space() == expected,
@@ -189,7 +189,7 @@ def test_a_node_is_added_catches_up_by_snapshot_and_another_is_removed(tmp_path:
     leader = cluster.leader()
     newcomer = cluster.join("n4")
     address = newcomer.peer_address
-    eventually(lambda: newcomer.consensus._parts, description="n4 started")
+    eventually(lambda: newcomer.consensus._components, description="n4 started")
     steps: list[str] = []
     member = leader.consensus.add_member(address, lambda step: steps.append(step.phase))
     assert member.name == "n4"
@@ -201,7 +201,7 @@ def test_a_node_is_added_catches_up_by_snapshot_and_another_is_removed(tmp_path:
         lambda: cluster.nodes[removed_name].consensus.status().role is Role.REMOVED,
         description=f"{removed_name} removed",
     )
-    assert cluster.nodes[removed_name].consensus._parts.links._outgoing == {}, (
+    assert cluster.nodes[removed_name].consensus._components.links._outgoing == {}, (
         "it must stop dialing"
     )
     cluster.kill(removed_name)
@@ -218,7 +218,7 @@ def test_a_node_is_added_catches_up_by_snapshot_and_another_is_removed(tmp_path:
 def test_running_removed_node_does_not_evict_other_members(cluster: Cluster) -> None:
     for name in ("n4", "n5"):
         newcomer = cluster.join(name)
-        eventually(lambda node=newcomer: node.consensus._parts, description=f"{name} started")
+        eventually(lambda node=newcomer: node.consensus._components, description=f"{name} started")
         leader = cluster.leader()
         # n5 may get the snapshot created for n4, in which the removed node is still a member. It
         # then connects to that node, and must not mistake the reply for its own removal.
@@ -242,7 +242,7 @@ def test_running_removed_node_does_not_evict_other_members(cluster: Cluster) -> 
 def test_the_name_of_a_removed_member_may_be_used_again(cluster: Cluster, tmp_path: Path) -> None:
     for word in ("first", "second"):
         newcomer = cluster.join("n4")
-        eventually(lambda node=newcomer: node.consensus._parts, description="n4 started")
+        eventually(lambda node=newcomer: node.consensus._components, description="n4 started")
         leader = cluster.leader()
         leader.consensus.add_member(newcomer.peer_address, lambda step: None)
         cluster.commit(word)
@@ -259,12 +259,12 @@ def test_the_name_of_a_removed_member_may_be_used_again(cluster: Cluster, tmp_pa
 
 def test_node_whose_addition_was_not_committed_can_be_added_again(cluster: Cluster) -> None:
     newcomer = cluster.join("n4")
-    eventually(lambda: newcomer.consensus._parts, description="n4 started")
+    eventually(lambda: newcomer.consensus._components, description="n4 started")
     old_leader = cluster.leader()
-    links, others = old_leader.consensus._parts.links, {"n1", "n2", "n3"} - {old_leader.name}
+    links, others = old_leader.consensus._components.links, {"n1", "n2", "n3"} - {old_leader.name}
     for node in (old_leader, newcomer):
         # The next leader must be one of the nodes that missed the change.
-        node.consensus._parts.raft._SyncObj__connectedToAnyone = lambda: False
+        node.consensus._components.raft._SyncObj__connectedToAnyone = lambda: False
 
     def on_progress(step: AddProgress) -> None:
         if step.phase == "catching up":
@@ -289,11 +289,11 @@ def test_new_member_forms_a_quorum_with_a_member_that_missed_its_addition(cluste
     lagging, removed_name = sorted({"n1", "n2", "n3"} - {leader.name})
     leader.consensus.remove_member(removed_name)
     newcomer = cluster.join("n4")
-    eventually(lambda: newcomer.consensus._parts, description="n4 started")
+    eventually(lambda: newcomer.consensus._components, description="n4 started")
 
     def on_progress(step: AddProgress) -> None:
         if step.phase == "catching up":
-            leader.consensus._parts.links.is_full = lagging.__eq__
+            leader.consensus._components.links.is_full = lagging.__eq__
 
     leader.consensus.add_member(newcomer.peer_address, on_progress)
     cluster.kill(leader.name)

@@ -16,7 +16,7 @@ def test_member_that_misses_one_entry_lags_until_it_has_it():
     assert not timer.is_lagging(8, 8, 7)
 
 
-def test_member_lags_until_it_reaches_a_goal_in_time():
+def test_member_lags_until_it_reaches_a_target_in_time():
     timer = LagTimer(5, is_lagging=True)
     steps = [(0, math.inf, 0), (0, 100, 1), (100, 150, 20), (150, 151, 22)]
     assert [timer.is_lagging(*step) for step in steps] == [True, True, True, False]

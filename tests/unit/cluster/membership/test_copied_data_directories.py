@@ -96,7 +96,7 @@ def test_copy_from_single_node_era_does_not_form_second_cluster(tmp_path: Path) 
     cluster.start("n1")
     for name in ("n2", "n3"):
         joiner = cluster.join(name)
-        eventually(lambda joiner=joiner: joiner.consensus._parts, description=f"{name} waits")
+        eventually(lambda joiner=joiner: joiner.consensus._components, description=f"{name} waits")
         cluster.leader().consensus.add_member(joiner.peer_address, lambda progress: None)
     cluster.settle()
     cluster.kill("n1")
@@ -133,7 +133,7 @@ def test_second_process_is_rejected_and_logged_on_both_sides(
 
 def test_joined_node_verifies_its_peers(cluster: Cluster) -> None:
     joiner = cluster.join("n4")
-    eventually(lambda: joiner.consensus._parts, description="n4 waits")
+    eventually(lambda: joiner.consensus._components, description="n4 waits")
     leader = cluster.leader()
     leader.consensus.add_member(joiner.peer_address, lambda progress: None)
 

@@ -44,10 +44,10 @@ def now(monkeypatch) -> list[float]:
 def catch_up(snapshots: FakeSnapshots) -> list[str]:
     """Return the phases that n4 goes through, followed by the final error message."""
     phases: list[str] = []
-    parts = SimpleNamespace(snapshots=snapshots, settings=SimpleNamespace(timing=Timing()))
+    components = SimpleNamespace(snapshots=snapshots, settings=SimpleNamespace(timing=Timing()))
     thread = SimpleNamespace(call=lambda action: (500, 0))
     with pytest.raises(MembershipRejectedError) as error:
-        learner._catch_up(thread, parts, N4, lambda step: phases.append(step.phase))
+        learner._catch_up(thread, components, N4, lambda step: phases.append(step.phase))
     return [*dict.fromkeys(phases), str(error.value)]
 
 
@@ -93,13 +93,13 @@ def test_learner_added_after_timeout_is_dropped(others, monkeypatch):
     )
     reply = SimpleNamespace(name="n4", uuid="u", peer_address="n4:1", client_address="", level=9)
     monkeypatch.setattr(learner, "_probe_candidate", lambda *_: reply)
-    parts = SimpleNamespace(
+    components = SimpleNamespace(
         snapshots=SimpleNamespace(forget=lambda name: None),
         settings=SimpleNamespace(peer_level_min=9),
     )
     thread = BusyRaft(raft)
     with pytest.raises(TimeoutError):
-        learner.add_member(thread, parts, "n4:1", lambda step: None)
+        learner.add_member(thread, components, "n4:1", lambda step: None)
     for action in thread.inbox:
         with suppress(MembershipBusyError):
             action(raft)
@@ -110,20 +110,20 @@ def test_node_below_the_minimum_peer_level_is_not_added(monkeypatch):
     reply = SimpleNamespace(name="n4", uuid="u", peer_address="n4:1", client_address="", level=4)
     monkeypatch.setattr(learner, "_probe_candidate", lambda *_: reply)
     thread = SimpleNamespace(call=lambda action: Configuration((N1,)))
-    parts = SimpleNamespace(settings=SimpleNamespace(peer_level_min=5))
+    components = SimpleNamespace(settings=SimpleNamespace(peer_level_min=5))
     with pytest.raises(MembershipRejectedError, match=r"n4 runs .* level 4.*commit 868b382c"):
-        learner.add_member(thread, parts, "n4:1", lambda step: None)
+        learner.add_member(thread, components, "n4:1", lambda step: None)
 
 
 def validate(node, monkeypatch, *members):
     """Validate n4 on a leader whose configuration consists of `members`."""
     monkeypatch.setattr(learner, "probe", lambda *_: SimpleNamespace(name="n4", uuid="u4", **node))
-    parts = SimpleNamespace(
+    components = SimpleNamespace(
         identity=SimpleNamespace(cluster_id="c1"),
         hello=lambda _: None,
         settings=SimpleNamespace(certificates=None),
     )
-    return learner._probe_candidate(parts, Configuration(members), "h:1").name
+    return learner._probe_candidate(components, Configuration(members), "h:1").name
 
 
 def test_node_that_considers_itself_a_member_is_added_only_with_same_history(monkeypatch):

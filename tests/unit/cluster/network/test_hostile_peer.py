@@ -130,7 +130,7 @@ def test_non_member_can_only_probe(cluster: Cluster) -> None:
 
 def test_joining_node_survives_forged_peers_and_can_still_be_added(cluster: Cluster) -> None:
     newcomer = cluster.join("n4")
-    eventually(lambda: newcomer.consensus._parts, description="n4 has started")
+    eventually(lambda: newcomer.consensus._components, description="n4 has started")
     address = newcomer.peer_address
     forged = Hello("raft", "caller", "f" * 32, "no cluster", "127.0.0.1:9", "")
     for _, payload in itertools.chain(extreme_messages(1), extreme_appends(1, 0)):

@@ -23,7 +23,7 @@ from tests.helpers.served_node import SERVICES, cursor, methods, run, serving
 EXCHANGE = methods(SERVICES["state"])["Exchange"]
 
 
-class Clerk(Caller):
+class RestrictedCaller(Caller):
     """A caller that may read either everything or only agent a."""
 
     is_restricted = True
@@ -35,7 +35,8 @@ class Clerk(Caller):
     def require_read(self, namespace, agent_id):
         if not self.may_read(namespace, agent_id):
             raise RequestError(
-                Reason.NOT_PERMITTED, f"clerk may not read {namespace}/{agent_id or '*'}"
+                Reason.NOT_PERMITTED,
+                f"restricted_caller may not read {namespace}/{agent_id or '*'}",
             )
 
 
@@ -54,7 +55,7 @@ def test_shared_run_does_not_reveal_other_agents(tmp_path):
                 fields = {"run_id": "r", "reason": f"for {agent}"}
                 await node.commit((agent, "k", "1"), metadata=fields, txn_id=f"by-{agent}")
             request = history_pb2.RecentRunsRequest(namespace="ns", agent_id="a")
-            runs = RecentActivity(reads).recent_runs(request, Clerk())
+            runs = RecentActivity(reads).recent_runs(request, RestrictedCaller())
             (response,) = [
                 history_pb2.RecentRunsResponse.FromString(payload) async for payload in runs
             ]
@@ -81,9 +82,9 @@ def test_run_list_has_only_runs_that_wrote_to_readable_agents(tmp_path):
                 return [run.run_id for run in response.runs], response.next
 
             assert await runs(Caller()) == (["r4", "r3", "r2", "r1"], 0)
-            assert await runs(Clerk()) == (["r3", "r1"], 0)
-            assert await runs(Clerk(), limit=1) == (["r3"], 3)
-            assert await runs(Clerk(), limit=1, before=3) == (["r1"], 1)
+            assert await runs(RestrictedCaller()) == (["r3", "r1"], 0)
+            assert await runs(RestrictedCaller(), limit=1) == (["r3"], 3)
+            assert await runs(RestrictedCaller(), limit=1, before=3) == (["r1"], 1)
 
     run(scenario)
 
@@ -97,9 +98,9 @@ def test_cursor_error_does_not_name_its_agent(tmp_path):
             history = HistoryService(reads)
             request = history_pb2.GetCursorRequest(namespace="ns", name="theirs")
             with pytest.raises(RequestError, match=r"read ns/\*$"):
-                await history.get_cursor(request, Clerk())
+                await history.get_cursor(request, RestrictedCaller())
             request.name = "mine"
-            assert (await history.get_cursor(request, Clerk())).cursor.through == 1
+            assert (await history.get_cursor(request, RestrictedCaller())).cursor.through == 1
 
     run(scenario)
 
@@ -120,7 +121,7 @@ def test_merge_label_does_not_reveal_an_agent(tmp_path):
                 return [(commit.event.commit_ts, len(commit.reads)) for commit in response.commits]
 
             assert await explain(Caller()) == [(2, 1), (1, 0)]
-            assert await explain(Clerk()) == [(2, 0)]
+            assert await explain(RestrictedCaller()) == [(2, 0)]
 
     run(scenario)
 
@@ -130,8 +131,8 @@ def test_watcher_that_loses_permissions_sees_no_reads_of_other_agents(tmp_path):
         async with node_and_reads(tmp_path) as (node, reads):
             watchers = WatchHub(node.node, reads.pacer)
             serve = asyncio.create_task(watchers.run())
-            clerk = Clerk()
-            clerk.sees_all = True
+            restricted_caller = RestrictedCaller()
+            restricted_caller.sees_all = True
             request = state_pb2.ReplayRequest(
                 namespace="ns", agent_id="a", follow=True, with_reads=True
             )
@@ -147,9 +148,11 @@ def test_watcher_that_loses_permissions_sees_no_reads_of_other_agents(tmp_path):
 
             await node.commit(("secret", "k", "1"))
             await write()
-            async with aclosing(Replays(reads, watchers).replay(request, clerk)) as messages:
+            async with aclosing(
+                Replays(reads, watchers).replay(request, restricted_caller)
+            ) as messages:
                 assert [read.agent_id for read in (await next_event()).reads] == ["secret"]
-                clerk.sees_all = False
+                restricted_caller.sees_all = False
                 await write()
                 assert not (await next_event()).reads
             serve.cancel()
@@ -159,7 +162,7 @@ def test_watcher_that_loses_permissions_sees_no_reads_of_other_agents(tmp_path):
 
 def test_agent_is_not_verified_for_a_caller_without_read_permission(tmp_path, monkeypatch):
     async def caller(_):
-        return Clerk()
+        return RestrictedCaller()
 
     async def scenario():
         async with serving(tmp_path) as node:
@@ -185,7 +188,7 @@ def test_agent_is_not_verified_for_a_caller_without_read_permission(tmp_path, mo
                     replies = EXCHANGE.response.FromString(await stream.read()).replies
                     reply_count += len(replies)
                     errors += [reply.error.message for reply in replies if reply.HasField("error")]
-            assert errors == ["clerk may not read ns/secret"] * 2
+            assert errors == ["restricted_caller may not read ns/secret"] * 2
             assert verified_agents == ["a"]
 
     run(scenario)

@@ -26,7 +26,7 @@ from statehouse import Statehouse, StatehouseError
 from tests.helpers.waiting import eventually
 
 MACHINES = 16
-STRAYS_MAX = 4
+REMOVED_NODES_MAX = 4
 EXIT_TIMEOUT_S = 60.0
 SETTLE_TIMEOUT_S = 60.0
 
@@ -86,14 +86,14 @@ class Node:
         return None
 
 
-class Site:
-    """All machines. `members` should serve; `strays` were removed but are still running."""
+class Deployment:
+    """All machines. `members` should serve; `removed_nodes` still run, but are not members."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.base_port = free_base_port(MACHINES)
         self.members: dict[str, Node] = {}
-        self.strays: list[Node] = []
+        self.removed_nodes: list[Node] = []
         self.names_used = 0
         self.disks_used = 0
         self._read_bytes: dict[Path, int] = {}
@@ -101,7 +101,9 @@ class Site:
     @property
     def endpoints(self) -> str:
         """The members' addresses, plus those of removed nodes, as in an outdated configuration."""
-        return ",".join(node.client_address for node in [*self.strays, *self.members.values()])
+        return ",".join(
+            node.client_address for node in [*self.removed_nodes, *self.members.values()]
+        )
 
     def new_name(self) -> str:
         self.names_used += 1
@@ -109,7 +111,7 @@ class Site:
 
     def free_machine(self) -> int:
         """Return the first unused machine, even if it was used before."""
-        in_use = {node.machine for node in [*self.members.values(), *self.strays]}
+        in_use = {node.machine for node in [*self.members.values(), *self.removed_nodes]}
         return next(machine for machine in range(MACHINES) if machine not in in_use)
 
     def node(self, name: str, *arguments: str, machine: int | None = None) -> Node:
@@ -121,9 +123,9 @@ class Site:
 
     def leave_running(self, node: Node) -> None:
         """Leave a removed node running, and stop the oldest one if there are too many."""
-        self.strays.append(node)
-        if len(self.strays) > STRAYS_MAX:
-            self.strays.pop(0).end()
+        self.removed_nodes.append(node)
+        if len(self.removed_nodes) > REMOVED_NODES_MAX:
+            self.removed_nodes.pop(0).end()
 
     def bootstrap(self, size: int) -> None:
         """Bootstrap the cluster and wait until it serves."""
@@ -214,7 +216,7 @@ class Site:
 
     def close(self) -> None:
         """Kill every process."""
-        for node in [*self.members.values(), *self.strays]:
+        for node in [*self.members.values(), *self.removed_nodes]:
             node.end(signal.SIGKILL)
 
 

@@ -20,7 +20,7 @@ _TEXT = b'"text"'
 _OPERATIONS_MAX = 3
 
 
-class Tallies:
+class AtomicOperations:
     """The operations submitted for the agent, and their results."""
 
     def __init__(self) -> None:
