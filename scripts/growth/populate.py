@@ -94,7 +94,7 @@ class InProcessNode:
     @property
     def journal(self) -> Journal:
         """The Raft log. Inspect it only while nothing is being written."""
-        return self._consensus._require_parts().journal
+        return self._consensus._require_components().journal
 
     def write(self, commits: int, batch_size: int, writer: workload.Writer | None = None) -> None:
         """Propose `commits` commits in batches of `batch_size` and wait until all are applied."""

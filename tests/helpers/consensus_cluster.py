@@ -221,7 +221,7 @@ class Cluster:
         """
         self.settle()
         for node in self.nodes.values():
-            raft = node.consensus._require_parts().raft
+            raft = node.consensus._require_components().raft
             raft._timing = SLOW_TIMING
             raft._SyncObj__conf.leaderFallbackTimeout = SLOW_TIMING.leader_fallback_s
 
