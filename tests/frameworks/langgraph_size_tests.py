@@ -247,6 +247,21 @@ def test_a_step_is_one_commit_and_no_read(saver, monkeypatch):
     assert calls == ["Commit", "Commit"]
 
 
+def test_a_thread_loads_in_one_call_unless_it_has_pending_writes(saver, monkeypatch):
+    steps = Steps(saver)
+    saver.put_writes(steps.put(log=[1]), [("log", 2)], "task")
+    config = steps.put(log=[1, 2])
+    calls = calls_of(saver, monkeypatch)
+    assert saver.get_tuple(THREAD).pending_writes == []
+    assert calls == ["ReadMany"]
+    saver.put_writes(config, [("log", 3)], "task")
+    assert saver.get_tuple(THREAD).pending_writes == [("task", "log", 3)]
+    # The writes of a checkpoint may be committed before the checkpoint itself.
+    later = {"configurable": config["configurable"] | {"checkpoint_id": "z"}}
+    saver.put_writes(later, [("log", 4)], "task")
+    assert saver.get_tuple(THREAD).pending_writes == [("task", "log", 3)]
+
+
 def test_small_checkpoints_are_listed_in_few_calls_and_large_ones_one_by_one(saver, monkeypatch):
     steps = Steps(saver)
     for number in range(60):

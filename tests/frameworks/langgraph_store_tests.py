@@ -15,7 +15,7 @@ from langgraph.store.postgres import PostgresStore
 from langgraph.store.sqlite import SqliteStore
 from statehouse.integrations.langgraph import StatehouseStore
 
-from statehouse import Grant, Statehouse
+from statehouse import Grant, PermissionDeniedError, Statehouse
 from tests.helpers.secure_cluster import SecureCluster
 
 STEPS = 200
@@ -217,3 +217,37 @@ def test_many_items_and_large_ones_take_several_commits(url):
         assert len(store.search((), limit=2000)) == 1100
         store.batch([PutOp(("large",), str(number), {"t": "x" * 900_000}) for number in range(4)])
         assert len(store.search(("large",))) == 4
+
+
+async def test_concurrent_calls_share_reads_but_no_commit_and_no_result(url, monkeypatch):
+    batches, read_all = [], StatehouseStore._read_all
+
+    async def counted(self, client, ops):
+        batches.append(len(ops))
+        return await read_all(self, client, ops)
+
+    async with StatehouseStore(url, namespace=f"test-{uuid4()}") as store:
+        await store.aput(("ada",), "first", {"tags": []})
+        monkeypatch.setattr(StatehouseStore, "_read_all", counted)
+        gets = [store.aget(("ada",), "first") for _ in range(20)]
+        searches = [store.asearch(("ada",)) for _ in range(20)]
+        puts = [store.aput(("bob",), "count", {"count": count}) for count in range(20)]
+        results = await asyncio.gather(*gets, *searches, *puts)
+        assert sorted(batches) == [1, 40]
+        items = [*results[:20], *(page[0] for page in results[20:40])]
+        for item in items:
+            item.value["tags"].append("changed")
+        assert [item.value for item in items] == [{"tags": ["changed"]}] * 40
+        assert len(list(store._clients.blocking.replay("store/bob"))) == 20
+
+
+async def test_a_denied_read_does_not_fail_concurrent_calls(tmp_path):
+    with SecureCluster(tmp_path, nodes=1) as cluster:
+        cluster.create_user("ada", Grant.on("default/store/ada", "read", "write"))
+        with cluster.client("ada") as client:
+            async with StatehouseStore(client) as store:
+                await store.aput(("ada",), "key", {"n": 1})
+                gets = [store.aget((user,), "key") for user in ("ada", "bob")]
+                own, denied = await asyncio.gather(*gets, return_exceptions=True)
+    assert own.value == {"n": 1}
+    assert isinstance(denied, PermissionDeniedError)

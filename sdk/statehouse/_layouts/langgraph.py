@@ -114,6 +114,11 @@ class GraphKeys:
         return f"{CHANNELS}{self.segment}/"
 
     @property
+    def all_writes(self) -> str:
+        """The key prefix of the pending writes of all its checkpoints."""
+        return f"{WRITES}{self.segment}/"
+
+    @property
     def newest(self) -> str:
         """The key of the latest checkpoint's id. Every commit that changes a channel writes it."""
         return f"{NEWEST}{self.segment}"
@@ -131,7 +136,7 @@ class GraphKeys:
 
     def writes(self, checkpoint_id: str) -> str:
         """Return the key prefix of a checkpoint's pending writes."""
-        return f"{WRITES}{self.segment}/{quoted(checkpoint_id)}/"
+        return f"{self.all_writes}{quoted(checkpoint_id)}/"
 
     def task_writes(self, checkpoint_id: str, task_id: str) -> str:
         """Return the key prefix of one task's pending writes."""

@@ -1,17 +1,26 @@
-"""Splits large writes into transactions, and encodes JSON items."""
+"""Splits large writes into transactions, joins concurrent reads, and encodes JSON items."""
 
+import asyncio
 import json
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
+from statehouse.errors import UnavailableError
+
 Item = TypeVar("Item")
+Result = TypeVar("Result")
 
 # A transaction is limited to 1,024 operations and 3 MiB, and a read to 1,024 keys. These limits
 # leave headroom for key names and framing.
 OPERATIONS_MAX: Final = 1000
 BYTES_MAX: Final = 2 * 1024 * 1024
+
+CONCURRENT_CALLS_MAX: Final = 500
+"""Per event loop. A call's timeout starts once it is admitted, so a burst does not time out."""
 
 
 def batches(
@@ -36,6 +45,93 @@ def batches(
         batch_bytes += item_bytes
     if batch:
         yield batch
+
+
+@dataclass(slots=True)
+class _JoinedRead:
+    task: asyncio.Task[list[Any]]
+    requests: list[Any]
+    waiters: int = 0
+
+
+@dataclass(slots=True)
+class _Admission:
+    slots: asyncio.Semaphore = field(
+        default_factory=lambda: asyncio.Semaphore(CONCURRENT_CALLS_MAX)
+    )
+    calls: int = 0
+    """Those that run and those that wait."""
+
+
+class ConcurrentCalls:
+    """Limits an integration's concurrent asyncio calls, and joins their reads.
+
+    Any number of event loops may share one instance.
+    """
+
+    def __init__(self) -> None:
+        self._admissions: dict[asyncio.AbstractEventLoop, _Admission] = {}
+        self._unsent: dict[tuple[asyncio.AbstractEventLoop, Hashable], _JoinedRead] = {}
+
+    @asynccontextmanager
+    async def admitted(self) -> AsyncIterator[None]:
+        """Wait until fewer than CONCURRENT_CALLS_MAX calls are in this block."""
+        loop = asyncio.get_running_loop()
+        admission = self._admissions.get(loop) or self._admissions.setdefault(loop, _Admission())
+        admission.calls += 1
+        try:
+            async with admission.slots:
+                yield
+        finally:
+            admission.calls -= 1
+            if not admission.calls:
+                del self._admissions[loop]
+
+    async def read(
+        self,
+        key: Hashable,
+        request: Item,
+        read_all: Callable[[list[Item]], Awaitable[list[Result]]],
+    ) -> Result:
+        """Answer the requests that tasks make at once with the same key by one `read_all`.
+
+        There is no timer. A request never joins a read that has started, so it sees every write
+        that was acknowledged before it. Cancelling a caller does not affect the others.
+
+        Args:
+            key: Equal for requests that may be joined.
+            request: This caller's request.
+            read_all: Returns one result per request. It must be safe to repeat: if it fails, each
+                caller repeats its own request, and so gets only its own error.
+        """
+        unsent_key = asyncio.get_running_loop(), key
+        joined = self._unsent.get(unsent_key)
+        if joined is None:
+            task = asyncio.create_task(self._send(unsent_key, read_all))
+            joined = self._unsent[unsent_key] = _JoinedRead(task, [])
+        index = len(joined.requests)
+        joined.requests.append(request)
+        joined.waiters += 1
+        try:
+            return cast("Result", (await asyncio.shield(joined.task))[index])
+        except Exception as error:
+            # An outage affects every request, and repeating one would double its timeout.
+            if len(joined.requests) == 1 or isinstance(error, UnavailableError):
+                raise
+        finally:
+            joined.waiters -= 1
+            if not joined.waiters:
+                joined.task.cancel()
+                if self._unsent.get(unsent_key) is joined:
+                    del self._unsent[unsent_key]
+        return (await read_all([request]))[0]
+
+    async def _send(
+        self, unsent_key: Any, read_all: Callable[[list[Any]], Awaitable[list[Any]]]
+    ) -> list[Any]:
+        # With an eager task factory, this starts before the first request has been added.
+        await asyncio.sleep(0)
+        return await read_all(self._unsent.pop(unsent_key).requests)
 
 
 def encoded(item: Any) -> tuple[Any, bytes]:

@@ -233,10 +233,11 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
             _advance_id_clock(checkpoint_id)
             record = await client.get_state(graph.thread, graph.checkpoint(checkpoint_id))
             return (await load(client, self.codec, graph, record)) if record.exists else None
-        records, newest, channels = await client.read(
+        records, newest, channels, last_writes = await client.read(
             Scan(graph.thread, graph.checkpoints, limit=1, reverse=True),
             Get(graph.thread, graph.newest),
             Scan(graph.thread, graph.channels),
+            Scan(graph.thread, graph.all_writes, limit=1, reverse=True),
         )
         if newest.exists and (not records or newest.value > records[0].value["id"]):
             raise LostValueError(
@@ -248,7 +249,10 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         _advance_id_clock(records[0].value["id"])
         if newest.commit_ts != records[0].commit_ts:  # Later checkpoints were deleted.
             return await load(client, self.codec, graph, records[0])
-        rows = await client.scan_prefix(graph.thread, graph.writes(newest.value))
+        # Only a run that did not finish has pending writes, and needs a second read.
+        prefix, rows = graph.writes(newest.value), []
+        if last_writes and last_writes[0].key >= prefix:
+            rows = await client.scan_prefix(graph.thread, prefix)
         writes, orphaned = ordered_writes(self.codec, graph, rows)
         values = read_channels(self.codec, graph, records[0], channels)
         versions = records[0].value["channel_versions"]

@@ -4,9 +4,11 @@ Items whose namespaces have the same first element are stored in one agent, `sto
 that one user's data can be replayed, forked or erased as a unit.
 """
 
+import json
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 from langgraph.store.base import (
     BaseStore,
@@ -20,14 +22,25 @@ from langgraph.store.base import (
 )
 
 from statehouse import AsyncStatehouse, Backfill, InvalidRequestError
+from statehouse.integrations.batching import ConcurrentCalls
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.langgraph import store_reader, store_search, store_writer
 from statehouse.integrations.langgraph.provenance import calling_step
 from statehouse.integrations.langgraph.store_index import StoreIndex
-from statehouse.integrations.langgraph.store_items import StoredItem
+from statehouse.integrations.langgraph.store_items import StoredItem, unshared
 from statehouse.integrations.large_values import PART_BYTES_MAX
 
 _BACKFILL_BATCH_ITEMS: Final = 64
+
+
+class _Answer(NamedTuple):
+    """What was read for one operation."""
+
+    addressed: list[StoredItem]
+    """The item of a get or a put may not exist."""
+    result: Any
+    hits: list[StoredItem]
+    """The items in the result."""
 
 
 class StatehouseStore(ClientOwner, BaseStore):
@@ -61,6 +74,7 @@ class StatehouseStore(ClientOwner, BaseStore):
         self._index = None if index is None else StoreIndex(index)
         self.embeddings = self._index and self._index.embeddings
         self._clients = Clients(client, **options)
+        self._calls = ConcurrentCalls()
 
     @property
     def supports_ttl(self) -> bool:
@@ -86,8 +100,9 @@ class StatehouseStore(ClientOwner, BaseStore):
         return self._clients.run(self._batch, list(ops), True)
 
     async def abatch(self, ops: Iterable[Any]) -> list[Any]:
-        """The asyncio version of `batch`."""
-        return await self._batch(self._client, list(ops), False)
+        """The asyncio version of `batch`. Concurrent calls share their reads, but no commit."""
+        async with self._calls.admitted():
+            return await self._batch(self._client, list(ops), False)
 
     def backfill_embeddings(
         self,
@@ -157,16 +172,17 @@ class StatehouseStore(ClientOwner, BaseStore):
         results: list[Any] = []
         changes: list[store_writer.Change] = []
         to_refresh: list[StoredItem] = []
-        items_per_op = await store_reader.read_candidates(client, ops)
+        if is_blocking or len(ops) != 1:
+            answers = await self._read_all(client, ops)
+        else:
+            answers = [await self._read_joined(client, ops[0])]
         step = calling_step(client)
-        for op, items in zip(ops, items_per_op, strict=True):
-            candidates = [item for item in items if item.row.exists]
-            if isinstance(op, PutOp):
-                changes.append(store_writer.change_of(op, next(iter(candidates), None)))
-                results.append(None)
-                continue
-            result, hits = await self._read(client, op, candidates)
+        for op, (items, result, hits) in zip(ops, answers, strict=True):
             results.append(result)
+            if isinstance(op, PutOp):
+                old = next((item for item in items if item.row.exists), None)
+                changes.append(store_writer.change_of(op, old))
+                continue
             # Record misses too: the step may depend on an item's absence.
             step.read(
                 (item.agent_id, item.row) for item in (items if isinstance(op, GetOp) else hits)
@@ -182,6 +198,30 @@ class StatehouseStore(ClientOwner, BaseStore):
         await store_writer.refresh(client, to_refresh)
         await store_writer.write(client, changes, self._erase_on_delete, step)
         return results
+
+    async def _read_all(self, client: AsyncStatehouse, ops: list[Any]) -> list[_Answer]:
+        answers = []
+        for op, items in zip(ops, await store_reader.read_candidates(client, ops), strict=True):
+            if isinstance(op, PutOp):
+                answers.append(_Answer(items, None, []))
+            else:
+                candidates = [item for item in items if item.row.exists]
+                answers.append(_Answer(items, *await self._read(client, op, candidates)))
+        return answers
+
+    async def _read_joined(self, client: AsyncStatehouse, op: Any) -> _Answer:
+        """Read together with concurrent calls: gets and puts with each other, listings if equal."""
+
+        async def read_once(ops: list[Any]) -> list[_Answer]:
+            return await self._read_all(client, ops[:1]) * len(ops)
+
+        if isinstance(op, GetOp | PutOp):
+            answer = await self._calls.read(GetOp, op, partial(self._read_all, client))
+        elif (key := _listing_key(op)) is not None:
+            answer = await self._calls.read(key, op, read_once)
+        else:
+            (answer,) = await self._read_all(client, [op])
+        return answer._replace(result=unshared(answer.result))
 
     async def _read(
         self, client: AsyncStatehouse, op: Any, candidates: list[StoredItem]
@@ -201,6 +241,17 @@ class StatehouseStore(ClientOwner, BaseStore):
         if isinstance(op, ListNamespacesOp):
             return await store_reader.list_namespaces(client, op), []
         raise InvalidRequestError(f"Unknown operation type: {type(op)}; nothing was written")
+
+
+def _listing_key(op: Any) -> str | None:
+    """Return a key that only equal listings have, or None if the operation must run alone."""
+    # The embedding function must run in its caller's context, which may be recording it.
+    if isinstance(op, SearchOp) and store_reader.has_query(op):
+        return None
+    try:
+        return json.dumps([type(op).__name__, op])
+    except (TypeError, ValueError):  # A filter may contain any object.
+        return None
 
 
 def _vectors_fit(item: StoredItem) -> bool:

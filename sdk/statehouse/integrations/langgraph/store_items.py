@@ -1,5 +1,6 @@
 """The records of the store's items. See `_layouts.store` for the format."""
 
+import copy
 import json
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
@@ -71,6 +72,16 @@ class StoredItem:
     def _time(self, field: str) -> datetime:
         text = self.record.get(field)
         return datetime.fromisoformat(text) if text else self.row.committed_at
+
+
+def unshared(result: Any) -> Any:
+    """Copy the result of a joined read, so that its caller may modify it."""
+    if isinstance(result, list):
+        return [unshared(element) for element in result]
+    if isinstance(result, Item):
+        result = copy.copy(result)
+        result.value = json.loads(json.dumps(result.value))
+    return result
 
 
 def put_record(
