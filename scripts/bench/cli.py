@@ -21,6 +21,7 @@ from scripts.bench.results import Report
 from scripts.bench.run import PEERS, ROOT, Run, log
 
 SECTIONS: Final = {
+    "capacity": "one node with a large store: memory, restart, backup and more",
     "tenants": "the effect of one user's abuse on another user",
     "search": "recall and cost of search; needs the LoCoMo data set",
 }
