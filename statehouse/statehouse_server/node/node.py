@@ -47,6 +47,7 @@ from statehouse_server.node.checkpoint import copy_state
 from statehouse_server.node.disk import disk_pressure, is_urgent
 from statehouse_server.node.erasure import ErasureWorker
 from statehouse_server.node.expiry import ExpiryWorker
+from statehouse_server.node.file_merger import merge_small_files
 from statehouse_server.node.monitoring.counters import Counts
 from statehouse_server.node.problems import ProblemLog
 from statehouse_server.node.reclaimer import SpaceReclaimer
@@ -137,6 +138,7 @@ class Node:
             self._retention.run(),
             watchdog.log_stalls(self._consensus),
             SpaceReclaimer(self._settings, self._store).run(),
+            merge_small_files(self._store),
         )
         self._work = [start_work(job, self.fail) for job in jobs]
 

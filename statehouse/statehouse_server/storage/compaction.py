@@ -16,7 +16,8 @@ counted no error meanwhile, and no file known to hold one of its keys is still i
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from statehouse_server.core.keys import Table
@@ -25,6 +26,9 @@ from statehouse_server.storage.database import Database, TableFile
 _MIB: Final = 1024 * 1024
 _HEADROOM_BYTES: Final = 8 * _MIB
 """Left free for the logs, which grow meanwhile."""
+_SMALL_FILE_FRACTION: Final = 4
+_SMALL_FILES_MIN: Final = 32
+"""Fewer adjacent small files are not worth merging."""
 
 
 class CompactionError(Exception):
@@ -89,6 +93,31 @@ def compact(database: Database, table: Table, ranges: Iterable[KeyRange] | None 
             if end >= remaining.last:
                 break
             remaining = KeyRange(end + b"\x00", remaining.last)
+
+
+def merge_small_files(database: Database, table: Table) -> None:
+    """Merges long runs of adjacent small files; blocks until then. Raises CompactionError.
+
+    Each flush writes one file per table. If the keys only increase, as those of events do, no two
+    files overlap, so RocksDB moves them down the levels without ever merging them.
+    """
+    file_bytes = database.sizes.file_bytes
+    for run in _runs_of_small_files(database.table_files(table), file_bytes):
+        # Ordinary compactions wait for a piece, so each is about as large as one full file.
+        piece_files = len(run) * file_bytes // _size(run)
+        for start in range(0, len(run) - 1, piece_files):
+            _compact_piece(database, table, KeyRange.covering(run[start : start + piece_files]))
+
+
+def _runs_of_small_files(files: Sequence[TableFile], file_bytes: int) -> Iterator[list[TableFile]]:
+    def level_and_smallness(file: TableFile) -> tuple[int, bool]:
+        return file.level, file.size_bytes < file_bytes // _SMALL_FILE_FRACTION
+
+    ordered = sorted(files, key=lambda file: (file.level, file.first))
+    for (level, is_small), adjacent in groupby(ordered, level_and_smallness):
+        run = list(adjacent)
+        if level and is_small and len(run) >= _SMALL_FILES_MIN:
+            yield run
 
 
 def _compact_piece(database: Database, table: Table, piece: KeyRange) -> None:

@@ -51,8 +51,6 @@ _TRIMMED_TABLES = (
 )
 """Ordered by how much space a compaction typically frees."""
 _FLUSH_PAUSE_S = 0.02
-_ERASED_RANGES_MAX = 256
-"""With more ranges than this, the whole table is compacted."""
 
 
 class StateStore:
@@ -193,8 +191,7 @@ class StateStore:
             ranges = [KeyRange.of_prefix(prefix) for prefix in sorted(prefixes)]
             logs = set(database.wal_files())
             compaction.flush(database)
-            few_ranges = ranges if len(ranges) <= _ERASED_RANGES_MAX else None
-            compaction.compact(database, Table.RECORDS, few_ranges)
+            compaction.compact(database, Table.RECORDS, ranges)
             return logs | database.obsolete_files() | self._directory.previous_databases
 
     def compact_trimmed(self) -> set[Path]:
@@ -204,6 +201,12 @@ class StateStore:
             for table in _TRIMMED_TABLES:
                 compaction.compact(database, table)
             return database.obsolete_files()
+
+    def merge_small_files(self) -> None:
+        """Merges small table files that RocksDB leaves apart. Slow. Raises CompactionError."""
+        with self._retained() as database:
+            for table in Table:
+                compaction.merge_small_files(database, table)
 
     def purge_obsolete_files(self) -> None:
         """Deletes the replaced files that no reader uses any more."""

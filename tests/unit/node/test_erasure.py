@@ -158,6 +158,29 @@ def test_erasure_is_not_confirmed_until_a_compaction_succeeds(
     assert not follower.holds(secret)
 
 
+def test_hundreds_of_erasures_rewrite_only_the_files_that_hold_them(follower):
+    database = follower.store._database
+    agents = [f"a{number}" for number in range(300)]
+    for agent in agents:
+        follower.apply(write("k", agent=agent))
+    database.flush()
+    database.compact_range(Table.RECORDS, b"", b"\xff")
+    # Two files that overlap, which compacting the whole table would merge.
+    for _ in range(2):
+        follower.apply(write("k", agent="y"))
+        follower.apply(write("k", agent="z"))
+        database.flush()
+    unrelated = {file for file in database.table_files(Table.RECORDS) if not file.level}
+    for agent in agents:
+        follower.apply(system_operation(Erasure(), agent=agent))
+    while follower.store.head.erasures:
+        follower.apply(write("l", agent="a0"))
+    follower.log_first_index = follower.store.position().index + 1
+    follower.confirm(follower.store.head.erased[0])
+    assert len(unrelated) == 2
+    assert unrelated < set(database.table_files(Table.RECORDS))
+
+
 def test_a_reader_delays_confirmations_but_not_later_erasures(follower):
     first = follower.write_secret("k")
     reader = follower.store._database.forward(Table.RECORDS, b"", b"")
@@ -215,6 +238,7 @@ def test_a_backup_delays_the_confirmation_unless_it_stalls(
 
     with pytest.raises(RequestError, match="it stalled") if pause_s > 60 else nullcontext():
         asyncio.run(back_up())
+    follower.log_first_index = follower.store.position().index + 1
     follower.confirm(follower.store.head.erased[0])
     assert not follower.holds(secret)
 

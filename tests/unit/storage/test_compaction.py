@@ -69,6 +69,27 @@ def test_only_the_files_of_the_range_are_rewritten(database):
     assert len(before - file_numbers(database)) == 1
 
 
+def test_small_files_of_increasing_keys_are_merged_once(database):
+    values = {number: Random(number).randbytes(3 * KIB) for number in range(40)}
+    for number, value in values.items():
+        write(database, {number: value})
+    eventually(lambda: sum(file.level > 0 for file in database.table_files(Table.RECORDS)) > 32)
+    compaction.merge_small_files(database, Table.RECORDS)
+    merged = file_numbers(database)
+    assert len(merged) < 12
+    assert [row for _, row in database.forward(Table.RECORDS, b"", b"")] == list(values.values())
+    compaction.merge_small_files(database, Table.RECORDS)
+    assert file_numbers(database) == merged
+
+
+def test_full_files_are_not_merged(database):
+    fill(database, count=300)
+    before = file_numbers(database)
+    compaction.merge_small_files(database, Table.RECORDS)
+    assert len(before) > 32
+    assert file_numbers(database) == before
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_overwritten_values_are_removed_from_all_levels(database, seed):
     random, values, overwritten = Random(f"changes {seed}"), fill(database), {}
