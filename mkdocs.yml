@@ -117,6 +117,8 @@ nav:
       - operations.md
       - runbook.md
       - access.md
+      - capacity.md
+      - sharding.md
   - Troubleshooting:
       - troubleshooting.md
       - Client errors: sdk/errors.md

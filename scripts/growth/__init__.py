@@ -1,1 +1,0 @@
-"""Measures how performance changes as the store grows; the entry point is scripts/growth.py."""
