@@ -87,7 +87,7 @@ class InProcessNode:
     @property
     def journal(self) -> Journal:
         """The Raft log. Inspect it only while nothing is being written."""
-        return self._consensus._require_parts().journal
+        return self._consensus._require_components().journal
 
     def write(
         self, batches: Iterable[list[bytes]], on_progress: Callable[[int], None] = lambda _: None
