@@ -1,7 +1,7 @@
 """Fills the generated blocks of the docs from the saved results.
 
 A block starts with `<!-- results: NAME -->`, where NAME is a section or one of the summaries:
-`targets`, `losses`, `wins` and `environment`.
+`targets`, `losses`, `wins`, `sizing` and `environment`.
 """
 
 import re
@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from scripts.bench import tables
+from scripts.bench import sizing, tables
 from scripts.bench.results import Report
 
 BLOCK: Final = re.compile(r"(<!-- results: (\w+) -->\n).*?(<!-- end of results -->)", re.DOTALL)
@@ -50,6 +50,8 @@ def _block(name: str, reports: Mapping[str, Report]) -> str:
         return (warning if quick else "") + tables.targets(rows)
     if name in ("wins", "losses"):
         return tables.comparisons(rows, wins=name == "wins")
+    if name == "sizing":
+        return sizing.figures(reports)
     if name == "environment":
         return tables.environment(reports)
     return tables.section(reports[name]) if name in reports else "Not measured."

@@ -40,8 +40,8 @@ def _turns(report: Report) -> Iterator[str]:
 
 def _watches(report: Report) -> Iterator[str]:
     [row] = _rows(report, ".* idle watches: CPU of the busiest node")
-    watches = row.name.partition(":")[0]
-    yield f"With **{watches}**, the busiest of three nodes uses {median(row.values):.0f}% of a core."
+    watches, percent = row.name.partition(":")[0], median(row.values)
+    yield f"With **{watches}**, the busiest of three nodes uses {percent:.0f}% of a core."
 
 
 def _bytes(report: Report) -> Iterator[str]:

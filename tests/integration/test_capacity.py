@@ -1,6 +1,5 @@
 """A node's resources stay bounded as its store grows, and the capacity benchmark works."""
 
-import re
 import subprocess
 import sys
 
@@ -66,6 +65,5 @@ def test_benchmark_runs_every_phase_once_with_the_configured_cache(tmp_path):
     assert values["Store: size on disk"] > 0.07
     assert values["Restart after a crash: node's memory"] < IDLE_MEMORY_MIB_MAX
     [rocksdb_log] = tmp_path.glob("large/n1/data/state/*/LOG")
-    block_cache_bytes = re.search(r"capacity : (\d+)", rocksdb_log.read_text())[1]
-    assert int(block_cache_bytes) == 24 * 2**20
+    assert f"capacity : {24 * 2**20}\n" in rocksdb_log.read_text(), "the size of the block cache"
     assert benchmark() == output, "the saved results were not reused"

@@ -35,7 +35,11 @@ def history(url, namespace):
 def on_disk(directory, values):
     """The values that are in some file. Compression may have altered a part of each."""
     content = b"".join(path.read_bytes() for path in directory.rglob("*") if path.is_file())
-    return [value for value in values if any(value[at : at + 16].encode() in content for at in (0, 16, 32))]
+    return [
+        value
+        for value in values
+        if any(value[at : at + 16].encode() in content for at in (0, 16, 32))
+    ]
 
 
 @pytest.fixture

@@ -11,7 +11,10 @@ def report(values):
 
 
 def test_figures_are_derived_from_the_results():
-    turn = {"Leader CPU per LangGraph turn, alone": 12.0, "Leader CPU per LangGraph turn, busy": 4.0}
+    turn = {
+        "Leader CPU per LangGraph turn, alone": 12.0,
+        "Leader CPU per LangGraph turn, busy": 4.0,
+    }
     text = sizing.figures(
         {
             "turn": report(turn),

@@ -10,7 +10,6 @@ from statistics import median
 from typing import Final, NamedTuple
 
 import psutil
-from statehouse import Statehouse
 
 from scripts.bench import machine
 from scripts.bench.errors import BenchmarkError
@@ -19,6 +18,7 @@ from scripts.bench.run import ROOT, Run
 from scripts.bench.sections.capacity.dataset import STATE_KEY, TURNS, Dataset
 from scripts.bench.sections.capacity.monitor import memory_mib, monitored
 from scripts.bench.sections.capacity.store import Progress, Store
+from statehouse import Statehouse
 
 _LATENCY_CALLS: Final = 200
 _READS_PER_CLIENT: Final = 50

@@ -11,9 +11,8 @@ import sys
 from contextlib import AsyncExitStack
 from typing import Final
 
-from statehouse import AsyncStatehouse
-
 from scripts.bench.sections.capacity.dataset import NAMESPACE, Dataset
+from statehouse import AsyncStatehouse
 
 _TIMEOUT_S: Final = 120.0
 

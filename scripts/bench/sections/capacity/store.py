@@ -9,7 +9,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, Self
 
-from statehouse import Statehouse
 from statehouse.testing import LocalCluster
 from statehouse.testing.processes import is_listening
 
@@ -17,6 +16,7 @@ from scripts.bench.errors import BenchmarkError
 from scripts.bench.run import log
 from scripts.bench.sections.capacity.dataset import NAMESPACE, Dataset
 from scripts.bench.sections.capacity.fill import fill
+from statehouse import Statehouse
 
 TIMEOUT_S: Final = 120.0
 _POLL_S: Final = 0.01
@@ -63,7 +63,9 @@ class Store:
         if not self.is_filled():
             self.cluster.wipe()  # An earlier attempt may have been interrupted.
             progress = Progress("filling the store")
-            fill(self.cluster, self.dataset, lambda done: progress.update(done, self.dataset.commits))
+            fill(
+                self.cluster, self.dataset, lambda done: progress.update(done, self.dataset.commits)
+            )
             self._marker.write_text(json.dumps(self.dataset._asdict()))
         return self
 
