@@ -6,6 +6,7 @@ optional ones. It exits with 1 if a measurement fails; the other sections still 
 
 import argparse
 import importlib
+import os
 import resource
 import signal
 import sys
@@ -21,11 +22,26 @@ from scripts.bench.results import Report
 from scripts.bench.run import PEERS, ROOT, Run, log
 
 SECTIONS: Final = {
+    "agents": "1,000 LangGraph agents that pause between turns",
+    "fleet": "commits and gets of 64 independent clients",
+    "tls": "commits of 64 independent clients, with and without TLS",
+    "embedded": "embedded mode and SQLite",
+    "pause": "the latency of a commit after a pause",
+    "shared": "commits of 64 callers that share one client",
+    "turn": "the leader's CPU time per LangGraph turn, beside an older commit",
+    "pages": "a page of 10 among 10,000 items, namespaces or threads",
+    "burst": "10,000 concurrent reads after a pause",
+    "watches": "the CPU time of 5,000 idle watches",
+    "history": "current reads, historical reads and replay",
+    "chat": "the storage and console page of a long chat",
+    "provenance": "what recording store reads adds to a LangGraph step",
+    "failover": "the time without commits after the leader fails",
+    "interference": "how long reads and watchers slow other clients",
     "capacity": "one node with a large store: memory, restart, backup and more",
     "tenants": "the effect of one user's abuse on another user",
     "search": "recall and cost of search; needs the LoCoMo data set",
 }
-OPTIONAL: Final = ("capacity", "tenants", "search")
+OPTIONAL: Final = ("capacity", "interference", "tenants", "search")
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -44,7 +60,7 @@ def _parser() -> argparse.ArgumentParser:
     option("--rounds", type=int, help="samples of each system (default: 3)")
     option("--seconds", type=float, help="duration of a sample (default: depends on the section)")
     option("--peers", nargs="*", choices=PEERS, default=PEERS, help="systems to compare with")
-    option("--etcd-current", type=Path, metavar="FILE", help="default: build/etcd/bin/etcd")
+    option("--etcd-newer", type=os.path.abspath, metavar="PROGRAM", help="a second version of etcd")
     option("--directory", type=Path, default=Path("/var/tmp"), help="for data (default: /var/tmp)")
     option("--save", action="store_true", help="save each section's results and update the docs")
     option("--render", action="store_true", help="only update the docs from the saved results")

@@ -4,7 +4,7 @@ import os
 import platform
 import subprocess
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from statistics import median
@@ -40,15 +40,28 @@ def git(*arguments: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
 
 
-def cpu_s(pids: Iterable[int]) -> float:
-    """Return the CPU time used so far by these processes and their running descendants."""
-    total_s = 0.0
-    for root in map(psutil.Process, pids):
-        for process in (root, *root.children(recursive=True)):
+def cpu_clock(pids: Iterable[int]) -> Callable[[], float]:
+    """Return a clock of the CPU seconds of these processes and their current descendants.
+
+    Finding the descendants is slow, so it is done once, and not when the clock is read.
+    """
+    roots = [psutil.Process(pid) for pid in pids]
+    processes = [process for root in roots for process in (root, *root.children(recursive=True))]
+    used_s = dict.fromkeys(processes, 0.0)
+
+    def read() -> float:
+        for process in processes:
             with suppress(psutil.NoSuchProcess):
                 times = process.cpu_times()
-                total_s += times.user + times.system
-    return total_s
+                used_s[process] = times.user + times.system
+        return sum(used_s.values())
+
+    return read
+
+
+def cpu_s(pids: Iterable[int]) -> float:
+    """Return the CPU time used so far by these processes and their running descendants."""
+    return cpu_clock(pids)()
 
 
 def _cpu_model() -> str:

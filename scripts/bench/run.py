@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, Self, TypeVar
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-PEERS: Final = ("etcd", "etcd-current", "postgresql", "postgresql-quorum")
+PEERS: Final = ("etcd", "etcd-newer", "postgresql", "postgresql-quorum")
 """The servers that `--peers` selects from."""
 DEFAULT_ROUNDS: Final = 3
 QUICK_FRACTION: Final = 0.25

@@ -88,7 +88,7 @@ def _spread(values: Sequence[float], unit: str) -> str:
 
 
 def _quantity(value: float, unit: str) -> str:
-    separator = "" if unit in ("", "x", "%", "/s") else " "
+    separator = "" if unit in ("", "x") or unit.startswith(("%", "/")) else " "
     return f"{_number(value)}{separator}{unit}"
 
 

@@ -13,7 +13,6 @@ _Field = descriptor_pb2.FieldDescriptorProto
 _SCALARS = {
     "bytes": _Field.TYPE_BYTES,
     "string": _Field.TYPE_STRING,
-    "bool": _Field.TYPE_BOOL,
     "int64": _Field.TYPE_INT64,
     "uint64": _Field.TYPE_UINT64,
 }
@@ -22,26 +21,16 @@ _SCALARS = {
 _MESSAGES = {
     "ResponseHeader": ("uint64 member_id 2", "int64 revision 3"),
     "KeyValue": ("bytes key 1", "int64 mod_revision 3", "bytes value 5"),
-    "Event": ("KeyValue kv 2",),
     "PutRequest": ("bytes key 1", "bytes value 2"),
     "PutResponse": ("ResponseHeader header 1",),
     "RangeRequest": ("bytes key 1", "bytes range_end 2", "int64 revision 4"),
     "RangeResponse": ("ResponseHeader header 1", "*KeyValue kvs 2"),
-    "WatchCreateRequest": ("bytes key 1", "bytes range_end 2", "int64 start_revision 3"),
-    "WatchRequest": ("WatchCreateRequest create_request 1",),
-    "WatchResponse": (
-        "ResponseHeader header 1",
-        "bool created 3",
-        "bool canceled 4",
-        "*Event events 11",
-    ),
     "StatusRequest": (),
     "StatusResponse": ("ResponseHeader header 1", "string version 2", "uint64 leader 4"),
 }
 
 PUT = "/etcdserverpb.KV/Put"
 RANGE = "/etcdserverpb.KV/Range"
-WATCH = "/etcdserverpb.Watch/Watch"
 STATUS = "/etcdserverpb.Maintenance/Status"
 
 
@@ -73,9 +62,6 @@ PutRequest: Any = _CLASSES["PutRequest"]
 PutResponse: Any = _CLASSES["PutResponse"]
 RangeRequest: Any = _CLASSES["RangeRequest"]
 RangeResponse: Any = _CLASSES["RangeResponse"]
-WatchCreateRequest: Any = _CLASSES["WatchCreateRequest"]
-WatchRequest: Any = _CLASSES["WatchRequest"]
-WatchResponse: Any = _CLASSES["WatchResponse"]
 StatusRequest: Any = _CLASSES["StatusRequest"]
 StatusResponse: Any = _CLASSES["StatusResponse"]
 

@@ -1,66 +1,39 @@
-"""The Statehouse client. A commit is a transaction with one write; reads are linearizable."""
+"""The Statehouse client, with default settings."""
 
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import ClassVar
+from contextlib import AbstractAsyncContextManager
+from typing import Any
 
-from scripts.bench.clients.interface import AGENT, HISTORY_AGENT, history_key
-from scripts.bench.workloads import KINDS
-from statehouse import AsyncStatehouse, Statehouse
+from statehouse import AsyncStatehouse
 
 
 class Client(AbstractAsyncContextManager["Client"]):
-    """See interface.Client. The address names all nodes."""
+    """See interface.Client."""
 
-    kinds: ClassVar[frozenset[str]] = frozenset(KINDS)
-
-    def __init__(self, address: str) -> None:
-        self._client = AsyncStatehouse(address)
+    def __init__(self, endpoint: dict[str, Any], _concurrency: int = 1) -> None:
+        self._client = AsyncStatehouse(endpoint["address"], credentials=endpoint["credentials"])
 
     async def __aexit__(self, *error: object) -> None:
         await self._client.close()
 
-    async def commit(self, key: str, value: bytes) -> None:
-        tx = self._client.begin_transaction()
-        tx.write(AGENT, key, value)
-        await tx.commit()
+    async def commit(self, agent: str, key: str, value: bytes) -> None:
+        await self._client.put(agent, key, value)
 
-    async def get(self, key: str) -> bytes:
-        return (await self._client.get_state(AGENT, key)).value
+    async def get(self, agent: str, key: str) -> bytes:
+        return (await self._client.get_state(agent, key)).value
 
     async def now(self) -> int:
-        return (await self._client.get_state(AGENT, "no such key")).served_at
+        return (await self._client.get_state("none", "none")).served_at
 
-    async def get_at(self, key: str, point: int) -> bytes:
-        return (await self._client.get_state(AGENT, key, at=point)).value
+    async def get_at(self, agent: str, key: str, point: int) -> bytes:
+        return (await self._client.get_state(agent, key, at=point)).value
 
-    async def add_history(self, numbers: range, value: bytes) -> None:
-        for number in numbers:
-            tx = self._client.begin_transaction()
-            tx.write(HISTORY_AGENT, history_key(number), value)
-            await tx.commit()
-
-    async def replay(self, events: int) -> int:
-        read_bytes = 0
-        async for event in self._client.replay(HISTORY_AGENT, limit=events):
+    async def replay(self, agent: str) -> int:
+        size_bytes = 0
+        async for event in self._client.replay(agent):
             for operation in event.operations:
-                read_bytes += len(operation.value)
-        return read_bytes
+                size_bytes += len(operation.value)
+        return size_bytes
 
 
 FailoverClient = Client
 """The regular client finds the new leader and retries with the same idempotency key."""
-
-
-class BlockingClient(AbstractContextManager["BlockingClient"]):
-    """See interface.BlockingClient."""
-
-    def __init__(self, address: str) -> None:
-        self._client = Statehouse(address)
-
-    def __exit__(self, *error: object) -> None:
-        self._client.close()
-
-    def commit(self, key: str, value: bytes) -> None:
-        tx = self._client.begin_transaction()
-        tx.write(AGENT, key, value)
-        tx.commit()

@@ -1,122 +1,98 @@
-"""A single PostgreSQL server with default settings."""
+"""A PostgreSQL server with default settings, alone or with two quorum-synchronous standbys."""
 
 import os
-import pwd
 import shutil
 import signal
 import subprocess
 from pathlib import Path
+from typing import Any, Final
 
-from scripts.bench.servers.interface import (
-    HOST,
-    Child,
-    first_line,
-    free_ports,
-    missing_library,
-    wait_for,
-)
+from scripts.bench.servers.base import HOST, NODES, Server, free_ports
 
-INSTALLED = Path("/usr/lib/postgresql")
-OWNER = "postgres"
-"""The user that Debian's package creates; PostgreSQL refuses to run as root."""
-
-INIT_TIMEOUT_S = 120
+DEBIAN_DIRECTORY: Final = Path("/usr/lib/postgresql")
+OWNER: Final = "postgres"
+"""PostgreSQL refuses to run as root."""
+QUORUM_STANDBYS: Final = "select count(*) from pg_stat_replication where sync_state = 'quorum'"
 
 
-class Server:
-    """See interface.Server."""
-
-    setup = "1 server, defaults: fsync and synchronous_commit on; no replica"
-
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self._data = directory / "data"
-        self._user = OWNER if os.geteuid() == 0 else None
-        (self._port,) = free_ports(1)
-        self._child: Child | None = None
-
-    @staticmethod
-    def missing() -> str:
-        if _bin_directory() is None:
-            return f"no server below {INSTALLED}: apt-get install postgresql"
-        if os.geteuid() == 0 and not _is_user(OWNER):
-            return f"no user {OWNER}, and PostgreSQL refuses to run as root"
-        return missing_library("psycopg") or missing_library("psycopg_pool")
-
-    def version(self) -> str:
-        return first_line([str(_require_bin_directory() / "postgres"), "--version"]).split()[2]
-
-    def start(self) -> None:
-        if not self._data.exists():
-            self._initialize()
-        self._child = Child(
-            [
-                str(_require_bin_directory() / "postgres"),
-                *("-D", str(self._data), "-p", str(self._port), "-h", HOST),
-                *("-k", "", "-c", "fsync=on", "-c", "synchronous_commit=on"),
-            ],
-            self._directory / "log",
-            stop_signal=signal.SIGINT,
-            user=self._user,
-        )
-        wait_for(self._ready, "PostgreSQL to accept connections", [self._child])
-
-    def stop(self) -> None:
-        if self._child is not None:
-            self._child.stop()
-            self._child = None
-
-    @property
-    def address(self) -> str:
-        return f"host={HOST} port={self._port} user=bench dbname=postgres"
-
-    @property
-    def pids(self) -> list[int]:
-        return [self._child.pid] if self._child is not None else []
-
-    def _initialize(self) -> None:
-        self._directory.mkdir(exist_ok=True)
-        if self._user is not None:
-            shutil.chown(self._directory, self._user, self._user)
-        subprocess.run(
-            [
-                str(_require_bin_directory() / "initdb"),
-                *("-D", str(self._data), "-U", "bench", "--auth=trust", "-E", "UTF8"),
-                *("--locale=C", "--no-instructions"),
-            ],
-            stdout=subprocess.DEVNULL,
-            user=self._user,
-            group=self._user,
-            cwd=self._directory,
-            check=True,
-            timeout=INIT_TIMEOUT_S,
-        )
-
-    def _ready(self) -> bool:
-        result = subprocess.run(
-            [str(_require_bin_directory() / "pg_isready"), "-q", "-h", HOST, "-p", str(self._port)],
-            check=False,
-            timeout=10,
-        )
-        return result.returncode == 0
+def find_program() -> str | None:
+    """Return the server on the PATH, or else the newest one from Debian's packages."""
+    installed = DEBIAN_DIRECTORY.glob("*/bin/postgres")
+    newest = max(installed, key=lambda path: float(path.parents[1].name), default=None)
+    return shutil.which("postgres") or (newest and str(newest))
 
 
-def _is_user(name: str) -> bool:
-    try:
-        pwd.getpwnam(name)
-    except KeyError:
-        return False
-    return True
+def version(program: str) -> str:
+    """Return a version such as 15.18."""
+    return subprocess.check_output([program, "--version"], text=True).split()[2]
 
 
-def _bin_directory() -> Path | None:
-    """Return the bin directory of the newest installed version."""
-    candidates = [path.parent for path in INSTALLED.glob("*/bin/postgres")]
-    return max(candidates, key=lambda path: float(path.parent.name), default=None)
+class PostgresqlServer(Server):
+    """See base.Server. With `standbys`, a commit waits until one of the two has synced it."""
 
+    stop_signal = signal.SIGQUIT  # Unlike SIGKILL, this also ends its child processes.
 
-def _require_bin_directory() -> Path:
-    directory = _bin_directory()
-    if directory is None:
-        raise FileNotFoundError(f"no PostgreSQL server below {INSTALLED}")
-    return directory
+    def __init__(
+        self, directory: Path, certificates: Path | None, program: str, *, standbys: bool
+    ) -> None:
+        super().__init__(directory, certificates)
+        self._programs = Path(program).resolve().parent
+        self._has_standbys = standbys
+        self._ports, _ = free_ports()
+        self._identity = {"user": OWNER, "group": OWNER} if os.geteuid() == 0 else {}
+        tls = f"sslmode=verify-full sslrootcert={directory}/ca.crt" if certificates else ""
+        self.address = f"host={HOST} port={self._ports[0]} user=bench dbname=postgres {tls}"
+
+    def leader_pid(self) -> int:
+        return self._processes[0].pid
+
+    def endpoint(self) -> dict[str, Any]:
+        return {"system": "postgresql", "address": self.address}
+
+    def query(self, statements: str) -> str:
+        """Run SQL on the primary, and return its output."""
+        return self._run("psql", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c", statements, self.address)
+
+    def _start(self) -> None:
+        settings = ["synchronous_standby_names=ANY 1 (n1, n2)"] if self._has_standbys else []
+        if self.certificates:
+            shutil.copytree(self.certificates / "n0", self.directory, dirs_exist_ok=True)
+            settings += ["ssl=on", "ssl_cert_file=../node.crt", "ssl_key_file=../node.key"]
+        if self._identity:
+            for path in (self.directory, *self.directory.iterdir()):
+                shutil.chown(path, **self._identity)
+        self._run("initdb", "-D", "n0", "-U", "bench", "--auth=trust", "-E", "UTF8", "--locale=C")
+        self._start_node(0, settings)
+        self._wait_for(self._accepts_connections)
+        if self._has_standbys:
+            for number in range(1, NODES):
+                source = f"{self.address} application_name=n{number}"
+                self._run("pg_basebackup", "-d", source, "-D", f"n{number}", "-R", "-c", "fast")
+                self._start_node(number, [])
+            self._wait_for(lambda: int(self.query(QUORUM_STANDBYS)) == NODES - 1)
+        self._create_tables()
+
+    def _create_tables(self) -> None:
+        # The other sections run without these libraries.
+        from langgraph.checkpoint.postgres import PostgresSaver
+        from langgraph.store.postgres import PostgresStore
+
+        from scripts.bench.clients.postgresql import TABLES
+
+        self.query(TABLES)
+        for component in (PostgresSaver, PostgresStore):
+            with component.from_conn_string(self.address) as instance:
+                instance.setup()
+
+    def _start_node(self, number: int, settings: list[str]) -> None:
+        command = [self._programs / "postgres", "-D", f"n{number}", "-k", ""]
+        command += ["-h", HOST, "-p", self._ports[number], *(f"--{line}" for line in settings)]
+        self._spawn(number, command, **self._identity)
+
+    def _accepts_connections(self) -> bool:
+        command = [self._programs / "pg_isready", "-q", "-d", self.address]
+        return subprocess.call(command) == 0
+
+    def _run(self, program: str, *arguments: str) -> str:
+        command = [self._programs / program, *arguments]
+        return subprocess.check_output(command, cwd=self.directory, text=True, **self._identity)

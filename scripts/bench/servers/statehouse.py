@@ -1,64 +1,56 @@
-"""A three-node Statehouse cluster with default settings."""
+"""A Statehouse cluster with default settings. With TLS, clients also authenticate with a token."""
 
 import os
-import signal
+import sys
 from pathlib import Path
+from typing import Any, Final
 
-from statehouse.testing import LocalCluster
+from statehouse.testing.processes import is_listening
 
-from scripts.bench.errors import BenchmarkError
-from statehouse import Statehouse
+from scripts.bench import checkout
+from scripts.bench.run import ROOT
+from scripts.bench.servers.raft import RaftCluster
+from statehouse import Statehouse, StatehouseError
 
-NODES = 3
+STATUS_TIMEOUT_S: Final = 2.0
 
 
-class Server:
-    """See interface.Replicated."""
+class StatehouseCluster(RaftCluster):
+    """See base.Server. `source` is the checkout whose code the nodes run."""
 
-    setup = "3 nodes, a commit is synced on a majority before it is acknowledged"
+    def __init__(self, directory: Path, certificates: Path | None, source: Path = ROOT) -> None:
+        super().__init__(directory, certificates)
+        self._source = source
+        self._credentials = str(certificates / "admin.toml") if certificates else ""
+        self.url = ",".join(self._addresses)
 
-    def __init__(self, directory: Path) -> None:
-        self._cluster = LocalCluster(directory, nodes=NODES, base_port=0)
-        self._version = ""
+    def endpoint(self) -> dict[str, Any]:
+        return {"system": "statehouse", "address": self.url, "credentials": self._credentials}
 
-    @staticmethod
-    def missing() -> str:
-        return ""
+    def _start_node(self, number: int) -> None:
+        peers = ",".join(f"n{peer}={address}" for peer, address in enumerate(self._peer_addresses))
+        command = [
+            *(sys.executable, "-P", "-m", checkout.daemon_module(self._source)),
+            *("--name", f"n{number}", "--data", self.directory / f"n{number}", "--peers", peers),
+            *("--listen", self._addresses[number], "--peer-listen", self._peer_addresses[number]),
+            *("--disk-reserve-mib", 64),
+        ]
+        if self._source == ROOT:  # Older commits lack the option.
+            command += ["--parent-pid", os.getpid()]
+        if self.certificates:
+            command += ["--certs-dir", self.certificates / f"n{number}", "--client-auth", "tokens"]
+        self._spawn(number, command, self._source)
 
-    def version(self) -> str:
-        return self._version
-
-    def start(self) -> None:
-        self._cluster.start()
-        with Statehouse(self._cluster.endpoints) as client:
-            self._version = " ".join(filter(None, client.version()))
-
-    def stop(self) -> None:
-        self._cluster.stop()
-
-    @property
-    def address(self) -> str:
-        return self._cluster.endpoints
-
-    @property
-    def addresses(self) -> str:
-        return self._cluster.endpoints
-
-    @property
-    def pids(self) -> list[int]:
-        return [pid for node in self._cluster.nodes if (pid := node.pid()) is not None]
-
-    def lose_leader(self, signal_number: int) -> int:
-        leader = self._cluster.leader()
-        pid = None if leader is None else self._cluster.node(leader).pid()
-        if leader is None or pid is None:
-            raise BenchmarkError("Statehouse has no leader")
-        os.kill(pid, signal_number)
-        return leader
-
-    def revive(self, number: int) -> None:
-        if (pid := self._cluster.node(number).pid()) is not None:
-            os.kill(pid, signal.SIGCONT)
-        else:
-            self._cluster.spawn(number)
-        self._cluster.wait(lambda reports: all(report.serving for report in reports))
+    def _agreed_leader(self) -> int | None:
+        if not all(map(is_listening, self._addresses)):
+            return None
+        try:
+            with Statehouse(
+                self.url, timeout=STATUS_TIMEOUT_S, credentials=self._credentials
+            ) as client:
+                leaders = {client.cluster.status(node).leader_name for node in self._addresses}
+                client.get("none", "none")
+        except StatehouseError:
+            return None
+        name = leaders.pop()
+        return int(name[1:]) if name and not leaders else None

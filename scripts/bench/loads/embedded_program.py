@@ -1,6 +1,6 @@
-"""The measured process of embedded.py. It is self-contained, so that any checkout can run it.
+"""The program of the `embedded` section. It imports only what an application would.
 
-usage: embedded_worker.py statehouse|sqlite TARGET
+usage: embedded_program.py statehouse|sqlite TARGET
 
 Makes one commit and prints a line. Then it reads lines of "OPERATION COUNT", and responds to each
 with the median seconds per operation.

@@ -1,10 +1,4 @@
-"""Compares the console's page of a long LangGraph chat with that of a short one.
-
-usage: $(scripts/conformance --python) -m scripts.bench.conversations
-
-Both chats are in one node, and their pages are requested alternately so that machine noise affects
-both. The time is that of the console's complete response, and excludes the browser.
-"""
+"""A long LangGraph chat: the space that it takes, and the time in which the console serves it."""
 
 from __future__ import annotations
 
@@ -15,20 +9,28 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 from urllib.parse import urljoin
 from urllib.request import HTTPCookieProcessor, OpenerDirector, ProxyHandler, build_opener
 
 from langchain_core.messages import AIMessage, HumanMessage
+from langgraph.checkpoint.postgres import PostgresSaver
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.testing import LocalCluster
 
+from scripts.bench.results import STATEHOUSE, Row
+from scripts.bench.run import Run
+from scripts.bench.servers import start_peers, start_statehouse
 from statehouse import Statehouse
 
-SHORT_TURNS, LONG_TURNS = 10, 400
+SHORT_TURNS = 10
 TEXT_BYTES = 200
-ROUNDS = 21
+PAGES_PER_SAMPLE = 7
+TABLE_BYTES = """
+select sum(pg_total_relation_size(oid)) from pg_class
+where relname in ('checkpoints', 'checkpoint_blobs', 'checkpoint_writes')
+"""
 
 
 def chat(saver: Any, thread: str, turns: int) -> None:
@@ -73,23 +75,27 @@ def page_ms(browser: OpenerDirector, address: str, thread: str) -> float:
     return elapsed_s * 1000
 
 
-def main() -> None:
-    with LocalCluster(nodes=1) as cluster, Statehouse(cluster.endpoints) as client:
-        with StatehouseSaver(cluster.endpoints) as saver:
-            chat(saver, "short", SHORT_TURNS)
-            chat(saver, "long", LONG_TURNS)
-        print(f"{LONG_TURNS} turns: {stored_bytes(client, 'long'):,} bytes")
-        with console(cluster.endpoints) as (browser, address):
-            # The first round compiles the templates.
-            _, *pairs = [
-                (page_ms(browser, address, "short"), page_ms(browser, address, "long"))
-                for _ in range(ROUNDS + 1)
-            ]
-    short_ms, long_ms = (statistics.median(side) for side in zip(*pairs, strict=True))
-    low, median, high = statistics.quantiles(long / short for short, long in pairs)
-    print(f"page of {SHORT_TURNS} turns: {short_ms:.0f} ms; of {LONG_TURNS}: {long_ms:.0f} ms")
-    print(f"  ratio: {median:.2f}x (quartiles {low:.2f} to {high:.2f})")
+def _sample_page(browser: OpenerDirector, address: str, thread: str) -> dict[str, float]:
+    latencies_ms = [page_ms(browser, address, thread) for _ in range(PAGES_PER_SAMPLE)]
+    return {"p50_ms": statistics.median(latencies_ms)}
 
 
-if __name__ == "__main__":
-    main()
+def measure(run: Run) -> Iterator[Row]:
+    turns = 20 if run.quick else 200
+    url = start_statehouse(run).url
+    with StatehouseSaver(url) as saver, Statehouse(url) as client:
+        chat(saver, "short", SHORT_TURNS)
+        chat(saver, "long", turns)
+        sizes_mb = {STATEHOUSE: [stored_bytes(client, "long") / 1e6]}
+    for name, server in start_peers(run, ("postgresql",)).items():
+        empty_bytes = int(server.query(TABLE_BYTES))
+        with PostgresSaver.from_conn_string(server.address) as saver:
+            chat(saver, "long", turns)
+        sizes_mb[name] = [(int(server.query(TABLE_BYTES)) - empty_bytes) / 1e6]
+    yield Row(f"Chat of {turns} turns: storage per node", "MB", sizes_mb)
+
+    page = partial(_sample_page, *run.enter(console(url)))
+    samples = run.paired(
+        {STATEHOUSE: partial(page, "long"), f"{SHORT_TURNS} turns": partial(page, "short")}
+    )
+    yield Row(f"Chat of {turns} turns: console page", "ms", samples["p50_ms"])

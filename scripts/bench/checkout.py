@@ -1,0 +1,34 @@
+"""Runs the code of this checkout, or of an older one, in a child process."""
+
+import os
+import subprocess
+from pathlib import Path
+
+from scripts.bench.run import ROOT
+
+
+def environment(checkout: Path = ROOT) -> dict[str, str]:
+    """Return the variables that import the benchmark from here and Statehouse from `checkout`."""
+    parts = ("", "sdk", "cluster", "proto" if _has_old_layout(checkout) else "statehouse")
+    path = os.pathsep.join(map(str, [ROOT, *(checkout / part for part in parts)]))
+    # Settings of the caller would change what is measured.
+    ignored = ("STATEHOUSE_", "LANGSMITH_", "LANGCHAIN_", "ETCD_", "PG", "PYTHONDONTWRITEBYTECODE")
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(ignored)}
+    return inherited | {"PYTHONPATH": path}
+
+
+def daemon_module(checkout: Path) -> str:
+    """Return the module that runs a node."""
+    return "statehouse.daemon" if _has_old_layout(checkout) else "statehouse_server.daemon"
+
+
+def export(commit: str, directory: Path) -> Path:
+    """Write the files of one of this repository's commits to a new directory."""
+    directory.mkdir()
+    archive = subprocess.check_output(["git", "-C", ROOT, "archive", commit])
+    subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
+    return directory
+
+
+def _has_old_layout(checkout: Path) -> bool:
+    return not (checkout / "statehouse" / "statehouse_server").exists()

@@ -1,0 +1,1 @@
+"""The loads that run in client processes; see workers.py."""

@@ -1,0 +1,130 @@
+"""Loads of different kinds that run beside each other on Statehouse."""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any
+
+import grpc
+from statehouse_proto.v2 import state_pb2
+
+from scripts.bench.loads.generators import Call, Window, closed_loop
+from statehouse import AsyncStatehouse, Statehouse
+
+FEW, MANY, OTHER = "few keys", "many keys", "other"
+KEYS = {FEW: 10_000, MANY: 200_000, OTHER: 64}
+_KEYS_PER_COMMIT = 1000
+_REPLAY = "/statehouse.v2.StateService/Replay"
+
+
+def fill(url: str, *, long: bool = True) -> None:
+    """Load the data; with `long=False`, skip the keys for long scans and replays."""
+    with Statehouse(url) as client:
+        for agent, count in KEYS.items():
+            for first in range(0, count if long or agent != MANY else 0, _KEYS_PER_COMMIT):
+                with client.begin_transaction() as tx:
+                    for key in range(first, min(first + _KEYS_PER_COMMIT, count)):
+                        tx.write(agent, f"k{key:06}", {"n": key})
+
+
+async def _commit(client: AsyncStatehouse, number: int) -> None:
+    tx = client.begin_transaction()
+    tx.write(OTHER, f"k{number:06}", b"x" * 200)
+    await tx.commit()
+
+
+async def _large_commit(client: AsyncStatehouse, number: int) -> None:
+    tx = client.begin_transaction()
+    for part in range(3):
+        tx.write("large", f"{number}-{part}", os.urandom(900_000))
+    await tx.commit()
+
+
+async def _get(client: AsyncStatehouse, number: int) -> None:
+    await client.get_state(OTHER, f"k{number:06}")
+
+
+async def _list(client: AsyncStatehouse, number: int) -> None:
+    _check(FEW, len(await client.list_keys(FEW)))
+
+
+async def _scan(client: AsyncStatehouse, number: int) -> None:
+    _check(FEW, len(await client.scan_prefix(FEW, "")))
+
+
+async def _long_scan(client: AsyncStatehouse, number: int) -> None:
+    _check(MANY, len(await client.scan_prefix(MANY, "")))
+
+
+async def _snapshot(client: AsyncStatehouse, number: int) -> None:
+    await client.snapshot(FEW)
+
+
+async def _blame(client: AsyncStatehouse, number: int) -> None:
+    await client.blame(FEW)
+
+
+async def _replay(client: AsyncStatehouse, number: int) -> None:
+    async for _ in client.replay(MANY):
+        pass
+
+
+def _check(agent: str, count: int) -> None:
+    if count != KEYS[agent]:
+        raise RuntimeError(f"a read of {KEYS[agent]} keys returned {count}")
+
+
+_CALLS = {
+    "commit": _commit,
+    "large commit": _large_commit,
+    "get": _get,
+    "list": _list,
+    "scan": _scan,
+    "long scan": _long_scan,
+    "snapshot": _snapshot,
+    "blame": _blame,
+    "replay": _replay,
+}
+
+
+class Mixed:
+    """Callers that repeat one kind of call. A call of a watcher receives one message."""
+
+    def __init__(self, client: AsyncStatehouse, leader: grpc.aio.Channel) -> None:
+        self._client = client
+        self._leader = leader
+        self._calls: list[Call] = []
+        self._streams: list[Any] = []
+
+    async def prepare(self, kind: str, callers: int) -> None:
+        if kind != "watch":
+            self._calls = [partial(_CALLS[kind], self._client, number) for number in range(callers)]
+            return
+        # Messages are not decoded, so that the watchers leave the CPU to the nodes.
+        request = state_pb2.ReplayRequest(follow=True, namespace="default")
+        request.start.commit_ts = (await self._client.head()).commit_ts
+        watch = self._leader.unary_stream(_REPLAY)
+        self._streams = [watch(request.SerializeToString()) for _ in range(callers)]
+        self._calls = [partial(_receive, stream) for stream in self._streams]
+        await asyncio.gather(*(receive() for receive in self._calls))
+
+    async def repeat(self, window: Window) -> list[float]:
+        latencies_s = await closed_loop(self._calls, window)
+        for stream in self._streams:
+            stream.cancel()
+        return latencies_s
+
+
+async def _receive(stream: Any) -> None:
+    if await stream.read() is grpc.aio.EOF:
+        raise RuntimeError("a watch ended")
+
+
+@asynccontextmanager
+async def mixed(_process: int, url: str) -> AsyncIterator[Mixed]:
+    async with AsyncStatehouse(url, timeout=60) as client:
+        address = (await client.cluster.status()).leader_address
+        async with grpc.aio.insecure_channel(address) as leader:
+            yield Mixed(client, leader)

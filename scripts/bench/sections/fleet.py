@@ -1,0 +1,30 @@
+"""Independent clients in several processes, each with its own connection, that never pause."""
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Final
+
+from scripts.bench import workers
+from scripts.bench.loads.key_value import callers
+from scripts.bench.results import STATEHOUSE, Row, Target
+from scripts.bench.run import Run
+from scripts.bench.servers import ETCD_3_4, start_peers, start_statehouse
+from scripts.bench.workers import PROCESSES, Load
+
+CLIENTS: Final = 64
+
+
+def measure(run: Run) -> Iterator[Row]:
+    servers = {STATEHOUSE: start_statehouse(run)} | start_peers(run)
+    processes = workers.start(run, PROCESSES)
+    commits, gets = {}, {}
+    for name, server in servers.items():
+        load = Load(processes, callers, server.endpoint(), CLIENTS // PROCESSES, 1)
+        commits[name] = partial(load.sample, server, run.seconds(2), "repeat", "commit")
+        gets[name] = partial(load.sample, server, run.seconds(0.8), "repeat", "get")
+    title, samples = f"{CLIENTS} clients", run.paired(commits)
+    yield Row(f"{title}: commits", "/s", samples["per_s"], Target(1, ETCD_3_4), True)
+    yield Row(f"{title}: commit latency, p99", "ms", samples["p99_ms"])
+    yield Row(f"{title}: server CPU per commit", "ms", samples["servers_ms"])
+    yield Row(f"{title}: client CPU per commit", "ms", samples["clients_ms"])
+    yield Row(f"{title}: gets", "/s", run.paired(gets)["per_s"], higher_is_better=True)

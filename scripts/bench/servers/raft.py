@@ -1,0 +1,52 @@
+"""A three-node cluster that elects its leader."""
+
+import signal
+from abc import abstractmethod
+from pathlib import Path
+
+from scripts.bench.servers.base import HOST, NODES, Server, free_ports
+
+
+class RaftCluster(Server):
+    """See base.Server."""
+
+    def __init__(self, directory: Path, certificates: Path | None) -> None:
+        super().__init__(directory, certificates)
+        self._addresses, self._peer_addresses = (
+            [f"{HOST}:{port}" for port in ports] for ports in free_ports()
+        )
+
+    def leader(self) -> int:
+        """Wait until all nodes agree on a leader, and return its number."""
+        leader = None
+
+        def is_elected() -> bool:
+            nonlocal leader
+            leader = self._agreed_leader()
+            return leader is not None
+
+        self._wait_for(is_elected)
+        return leader
+
+    def leader_pid(self) -> int:
+        return self._processes[self.leader()].pid
+
+    def recover(self, number: int, failure: signal.Signals) -> None:
+        """Bring back a node that received SIGKILL or SIGSTOP."""
+        if failure == signal.SIGSTOP:
+            self._processes[number].send_signal(signal.SIGCONT)
+        else:
+            self._processes[number].wait()
+            self._start_node(number)
+        self.leader()
+
+    def _start(self) -> None:
+        for number in range(NODES):
+            self._start_node(number)
+        self.leader()
+
+    @abstractmethod
+    def _start_node(self, number: int) -> None: ...
+
+    @abstractmethod
+    def _agreed_leader(self) -> int | None: ...
