@@ -129,7 +129,10 @@ class Consensus:
         self._wake()
 
     def barrier(self, waiter: Waiter) -> None:
-        """Request a linearizable read. The outcome is the applied index, or NotLeaderError."""
+        """Request a linearizable read. The outcome is the applied index, or NotLeaderError.
+
+        A follower asks the leader, and fails unless it catches up within an election timeout.
+        """
         self._readers.append(waiter)
         self._wake()
 

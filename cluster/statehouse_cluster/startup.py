@@ -209,6 +209,7 @@ def build_hello(settings: ClusterSettings, identity: Identity) -> Hello:
         boots=identity.boots,
         level=settings.level,
         client_listen=settings.client_listen,
+        serves_read_index=True,
     )
 
 

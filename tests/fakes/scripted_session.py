@@ -93,7 +93,7 @@ class _Transport:
     async def call(self, address, spec, request, timeout_s):
         return self._session._respond(spec.method, request)
 
-    async def stream(self, address, spec, request, timeout_s):
+    async def stream(self, address, spec, request, timeout_s, silence=None):
         messages = self._session._respond(spec.method, request)
         self._session._open_streams += 1
         try:

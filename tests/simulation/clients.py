@@ -173,6 +173,8 @@ class Clients:
             return
         if outcome.error is not None:
             raise Violation(f"a read ended with {outcome.error!r}")
+        if not node.raft.is_leader():
+            self._world.cover("read served by a follower")
         if node.awaits_disk:
             self._world.cover("read served during a disk write")
         if node.machine.position().index < outcome.result:

@@ -19,6 +19,7 @@ from unittest import mock
 from statehouse_cluster import startup
 from statehouse_cluster.membership import admission, rollback_detection
 from statehouse_cluster.raft import rules
+from statehouse_cluster.raft.follower_reads import FollowerReads
 from statehouse_cluster.raft.log import RaftLog
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.raft.read_index import ReadIndex
@@ -169,6 +170,13 @@ _ALL = (
         "_serve_reads",
         "if self.is_ready() and self._reads.start_round",
         "if self._reads.start_round",
+    ),
+    _mutant(
+        "follower reads before applying",
+        FollowerReads,
+        "take_ready",
+        " and batch.index <= applied_index",
+        "",
     ),
     _mutant(
         "concurrent membership changes",

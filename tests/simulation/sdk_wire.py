@@ -42,7 +42,7 @@ class SimulatedWire:
     async def call(self, address, spec, request, timeout_s):
         return await Call(spec.method.name, address, request, timeout_s)
 
-    async def stream(self, address, spec, request, timeout_s):
+    async def stream(self, address, spec, request, timeout_s, silence=None):
         stream = await Call(spec.method.name, address, request, timeout_s)
         while (message := await Next(stream)) is not None:
             yield message

@@ -46,7 +46,7 @@ def serve(
             _require_serving(raft)
             reply(_read(node, name, request))
         else:
-            _require_leader(raft)
+            (_require_serving if request.allow_follower else _require_leader)(raft)
             raft.read([_ReadWaiter(address, reply, name, request)])
     except RequestError as failure:
         reply(_failed_attempt(failure, address))

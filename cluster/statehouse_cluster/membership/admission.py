@@ -143,6 +143,7 @@ class Admission:
             raft.accept_peer(member)
             raft.set_peer_level(hello.name, hello.level)
             raft.set_client_listen(hello.name, hello.client_listen)
+            raft.set_serves_read_index(hello.name, is_supported=hello.serves_read_index)
             self._unverified.discard(hello.name)
         return reply
 

@@ -75,6 +75,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """In a probe: what the dialer last saw of the target's data directory."""
     client_listen: Address = ""
     """Where the dialer listens for clients. The host may be a wildcard."""
+    serves_read_index: bool = False
+    """Whether the dialer's release responds to a follower's ReadIndex request."""
 
 
 class HelloReply(msgspec.Struct, frozen=True, array_like=True, gc=False):

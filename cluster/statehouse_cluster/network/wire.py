@@ -78,6 +78,8 @@ SCHEMAS: Final = (
     _schema(8, "x_prevote_ok", "next"),
     _schema(9, "x_timeout_now", "term"),
     _schema(10, "x_snap_offer", "term", "snap_index", "snap_term", "x_round", snapshot_id=True),
+    _schema(11, "x_read_index", "request_id", "commit_index"),
+    _schema(12, "x_read_index_ok", "request_id", "index"),
 )
 _BY_TYPE: Final = {schema.type: schema for schema in SCHEMAS}
 _BY_NUMBER: Final = {schema.number: schema for schema in SCHEMAS}

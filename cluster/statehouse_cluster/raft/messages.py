@@ -108,6 +108,26 @@ class SnapshotOffer(_Envelope):
     """The leader's ReadIndex round. Added on sending."""
 
 
+class ReadIndexRequest(_Envelope):
+    """Asks the leader for the index at which a follower may serve reads (dissertation §6.4).
+
+    Sent only to a leader that announced support in its handshake. A rejection gets no response.
+    """
+
+    type: Literal["x_read_index"]
+    request_id: int
+    commit_index: int
+    """The follower's. If the leader's is higher, the leader announces it without delay."""
+
+
+class ReadIndexResponse(_Envelope):
+    """Every write that was acknowledged before the request was sent is at or below `index`."""
+
+    type: Literal["x_read_index_ok"]
+    request_id: int
+    index: int
+
+
 Message = (
     AppendEntries
     | AppendResponse
@@ -118,4 +138,6 @@ Message = (
     | StaleTerm
     | TimeoutNow
     | SnapshotOffer
+    | ReadIndexRequest
+    | ReadIndexResponse
 )

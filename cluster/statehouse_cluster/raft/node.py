@@ -101,6 +101,7 @@ from statehouse_cluster.interfaces import (
 from statehouse_cluster.network.wire import WireError
 from statehouse_cluster.raft import configuration, rules
 from statehouse_cluster.raft.configuration import Change, Configuration, quorum_size
+from statehouse_cluster.raft.follower_reads import FollowerReads
 from statehouse_cluster.raft.log import (
     APPLICATION,
     MEMBERSHIP,
@@ -115,6 +116,7 @@ from statehouse_cluster.raft.messages import (
     Entries,
     Message,
     PreVoteGranted,
+    ReadIndexRequest,
     RequestPreVote,
     RequestVote,
     SnapshotOffer,
@@ -197,6 +199,14 @@ class Poller(Protocol):
 
     def poll(self, timeout_s: float) -> None:
         """Wait up to `timeout_s`, and dispatch what has arrived."""
+
+
+class _RemoteRead(NamedTuple):
+    """A follower's ReadIndex request. On the leader, it is the waiter of a read."""
+
+    follower: str
+    request_id: int
+    commit_index: int
 
 
 class _PendingEntry(NamedTuple):
@@ -359,6 +369,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._pending_waiters = 0
         self._pending_bytes = 0
         self._reads = ReadIndex()
+        self._follower_reads = FollowerReads(partial(self._random.getrandbits, 64))
         self._change: _ChangeRequest | None = None
         self._transfer: _Transfer | None = None
         self._outcomes: list[Outcome] = []
@@ -687,6 +698,10 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._on_vote(node, message)
         elif message["type"] == "x_timeout_now":
             self._on_timeout_now(node, message)
+        elif message["type"] == "x_read_index":
+            self._on_read_index_request(node, message)
+        elif message["type"] == "x_read_index_ok":
+            self._follower_reads.confirm(message["request_id"], message["index"])
 
     def _pass_to_library(self, node: NamedNode, message: Mapping[str, object]) -> None:
         super()._SyncObj__onMessageReceived(node, message)
@@ -915,6 +930,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def mark_stopped(self) -> None:
         """Fail all outstanding requests. No tick may follow."""
         self._fail_leader_requests()
+        for waiter in self._follower_reads.take_expired(math.inf):
+            self._fail(waiter, NotLeaderError())
 
     def _fail(self, waiter: Waiter, error: Exception) -> None:
         self._outcomes.append(Outcome(waiter, error=error))
@@ -927,7 +944,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._pending, self._pending_waiters, self._pending_bytes = {}, 0, 0
         unsent = [waiter for _, waiter in self._proposals]
         self._proposals.clear()
-        for waiter in (*unsent, *self._reads.drain()):
+        reads = [waiter for waiter in self._reads.drain() if not isinstance(waiter, _RemoteRead)]
+        for waiter in (*unsent, *reads):
             self._fail(waiter, NotLeaderError())
         if self._change is not None:
             self._fail(self._change.waiter, NotLeaderError())
@@ -947,6 +965,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def _checkCommandsToApply(self) -> None:
         """Append queued requests to the log (step 4 of a tick)."""
         if not self.is_leader():
+            self._serve_reads()
             return
         previous_last_index = self.log.last_index
         self._append_change()
@@ -1212,20 +1231,69 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         """Queue linearizable reads. Each outcome is the applied index at which to serve it."""
         if self.is_leader():
             self._reads.add(waiters)
+        elif self._read_index_source() is not None:
+            self._follower_reads.add(waiters, self._now() + self._timing.election_min_s)
         else:
             for waiter in waiters:
                 self._fail(waiter, NotLeaderError())
 
     def _serve_reads(self) -> None:
+        if self._follower_reads:
+            self._serve_follower_reads()
         if not self._reads or not self.is_leader():
             return
         if self.is_ready() and self._reads.start_round(self.commit_index()):
             self._SyncObj__sendAppendEntries()
         others = [node.id for node in self._SyncObj__otherNodes]
         applied = self.applied_index()
-        self._outcomes.extend(
-            Outcome(waiter, applied) for waiter in self._reads.take_ready(others, applied)
+        for waiter in self._reads.take_ready(others, applied):
+            if isinstance(waiter, _RemoteRead):
+                self._send_read_index(waiter)
+            else:
+                self._outcomes.append(Outcome(waiter, applied))
+
+    def _on_read_index_request(self, node: NamedNode, message: ReadIndexRequest) -> None:
+        is_voter = node in self._SyncObj__otherNodes and not self._is_non_member(node)
+        if not (self.is_leader() and is_voter and message["x_term"] == self.term()):
+            return
+        read = _RemoteRead(node.id, message["request_id"], message["commit_index"])
+        if self.is_ready() and quorum_size(len(self._configuration.members)) <= 2:
+            # Both nodes were in this term after the read arrived, which is all that a round proves.
+            self._send_read_index(read)
+        else:
+            self._reads.add([read])
+
+    def _send_read_index(self, read: _RemoteRead) -> None:
+        index = self.commit_index()
+        if read.commit_index < index:
+            # The follower cannot apply the index until an append announces it.
+            self._SyncObj__sendAppendEntries()
+        self._send(
+            read.follower,
+            {"type": "x_read_index_ok", "request_id": read.request_id, "index": index},
         )
+
+    def _read_index_source(self) -> str | None:
+        """Return the leader that this follower can ask for a read index, if there is one."""
+        leader = self.leader_name()
+        if leader is None or not (self.has_live_leader() and self.is_member()):
+            return None
+        return leader if self._progress.peek(leader).serves_read_index else None
+
+    def _serve_follower_reads(self) -> None:
+        reads, leader, applied = (
+            self._follower_reads,
+            self._read_index_source(),
+            self.applied_index(),
+        )
+        self._outcomes.extend(Outcome(waiter, applied) for waiter in reads.take_ready(applied))
+        for waiter in reads.take_expired(math.inf if leader is None else self._now()):
+            self._fail(waiter, NotLeaderError())
+        if leader is not None and (request_id := reads.start_request()) is not None:
+            index = self.commit_index()
+            self._send(
+                leader, {"type": "x_read_index", "request_id": request_id, "commit_index": index}
+            )
 
     def _record_read_ack(self, node: NamedNode, round_number: int) -> None:
         if node in self._SyncObj__otherNodes and round_number <= self._reads.round:
@@ -1426,6 +1494,10 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def set_client_listen(self, name: str, address: str) -> None:
         """Record where a peer listens for clients."""
         self._progress[name].client_listen = address
+
+    def set_serves_read_index(self, name: str, *, is_supported: bool) -> None:
+        """Record whether a peer responds to ReadIndex requests. Older releases do not."""
+        self._progress[name].serves_read_index = is_supported
 
     def peer_closed(self, name: str) -> None:
         """Handle a connection closed by the peer. If it was the leader, start an election soon."""

@@ -379,9 +379,7 @@ class AsyncStatehouse:
         request = self._request(state.GetRequest, namespace, stale=stale, **fields)
         if version == 0:
             return StateResult(None, 0, 0, False, key)
-        return await self._session.run(
-            reads.get_by_address, request.SerializeToString(), key, None, stale, bool(verified)
-        )
+        return await self._session.run(reads.get, request)
 
     async def get_state_at_version(
         self, agent_id: str, key: str, version: int, namespace: str | None = None
@@ -2167,7 +2165,8 @@ class AsyncStatehouse:
             after: Start after this commit_ts; 0 means the beginning. By default it starts when
                 iteration begins.
             progress: Also yield `Progress` items between events, with the commit_ts up to which
-                everything has been delivered.
+                everything has been delivered. They come several times a second while others
+                commit, which makes the watch more expensive for its node.
             stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
         Yields:
@@ -2188,6 +2187,7 @@ class AsyncStatehouse:
             ```
         """
         request = requests.watch(self._namespace(namespace), agent_id, prefix, after, stale=stale)
+        request.progress_notify = progress
         return self._session.iterate(replay.events, request, progress, after is None)
 
     async def subscribe(

@@ -51,7 +51,7 @@ class AsyncSubscription(SubscriptionReader):
         return await self._session.run(self._acknowledge_event, event)
 
     async def close(self) -> None:
-        """Stop iterating; an iteration in another task stops within seconds. The cursor stays."""
+        """Stop iterating; an iteration in another task stops within 20 s. The cursor stays."""
         self.closed = True
 
     async def __aenter__(self) -> Self:

@@ -20,7 +20,6 @@ async def get_by_address(
     address: bytes,
     key: str,
     at: int | None,
-    stale: bool = False,
     verified: bool = False,
 ) -> StateResult:
     """Read one key, now or at a commit_ts. `address` comes from `commits.key_address`.
@@ -30,10 +29,18 @@ async def get_by_address(
     request = address if at is None else address + commits.read_at(at)
     if verified:
         request += _VERIFIED
-    response: state.GetResponse = await session.unary("Get", request, stale=stale)
+    response: state.GetResponse = await session.unary("Get", request)
     if verified:
         check_verified(response)
     return decode.result_of(response.record, response.served_at, key)
+
+
+async def get(session: Session, request: state.GetRequest) -> StateResult:
+    """Read one key, with any of the request's options."""
+    response: state.GetResponse = await read_one(session, request)
+    if request.HasField("verified"):
+        check_verified(response)
+    return decode.result_of(response.record, response.served_at, request.key)
 
 
 async def get_many(session: Session, request: state.GetManyRequest) -> list[StateResult]:

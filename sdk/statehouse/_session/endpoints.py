@@ -4,7 +4,7 @@ A client calls the leader directly if it can. If the addresses that the cluster 
 unreachable, as behind a load balancer, it asks a reachable node to forward its calls.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -21,6 +21,12 @@ REROUTE_AFTER_FAILURES: Final = 5
 """After this many failures in a row, a client switches how it reaches the leader: forwarding if it
 was calling directly, and untried members if it was relying on forwarding.
 """
+READS_PER_NODE: Final = 100
+"""How many reads go to one node before the next gets its turn. Consecutive reads then share a
+connection and can be batched, and a stale read rarely waits for its node to catch up.
+"""
+SKIP_READS_S: Final = 10.0
+"""How long a node gets no turn after a read has failed there. Doubles with each further failure."""
 
 
 @dataclass(slots=True)
@@ -30,6 +36,7 @@ class _Node:
     avoid_until_s: float = 0.0
     """The node is avoided until this time."""
     has_responded: bool = False
+    skip_reads_until_s: float = 0.0
 
 
 class Endpoints:
@@ -46,7 +53,8 @@ class Endpoints:
         """The address of the presumed leader, or empty if it is unknown."""
         self._leader_term = 0
         self._reader = ""
-        """The node that serves stale reads. Staying with one node keeps them monotonic."""
+        """The node for calls that any node may serve, unless `next_reader` chooses one."""
+        self._read_count: int | None = None
         self._turn = 0
         self.contacted = False
         """Whether any node was ever reached."""
@@ -79,6 +87,31 @@ class Endpoints:
         """
         address, wait_s = self._choose_node(now_s, leader=leader)
         return routes.to_leader(address) if leader and self.is_forwarding else address, wait_s
+
+    def next_reader(self, now_s: float, random: Callable[[], float]) -> str:
+        """Return the node whose turn it is to serve a read, or an empty string to use `choose`.
+
+        Only configured addresses take turns, because advertised ones may be unreachable.
+        """
+        if len(self._nodes) == 1:
+            return ""
+        count = len(self.configured)
+        if self._read_count is None:
+            self._read_count = int(random() * count) * READS_PER_NODE
+        turn = self._read_count // READS_PER_NODE
+        self._read_count += 1
+        addresses = [
+            address
+            for address in self.configured
+            if max(self._nodes[address].skip_reads_until_s, self._nodes[address].avoid_until_s)
+            <= now_s
+        ]
+        return addresses[turn % len(addresses)] if addresses else ""
+
+    def skip_reader(self, address: str, now_s: float) -> None:
+        """Take a node out of the rotation of `next_reader` for a while."""
+        node = self._nodes[address]
+        node.skip_reads_until_s = now_s + SKIP_READS_S * 2 ** min(node.failures, 5)
 
     def _candidates(self) -> dict[str, _Node]:
         """Skip the addresses that are probably unreachable: each attempt may take a second."""
@@ -147,10 +180,12 @@ class Endpoints:
             node.avoid_until_s = now_s + min(avoid_s, AVOID_MAX_S)
 
     def overloaded(self, address: str) -> None:
-        """Record an overload rejection. The leader is kept, but stale reads move elsewhere."""
+        """Record an overload rejection. The leader is kept, but other reads move elsewhere."""
         self.succeeded(address, as_leader=False)
         if address == self._reader:
             self._reader = ""
+        if self._read_count is not None:
+            self._read_count += READS_PER_NODE
 
     def redirected(self, route: str, leader_address: str, leader_term: int) -> None:
         """Record a follower's redirect. `leader_address` is empty if it knows no leader."""

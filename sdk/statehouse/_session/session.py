@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 import random
 import threading
@@ -19,7 +20,6 @@ from statehouse_proto.services import (
 )
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import common_pb2 as common
-from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._session.cache import Cache
 from statehouse._session.endpoints import Endpoints
@@ -36,6 +36,7 @@ from statehouse._transport.failure import FailedAttempt
 from statehouse._transport.framing import FIELDS
 from statehouse._transport.local.transport import LocalTransport
 from statehouse._transport.shared_loop import SharedTransport
+from statehouse._transport.silence import SilenceLimits
 from statehouse.config import ClientConfig
 from statehouse.errors import (
     HistoryReplacedError,
@@ -71,10 +72,17 @@ address to respond. gRPC keeps connecting in the background, so a later probe fi
 
 
 STREAM_S_MAX: Final = 20.0
-"""A stream is reopened after this long, on another node if this one has sent nothing.
+"""A stream is reopened after this long, on another node if this one has sent nothing. For a watch,
+the time restarts with each message.
 
 gRPC's keepalive detects a node that is gone, but not one that has stopped responding.
 """
+
+WATCH_S_MAX: Final = 300.0
+"""A watch is reopened within this time, so that watches spread out again after a failover."""
+
+READER_SILENCE_S: Final = 5.0
+"""How long a stream waits for a node that was chosen to share the load, before it tries another."""
 
 
 class StreamPosition(Protocol):
@@ -164,17 +172,21 @@ class Session:
         if stale:
             request = self._with_minimum_ts(request)
         size_bytes = len(request) if isinstance(request, bytes) else request.ByteSize()
+        is_spread = _is_spread(request)
         while True:
-            address = "" if stale else self._endpoints.confirmed_leader
+            reader = self._next_reader(stale=stale) if is_spread else ""
+            address = reader or ("" if stale else self._endpoints.confirmed_leader)
             if not address:
                 address = await self.choose_node(retry, leader=not stale)
             now_s = time.monotonic()
+            timeout_s = retry.timeout_s(now_s, size_bytes)
+            if reader:
+                timeout_s = min(timeout_s, _reader_timeout_s(retry))
+            message = _for_leader(request) if is_spread and not reader else request
             try:
-                response = await attempt(
-                    address, _SPECS[name], request, retry.timeout_s(now_s, size_bytes)
-                )
+                response = await attempt(address, _SPECS[name], message, timeout_s)
             except FailedAttempt as failure:
-                self.note_failure(address, failure)
+                self.note_failure(address, failure, is_reader=bool(reader))
                 if failure.needs_new_op_id and name == "Commit":
                     raise
                 await self.pause_or_raise(retry, failure)
@@ -182,7 +194,7 @@ class Session:
             if stale:
                 self._note_seen(response)
             if address != self._endpoints.confirmed_leader:
-                self.note_success(address, as_leader=not stale)
+                self.note_success(address, as_leader=not (stale or reader))
             if now_s >= self._members_expire_s:
                 await self.refresh_members(address)
             return response
@@ -196,15 +208,21 @@ class Session:
         retry = self.retry_state(name)
         stale = is_stale(request)
 
-        async def attempt(address: str, *call: Any) -> list[Any]:
+        async def attempt(
+            address: str, spec: CallSpec, request: Any, timeout_s: float
+        ) -> list[Any]:
             if name in FIELDS and self._transport.has_exchange:
-                response = await self._transport.call(address, *call)
+                response = await self._transport.call(address, spec, request, timeout_s)
                 if response is not None:
                     if stale:
                         self._note_seen(response)
                     return [response]
             timeout_s = retry.time_left_s(time.monotonic())
-            return [message async for message in self.stream(name, address, request, timeout_s)]
+            silence = None
+            if _is_spread(request) and len(self._endpoints.addresses) > 1:
+                silence = SilenceLimits(_reader_timeout_s(retry), _reader_timeout_s(retry))
+            stream = self.stream(name, address, request, timeout_s, silence)
+            return [message async for message in stream]
 
         messages: list[Any] = await self.unary(
             name, request, stale=stale, retry=retry, attempt=attempt
@@ -223,13 +241,18 @@ class Session:
         return self._transport.call(address, _SPECS[name], request, timeout_s)
 
     def stream(
-        self, name: str, address: str, request: Any, timeout_s: float | None = None
+        self,
+        name: str,
+        address: str,
+        request: Any,
+        timeout_s: float | None = None,
+        silence: SilenceLimits | None = None,
     ) -> AsyncGenerator[Any, None]:
         """Yield the messages of one attempt of a streaming call, which fails after `timeout_s`."""
         stale = is_stale(request)
         if stale:
             request = self._with_minimum_ts(request)
-        messages = self._transport.stream(address, _SPECS[name], request, timeout_s)
+        messages = self._transport.stream(address, _SPECS[name], request, timeout_s, silence)
         return self._track_seen(messages) if stale else messages
 
     def resume(
@@ -254,14 +277,16 @@ class Session:
         """Implement `resume`. `attempt` opens one stream, like `stream`."""
         retry = self.retry_state(name)
         while (request := position.next_request()) is not None:
-            address = await self.choose_node(retry, leader=not stale)
-            timeout_s = min(retry.time_left_s(time.monotonic()), STREAM_S_MAX)
+            reader = self._next_reader(stale=stale) if _is_spread(request) else ""
+            address = reader or await self.choose_node(retry, leader=not stale)
+            request = request if reader else _for_leader(request)
+            limits = self._stream_limits(retry, is_reader=bool(reader), follow=follow)
             responded = False
             try:
-                async with aclosing(attempt(name, address, request, timeout_s)) as responses:
+                async with aclosing(attempt(name, address, request, *limits)) as responses:
                     async for response in responses:
                         if not responded:
-                            self.note_success(address, as_leader=not stale)
+                            self.note_success(address, as_leader=not (stale or reader))
                             responded = True
                         await self.refresh_members(address)
                         items = position.new_items(response)
@@ -278,8 +303,19 @@ class Session:
                     retry = self.retry_state(name)
                     if failure.timed_out:
                         continue
-                self.note_failure(address, failure)
+                self.note_failure(address, failure, is_reader=bool(reader))
                 await self.pause_or_raise(retry, failure)
+
+    def _stream_limits(
+        self, retry: RetryState, *, is_reader: bool, follow: bool
+    ) -> tuple[float, SilenceLimits | None]:
+        """Return the timeout and the silence limits for one attempt of a resumable stream."""
+        timeout_s = min(retry.time_left_s(time.monotonic()), STREAM_S_MAX)
+        first_s = min(timeout_s, _reader_timeout_s(retry)) if is_reader else timeout_s
+        if follow:
+            later_s = min(self.timeout_s, STREAM_S_MAX)
+            return WATCH_S_MAX * self.jitter(), SilenceLimits(first_s, later_s)
+        return timeout_s, SilenceLimits(first_s, first_s) if is_reader else None
 
     def sleep(self, wait_s: float) -> Awaitable[None]:
         return self._transport.sleep(wait_s)
@@ -294,9 +330,6 @@ class Session:
 
     def _with_minimum_ts(self, request: Any) -> Any:
         """Make a stale read monotonic: require a state at least as new as earlier reads saw."""
-        if isinstance(request, bytes):
-            # Protobuf merges appended fields. Only Get requests arrive already encoded.
-            return request + state.GetRequest(at_least=self._seen_ts).SerializeToString()
         if hasattr(request, "at_least"):
             request.at_least = self._seen_ts
         return request
@@ -325,6 +358,13 @@ class Session:
             await self.sleep(min(wait_s, retry.time_until_give_up_s(now_s)))
         return address
 
+    def _next_reader(self, *, stale: bool) -> str:
+        if stale and not self._endpoints.contacted:
+            # The first address decides, because another may be left over from a lost cluster.
+            return ""
+        with self._lock:
+            return self._endpoints.next_reader(time.monotonic(), self._random.random)
+
     def note_success(self, address: str, *, as_leader: bool) -> None:
         """Record a response. `as_leader` means that only a leader could have sent it."""
         if as_leader:
@@ -332,13 +372,20 @@ class Session:
         with self._lock:
             self._endpoints.succeeded(address, as_leader=as_leader)
 
-    def note_failure(self, address: str, failure: FailedAttempt) -> None:
-        """Record a broken connection, a timeout, or a rejection that may name the leader."""
+    def note_failure(
+        self, address: str, failure: FailedAttempt, *, is_reader: bool = False
+    ) -> None:
+        """Record a broken connection, a timeout, or a rejection that may name the leader.
+
+        `is_reader` means that the node was chosen by `_next_reader`.
+        """
         is_overloaded = isinstance(failure.error, OverloadedError)
         is_redirect = failure.leader_address and address == routes.address_of(address)
         if failure.retry and not (is_overloaded or is_redirect):
             self._transport.redial(address)
         with self._lock:
+            if is_reader and failure.retry and not is_overloaded:
+                self._endpoints.skip_reader(address, time.monotonic())
             # An advertised address such as localhost:50051 may mean something else to this client.
             is_foreign = isinstance(failure.error, HistoryReplacedError) and not (
                 self._endpoints.is_confirmed(routes.address_of(address))
@@ -512,6 +559,25 @@ class Session:
 def is_stale(request: Any) -> bool:
     """Return whether any node may serve the request, even one that lags."""
     return bool(getattr(request, "consistency", 0) == common.CONSISTENCY_STALE)
+
+
+def _is_spread(request: Any) -> bool:
+    """Return whether the nodes take turns to serve such requests."""
+    return getattr(request, "allow_follower", False) or is_stale(request)
+
+
+def _for_leader(request: Any) -> Any:
+    """Return the request in a form that a follower redirects, so that the leader is found."""
+    if not getattr(request, "allow_follower", False):
+        return request
+    request = copy.copy(request)
+    request.allow_follower = False
+    return request
+
+
+def _reader_timeout_s(retry: RetryState) -> float:
+    """Return how long to wait for a node, so that there is still time to try another."""
+    return min(retry.time_left_s(time.monotonic()) / 2, READER_SILENCE_S)
 
 
 def method_of(request: Any) -> str:

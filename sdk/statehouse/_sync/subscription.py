@@ -52,7 +52,7 @@ class Subscription(SubscriptionReader):
         return self._session.run(self._acknowledge_event, event)
 
     def close(self) -> None:
-        """Stop iterating; an iteration in another thread stops within seconds. The cursor stays."""
+        """Stop iterating; an iteration in another thread stops within 20 s. The cursor stays."""
         self.closed = True
 
     def __enter__(self) -> Self:

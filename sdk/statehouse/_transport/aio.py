@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from typing import Any, Final
 
 import grpc
@@ -84,6 +85,9 @@ class AsyncTransport(ChannelPool[AsyncNodeChannel]):
         except asyncio.CancelledError:
             raise self.cancelled() from None
         return None if message is _END else message
+
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(delay_s, callback)
 
     async def sleep(self, wait_s: float) -> None:
         await asyncio.sleep(wait_s)

@@ -2,6 +2,7 @@
 
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 import grpc
@@ -57,6 +58,12 @@ class Transport(ChannelPool[_NodeChannel]):
 
     async def read(self, call: Any) -> Any:
         return next(call, None)
+
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> threading.Timer:
+        timer = threading.Timer(delay_s, callback)
+        timer.name, timer.daemon = "statehouse-timer", True
+        timer.start()
+        return timer
 
     async def sleep(self, wait_s: float) -> None:
         time.sleep(wait_s)

@@ -3,7 +3,7 @@
 import math
 import threading
 import time
-from collections.abc import AsyncGenerator, Awaitable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
 import grpc
@@ -14,6 +14,7 @@ from statehouse import _certificate_expiry
 from statehouse._transport import forked_process, framing, grpc_setup, routes, status_codes
 from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse._transport.framing import ExchangeClosed, ReplyLost, TooLargeForExchange
+from statehouse._transport.silence import SilenceLimits, SilenceTimer, Timer
 from statehouse.config import Credentials
 from statehouse.errors import NotAuthenticatedError, StatehouseError
 from statehouse.limits import MESSAGE_BYTES_MAX
@@ -237,28 +238,52 @@ class ChannelPool(Generic[C]):
         return response
 
     async def stream(
-        self, address: str, spec: CallSpec, request: Any, timeout_s: float | None
+        self,
+        address: str,
+        spec: CallSpec,
+        request: Any,
+        timeout_s: float | None,
+        silence: SilenceLimits | None = None,
     ) -> AsyncGenerator[Any, None]:
-        """Yield the messages of one attempt of a streaming call, which fails after `timeout_s`."""
+        """Yield the messages of one attempt of a streaming call.
+
+        It times out after `timeout_s`, or if the wait for a message exceeds `silence`.
+        """
         channel = self.channel(address)
         try:
             if spec.probe or not channel.is_connected(time.monotonic()):
                 # Otherwise a connection failure would look like an unanswered stream.
                 connect = self.connect if spec.probe else self.reconnect
-                channel = await connect(address, CONNECT_TIMEOUT_S)
+                limit_s = CONNECT_TIMEOUT_S if silence is None else silence.first_s
+                channel = await connect(address, min(limit_s, CONNECT_TIMEOUT_S))
             start = channel.callable_of(spec.method)
             call = start(request, timeout=timeout_s, metadata=channel.metadata)
         except (ValueError, grpc.aio.UsageError) as error:
             raise self.closed_during_call(error) from None
+        timer = None if silence is None else SilenceTimer(silence, self.call_later, call.cancel)
         try:
             while (message := await self.read(call)) is not None:
                 channel.used_s = time.monotonic()
+                if timer is not None:
+                    timer.pause()
                 yield message
-        except grpc.RpcError as error:
-            raise self.failure(channel, error) from None
+                if timer is not None:
+                    timer.resume()
+        except (grpc.RpcError, FailedAttempt) as error:
+            if timer is not None and timer.has_expired:
+                raise status_codes.timed_out(channel.address) from None
+            raise (
+                self.failure(channel, error) if isinstance(error, grpc.RpcError) else error
+            ) from None
         finally:
             if not forked_process.is_lost():
+                if timer is not None:
+                    timer.stop()
                 call.cancel()
+
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> Timer:
+        """Schedule a callback that runs even while a read is waiting."""
+        raise NotImplementedError
 
     def read(self, call: Any) -> Awaitable[Any]:
         """Return a stream's next message, or None at its end. Raises grpc.RpcError."""

@@ -156,6 +156,30 @@ def point(at: At | None, argument: str = "at") -> common.Point | None:
 
 # -- Requests
 
+_HISTORY_READS: Final = frozenset(
+    {
+        state.ReplayRequest,
+        history.VersionsRequest,
+        history.ActivityRequest,
+        history.DiffRequest,
+        history.BlameRequest,
+        history.ExplainRequest,
+        history.ImpactRequest,
+    }
+)
+"""Followers may serve these. Reads of the current state go to the leader, which is faster."""
+
+_POINT_READS: Final = frozenset(
+    {
+        state.GetRequest,
+        state.GetManyRequest,
+        state.ListKeysRequest,
+        state.ScanRequest,
+        state.ReadManyRequest,
+    }
+)
+"""Followers may serve these if they name a point in history."""
+
 
 def build(kind: Callable[..., Request], *, stale: bool = False, **fields: Any) -> Request:
     """Build a request of the given type, validating each field according to its name."""
@@ -163,6 +187,10 @@ def build(kind: Callable[..., Request], *, stale: bool = False, **fields: Any) -
         raise InvalidRequestError("pass at or version, not both")
     if stale:
         fields["consistency"] = common.CONSISTENCY_STALE
+    elif kind in _HISTORY_READS or (
+        kind in _POINT_READS and (fields.get("at") is not None or fields.get("version"))
+    ):
+        fields["allow_follower"] = True
     checks = ((name, _CHECKS.get(name)) for name in fields)
     valid_fields = {name: check(fields[name], name) for name, check in checks if check is not None}
     return kind(**fields | valid_fields)

@@ -30,7 +30,10 @@ class _Consistency:
 class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consistency.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     CONSISTENCY_LINEARIZABLE: _Consistency.ValueType  # 0
-    """Served by the leader, after it has confirmed its leadership with a quorum (ReadIndex)."""
+    """Served by the leader, after it has confirmed its leadership with a quorum (ReadIndex). If the
+    request sets allow_follower, a follower serves it too, once it has applied the commit index that
+    it obtained from the leader. A follower that cannot do so fails with NOT_LEADER or NO_LEADER.
+    """
     CONSISTENCY_STALE: _Consistency.ValueType  # 1
     """Served from this node's applied state. If the request's at_least is higher, the node waits up
     to 500 ms to catch up, then fails with NOT_READY.
@@ -39,7 +42,10 @@ class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consisten
 class Consistency(_Consistency, metaclass=_ConsistencyEnumTypeWrapper): ...
 
 CONSISTENCY_LINEARIZABLE: Consistency.ValueType  # 0
-"""Served by the leader, after it has confirmed its leadership with a quorum (ReadIndex)."""
+"""Served by the leader, after it has confirmed its leadership with a quorum (ReadIndex). If the
+request sets allow_follower, a follower serves it too, once it has applied the commit index that
+it obtained from the leader. A follower that cannot do so fails with NOT_LEADER or NO_LEADER.
+"""
 CONSISTENCY_STALE: Consistency.ValueType  # 1
 """Served from this node's applied state. If the request's at_least is higher, the node waits up
 to 500 ms to catch up, then fails with NOT_READY.

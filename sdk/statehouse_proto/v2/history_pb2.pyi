@@ -102,6 +102,7 @@ class VersionsRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     AFTER_VERSION_FIELD_NUMBER: _builtins.int
     AT_LEAST_FIELD_NUMBER: _builtins.int
+    ALLOW_FOLLOWER_FIELD_NUMBER: _builtins.int
     PREVIEW_BYTES_FIELD_NUMBER: _builtins.int
     VERIFIED_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
@@ -114,6 +115,7 @@ class VersionsRequest(_message.Message):
     after_version: _builtins.int
     """Only versions above this one, or below it with newest_first. 0: all versions."""
     at_least: _builtins.int
+    allow_follower: _builtins.bool
     preview_bytes: _builtins.int
     @_builtins.property
     def start(self) -> _common_pb2.Point:
@@ -136,12 +138,13 @@ class VersionsRequest(_message.Message):
         consistency: _common_pb2.Consistency.ValueType = ...,
         after_version: _builtins.int = ...,
         at_least: _builtins.int = ...,
+        allow_follower: _builtins.bool = ...,
         preview_bytes: _builtins.int | None = ...,
         verified: _common_pb2.Verified | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "end", b"end", "preview_bytes", b"preview_bytes", "start", b"start", "verified", b"verified"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "after_version", b"after_version", "agent_id", b"agent_id", "at_least", b"at_least", "consistency", b"consistency", "end", b"end", "key", b"key", "limit", b"limit", "namespace", b"namespace", "newest_first", b"newest_first", "preview_bytes", b"preview_bytes", "start", b"start", "verified", b"verified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "after_version", b"after_version", "agent_id", b"agent_id", "allow_follower", b"allow_follower", "at_least", b"at_least", "consistency", b"consistency", "end", b"end", "key", b"key", "limit", b"limit", "namespace", b"namespace", "newest_first", b"newest_first", "preview_bytes", b"preview_bytes", "start", b"start", "verified", b"verified"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__preview_bytes: _TypeAlias = _typing.Literal["preview_bytes"]  # noqa: Y015
     _WhichOneofArgType__preview_bytes: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes"]  # noqa: Y015
@@ -222,6 +225,7 @@ class BlameRequest(_message.Message):
     FIELDS_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     AT_LEAST_FIELD_NUMBER: _builtins.int
+    ALLOW_FOLLOWER_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     agent_id: _builtins.str
     prefix: _builtins.str
@@ -229,6 +233,7 @@ class BlameRequest(_message.Message):
     """Also reports the top-level fields of JSON objects."""
     consistency: _common_pb2.Consistency.ValueType
     at_least: _builtins.int
+    allow_follower: _builtins.bool
     @_builtins.property
     def at(self) -> _common_pb2.Point: ...
     def __init__(
@@ -241,10 +246,11 @@ class BlameRequest(_message.Message):
         fields: _builtins.bool = ...,
         consistency: _common_pb2.Consistency.ValueType = ...,
         at_least: _builtins.int = ...,
+        allow_follower: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "fields", b"fields", "namespace", b"namespace", "prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "allow_follower", b"allow_follower", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "fields", b"fields", "namespace", b"namespace", "prefix", b"prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -350,6 +356,7 @@ class ExplainRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     AT_LEAST_FIELD_NUMBER: _builtins.int
+    ALLOW_FOLLOWER_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     agent_id: _builtins.str
     key: _builtins.str
@@ -359,6 +366,7 @@ class ExplainRequest(_message.Message):
     """The maximum number of commits, nearest first. 0: 1,000."""
     consistency: _common_pb2.Consistency.ValueType
     at_least: _builtins.int
+    allow_follower: _builtins.bool
     @_builtins.property
     def at(self) -> _common_pb2.Point: ...
     def __init__(
@@ -372,10 +380,11 @@ class ExplainRequest(_message.Message):
         limit: _builtins.int = ...,
         consistency: _common_pb2.Consistency.ValueType = ...,
         at_least: _builtins.int = ...,
+        allow_follower: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "key", b"key", "limit", b"limit", "namespace", b"namespace", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "allow_follower", b"allow_follower", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "key", b"key", "limit", b"limit", "namespace", b"namespace", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -467,6 +476,7 @@ class ImpactRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     AT_LEAST_FIELD_NUMBER: _builtins.int
+    ALLOW_FOLLOWER_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     agent_id: _builtins.str
     key: _builtins.str
@@ -479,6 +489,7 @@ class ImpactRequest(_message.Message):
     """The maximum number of commits to return. 0: no limit."""
     consistency: _common_pb2.Consistency.ValueType
     at_least: _builtins.int
+    allow_follower: _builtins.bool
     def __init__(
         self,
         *,
@@ -491,10 +502,11 @@ class ImpactRequest(_message.Message):
         limit: _builtins.int = ...,
         consistency: _common_pb2.Consistency.ValueType = ...,
         at_least: _builtins.int = ...,
+        allow_follower: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "agent_id", b"agent_id", "at_least", b"at_least", "consistency", b"consistency", "key", b"key", "last_version", b"last_version", "limit", b"limit", "namespace", b"namespace", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "agent_id", b"agent_id", "allow_follower", b"allow_follower", "at_least", b"at_least", "consistency", b"consistency", "key", b"key", "last_version", b"last_version", "limit", b"limit", "namespace", b"namespace", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -547,6 +559,7 @@ class DiffRequest(_message.Message):
     PREFIX_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     AT_LEAST_FIELD_NUMBER: _builtins.int
+    ALLOW_FOLLOWER_FIELD_NUMBER: _builtins.int
     PREVIEW_BYTES_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     agent_id: _builtins.str
@@ -555,6 +568,7 @@ class DiffRequest(_message.Message):
     prefix: _builtins.str
     consistency: _common_pb2.Consistency.ValueType
     at_least: _builtins.int
+    allow_follower: _builtins.bool
     preview_bytes: _builtins.int
     @_builtins.property
     def a(self) -> _common_pb2.Point:
@@ -573,11 +587,12 @@ class DiffRequest(_message.Message):
         prefix: _builtins.str = ...,
         consistency: _common_pb2.Consistency.ValueType = ...,
         at_least: _builtins.int = ...,
+        allow_follower: _builtins.bool = ...,
         preview_bytes: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "a", b"a", "b", b"b", "preview_bytes", b"preview_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "a", b"a", "agent_id", b"agent_id", "at_least", b"at_least", "b", b"b", "consistency", b"consistency", "namespace", b"namespace", "other_agent_id", b"other_agent_id", "prefix", b"prefix", "preview_bytes", b"preview_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "a", b"a", "agent_id", b"agent_id", "allow_follower", b"allow_follower", "at_least", b"at_least", "b", b"b", "consistency", b"consistency", "namespace", b"namespace", "other_agent_id", b"other_agent_id", "prefix", b"prefix", "preview_bytes", b"preview_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__preview_bytes: _TypeAlias = _typing.Literal["preview_bytes"]  # noqa: Y015
     _WhichOneofArgType__preview_bytes: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes"]  # noqa: Y015
@@ -1055,12 +1070,14 @@ class ActivityRequest(_message.Message):
     COLUMNS_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     AT_LEAST_FIELD_NUMBER: _builtins.int
+    ALLOW_FOLLOWER_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     agent_id: _builtins.str
     columns: _builtins.int
     """The number of time buckets, from 1 to 1,000."""
     consistency: _common_pb2.Consistency.ValueType
     at_least: _builtins.int
+    allow_follower: _builtins.bool
     @_builtins.property
     def start(self) -> _common_pb2.Point:
         """Both inclusive. The defaults are the agent's first and last events."""
@@ -1077,10 +1094,11 @@ class ActivityRequest(_message.Message):
         columns: _builtins.int = ...,
         consistency: _common_pb2.Consistency.ValueType = ...,
         at_least: _builtins.int = ...,
+        allow_follower: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "start", b"start"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "at_least", b"at_least", "columns", b"columns", "consistency", b"consistency", "end", b"end", "namespace", b"namespace", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "allow_follower", b"allow_follower", "at_least", b"at_least", "columns", b"columns", "consistency", b"consistency", "end", b"end", "namespace", b"namespace", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1058,6 +1058,7 @@ class GetRequest(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     AT_LEAST_FIELD_NUMBER: _builtins.int
+    ALLOW_FOLLOWER_FIELD_NUMBER: _builtins.int
     PREVIEW_BYTES_FIELD_NUMBER: _builtins.int
     VERIFIED_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
@@ -1067,6 +1068,7 @@ class GetRequest(_message.Message):
     """Reads this version of the key. 0: unset. Cannot be combined with at."""
     consistency: _common_pb2.Consistency.ValueType
     at_least: _builtins.int
+    allow_follower: _builtins.bool
     preview_bytes: _builtins.int
     """Longer values are returned as a Preview. Unset: values are never truncated."""
     @_builtins.property
@@ -1083,12 +1085,13 @@ class GetRequest(_message.Message):
         version: _builtins.int = ...,
         consistency: _common_pb2.Consistency.ValueType = ...,
         at_least: _builtins.int = ...,
+        allow_follower: _builtins.bool = ...,
         preview_bytes: _builtins.int | None = ...,
         verified: _common_pb2.Verified | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "at", b"at", "preview_bytes", b"preview_bytes", "verified", b"verified"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "agent_id", b"agent_id", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "key", b"key", "namespace", b"namespace", "preview_bytes", b"preview_bytes", "verified", b"verified", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "agent_id", b"agent_id", "allow_follower", b"allow_follower", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "key", b"key", "namespace", b"namespace", "preview_bytes", b"preview_bytes", "verified", b"verified", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__preview_bytes: _TypeAlias = _typing.Literal["preview_bytes"]  # noqa: Y015
     _WhichOneofArgType__preview_bytes: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes"]  # noqa: Y015
@@ -1134,6 +1137,7 @@ class GetManyRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     WITH_TTL_FIELD_NUMBER: _builtins.int
     AT_LEAST_FIELD_NUMBER: _builtins.int
+    ALLOW_FOLLOWER_FIELD_NUMBER: _builtins.int
     PREVIEW_BYTES_FIELD_NUMBER: _builtins.int
     VERIFIED_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
@@ -1141,6 +1145,7 @@ class GetManyRequest(_message.Message):
     consistency: _common_pb2.Consistency.ValueType
     with_ttl: _builtins.bool
     at_least: _builtins.int
+    allow_follower: _builtins.bool
     preview_bytes: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -1158,12 +1163,13 @@ class GetManyRequest(_message.Message):
         consistency: _common_pb2.Consistency.ValueType = ...,
         with_ttl: _builtins.bool = ...,
         at_least: _builtins.int = ...,
+        allow_follower: _builtins.bool = ...,
         preview_bytes: _builtins.int | None = ...,
         verified: _common_pb2.Verified | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "at", b"at", "preview_bytes", b"preview_bytes", "verified", b"verified"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "agent_id", b"agent_id", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "keys", b"keys", "namespace", b"namespace", "preview_bytes", b"preview_bytes", "verified", b"verified", "with_ttl", b"with_ttl"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "agent_id", b"agent_id", "allow_follower", b"allow_follower", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "keys", b"keys", "namespace", b"namespace", "preview_bytes", b"preview_bytes", "verified", b"verified", "with_ttl", b"with_ttl"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__preview_bytes: _TypeAlias = _typing.Literal["preview_bytes"]  # noqa: Y015
     _WhichOneofArgType__preview_bytes: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes"]  # noqa: Y015
@@ -1435,12 +1441,14 @@ class ListKeysRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     PAGE_FIELD_NUMBER: _builtins.int
     AT_LEAST_FIELD_NUMBER: _builtins.int
+    ALLOW_FOLLOWER_FIELD_NUMBER: _builtins.int
     VERIFIED_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     agent_id: _builtins.str
     prefix: _builtins.str
     consistency: _common_pb2.Consistency.ValueType
     at_least: _builtins.int
+    allow_follower: _builtins.bool
     @_builtins.property
     def at(self) -> _common_pb2.Point: ...
     @_builtins.property
@@ -1457,11 +1465,12 @@ class ListKeysRequest(_message.Message):
         consistency: _common_pb2.Consistency.ValueType = ...,
         page: Global___Page | None = ...,
         at_least: _builtins.int = ...,
+        allow_follower: _builtins.bool = ...,
         verified: _common_pb2.Verified | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "page", b"page", "verified", b"verified"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "namespace", b"namespace", "page", b"page", "prefix", b"prefix", "verified", b"verified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "allow_follower", b"allow_follower", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "namespace", b"namespace", "page", b"page", "prefix", b"prefix", "verified", b"verified"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1504,6 +1513,7 @@ class ScanRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     PAGE_FIELD_NUMBER: _builtins.int
     AT_LEAST_FIELD_NUMBER: _builtins.int
+    ALLOW_FOLLOWER_FIELD_NUMBER: _builtins.int
     PREVIEW_BYTES_FIELD_NUMBER: _builtins.int
     VERIFIED_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
@@ -1511,6 +1521,7 @@ class ScanRequest(_message.Message):
     prefix: _builtins.str
     consistency: _common_pb2.Consistency.ValueType
     at_least: _builtins.int
+    allow_follower: _builtins.bool
     preview_bytes: _builtins.int
     @_builtins.property
     def at(self) -> _common_pb2.Point: ...
@@ -1528,12 +1539,13 @@ class ScanRequest(_message.Message):
         consistency: _common_pb2.Consistency.ValueType = ...,
         page: Global___Page | None = ...,
         at_least: _builtins.int = ...,
+        allow_follower: _builtins.bool = ...,
         preview_bytes: _builtins.int | None = ...,
         verified: _common_pb2.Verified | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "at", b"at", "page", b"page", "preview_bytes", b"preview_bytes", "verified", b"verified"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "agent_id", b"agent_id", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "namespace", b"namespace", "page", b"page", "prefix", b"prefix", "preview_bytes", b"preview_bytes", "verified", b"verified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "agent_id", b"agent_id", "allow_follower", b"allow_follower", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "namespace", b"namespace", "page", b"page", "prefix", b"prefix", "preview_bytes", b"preview_bytes", "verified", b"verified"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__preview_bytes: _TypeAlias = _typing.Literal["preview_bytes"]  # noqa: Y015
     _WhichOneofArgType__preview_bytes: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes"]  # noqa: Y015
@@ -1619,10 +1631,12 @@ class ReadManyRequest(_message.Message):
     AT_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     AT_LEAST_FIELD_NUMBER: _builtins.int
+    ALLOW_FOLLOWER_FIELD_NUMBER: _builtins.int
     PREVIEW_BYTES_FIELD_NUMBER: _builtins.int
     VERIFIED_FIELD_NUMBER: _builtins.int
     consistency: _common_pb2.Consistency.ValueType
     at_least: _builtins.int
+    allow_follower: _builtins.bool
     preview_bytes: _builtins.int
     @_builtins.property
     def queries(self) -> _containers.RepeatedCompositeFieldContainer[Global___Query]: ...
@@ -1639,12 +1653,13 @@ class ReadManyRequest(_message.Message):
         at: _common_pb2.Point | None = ...,
         consistency: _common_pb2.Consistency.ValueType = ...,
         at_least: _builtins.int = ...,
+        allow_follower: _builtins.bool = ...,
         preview_bytes: _builtins.int | None = ...,
         verified: _common_pb2.Verified | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "at", b"at", "preview_bytes", b"preview_bytes", "verified", b"verified"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "preview_bytes", b"preview_bytes", "queries", b"queries", "verified", b"verified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "allow_follower", b"allow_follower", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "preview_bytes", b"preview_bytes", "queries", b"queries", "verified", b"verified"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__preview_bytes: _TypeAlias = _typing.Literal["preview_bytes"]  # noqa: Y015
     _WhichOneofArgType__preview_bytes: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes"]  # noqa: Y015
@@ -1997,10 +2012,12 @@ class ReplayRequest(_message.Message):
     WITH_PROOF_FIELD_NUMBER: _builtins.int
     PROOF_ONLY_FIELD_NUMBER: _builtins.int
     AT_LEAST_FIELD_NUMBER: _builtins.int
+    ALLOW_FOLLOWER_FIELD_NUMBER: _builtins.int
     PREVIEW_BYTES_FIELD_NUMBER: _builtins.int
     WITH_READS_FIELD_NUMBER: _builtins.int
     WITH_BEFORE_FIELD_NUMBER: _builtins.int
     WHAT_IS_LEFT_FIELD_NUMBER: _builtins.int
+    PROGRESS_NOTIFY_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     agent_id: _builtins.str
     """Empty: all agents in the namespace. If namespace is also empty: the whole cluster."""
@@ -2024,6 +2041,7 @@ class ReplayRequest(_message.Message):
     cannot be combined with namespace, agent_id, prefix, run_id, caused_by, last or follow.
     """
     at_least: _builtins.int
+    allow_follower: _builtins.bool
     preview_bytes: _builtins.int
     with_reads: _builtins.bool
     """Includes each transaction's read set."""
@@ -2032,6 +2050,10 @@ class ReplayRequest(_message.Message):
     what_is_left: _builtins.bool
     """Skips trimmed history, as a replay without a start does. Otherwise the call fails with TRIMMED
     if anything in scope was trimmed at or after the start.
+    """
+    progress_notify: _builtins.bool
+    """With follow: report progress several times a second while there are commits outside the scope.
+    Otherwise an idle watch gets a message without events every 5 to 20 s.
     """
     @_builtins.property
     def start(self) -> _common_pb2.Point:
@@ -2056,14 +2078,16 @@ class ReplayRequest(_message.Message):
         with_proof: _builtins.bool = ...,
         proof_only: _builtins.bool = ...,
         at_least: _builtins.int = ...,
+        allow_follower: _builtins.bool = ...,
         preview_bytes: _builtins.int | None = ...,
         with_reads: _builtins.bool = ...,
         with_before: _builtins.bool = ...,
         what_is_left: _builtins.bool = ...,
+        progress_notify: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "end", b"end", "preview_bytes", b"preview_bytes", "start", b"start"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "agent_id", b"agent_id", "at_least", b"at_least", "caused_by", b"caused_by", "consistency", b"consistency", "end", b"end", "follow", b"follow", "last", b"last", "limit", b"limit", "namespace", b"namespace", "prefix", b"prefix", "preview_bytes", b"preview_bytes", "proof_only", b"proof_only", "run_id", b"run_id", "start", b"start", "what_is_left", b"what_is_left", "with_before", b"with_before", "with_proof", b"with_proof", "with_reads", b"with_reads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "agent_id", b"agent_id", "allow_follower", b"allow_follower", "at_least", b"at_least", "caused_by", b"caused_by", "consistency", b"consistency", "end", b"end", "follow", b"follow", "last", b"last", "limit", b"limit", "namespace", b"namespace", "prefix", b"prefix", "preview_bytes", b"preview_bytes", "progress_notify", b"progress_notify", "proof_only", b"proof_only", "run_id", b"run_id", "start", b"start", "what_is_left", b"what_is_left", "with_before", b"with_before", "with_proof", b"with_proof", "with_reads", b"with_reads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__preview_bytes: _TypeAlias = _typing.Literal["preview_bytes"]  # noqa: Y015
     _WhichOneofArgType__preview_bytes: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes"]  # noqa: Y015

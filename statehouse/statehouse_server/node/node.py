@@ -61,6 +61,8 @@ _consensus_log = Log("consensus")
 
 _NEW_LEADER_WAIT_S = 5.0
 _DRAIN_WAIT_S = 3.0
+_FOLLOWER_BARRIER_S = 1.0
+"""Shorter than the time a client waits for one node."""
 
 
 def bounds(disk_reserve_bytes: int, **others: int) -> Bounds:
@@ -293,10 +295,17 @@ class Node:
 
     # -- Reads
 
-    async def view(self, *, stale: bool, through_us: int = 0) -> StateView:
+    async def view(
+        self, *, stale: bool, through_us: int = 0, allow_follower: bool = False
+    ) -> StateView:
         if stale:
             self._require_serving()
             return self._store.view()
+        if allow_follower and not self.is_leader():
+            await self._catch_up_with_leader()
+            # Only the leader knows which commits may still get a timestamp up to a later time.
+            if not through_us or through_us < self._store.head.committed_at_us:
+                return self._store.view()
         if through_us >= self._store.head.committed_at_us > 0:
             # Commits in flight have earlier timestamps, but are not applied yet.
             await self.in_flight.wait_for_earlier()
@@ -309,14 +318,28 @@ class Node:
         if self._consensus.status().is_standalone:
             # No other node can ever lead, and every acknowledged commit has been applied.
             return
+        await self._read_barrier()
+        # A node that has stepped down meanwhile may have passed the barrier as a follower.
+        self.require_leading()
+
+    async def _catch_up_with_leader(self) -> None:
+        """Wait until this node has applied every entry that was committed before this call."""
+        self._require_serving()
+        try:
+            async with asyncio.timeout(_FOLLOWER_BARRIER_S):
+                await self._read_barrier()
+        except TimeoutError:
+            raise self._not_leading(f"{self._settings.name} is a lagging follower") from None
+
+    async def _read_barrier(self) -> None:
         try:
             await self._barriers.wait()
         except Exception as error:
             raise self._translate_error(error) from None
 
-    async def wait_for_commit_after(self, commit_ts: int, *, stale: bool) -> None:
+    async def wait_for_commit_after(self, commit_ts: int) -> None:
         def is_applied() -> bool:
-            self._require_serving() if stale else self.require_leading()
+            self._require_serving()
             return self._store.head.commit_ts > commit_ts
 
         await self._notifier.wait_until(is_applied)

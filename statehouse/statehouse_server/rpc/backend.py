@@ -81,18 +81,18 @@ class Backend(Protocol):
     def is_committing(self) -> bool:
         """Whether commits are in flight, or were very recently."""
 
-    async def view(self, *, stale: bool, through_us: int = 0) -> StateView:
+    async def view(
+        self, *, stale: bool, through_us: int = 0, allow_follower: bool = False
+    ) -> StateView:
         """A view of the applied state, which is linearizable unless `stale` is set.
 
         If `through_us`, a time in the past, is given, a linearizable view also includes every
-        commit that may still get a timestamp up to it.
+        commit that may still get a timestamp up to it. With `allow_follower`, a follower provides
+        a linearizable view too, if it can catch up with the leader within a second.
         """
 
-    async def wait_for_commit_after(self, commit_ts: int, *, stale: bool) -> None:
-        """Return once a commit after `commit_ts` is applied.
-
-        Fails if this node stops or, unless `stale`, loses leadership.
-        """
+    async def wait_for_commit_after(self, commit_ts: int) -> None:
+        """Return once a commit after `commit_ts` is applied. Fails if this node stops."""
 
     async def wait_for_lease(self, key: bytes, timeout_s: float) -> bool:
         """Wait until the current lease is released or leadership is lost. False on timeout."""

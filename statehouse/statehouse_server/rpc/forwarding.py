@@ -115,7 +115,7 @@ class Forwarder:
             )
         if self._backend.is_leader():
             return None
-        if not (route or method.path in _FORWARDED_BY_DEFAULT or _is_linearizable(method, payload)):
+        if not (route or method.path in _FORWARDED_BY_DEFAULT or _needs_leader(method, payload)):
             return None
         if self._backend.phase is not Phase.SERVING or self._backend.leader() is None:
             # This raises the reason, unless this node has just become the leader.
@@ -277,10 +277,12 @@ class Forwarder:
                 hop.end_within(0)
 
 
-def _is_linearizable(method: Method, payload: bytes) -> bool:
+def _needs_leader(method: Method, payload: bytes) -> bool:
     if "consistency" not in method.request.DESCRIPTOR.fields_by_name:
         return False
-    return bool(decoded(method.request, payload).consistency != common_pb2.CONSISTENCY_STALE)
+    request = decoded(method.request, payload)
+    is_stale = request.consistency == common_pb2.CONSISTENCY_STALE
+    return not (is_stale or getattr(request, "allow_follower", False))
 
 
 def _relayed(member: MemberStatus, error: grpc.aio.AioRpcError) -> RequestError:

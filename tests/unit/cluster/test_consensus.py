@@ -71,13 +71,14 @@ def test_idle_node_ticks_once_per_heartbeat(tmp_path: Path) -> None:
     cluster.close()
 
 
-def test_follower_rejects_commands_and_reads(cluster: Cluster) -> None:
+def test_follower_rejects_commands_but_serves_reads(cluster: Cluster) -> None:
     leader = cluster.leader()
     follower = next(node for node in cluster.nodes.values() if node is not leader)
     with pytest.raises(NotLeaderError):
         follower.commit("no")
-    with pytest.raises(NotLeaderError):
-        follower.barrier()
+    leader.commit("yes")
+    assert follower.barrier() >= leader.barrier()
+    assert "yes" in follower.machine.words
     known_leader = follower.consensus.status().leader
     assert known_leader is not None
     assert known_leader.client_address == f"client-of-{leader.name}"

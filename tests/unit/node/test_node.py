@@ -234,23 +234,21 @@ def test_add_member_continues_after_its_caller_disconnects(tmp_path):
     run(scenario)
 
 
-def test_wait_for_commit_wakes_on_a_commit_and_fails_on_leadership_loss(tmp_path):
+def test_wait_for_commit_wakes_on_a_commit_and_survives_leadership_loss(tmp_path):
     async def scenario():
         async with serving(tmp_path) as served:
-            waits = asyncio.create_task(served.node.wait_for_commit_after(0, stale=False))
-            stale = asyncio.create_task(served.node.wait_for_commit_after(1, stale=True))
+            first = asyncio.create_task(served.node.wait_for_commit_after(0))
+            second = asyncio.create_task(served.node.wait_for_commit_after(1))
             await asyncio.sleep(0)
             await served.node.commit(submission())
-            await waits
-            lost = asyncio.create_task(served.node.wait_for_commit_after(1, stale=False))
-            await asyncio.sleep(0)
+            await first
             served.consensus.follow(served.consensus.other)
-            assert (await error_from(lost)).reason is Reason.NOT_LEADER
-            assert not stale.done()
+            await asyncio.sleep(0)
+            assert not second.done()
             served.consensus.lead()
             await asyncio.sleep(0)
             await served.node.commit(submission(2))
-            await stale
+            await second
 
     run(scenario)
 

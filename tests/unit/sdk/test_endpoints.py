@@ -1,10 +1,14 @@
 """Node selection: the presumed leader, then round robin, with failed nodes last."""
 
+from collections import Counter
+
 from statehouse._session.endpoints import (
     AVOID_AFTER_TIMEOUT_S,
     AVOID_FIRST_S,
     AVOID_MAX_S,
+    READS_PER_NODE,
     REROUTE_AFTER_FAILURES,
+    SKIP_READS_S,
     Endpoints,
 )
 
@@ -216,3 +220,23 @@ def test_leader_that_only_followers_reach_is_called_through_them():
         endpoints.failed("a", 10.0 * attempt)
         endpoints.redirected("b", "a", 1)
     assert choose(endpoints, 10.0 * attempt) == "leader via b"
+
+
+class TestReaders:
+    def turns(self, endpoints, now_s=0.0):
+        return Counter(endpoints.next_reader(now_s, lambda: 0.5) for _ in range(6 * READS_PER_NODE))
+
+    def test_configured_nodes_take_equal_turns_from_a_random_start(self):
+        endpoints = Endpoints(["a", "b", "c"])
+        endpoints.set_members(["a", "b", "c", "advertised"])
+        turns = self.turns(endpoints)
+        assert turns == dict.fromkeys("abc", 2 * READS_PER_NODE)
+        assert next(iter(turns)) == "b"
+
+    def test_node_that_failed_is_skipped_for_a_while(self):
+        endpoints = Endpoints(["a", "b"])
+        endpoints.skip_reader("a", 0.0)
+        assert set(self.turns(endpoints)) == {"b"}
+        endpoints.skip_reader("b", 0.0)
+        assert set(self.turns(endpoints)) == {""}
+        assert set(self.turns(endpoints, SKIP_READS_S)) == {"a", "b"}

@@ -26,6 +26,7 @@ from statehouse._transport import after_fork, status_codes
 from statehouse._transport.channel import CallSpec
 from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse._transport.local import launcher
+from statehouse._transport.silence import SilenceLimits
 from statehouse.config import ClientConfig
 from statehouse.limits import MESSAGE_BYTES_MAX
 
@@ -141,9 +142,19 @@ class LocalTransport:
         return response
 
     async def stream(
-        self, address: str, spec: CallSpec, request: Any, timeout_s: float | None
+        self,
+        address: str,
+        spec: CallSpec,
+        request: Any,
+        timeout_s: float | None,
+        silence: SilenceLimits | None = None,
     ) -> AsyncGenerator[Any, None]:
-        """Yield the messages of one attempt of a streaming call, which fails after `timeout_s`."""
+        """Yield the messages of one attempt of a streaming call, which fails after `timeout_s`.
+
+        `silence` limits the whole call here, because a local stream is cheap to reopen.
+        """
+        if silence is not None:
+            timeout_s = silence.first_s
         call = await self.start(self._encode(address, spec.method, request), timeout_s)
         consumed_bytes = 0
         try:

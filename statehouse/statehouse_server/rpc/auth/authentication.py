@@ -204,7 +204,7 @@ class AccessController:
                     if self._last_query[0] <= arrived_at_s:
                         self._last_query = clock(), await self._last_commit_ts()
                     _, last = self._last_query
-                await self.backend.wait_for_commit_after(last - 1, stale=True)
+                await self.backend.wait_for_commit_after(last - 1)
         except (RequestError, TimeoutError):
             raise RequestError(
                 Reason.NOT_READY,

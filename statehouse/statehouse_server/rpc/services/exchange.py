@@ -244,7 +244,7 @@ class _Stream:
         now_s = asyncio.get_running_loop().time
         stop_at_s, is_out_of_time = now_s() + _DECODE_S_MAX, False
         commits: list[tuple[Submission, CommitCallback]] = []
-        shared: dict[tuple[int, bool], list[_Read]] = {}
+        shared: dict[tuple[int, bool, bool], list[_Read]] = {}
         complete, backend = self._complete, self._reads.backend
         for encoded in calls:
             is_out_of_time = now_s() > stop_at_s

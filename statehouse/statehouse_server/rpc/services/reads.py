@@ -56,7 +56,7 @@ def _verifiers(view: StateView, request: Any, queries: Iterable[Any]) -> dict[Ag
     }
 
 
-def view_key(request: Any) -> tuple[int, bool]:
+def view_key(request: Any) -> tuple[int, bool, bool]:
     """Reads with the same key may share a view.
 
     A stale read must not wait for a commit that only other clients have seen, and a verified view
@@ -64,7 +64,7 @@ def view_key(request: Any) -> tuple[int, bool]:
     """
     stale = is_stale(request.consistency)
     min_commit_ts = max(request.at_least, request.verified.commit_ts) if stale else -1
-    return min_commit_ts, request.HasField("verified")
+    return min_commit_ts, request.HasField("verified"), request.allow_follower
 
 
 class Reads:
@@ -91,11 +91,12 @@ class Reads:
             if min_commit_ts := max(request.at_least, known_commit):
                 await self._wait_until_applied(min_commit_ts)
         time_us = max([point.time_us for point in points], default=0)
-        if not time_us:
-            return await self.backend.view(stale=stale)
-        while 0 <= (ahead_us := time_us - self.now_us()) <= _CLOCK_TOLERANCE_US:
+        while time_us and 0 <= (ahead_us := time_us - self.now_us()) <= _CLOCK_TOLERANCE_US:
             await asyncio.sleep((ahead_us + 1) / 1_000_000)
-        return await self.backend.view(stale=stale, through_us=time_us)
+        allow_follower = getattr(request, "allow_follower", False)
+        return await self.backend.view(
+            stale=stale, through_us=time_us, allow_follower=allow_follower
+        )
 
     async def _wait_until_applied(self, commit_ts: int) -> None:
         """Wait until this node has applied `commit_ts`; fails with NOT_READY after 500 ms."""
@@ -105,7 +106,7 @@ class Reads:
             return
         try:
             async with asyncio.timeout(_CATCH_UP_WAIT_S):
-                await self.backend.wait_for_commit_after(commit_ts - 1, stale=True)
+                await self.backend.wait_for_commit_after(commit_ts - 1)
         except TimeoutError:
             raise RequestError(
                 Reason.NOT_READY,

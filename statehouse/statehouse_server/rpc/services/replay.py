@@ -65,8 +65,12 @@ class Replays:
         if not request.follow:
             return
         through = max(start - 1, end)
-        async for message in self._watchers.follow(scope, through, applied=end, stale=stale):
-            yield message
+        updates = self._watchers.follow(
+            scope, through, applied=end, stale=stale, progress_notify=request.progress_notify
+        )
+        async with aclosing(updates):
+            async for message in updates:
+                yield message
 
     async def replay_access(
         self, request: access_pb2.ReplayAccessRequest

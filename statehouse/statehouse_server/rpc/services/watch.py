@@ -3,29 +3,44 @@
 Watchers with the same scope share a feed. If commits arrive faster than the node can send them, the
 watchers lag together: each message then carries more events, and they catch up when there is time.
 A client that reads too slowly for its feed catches up from the store.
+
+A commit costs nothing for the feeds that it does not concern: they are not visited, and learn how
+far the hub has read when they next send a message. A follower passes a read barrier before it reads
+events, so it does not send what an acknowledged erasure or revocation would have prevented.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import math
 from bisect import bisect_right
 from collections import deque
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Collection
 from dataclasses import replace
+from itertools import islice, takewhile
 from typing import Final
 
 from statehouse_server.core import limits, system_records
-from statehouse_server.core.errors import RequestError
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.backend import Backend, StateView
 from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.services.events import EventReader, EventScope
 from statehouse_server.rpc.wire.events import event_field, replay_response
 
 PROGRESS_INTERVAL_S = 5.0
-"""The longest interval between progress reports to a watcher."""
+"""The interval between progress reports to an idle watcher, unless there are many watchers."""
 BUSY_PROGRESS_INTERVAL_S = 0.25
-"""The interval between progress reports while there are commits, but none in its scope."""
+"""The interval for a watcher that asked for progress, while there are commits outside its scope."""
 
+_PROGRESS_INTERVAL_S_MAX: Final = 13.0
+"""The SDK reopens a watch after 20 s without a message."""
+_IDLE_REPORTS_PER_SECOND: Final = 200
+_BUSY_REPORTS_PER_SECOND: Final = 1000
+_BARRIER_INTERVAL_S: Final = 1.0
+"""How often a follower with idle watchers checks that it is in contact with the leader."""
+_ISOLATED_S: Final = 3.0
+"""After this long without a leader, stale watchers are sent to look for a better node."""
 _FEED_BYTES_MAX: Final = 1024 * 1024
 _FEEDS_BYTES_MAX: Final = 32 * 1024 * 1024
 _MESSAGES_MAX: Final = 16
@@ -42,7 +57,10 @@ _SENT_BYTES_PER_SECOND: Final = 100_000_000
 _LAGGING_WATCHERS_MAX: Final = 256
 _READ_S_MAX: Final = 0.002
 _TOUCHED_COMMITS_MAX: Final = 64
-"""Up to this many new commits, only the feeds whose agents they write to are read."""
+"""Up to this many new commits, or one per feed, only the feeds that they write to are read."""
+
+_Address = tuple[str | None, str | None]
+"""A namespace and an agent. None stands for all."""
 
 
 class WatchHub:
@@ -51,11 +69,21 @@ class WatchHub:
     def __init__(self, backend: Backend, pacer: Pacer) -> None:
         self._backend = backend
         self._pacer = pacer
-        self._feeds: dict[EventScope, _Feed] = {}
+        self._feeds: dict[_Address, dict[EventScope, _Feed]] = {}
+        self._pending_feeds: set[_Feed] = set()
+        """Feeds that may have unread events. All others are complete up to `_read_through`."""
+        self._filled_feeds: set[_Feed] = set()
+        """Feeds that may hold events."""
+        self._watchers: dict[_Watcher, None] = {}
+        """Ordered by the time of their last message."""
+        self._notified_watchers: set[_Watcher] = set()
+        """Those that asked for prompt progress reports."""
+        self._linearizable_watchers: set[_Watcher] = set()
         self._send_queue: deque[_Watcher] = deque()
         self._has_watchers = asyncio.Event()
         self._has_work = asyncio.Event()
         self._read_through = 0
+        self._reported_at_s = 0.0
 
     async def run(self) -> None:
         """Serve all watchers until cancelled."""
@@ -65,40 +93,88 @@ class WatchHub:
             tasks.create_task(self._wake())
 
     async def follow(
-        self, scope: EventScope, through: int, *, applied: int, stale: bool
+        self,
+        scope: EventScope,
+        through: int,
+        *,
+        applied: int,
+        stale: bool,
+        progress_notify: bool = False,
     ) -> AsyncGenerator[bytes, None]:
         """Yield encoded ReplayResponses with every event after `through`, indefinitely.
 
         `applied` is a commit_ts that this node has applied; `through` may be later. Fails if this
-        node stops or, unless `stale`, loses leadership.
+        node stops or loses contact with the leader.
         """
-        scope = replace(scope, follows=True)
-        feed = self._feeds.get(scope)
-        if feed is None:
-            feed = self._feeds[scope] = _Feed(scope, min(through, applied))
-            # The node may have applied more while the client was catching up.
-            self._read_through = min(self._read_through, feed.through)
+        feed = self._feed_of(replace(scope, follows=True), min(through, applied))
         watcher = _Watcher(feed, through, stale, self._pacer.now_s())
-        feed.watchers.add(watcher)
-        self._has_watchers.set()
+        self._add(watcher, progress_notify=progress_notify)
         try:
             while True:
                 if watcher.through >= feed.start:
                     await self._turn(watcher)
                     await self._pacer.wait_for_share()
+                if watcher.failure is not None:
+                    raise watcher.failure
                 if watcher.through < feed.start:
                     # The feed has moved on while the client was reading.
                     async for message in self._catch_up(watcher):
                         yield message
                 else:
+                    self._advance(feed)
                     message, watcher.through = feed.message_after(watcher.through)
                     watcher.taken_at_s = self._pacer.now_s()
                     yield message
                 watcher.sent_at_s = self._pacer.now_s()
+                self._watchers[watcher] = self._watchers.pop(watcher)
         finally:
-            feed.watchers.discard(watcher)
-            if not feed.watchers:
-                del self._feeds[scope]
+            self._remove(watcher)
+
+    def _feed_of(self, scope: EventScope, through: int) -> _Feed:
+        """Return the scope's feed. A new one starts after `through`."""
+        if not self._feeds:
+            self._read_through = max(self._read_through, through)
+        feeds = self._feeds.setdefault((scope.namespace, scope.agent_id), {})
+        if scope not in feeds:
+            feeds[scope] = _Feed(scope, through)
+            if through < self._read_through:
+                # The node has applied more while the client was catching up.
+                self._pending_feeds.add(feeds[scope])
+        return feeds[scope]
+
+    def _add(self, watcher: _Watcher, *, progress_notify: bool) -> None:
+        watcher.feed.watchers.add(watcher)
+        self._watchers[watcher] = None
+        if progress_notify:
+            self._notified_watchers.add(watcher)
+        if not watcher.stale:
+            self._linearizable_watchers.add(watcher)
+        self._has_watchers.set()
+
+    def _remove(self, watcher: _Watcher) -> None:
+        del self._watchers[watcher]
+        self._notified_watchers.discard(watcher)
+        self._linearizable_watchers.discard(watcher)
+        if not self._watchers:
+            self._has_watchers.clear()
+        feed = watcher.feed
+        feed.watchers.discard(watcher)
+        if feed.watchers:
+            return
+        self._pending_feeds.discard(feed)
+        self._filled_feeds.discard(feed)
+        address = feed.scope.namespace, feed.scope.agent_id
+        del self._feeds[address][feed.scope]
+        if not self._feeds[address]:
+            del self._feeds[address]
+
+    def _advance(self, feed: _Feed) -> None:
+        if feed not in self._pending_feeds:
+            feed.advance(self._read_through)
+
+    def _view(self, *, stale: bool) -> Awaitable[StateView]:
+        """A view to read events from. The leader has applied every acknowledged commit."""
+        return self._backend.view(stale=stale or self._backend.is_leader(), allow_follower=True)
 
     async def _turn(self, watcher: _Watcher) -> None:
         """Wait until the watcher has something to send and is scheduled."""
@@ -117,7 +193,7 @@ class WatchHub:
 
     async def _catch_up(self, watcher: _Watcher) -> AsyncGenerator[bytes, None]:
         reader = EventReader(watcher.feed.scope, self._pacer, throttled=True)
-        with await self._backend.view(stale=True) as view:
+        with await self._view(stale=watcher.stale) as view:
             start, end = watcher.through + 1, watcher.feed.start
             async for message in reader.batch(view, start, end, limits.CHUNK_ROWS_MAX):
                 yield message
@@ -127,78 +203,121 @@ class WatchHub:
 
     async def _read(self) -> None:
         """Read new events into the feeds, and fail watchers that the node can no longer serve."""
-        progress_at_s = 0.0
+        barrier_at_s = 0.0
         while True:
             await self._has_watchers.wait()
-            watchers = [
-                watcher
-                for feed in self._feeds.values()
-                for watcher in feed.watchers
-                if watcher.failure is None
-            ]
-            if not watchers:
-                self._has_watchers.clear()
-                continue
-            stale = all(watcher.stale for watcher in watchers)
-            try:
-                async with asyncio.timeout(BUSY_PROGRESS_INTERVAL_S):
-                    await self._backend.wait_for_commit_after(self._read_through, stale=stale)
-                await self._read_commits()
-            except TimeoutError:
-                pass
-            except Exception as error:
-                lost_leadership = isinstance(error, RequestError) and not stale
-                for watcher in watchers:
-                    if not (lost_leadership and watcher.stale):
-                        watcher.fail(error)
             now_s = self._pacer.now_s()
-            if now_s >= progress_at_s:
-                self._report_progress(watchers, now_s)
-                progress_at_s = now_s + BUSY_PROGRESS_INTERVAL_S
+            try:
+                if now_s >= barrier_at_s:
+                    barrier_at_s = now_s + _BARRIER_INTERVAL_S
+                    await self._check_leader_contact()
+                if not self._pending_feeds:
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(BUSY_PROGRESS_INTERVAL_S):
+                            await self._backend.wait_for_commit_after(self._read_through)
+                await self._find_touched_feeds()
+                if self._pending_feeds:
+                    await self._read_pending_feeds()
+            except Exception as error:
+                _fail_all(self._watchers, error)
+                await asyncio.sleep(BUSY_PROGRESS_INTERVAL_S)
+            if (now_s := self._pacer.now_s()) >= self._reported_at_s + BUSY_PROGRESS_INTERVAL_S:
+                self._report_progress(now_s)
             # Wait until most watchers have caught up, which batches the events in between.
             while len(self._send_queue) > _LAGGING_WATCHERS_MAX:
                 await asyncio.sleep(_READ_S_MAX)
 
-    async def _read_commits(self) -> None:
-        feeds = list(self._feeds.values())
-        size_bytes = sum(feed.size_bytes for feed in feeds)
-        if size_bytes > _FEEDS_BYTES_MAX // 2:
-            for feed in feeds:
-                feed.drop_sent(self._pacer.now_s())
-            size_bytes = sum(feed.size_bytes for feed in feeds)
-        with await self._backend.view(stale=True) as view:
-            touched = self._written_agents(view)
-            # Feeds that had to wait for memory last time go first.
-            for feed in sorted(feeds, key=lambda feed: feed.through):
-                if touched is None or feed.is_touched(touched, self._read_through):
-                    if size_bytes >= _FEEDS_BYTES_MAX:
-                        break
-                    size_bytes -= feed.size_bytes
-                    try:
-                        await self._read_feed(feed, view)
-                    except RequestError as failure:
-                        # For example, its agent is being erased. Other feeds continue.
-                        feed.fail(failure)
-                    size_bytes += feed.size_bytes
-                else:
-                    feed.advance(view.commit_ts)
-        if all(feed.through >= view.commit_ts for feed in self._feeds.values()):
-            self._read_through = view.commit_ts
-        else:
-            # A feed is new or full, so give its watchers time.
-            await asyncio.sleep(_READ_S_MAX)
+    async def _check_leader_contact(self) -> None:
+        """Fail the watchers that would miss events on this node, so that they try another."""
+        (await self._view_for_all()).close()
+        if self._backend.leader_silent_s() > _ISOLATED_S and not self._backend.is_leader():
+            # If no node has a leader, each watcher reconnects once per interval.
+            started_before_s = self._pacer.now_s() - _ISOLATED_S
+            _fail_all(
+                [watcher for watcher in self._watchers if watcher.started_at_s < started_before_s],
+                RequestError(
+                    Reason.NOT_READY,
+                    "this node has lost contact with the leader, and receives no new events; "
+                    "resume the watch on another node",
+                ),
+            )
 
-    def _written_agents(self, view: StateView) -> set[tuple[str, str]] | None:
-        """The agents that new commits write to; None if any agent may be affected."""
-        first, last = self._read_through + 1, view.commit_ts
-        if last - first >= _TOUCHED_COMMITS_MAX:
+    async def _view_for_all(self) -> StateView:
+        """A view for all watchers. If only a stale one is available, the others fail."""
+        try:
+            return await self._view(stale=not self._linearizable_watchers)
+        except RequestError as failure:
+            _fail_all(self._linearizable_watchers, failure)
+            self._linearizable_watchers.clear()
+            return await self._view(stale=True)
+
+    async def _find_touched_feeds(self) -> None:
+        """Advance `_read_through`, and mark the feeds that the new commits may concern."""
+        with await self._backend.view(stale=True) as view:
+            first, last = self._read_through + 1, view.commit_ts
+            addresses = await self._written_addresses(view, first, last)
+        for address in self._feeds.keys() if addresses is None else addresses:
+            for feed in self._feeds.get(address, {}).values():
+                self._advance(feed)
+                self._pending_feeds.add(feed)
+        self._read_through = max(self._read_through, last)
+
+    async def _written_addresses(
+        self, view: StateView, first: int, last: int
+    ) -> set[_Address] | None:
+        """The addresses of the feeds that these commits write to; None if any may be affected."""
+        if last - first >= max(_TOUCHED_COMMITS_MAX, len(self._feeds)):
             return None
-        events = [view.event(commit_ts) for commit_ts in range(first, last + 1)]
-        operations = [row for event in events if event is not None for row in event.body.operations]
-        if any(operation.key == system_records.ERASED for operation in operations):
-            # It also affects the forks of its agent.
-            return None
-        return {(operation.namespace, operation.agent_id) for operation in operations}
+        addresses: set[_Address] = set()
+        for commit_ts in range(first, last + 1):
+            event = view.event(commit_ts)
+            if event is None:
+                return None
+            addresses.add((None, None))
+            for operation in event.body.operations:
+                if operation.key == system_records.ERASED:
+                    # It also affects the forks of its agent.
+                    return None
+                addresses.add((operation.namespace, None))
+                addresses.add((operation.namespace, operation.agent_id))
+            if commit_ts % _TOUCHED_COMMITS_MAX == 0:
+                await asyncio.sleep(0)
+        return addresses
+
+    async def _read_pending_feeds(self) -> None:
+        now_s = self._pacer.now_s
+        feeds = sorted(self._pending_feeds, key=lambda feed: feed.through)
+        size_bytes = self._trim_feeds()
+        with await self._view_for_all() as view:
+            pause_at_s = now_s() + _READ_S_MAX
+            # Feeds that had to wait for memory last time go first.
+            for feed in feeds:
+                if size_bytes >= _FEEDS_BYTES_MAX:
+                    break
+                size_bytes -= feed.size_bytes
+                try:
+                    await self._read_feed(feed, view)
+                except RequestError as failure:
+                    # For example, its agent is being erased. Other feeds continue.
+                    _fail_all(feed.watchers, failure)
+                size_bytes += feed.size_bytes
+                if feed.size_bytes and feed.watchers:
+                    self._filled_feeds.add(feed)
+                if feed.through >= self._read_through:
+                    self._pending_feeds.discard(feed)
+                if now_s() >= pause_at_s:
+                    await asyncio.sleep(0)
+                    pause_at_s = now_s() + _READ_S_MAX
+        # Give the watchers of a full feed time to read.
+        await asyncio.sleep(_READ_S_MAX if self._pending_feeds else 0)
+
+    def _trim_feeds(self) -> int:
+        """Drop the events that have been sent. Returns the size of the remaining ones."""
+        now_s = self._pacer.now_s()
+        for feed in self._filled_feeds:
+            feed.drop_sent(now_s)
+        self._filled_feeds = {feed for feed in self._filled_feeds if feed.size_bytes}
+        return sum(feed.size_bytes for feed in self._filled_feeds)
 
     async def _read_feed(self, feed: _Feed, view: StateView) -> None:
         """Read new events up to the feed's memory limit."""
@@ -222,14 +341,22 @@ class WatchHub:
             if watcher.is_waiting and watcher.through < feed.last:
                 self._queue(watcher)
 
-    def _report_progress(self, watchers: list[_Watcher], now_s: float) -> None:
+    def _report_progress(self, now_s: float) -> None:
         """Queue the watchers that are due for a progress report."""
-        # Scale the interval, so that thousands of watchers do not keep the node busy.
-        lagging_interval_s = max(BUSY_PROGRESS_INTERVAL_S, len(watchers) / 1000)
-        for watcher in watchers:
-            is_behind = watcher.through < watcher.feed.through
-            interval_s = lagging_interval_s if is_behind else PROGRESS_INTERVAL_S
-            if watcher.is_waiting and now_s - watcher.sent_at_s >= interval_s:
+        # Without a rate limit, thousands of reports would occupy the node and delay events.
+        rate = max(_IDLE_REPORTS_PER_SECOND, len(self._watchers) / _PROGRESS_INTERVAL_S_MAX)
+        count = math.ceil(rate * min(now_s - self._reported_at_s, _BARRIER_INTERVAL_S))
+        self._reported_at_s = now_s
+        due = takewhile(
+            lambda watcher: now_s - watcher.sent_at_s >= PROGRESS_INTERVAL_S, self._watchers
+        )
+        for watcher in islice((watcher for watcher in due if watcher.is_waiting), count):
+            self._queue(watcher)
+        notified = self._notified_watchers
+        interval_s = max(BUSY_PROGRESS_INTERVAL_S, len(notified) / _BUSY_REPORTS_PER_SECOND)
+        for watcher in notified:
+            is_due = now_s - watcher.sent_at_s >= interval_s
+            if is_due and watcher.through < self._read_through and watcher.is_waiting:
                 self._queue(watcher)
 
     # -- Turns
@@ -266,6 +393,11 @@ class WatchHub:
         return size_bytes
 
 
+def _fail_all(watchers: Collection[_Watcher], error: Exception) -> None:
+    for watcher in watchers:
+        watcher.fail(error)
+
+
 class _Watcher:
     """One stream."""
 
@@ -273,7 +405,7 @@ class _Watcher:
         self.feed = feed
         self.through = through
         self.stale = stale
-        self.sent_at_s = self.taken_at_s = now_s
+        self.started_at_s = self.sent_at_s = self.taken_at_s = now_s
         self.is_queued = False
         self.turn: asyncio.Future[None] | None = None
         self.failure: Exception | None = None
@@ -308,19 +440,6 @@ class _Feed:
         self._commit_timestamps: list[int] = []
         self._fields: list[bytes] = []
         self._messages: dict[int, tuple[bytes, int]] = {}
-
-    def fail(self, failure: RequestError) -> None:
-        """Fail all watchers of this feed."""
-        for watcher in self.watchers:
-            watcher.fail(failure)
-
-    def is_touched(self, agents: set[tuple[str, str]], read_through: int) -> bool:
-        """Whether commits after `read_through` that write to these agents may concern this feed."""
-        if self.through < read_through or self.scope.namespace is None:
-            return True
-        if self.scope.agent_id is not None:
-            return (self.scope.namespace, self.scope.agent_id) in agents
-        return any(namespace == self.scope.namespace for namespace, _ in agents)
 
     def add(self, commit_ts: int, field: bytes) -> None:
         """Append an event, encoded as a field of a ReplayResponse."""

@@ -66,8 +66,7 @@ class Node:
         if not self.leading:
             raise RequestError(Reason.NOT_LEADER, "not yet")
 
-    async def wait_for_commit_after(self, commit_ts, *, stale):
-        assert stale
+    async def wait_for_commit_after(self, commit_ts):
         while self.rules.changed_at <= commit_ts:
             await asyncio.sleep(0)
 

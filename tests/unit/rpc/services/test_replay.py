@@ -233,7 +233,14 @@ def test_range_without_matching_events_reports_progress_promptly(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
             await node.commit(("a", "k", "1"))
-            watcher = node.stream("state", "Replay", **AGENT, follow=True, start={"commit_ts": 2})
+            watcher = node.stream(
+                "state",
+                "Replay",
+                **AGENT,
+                follow=True,
+                progress_notify=True,
+                start={"commit_ts": 2},
+            )
             await watcher.read()
             for _ in range(20):
                 await node.commit(("b", "k", "1"))

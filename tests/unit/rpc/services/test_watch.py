@@ -10,6 +10,7 @@ from statehouse_server.core import limits
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import Pacer
+from statehouse_server.rpc.forwarding import Forwarder
 from statehouse_server.rpc.services import watch
 from statehouse_server.rpc.services.events import EventScope
 
@@ -248,5 +249,25 @@ def test_watchers_pause_while_too_much_is_unread(tmp_path):
                 response_budget.unsent_bytes = 0
                 assert state_pb2.ReplayResponse.FromString(await message).served_at == 1
             hub_task.cancel()
+
+    run(scenario)
+
+
+def test_follower_sends_no_event_without_a_read_barrier(tmp_path, monkeypatch):
+    monkeypatch.setattr(watch, "_BARRIER_INTERVAL_S", 600)
+
+    async def scenario():
+        async with serving(tmp_path) as node:
+            await node.commit(("a", "k", "1"))
+            stream = node.stream("state", "Replay", namespace="ns", follow=True)
+            await node.commit(("a", "k", "2"))
+            assert await read_through(stream, 2) == [1, 2]
+            # Like a lagging follower, the node applies a commit but cannot confirm its state.
+            monkeypatch.setattr(node.node, "is_leader", lambda: False)
+            monkeypatch.setattr(Forwarder, "target", lambda *_: None)
+            node.consensus.confirms_reads = False
+            await node.commit(("a", "k", "3"))
+            with pytest.raises(grpc.aio.AioRpcError):
+                await read_through(stream, 3)
 
     run(scenario)
