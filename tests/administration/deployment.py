@@ -64,7 +64,7 @@ class Node:
             [*command, "--data", str(self.data), *self.arguments], self.log
         )
 
-    def end(self, signal_number: int = signal.SIGTERM) -> None:
+    def stop(self, signal_number: int = signal.SIGTERM) -> None:
         """Send the signal and wait for the process to exit."""
         if self.process is not None and self.runs():
             with contextlib.suppress(ProcessLookupError):
@@ -125,7 +125,7 @@ class Deployment:
         """Leave a removed node running, and stop the oldest one if there are too many."""
         self.removed_nodes.append(node)
         if len(self.removed_nodes) > REMOVED_NODES_MAX:
-            self.removed_nodes.pop(0).end()
+            self.removed_nodes.pop(0).stop()
 
     def bootstrap(self, size: int) -> None:
         """Bootstrap the cluster and wait until it serves."""
@@ -217,7 +217,7 @@ class Deployment:
     def close(self) -> None:
         """Kill every process."""
         for node in [*self.members.values(), *self.removed_nodes]:
-            node.end(signal.SIGKILL)
+            node.stop(signal.SIGKILL)
 
 
 def copy_disk(source: Path, target: Path) -> None:

@@ -32,13 +32,13 @@ def remove_and_leave_running(deployment: Deployment, rng: Random) -> None:
 
 def remove_and_stop(deployment: Deployment, rng: Random) -> None:
     """Remove and stop a member, so that its address can be reused."""
-    _remove(deployment, _removable_member(deployment, rng)).end()
+    _remove(deployment, _removable_member(deployment, rng)).stop()
 
 
 def remove_crashed_member(deployment: Deployment, rng: Random) -> None:
     """Kill a member, remove it, and then restart it."""
     name = _removable_member(deployment, rng)
-    deployment.members[name].end(signal.SIGKILL)
+    deployment.members[name].stop(signal.SIGKILL)
     node = _remove(deployment, name)
     node.start()
     deployment.leave_running(node)
@@ -47,7 +47,7 @@ def remove_crashed_member(deployment: Deployment, rng: Random) -> None:
 def replace(deployment: Deployment, rng: Random) -> None:
     """Replace a lost member with a new node at the same address."""
     name = rng.choice(sorted(deployment.members))
-    deployment.members[name].end(signal.SIGKILL)
+    deployment.members[name].stop(signal.SIGKILL)
     _remove(deployment, name)
     add(deployment, rng)
 
@@ -58,7 +58,7 @@ def swap_while_another_is_down(deployment: Deployment, rng: Random) -> None:
         # Shrink first, because `add` might otherwise remove the node that is down.
         remove_and_stop(deployment, rng)
     down = deployment.members[_removable_member(deployment, rng)]
-    down.end()
+    down.stop()
     add(deployment, rng)
     removed_name = rng.choice(sorted(set(deployment.members) - {down.name}))
     deployment.leave_running(_remove(deployment, removed_name))
@@ -68,7 +68,7 @@ def swap_while_another_is_down(deployment: Deployment, rng: Random) -> None:
 def rolling_restart(deployment: Deployment, rng: Random) -> None:
     """Restart the members one at a time, waiting for the cluster to settle in between."""
     for node in list(deployment.members.values()):
-        node.end()
+        node.stop()
         node.start()
         deployment.settle()
 
@@ -76,7 +76,7 @@ def rolling_restart(deployment: Deployment, rng: Random) -> None:
 def kill_all(deployment: Deployment, rng: Random) -> None:
     """Kill all members at once and restart them."""
     for node in deployment.members.values():
-        node.end(signal.SIGKILL)
+        node.stop(signal.SIGKILL)
     for node in deployment.members.values():
         node.start()
 
@@ -85,10 +85,10 @@ def wipe_a_disk(deployment: Deployment, rng: Random) -> None:
     """Restart a member with an empty disk under its old name, then replace it."""
     name = rng.choice(sorted(deployment.members))
     member = deployment.members[name]
-    member.end(signal.SIGKILL)
+    member.stop(signal.SIGKILL)
     wiped_node = deployment.node(name, "--join", machine=member.machine)
     _must_not_serve(deployment, wiped_node)
-    wiped_node.end(signal.SIGKILL)
+    wiped_node.stop(signal.SIGKILL)
     _remove(deployment, name)
     add(deployment, rng)
 
@@ -97,16 +97,16 @@ def restore_an_old_copy(deployment: Deployment, rng: Random) -> None:
     """Roll back a member's data directory; it must be rejected, and is then replaced."""
     name = rng.choice(sorted(deployment.members))
     node = deployment.members[name]
-    node.end()
+    node.stop()
     copy = node.data.with_name(f"{node.data.name}-copy")
     copy_disk(node.data, copy)
     node.start()
     deployment.settle()
     deployment.wait_acknowledged(node)
-    node.end()
+    node.stop()
     copy_disk(copy, node.data)
     _must_not_serve(deployment, node)
-    node.end(signal.SIGKILL)
+    node.stop(signal.SIGKILL)
     _remove(deployment, name)
     add(deployment, rng)
 
@@ -114,7 +114,7 @@ def restore_an_old_copy(deployment: Deployment, rng: Random) -> None:
 def clone_the_cluster(deployment: Deployment, rng: Random) -> None:
     """Clone the whole cluster and start the clones alongside the original."""
     for node in deployment.members.values():
-        node.end()
+        node.stop()
     clones = []
     for node in deployment.members.values():
         clones.append(
@@ -129,19 +129,19 @@ def clone_the_cluster(deployment: Deployment, rng: Random) -> None:
     for clone in clones:
         _must_not_serve(deployment, clone)
     for clone in clones:
-        clone.end(signal.SIGKILL)
+        clone.stop(signal.SIGKILL)
 
 
 def clone_a_member(deployment: Deployment, rng: Random) -> None:
     """Start a clone of a member, as when testing a backup; the original must keep serving."""
     node = deployment.members[rng.choice(sorted(deployment.members))]
-    node.end()
+    node.stop()
     clone = deployment.node(node.name, *node.arguments)
     copy_disk(node.data, clone.data)
     node.start()
     deployment.settle()
     _must_not_serve(deployment, clone)
-    clone.end(signal.SIGKILL)
+    clone.stop(signal.SIGKILL)
 
 
 CHANGES = (add, remove_and_leave_running, replace, swap_while_another_is_down)

@@ -140,9 +140,9 @@ class Cluster:
         if node.process is not None:
             self.removed.append(node)
         if len(self.removed) > REMOVED_MAX:
-            self.end_removed(self.removed.pop(0))
+            self.kill_removed(self.removed.pop(0))
 
-    def end_removed(self, node: Node) -> None:
+    def kill_removed(self, node: Node) -> None:
         """Kill a removed node. It may have exited already, which is not a violation."""
         if node.process is not None:
             node.process.kill()
@@ -203,10 +203,10 @@ class Cluster:
                 self.violations.append(f"{node.name} exited unexpectedly with code {code}")
                 self.start(node)
 
-    def end(self) -> None:
+    def kill_all(self) -> None:
         """Kill all remaining nodes."""
         for node in self.removed:
-            self.end_removed(node)
+            self.kill_removed(node)
         for node in self.nodes.values():
             if node.process is not None:
                 self.kill(node)

@@ -49,7 +49,7 @@ class Clients:
             for number in range(CLIENT_PROCESSES)
         ]
 
-    def end(self) -> Iterator[str]:
+    def stop(self) -> Iterator[str]:
         """Stop the clients after their current operation; yield a message for each failure."""
         for number, process in enumerate(self._processes):
             if process.stdin is not None:
@@ -91,13 +91,13 @@ def run(arguments: argparse.Namespace) -> verdict.Verdict:
         except StateNotReachedError as error:
             problems.append(f"not recovered: {error}")
         finally:
-            problems += clients.end()
+            problems += clients.stop()
         logs = _settle(cluster)
     except StateNotReachedError as error:
         problems.append(str(error))
     finally:
         cleanup.close()
-        cluster.end()
+        cluster.kill_all()
         nemesis.close()
     duration_s = time.monotonic() - started_s
     problems += cluster.violations

@@ -177,7 +177,7 @@ class WatchProcess:
         for line in self.process.stdout:
             self.seen.append(json.loads(line)["operations"][0]["value"])
 
-    def end(self, signal):
+    def stop(self, signal):
         """Send the signal and return the exit code and standard error."""
         self.process.send_signal(signal)
         code = self.process.wait(timeout=60)
@@ -207,12 +207,12 @@ def test_subscription_survives_its_own_crash_and_leader_failure(fresh_cluster, a
             _write(client, agent_id, number)
         eventually(lambda: len(first.seen) >= 20, description="twenty events")
         assert first.seen == list(range(20)), "events must arrive once and in order"
-        first.end(9)
+        first.stop(9)
         for number in range(20, 25):
             _write(client, agent_id, number)
         second = WatchProcess(ctl, *arguments)
         eventually(lambda: 24 in second.seen, description="the missed events")
-        assert second.end(2) == (130, "")
+        assert second.stop(2) == (130, "")
     assert second.seen in (list(range(19, 25)), list(range(20, 25))), (
         "the last event may be redelivered"
     )
