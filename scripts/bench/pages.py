@@ -44,12 +44,12 @@ def update(docs: Path) -> None:
 
 def _block(name: str, reports: Mapping[str, Report]) -> str:
     rows = [row for report in reports.values() for row in report.rows]
+    quick = ", ".join(section for section, report in reports.items() if report.quick)
+    warning = quick and f"**Do not rely on the sections from `--quick` runs: {quick}.**\n\n"
     if name == "targets":
-        quick = ", ".join(section for section, report in reports.items() if report.quick)
-        warning = f"**Do not rely on these sections, which are from `--quick` runs: {quick}.**\n\n"
-        return (warning if quick else "") + tables.targets(rows)
+        return warning + tables.targets(rows)
     if name in ("wins", "losses"):
-        return tables.comparisons(rows, wins=name == "wins")
+        return warning + tables.comparisons(rows, wins=name == "wins")
     if name == "sizing":
         return sizing.figures(reports)
     if name == "environment":

@@ -41,8 +41,12 @@ class Row:
 
     @property
     def peers(self) -> list[str]:
-        """The columns of other systems."""
-        return [column for column in self.samples if column.startswith(OTHER_SYSTEMS)]
+        """The columns of other systems, except those with a zero, to which there is no ratio."""
+        return [
+            column
+            for column, values in self.samples.items()
+            if column.startswith(OTHER_SYSTEMS) and all(values)
+        ]
 
     def ratios(self, column: str) -> list[float]:
         """Return the subject's ratio to a column within each round."""

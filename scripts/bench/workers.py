@@ -111,12 +111,11 @@ class Load:
         }
         window = Window.after_warm_up(duration_s)
         self.begin(method, window, *arguments)
-        readings = []
-        for edge_s in window:
-            time.sleep(max(0, edge_s - time.monotonic()))
-            readings.append({metric: clock() for metric, clock in clocks.items()})
+        time.sleep(max(0, window.start_s - time.monotonic()))
+        before = {metric: clock() for metric, clock in clocks.items()}
+        # Calls that outlast the window count too, or an overloaded system would look cheaper.
         latencies_s = list(chain.from_iterable(self.results()))
-        before, after = readings
+        after = {metric: clock() for metric, clock in clocks.items()}
         return latency_metrics(latencies_s, duration_s) | {
             metric: (after[metric] - before[metric]) * 1000 / len(latencies_s) for metric in clocks
         }

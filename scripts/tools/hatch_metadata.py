@@ -25,7 +25,4 @@ class ClientDependency(MetadataHookInterface):
             f"{client['name']}[certs,console]{source}",
             *self.config["dependencies"],
         ]
-        metadata["optional-dependencies"] = {
-            **client["optional-dependencies"],
-            **self.config["optional-dependencies"],
-        }
+        metadata["optional-dependencies"] = client["optional-dependencies"]

@@ -1,0 +1,110 @@
+"""How the benchmark pairs samples, judges them and generates the docs."""
+
+from argparse import Namespace
+from functools import partial
+
+import pytest
+
+from scripts.bench import pages, tables
+from scripts.bench.results import Report, Row, Target
+from scripts.bench.run import ROOT, Run
+
+COMMITS = Row(
+    "commits",
+    "/s",
+    {"Statehouse": [10, 40, 90], "etcd 3.4": [20, 20, 100], "PostgreSQL": [5, 20, 45]},
+    Target(1, "etcd 3.4"),
+    higher_is_better=True,
+)
+LATENCY = Row(
+    "latency",
+    "ms",
+    {"Statehouse": [2.5], "Statehouse with TLS": [1.25], "etcd 3.4": [5], "SQLite": [0.5]},
+    Target(3),
+)
+
+
+def _body(table):
+    return [[cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines()[2:]]
+
+
+def _report(*rows, quick=False, **environment):
+    return Report(list(rows), environment, rounds=3, quick=quick)
+
+
+def test_every_system_goes_first_in_turn_and_keeps_its_column():
+    order = []
+
+    def sample(system):
+        order.append(system)
+        return {"position": len(order)}
+
+    run = Run(Namespace(quick=False, rounds=3))
+    samples = run.paired({system: partial(sample, system) for system in "abc"})["position"]
+    assert "".join(order) == "abcbcacab"
+    assert list(samples.items()) == [("a", [1, 6, 8]), ("b", [2, 4, 9]), ("c", [3, 5, 7])]
+
+
+def test_ratios_are_computed_within_rounds_and_losses_are_bold():
+    table = tables.section(_report(COMMITS)).split("\n\n")[0]
+    assert _body(table) == [
+        ["commits", "40/s (10 to 90)", "20/s, **0.900x (0.500 to 2)**", "20/s, 2x"]
+    ]
+
+
+def test_every_comparison_with_a_peer_is_either_a_win_or_a_loss():
+    assert _body(tables.comparisons([COMMITS, LATENCY], wins=False)) == [
+        ["commits", "40/s", "0.900x etcd 3.4"],
+        ["latency", "2.50 ms", "5x SQLite"],
+    ]
+    assert _body(tables.comparisons([COMMITS, LATENCY], wins=True)) == [
+        ["commits", "40/s", "2x PostgreSQL"],
+        ["latency", "2.50 ms", "0.500x etcd 3.4"],
+    ]
+
+
+def test_a_peer_below_the_clock_resolution_has_no_ratio():
+    row = Row("CPU", "ms", {"Statehouse": [1], "PostgreSQL": [0]})
+    assert _body(tables.section(_report(row))) == [["CPU", "1 ms", "0 ms"]]
+    assert "PostgreSQL" not in tables.comparisons([row], wins=True)
+
+
+def test_targets_are_met_missed_or_not_measured():
+    skipped = Row("pause", "ms", {"Statehouse": [1]}, Target(1.5, "etcd 3.4"))
+    results = [cells[-1] for cells in _body(tables.targets([LATENCY, COMMITS, skipped]))]
+    assert results == ["met", "**missed**", "**not measured**"]
+
+
+def test_environment_names_the_sections_that_differ():
+    reports = {"a": _report(CPUs="2", Date="Monday"), "b": _report(CPUs="2", Date="Friday")}
+    assert _body(tables.environment(reports))[:3] == [
+        ["CPUs", "2"],
+        ["Date", "Monday (a)"],
+        ["Date", "Friday (b)"],
+    ]
+
+
+@pytest.mark.parametrize("quick", [False, True])
+def test_repeating_a_section_updates_the_summary_and_keeps_the_others(tmp_path, quick):
+    page = tmp_path / "performance.md"
+    blocks = [f"<!-- results: {name} -->\n<!-- end of results -->" for name in ("losses", "a", "b")]
+    page.write_text("\nProse.\n".join(blocks))
+    _report(COMMITS).save(pages.results_file(tmp_path, "a"))
+    _report(LATENCY).save(pages.results_file(tmp_path, "b"))
+    pages.update(tmp_path)
+    assert "5x SQLite" in page.read_text()
+
+    repeated = _report(Row("latency", "ms", {"Statehouse": [3.5], "SQLite": [0.5]}), quick=quick)
+    repeated.save(pages.results_file(tmp_path, "b"))
+    assert Report.load(pages.results_file(tmp_path, "b")) == repeated
+    assert list(pages.outdated(tmp_path)) == [page]
+    pages.update(tmp_path)
+    summary, first, second = page.read_text().split("\nProse.\n")
+    assert "7x SQLite" in summary
+    assert "5x SQLite" not in summary
+    assert "40/s" in first
+    assert ("--quick" in summary) == ("--quick" in second) == quick
+
+
+def test_the_docs_match_the_saved_results():
+    assert list(pages.outdated(ROOT / "docs")) == [], "run scripts/bench.py --render"
