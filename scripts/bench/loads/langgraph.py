@@ -137,6 +137,8 @@ class Listings:
         self._endpoint = endpoint
         self._writer = writer
         self._count = count
+        self._users = count // PAGE
+        self._other_users_threads = cycle(number for number in range(count) if number % self._users)
 
     async def fill(self, names: list[str]) -> None:
         """Write the data that these listings need."""
@@ -170,7 +172,7 @@ class Listings:
 
     async def _write(self, name: str) -> None:
         if "threads" in name:
-            await self._put_checkpoint(1)
+            await self._put_checkpoint(next(self._other_users_threads))
         else:
             namespace = ("memories",) if name == "store search" else ("users", "0")
             await self._writer.store.aput(namespace, "0", {"text": _text(200)})
@@ -180,7 +182,7 @@ class Listings:
         versions = {"text": saver.get_next_version(None, None)}
         channels = {"channel_values": {"text": _text(200)}, "channel_versions": versions}
         config = {"configurable": {"thread_id": f"thread-{number}", "checkpoint_ns": ""}}
-        metadata = {"source": "input", "step": -1, "user": f"user-{number % (self._count // PAGE)}"}
+        metadata = {"source": "input", "step": -1, "user": f"user-{number % self._users}"}
         await saver.aput(config, empty_checkpoint() | channels, metadata, versions)
 
 

@@ -73,7 +73,7 @@ class Server(ABC):
         with self._log(number).open("ab") as log:
             self._processes[number] = subprocess.Popen(
                 [str(argument) for argument in command],
-                env=checkout.environment(source),
+                env=self._environment(source),
                 cwd=self.directory,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -81,6 +81,10 @@ class Server(ABC):
                 start_new_session=True,
                 **options,
             )
+
+    def _environment(self, source: Path = ROOT) -> dict[str, str]:
+        # libpq looks for certificates in the home directory, which another user cannot read.
+        return checkout.environment(source) | {"HOME": str(self.directory)}
 
     def _wait_for(self, is_ready: Callable[[], bool]) -> None:
         deadline_s = time.monotonic() + START_TIMEOUT_S

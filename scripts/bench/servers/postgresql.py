@@ -95,4 +95,6 @@ class PostgresqlServer(Server):
 
     def _run(self, program: str, *arguments: str) -> str:
         command = [self._programs / program, *arguments]
-        return subprocess.check_output(command, cwd=self.directory, text=True, **self._identity)
+        return subprocess.check_output(
+            command, cwd=self.directory, env=self._environment(), text=True, **self._identity
+        )
