@@ -86,11 +86,12 @@ def _finish(work):
 
 class _Transport:
     cluster_id = "now"
+    has_exchange = False
 
     def __init__(self, session):
         self._session = session
 
-    async def call(self, address, spec, request, timeout_s):
+    async def call(self, address, spec, request, timeout_s, deadline_s=0.0):
         return self._session._respond(spec.method, request)
 
     async def stream(self, address, spec, request, timeout_s, silence=None):

@@ -166,3 +166,20 @@ def test_only_long_scans_open_a_stream(cluster: LocalCluster, agent_id: str, mon
         assert streams == []
         assert [result.key for result in client.scan_prefix(agent_id, "")] == keys
         assert streams == ["Scan"]
+
+
+def test_status_is_called_only_if_the_members_differ(
+    cluster: LocalCluster, agent_id: str, monkeypatch
+) -> None:
+    monkeypatch.setattr("statehouse._session.session.MEMBERS_AGE_S_MAX", 0.0)
+    calls, call = [], Session.call
+    monkeypatch.setattr(Session, "call", lambda *args: calls.append(args[1]) or call(*args))
+    with Statehouse(cluster.endpoints) as client:
+        client.put(agent_id, "k", 0)
+        calls.clear()
+        client.put(agent_id, "k", 1)
+        assert calls == []
+        client._session.learn_members(["127.0.0.1:1"])
+        client.put(agent_id, "k", 2)
+        client.put(agent_id, "k", 3)
+        assert calls == ["Status"]

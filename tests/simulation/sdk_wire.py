@@ -39,7 +39,7 @@ class SimulatedWire:
 
     has_exchange = False
 
-    async def call(self, address, spec, request, timeout_s):
+    async def call(self, address, spec, request, timeout_s, deadline_s=0.0):
         return await Call(spec.method.name, address, request, timeout_s)
 
     async def stream(self, address, spec, request, timeout_s, silence=None):

@@ -27,7 +27,9 @@ async def status(session: Session, address: str | None) -> NodeStatus:
         timeout_s = min(2 * ATTEMPT_TIMEOUT_S, session.timeout_s)
         return decode.status_of(await session.status_of(address, timeout_s), address)
 
-    async def attempt(node: str, _: object, request: Any, timeout_s: float) -> NodeStatus:
+    async def attempt(
+        node: str, _: object, request: Any, timeout_s: float, _deadline_s: float
+    ) -> NodeStatus:
         return decode.status_of(await session.call("Status", request, node, timeout_s), node)
 
     node_status: NodeStatus = await session.unary(

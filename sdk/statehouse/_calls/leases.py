@@ -62,7 +62,7 @@ async def acquire(session: Session, lease: HeldLease, wait_s: float) -> None:
 async def _wait_for_end(session: Session, lease: HeldLease, until_s: float) -> None:
     """Wait until the lease may have ended, whichever client holds it, or until `until_s`."""
 
-    async def attempt(address: str, _: object, request: Any, timeout_s: float) -> Any:
+    async def attempt(address: str, _: object, request: Any, *_limits: float) -> Any:
         timeout_s = request.wait_ms / 1000 + ATTEMPT_TIMEOUT_S
         return await session.call("WaitForLease", request, address, timeout_s)
 

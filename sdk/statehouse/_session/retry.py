@@ -91,7 +91,7 @@ class RetryState:
     ) -> None:
         self._rule = rule
         self._started_s = started_s
-        self._deadline_s = deadline_s
+        self.deadline_s = deadline_s
         self._random = random
         self._contacted = contacted
         self.uncertain = uncertain
@@ -99,11 +99,11 @@ class RetryState:
 
     def time_left_s(self, now_s: float) -> float:
         """Return the time until the call's deadline. Always positive."""
-        return max(self._deadline_s - now_s, 0.001)
+        return max(self.deadline_s - now_s, 0.001)
 
     def timeout_s(self, now_s: float, request_bytes: int = 0) -> float:
         """Return the timeout for the next attempt. Always positive."""
-        remaining_s = self._deadline_s - now_s
+        remaining_s = self.deadline_s - now_s
         if self._rule is not _NEVER:
             timeout_s = self._attempt_timeout_s + request_bytes // UPLOAD_BYTES_PER_S_MIN
             if remaining_s >= timeout_s:
@@ -156,8 +156,8 @@ class RetryState:
 
     def _give_up_at_s(self) -> float:
         if self._contacted:
-            return self._deadline_s
-        return min(self._deadline_s, self._started_s + FIRST_CONTACT_S)
+            return self.deadline_s
+        return min(self.deadline_s, self._started_s + FIRST_CONTACT_S)
 
     def _delay_s(self) -> float:
         # Usually the next node or the hinted leader responds, so retry once without delay.

@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from typing import Any, Final, Protocol
 
+from statehouse_proto import members
 from statehouse_proto.services import (
     ACCESS_SERVICE,
     CLUSTER_SERVICE,
@@ -45,7 +46,8 @@ from statehouse.errors import (
     StatehouseError,
 )
 
-Attempt = Callable[[str, CallSpec, Any, float], Awaitable[Any]]
+Attempt = Callable[[str, CallSpec, Any, float, float], Awaitable[Any]]
+"""Has the signature of `ChannelPool.call`."""
 
 _log = logging.getLogger("statehouse")
 
@@ -64,6 +66,11 @@ MEMBERS_AGE_AFTER_FAILURE_S_MAX: Final = 1.0
 """The refresh interval after a node failure or a leader change."""
 
 MEMBERS_TIMEOUT_S: Final = 0.5
+
+PROBE_INTERVAL_S_MAX: Final = 60.0
+"""A client that relies on forwarding probes the leader's own address at intervals that double up
+to this. Each probe delays a call, and behind a load balancer none will ever succeed.
+"""
 
 PROBE_SLACK_S: Final = 0.02
 """A client that relies on forwarding waits two round trips and this long for the leader's own
@@ -115,6 +122,7 @@ class Session:
         """The highest commit_ts of any stale read."""
         self._members_learned_s = time.monotonic()
         self._members_expire_s = self._members_learned_s + MEMBERS_AGE_S_MAX
+        self._probe_at_s = self._probe_interval_s = 0.0
         # SystemRandom, so that the clients of a forked pool do not back off in lockstep.
         self._random: random.Random = random.SystemRandom()
         after_fork.register(self)
@@ -184,7 +192,9 @@ class Session:
                 timeout_s = min(timeout_s, _reader_timeout_s(retry))
             message = _for_leader(request) if is_spread and not reader else request
             try:
-                response = await attempt(address, _SPECS[name], message, timeout_s)
+                response = await attempt(
+                    address, _SPECS[name], message, timeout_s, retry.deadline_s
+                )
             except FailedAttempt as failure:
                 self.note_failure(address, failure, is_reader=bool(reader))
                 if failure.needs_new_op_id and name == "Commit":
@@ -208,11 +218,9 @@ class Session:
         retry = self.retry_state(name)
         stale = is_stale(request)
 
-        async def attempt(
-            address: str, spec: CallSpec, request: Any, timeout_s: float
-        ) -> list[Any]:
+        async def attempt(address: str, spec: CallSpec, request: Any, *limits: float) -> list[Any]:
             if name in FIELDS and self._transport.has_exchange:
-                response = await self._transport.call(address, spec, request, timeout_s)
+                response = await self._transport.call(address, spec, request, *limits)
                 if response is not None:
                     if stale:
                         self._note_seen(response)
@@ -392,6 +400,7 @@ class Session:
             )
             if failure.broken or failure.retry:
                 self._members_expire_s = self._members_learned_s + MEMBERS_AGE_AFTER_FAILURE_S_MAX
+                self._probe_at_s = self._probe_interval_s = 0.0
             if failure.broken or failure.timed_out or is_foreign:
                 self._endpoints.contacted |= failure.reached
                 self._endpoints.failed(address, time.monotonic(), timed_out=failure.timed_out)
@@ -504,13 +513,13 @@ class Session:
         the addresses of lost members. Unreachable nodes are ignored. Afterwards, this client is
         permanently pinned to the cluster.
         """
-        members = {
+        connected = {
             member.client_address
             for member in status.members
             if member.connected or member.name == status.name
         }
         configured = self._endpoints.configured
-        non_members = [address for address in configured if address not in members]
+        non_members = [address for address in configured if address not in connected]
         self._transport.is_cluster_pinned = True
         if not status.cluster_id or len(configured) == 1:
             return
@@ -534,6 +543,13 @@ class Session:
             if now_s < self._members_expire_s:
                 return
             self._members_learned_s, self._members_expire_s = now_s, now_s + MEMBERS_AGE_S_MAX
+            should_probe = self._endpoints.is_forwarding and now_s >= self._probe_at_s
+            if should_probe:
+                interval_s = max(2 * self._probe_interval_s, MEMBERS_AGE_S_MAX)
+                self._probe_interval_s = min(interval_s, PROBE_INTERVAL_S_MAX)
+                self._probe_at_s = now_s + self._probe_interval_s
+        if not should_probe and self._has_same_members(address):
+            return
         try:
             status: cluster.StatusResponse = await self.call(
                 "Status", cluster.StatusRequest(), address, MEMBERS_TIMEOUT_S
@@ -543,9 +559,15 @@ class Session:
         # A node without a leader may have been removed, or be out of date.
         if status.leader_name:
             self.learn_members([member.client_address for member in status.members])
-            if self._endpoints.is_forwarding and status.leader_address:
+            if should_probe and status.leader_address:
                 round_trip_s = time.monotonic() - now_s
                 await self._probe_leader(status.leader_address, 2 * round_trip_s + PROBE_SLACK_S)
+
+    def _has_same_members(self, address: str) -> bool:
+        """Return whether the node's replies show that this client's member list is current."""
+        transport = self._transport
+        checksum = transport.has_exchange and transport.take_members_checksum(address)
+        return bool(checksum) and checksum == members.checksum(self._endpoints.members)
 
     async def _probe_leader(self, address: str, timeout_s: float) -> None:
         """Stop relying on forwarding if the leader responds at its own address."""

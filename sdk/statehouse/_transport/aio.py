@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import copy
+import dataclasses
 import time
 from collections.abc import Callable
 from typing import Any, Final
@@ -13,7 +15,7 @@ from statehouse_proto.services import Method
 from statehouse._transport import forked_process, status_codes
 from statehouse._transport.aio_exchange import AsyncExchange
 from statehouse._transport.channel import ChannelPool, NodeChannel, open_channel
-from statehouse._transport.failure import Certainty
+from statehouse._transport.failure import Certainty, FailedAttempt
 
 _END: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # the stubs lack it
 """Returned by a stream after its last message."""
@@ -28,14 +30,18 @@ class AsyncNodeChannel(NodeChannel):
         super().__init__(address, open_channel(grpc.aio, address, credentials))
         self._transport = transport
         self._exchange: AsyncExchange | None = None
-        self.check: asyncio.Future[None] | None = None
-        """Completes when the connection check in progress ends, whatever its result."""
+        self.check: asyncio.Future[FailedAttempt | None] | None = None
+        """Completes when the connection check in progress ends, with its failure if it has one."""
+        self.is_checked = False
+        """Whether the last shared check succeeded."""
 
-    def call_on_exchange(self, field: str, request: Any, timeout_s: float) -> asyncio.Future[Any]:
+    def call_on_exchange(
+        self, field: str, request: Any, timeout_s: float, limit_s: float
+    ) -> asyncio.Future[Any]:
         exchange = self._exchange
         if exchange is None or exchange.ended:
             exchange = self._exchange = AsyncExchange(self.grpc_channel, self.metadata)
-        return exchange.call(field, request, timeout_s)
+        return exchange.call(field, request, timeout_s, limit_s)
 
     async def call_unary(self, method: Method, request: Any, timeout_s: float) -> Any:
         try:
@@ -59,22 +65,38 @@ class AsyncTransport(ChannelPool[AsyncNodeChannel]):
     def open(self, address: str, credentials: grpc.ChannelCredentials | None) -> AsyncNodeChannel:
         return AsyncNodeChannel(self, address, credentials)
 
-    async def reconnect(self, address: str, timeout_s: float) -> AsyncNodeChannel:
+    async def reconnect(self, address: str, timeout_s: float, limit_s: float) -> AsyncNodeChannel:
         """Share one check among a burst of calls, whose own checks could overload the node."""
-        channel = self.channel(address)
-        if channel.check is None:
-            check = channel.check = asyncio.get_running_loop().create_future()
+        deadline_s = time.monotonic() + limit_s
+        while (check := self.channel(address).check) is not None:
             try:
-                return await self.connect(address, timeout_s)
-            finally:
-                channel.check = None
-                check.set_result(None)
-        deadline_s = time.monotonic() + timeout_s
-        await asyncio.wait([channel.check], timeout=timeout_s)
-        channel, now_s = self.channel(address), time.monotonic()
-        if channel.is_connected(now_s):
-            return channel
-        return await self.connect(address, max(deadline_s - now_s, 0.001))
+                async with asyncio.timeout(deadline_s - time.monotonic()):
+                    failure = await asyncio.shield(check)
+            except TimeoutError:
+                failure = status_codes.not_connected(address, timed_out=True)
+            if failure is not None:
+                # Each caller raises its own exception, with its own traceback.
+                raise dataclasses.replace(failure, error=copy.copy(failure.error))
+            # The check may have been cancelled, or the channel replaced.
+            if (channel := self.channel(address)).is_checked:
+                return channel
+        return await self._check(self.channel(address), timeout_s)
+
+    async def _check(self, channel: AsyncNodeChannel, timeout_s: float) -> AsyncNodeChannel:
+        check = channel.check = asyncio.get_running_loop().create_future()
+        channel.is_checked, failure = False, None
+        try:
+            # Let the rest of a burst start first, so that its CPU time does not count as a timeout.
+            await asyncio.sleep(0)
+            checked = await self.connect(channel.address, timeout_s)
+            checked.is_checked = True
+            return checked
+        except FailedAttempt as error:
+            failure = error
+            raise
+        finally:
+            channel.check = None
+            check.set_result(failure)
 
     async def end(self, channel: AsyncNodeChannel) -> None:
         await channel.close()

@@ -1,7 +1,6 @@
 """Multiplexes the calls of many asyncio tasks to one node over one stream."""
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import Callable
 from itertools import count
@@ -12,22 +11,6 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._transport import framing
 from statehouse.limits import EXCHANGE_CALLS_MAX
-
-REPLY_BATCHES: Final = 2
-"""Replies to the calls in flight are delivered in this many batches. Tasks that wake together send
-together, so with one batch the client and the servers would alternate being idle.
-"""
-
-COMMIT_BATCH_CPU_S: Final = 0.002
-"""The minimum CPU time that the tasks of one batch of commits should use. Each message of commits
-costs the servers a replication round, so smaller batches lower throughput.
-"""
-
-READ_BATCH_SIZE_MIN: Final = 16
-"""The minimum size of a batch of reads, which cost the servers less than commits."""
-
-WORK_S_MIN: Final = 0.000_001
-"""A lower bound on a task's measured CPU time, because a coarse clock may report 0."""
 
 SHUTDOWN_S: Final = 0.01
 """How long a loop that shuts down with an open exchange waits for gRPC to finish cancelling it.
@@ -41,6 +24,10 @@ _LOCAL_ERRORS: Final = (grpc.aio.BaseError, asyncio.InvalidStateError, asyncio.C
 """What gRPC raises, besides RpcError, when a call has ended locally."""
 
 
+_PendingCall = tuple["asyncio.Future[state.Reply]", float, float, float]
+"""A call's future, start time, timeout and deadline."""
+
+
 class AsyncExchange:
     """One multiplexed stream to a node."""
 
@@ -48,11 +35,13 @@ class AsyncExchange:
         self._loop = asyncio.get_running_loop()
         self._ids = count(1)
         self._outgoing: deque[tuple[asyncio.Future[state.Reply], bytes]] = deque()
-        self._pending: dict[int, tuple[asyncio.Future[state.Reply], float]] = {}
-        """The future and deadline of each call in flight."""
-        self._work_s = COMMIT_BATCH_CPU_S / 64
-        """A moving average of the CPU time that a task uses after a reply."""
-        self._wake_writer = asyncio.Event()
+        self._pending: dict[int, _PendingCall] = {}
+        """The calls in flight, oldest first."""
+        self._advanced_s = 0.0
+        """When the oldest call in flight was last sent, or replaced after a reply."""
+        self.members_checksum = 0
+        self._has_calls: asyncio.Future[None] | None = None
+        """What the writer waits for while it is idle. A future costs less than an Event."""
         self._used_s = self._loop.time()
         self._timer_s = self._used_s + framing.IDLE_S
         self._timer = self._loop.call_at(self._timer_s, self._on_timer)
@@ -61,8 +50,14 @@ class AsyncExchange:
         self._writing = self._loop.create_task(self._write())
         self._reading = self._loop.create_task(self._read())
 
-    def call(self, field: str, request: Any, timeout_s: float) -> asyncio.Future[state.Reply]:
+    def call(
+        self, field: str, request: Any, timeout_s: float, limit_s: float = 0.0
+    ) -> asyncio.Future[state.Reply]:
         """Queue a call and return a future for its reply. `field` is one of FIELDS.
+
+        Like TCP's retransmission timer, the timeout restarts whenever the oldest call in flight
+        gets its reply, so a long queue is not mistaken for a failed node. The call still times out
+        after `limit_s` in all, if that is longer than `timeout_s`.
 
         Raises ExchangeClosed, TooLargeForExchange, ReplyLost or TimeoutError. A reply that arrives
         after a timeout or a cancellation is dropped.
@@ -76,13 +71,11 @@ class AsyncExchange:
         loop = self._loop
         future: asyncio.Future[state.Reply] = loop.create_future()
         self._used_s = now_s = loop.time()
-        deadline_s = now_s + timeout_s
-        self._pending[call_id] = future, deadline_s
-        if not self._outgoing:
-            self._wake_writer.set()
+        self._pending[call_id] = future, now_s, timeout_s, now_s + max(timeout_s, limit_s)
+        self._wake_writer()
         self._outgoing.append((future, encoded))
-        if deadline_s < self._timer_s:
-            self._set_timer(deadline_s)
+        if now_s + timeout_s < self._timer_s:
+            self._set_timer(now_s + timeout_s)
         return future
 
     async def close(self) -> None:
@@ -101,8 +94,8 @@ class AsyncExchange:
                     if self.ended:
                         await self._call.done_writing()
                         return
-                    self._wake_writer.clear()
-                    await self._wake_writer.wait()
+                    self._has_calls = self._loop.create_future()
+                    await self._has_calls
                 message = self._next_message()
                 if message:
                     await self._call.write(message)
@@ -110,9 +103,16 @@ class AsyncExchange:
             # The reader gets the error too, and reports it.
             return
 
+    def _wake_writer(self) -> None:
+        if self._has_calls is not None and not self._has_calls.done():
+            self._has_calls.set_result(None)
+
     def _next_message(self) -> bytes:
         """Encode the queued calls that were not cancelled. Empty if all were."""
         outgoing = self._outgoing
+        if len(outgoing) == len(self._pending):
+            # Nothing was sent yet. Starting thousands of calls may have taken seconds.
+            self._advanced_s = self._loop.time()
         parts: list[bytes] = []
         size_bytes = 0
         while outgoing and len(parts) < EXCHANGE_CALLS_MAX:
@@ -133,7 +133,7 @@ class AsyncExchange:
             # Not read(): after a failed write it drops replies that have already arrived, and gRPC
             # never ends a stream that has unread messages.
             async for message in self._call:
-                await self._receive(message)
+                self._receive(message)
         except grpc.RpcError as ended:
             error = ended
         except _LOCAL_ERRORS:
@@ -143,22 +143,16 @@ class AsyncExchange:
         if self._reading.cancelling():
             await asyncio.sleep(SHUTDOWN_S)
 
-    async def _receive(self, message: bytes) -> None:
-        pending = self._pending
-        replies = state.ExchangeResponse.FromString(message).replies
-        is_commits = bool(replies) and replies[0].HasField("commit")
-        minimum = int(COMMIT_BATCH_CPU_S / self._work_s) if is_commits else READ_BATCH_SIZE_MIN
-        batch_size = max(minimum, len(pending) // REPLY_BATCHES, 1)
-        for start in range(0, len(replies), batch_size):
-            batch = replies[start : start + batch_size]
-            for reply in batch:
-                call = pending.pop(reply.id, None)
-                if call is not None and not call[0].done():
-                    call[0].set_result(reply)
-            started_s = time.thread_time()
-            await asyncio.sleep(0)
-            work_s = (time.thread_time() - started_s) / len(batch)
-            self._work_s += (max(work_s, WORK_S_MIN) - self._work_s) / 8
+    def _receive(self, message: bytes) -> None:
+        response, pending = state.ExchangeResponse.FromString(message), self._pending
+        self.members_checksum = response.members_checksum
+        oldest_id = next(iter(pending), None)
+        for reply in response.replies:
+            call = pending.pop(reply.id, None)
+            if call is not None and not call[0].done():
+                call[0].set_result(reply)
+        if pending and oldest_id not in pending:
+            self._advanced_s = self._loop.time()
 
     def _end(self, error: grpc.RpcError | None) -> None:
         self._reject_calls()
@@ -170,11 +164,11 @@ class AsyncExchange:
     def _reject_calls(self) -> None:
         self.ended = True
         self._timer.cancel()
-        self._wake_writer.set()
+        self._wake_writer()
 
     def _fail(self, call_ids: list[int], error: Callable[[], Exception]) -> None:
         for call_id in call_ids:
-            future, _ = self._pending.pop(call_id)
+            future = self._pending.pop(call_id)[0]
             if not future.done():
                 future.set_exception(error())
 
@@ -192,12 +186,15 @@ class AsyncExchange:
             # A task blocked the event loop, and replies may have arrived in the meantime.
             self._set_timer(now_s + BLOCKED_S)
             return
-        overdue = [
-            call_id for call_id, (_, deadline_s) in self._pending.items() if deadline_s <= now_s
-        ]
-        self._fail(overdue, TimeoutError)
+        deadlines_s = {
+            call_id: min(max(started_s, self._advanced_s) + timeout_s, deadline_s)
+            for call_id, (_, started_s, timeout_s, deadline_s) in self._pending.items()
+        }
+        self._fail(
+            [call_id for call_id, at_s in deadlines_s.items() if at_s <= now_s], TimeoutError
+        )
         if self._pending:
-            self._set_timer(min(deadline_s for _, deadline_s in self._pending.values()))
+            self._set_timer(min(deadlines_s[call_id] for call_id in self._pending))
         elif now_s < self._used_s + framing.IDLE_S:
             self._set_timer(self._used_s + framing.IDLE_S)
         else:

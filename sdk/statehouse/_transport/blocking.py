@@ -26,9 +26,13 @@ class _NodeChannel(NodeChannel):
         with self._lock:
             if self._exchange is None or self._exchange.ended:
                 self._exchange = Exchange(self.grpc_channel, self.metadata)
+                self._exchange.close_with(self)
             return self._exchange
 
-    async def call_on_exchange(self, field: str, request: Any, timeout_s: float) -> Any:
+    async def call_on_exchange(
+        self, field: str, request: Any, timeout_s: float, limit_s: float
+    ) -> Any:
+        # Each thread has one call in flight, so no long queue forms that would need `limit_s`.
         exchange = self._exchange
         if exchange is None or exchange.ended:
             exchange = self.exchange()

@@ -1,20 +1,18 @@
 """Multiplexes the calls of many threads to one node over one stream."""
 
 import queue
+import sys
 import threading
-import time
+import weakref
 from collections.abc import Iterator
 from itertools import count
-from typing import Any, Final
+from typing import Any
 
 import grpc
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._transport import forked_process, framing
 from statehouse.limits import EXCHANGE_CALLS_MAX
-
-HOLD_S: Final = 0.0005
-"""How long a message is held for threads that just got a reply, since most call again."""
 
 
 class _PendingCall:
@@ -35,12 +33,13 @@ class Exchange:
         self._ids = count(1)
         # Looked up now, because gevent may have replaced the class since this module was imported.
         self._outgoing: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
-        self._lock = threading.Lock()
+        # Reentrant, because the garbage collector may close the exchange from any thread.
+        self._lock = threading.RLock()
         self._pending: dict[int, _PendingCall] = {}
-        self._expected = 0
-        """An estimate of the threads that got a reply and have not called again."""
+        self.members_checksum = 0
         self.ended = False
         self._error: grpc.RpcError | None = None
+        self._owner: weakref.ref[object] | None = None
         forked_process.opened(self)
         start = channel.stream_stream(framing.METHOD.path, None, self._receive)
         self._call: Any = start(self._messages(), metadata=metadata)
@@ -77,6 +76,14 @@ class Exchange:
         self._call.cancel()
         self._end(None)
 
+    def close_with(self, owner: object) -> None:
+        """End the stream once `owner` is garbage-collected, which its threads would outlive."""
+        self._owner = weakref.ref(owner, self._on_owner_collected)
+
+    def _on_owner_collected(self, _owner: object) -> None:
+        if not (self.ended or forked_process.is_lost() or sys.is_finalizing()):
+            self.close()
+
     # -- On gRPC's sending thread
 
     def _messages(self) -> Iterator[bytes]:
@@ -86,10 +93,9 @@ class Exchange:
             if first is None:
                 return
             parts, size_bytes, overflow = [first], len(first), None
-            hold_until_s = time.monotonic() + HOLD_S
             while len(parts) < EXCHANGE_CALLS_MAX:
                 try:
-                    part = self._next_for_batch(hold_until_s)
+                    part = self._outgoing.get_nowait()
                 except queue.Empty:
                     break
                 if part is None:
@@ -100,21 +106,6 @@ class Exchange:
                     break
                 parts.append(part)
             yield b"".join(parts)
-
-    def _next_for_batch(self, hold_until_s: float) -> bytes | None:
-        """Return another call for this message, or raise Empty.
-
-        Waits only for threads that just got a reply.
-        """
-        # The thread that made the last call is no longer expected.
-        self._expected = max(0, self._expected - 1)
-        if not self._expected:
-            return self._outgoing.get_nowait()
-        try:
-            return self._outgoing.get(timeout=max(0.0, hold_until_s - time.monotonic()))
-        except queue.Empty:
-            self._expected = 0
-            raise
 
     def _next(self) -> bytes | None:
         """Return the next call, or None when the exchange ends."""
@@ -131,11 +122,12 @@ class Exchange:
 
     def _receive(self, message: bytes) -> bool:
         """Deliver replies from the deserializer, which saves a thread switch over iterating."""
-        for reply in state.ExchangeResponse.FromString(message).replies:
+        response = state.ExchangeResponse.FromString(message)
+        self.members_checksum = response.members_checksum
+        for reply in response.replies:
             pending = self._pending.pop(reply.id, None)
             if pending is not None:
                 pending.reply = reply
-                self._expected += 1
                 pending.done.release()
         return True
 

@@ -4,6 +4,7 @@ import math
 import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from functools import partial
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
 import grpc
@@ -134,8 +135,19 @@ class NodeChannel:
         """Return whether an `Exchange` stream is open. Unlike a channel, it never reconnects."""
         return self._exchange is not None and not self._exchange.ended
 
-    def call_on_exchange(self, field: str, request: Any, timeout_s: float) -> Awaitable[Any]:
-        """Make a call on the exchange. Returns and raises like `Exchange.call`."""
+    def take_members_checksum(self) -> int:
+        """Return the checksum that the exchange has received since the last call, or 0."""
+        exchange = self._exchange
+        if exchange is None or exchange.ended:
+            return 0
+        checksum: int = exchange.members_checksum
+        exchange.members_checksum = 0
+        return checksum
+
+    def call_on_exchange(
+        self, field: str, request: Any, timeout_s: float, limit_s: float
+    ) -> Awaitable[Any]:
+        """Make a call on the exchange. Returns and raises like `AsyncExchange.call`."""
         raise NotImplementedError
 
     def call_unary(self, method: Method, request: Any, timeout_s: float) -> Awaitable[Any]:
@@ -188,24 +200,33 @@ class ChannelPool(Generic[C]):
         from a cluster that was recovered elsewhere.
         """
 
-    async def call(self, address: str, spec: CallSpec, request: Any, timeout_s: float) -> Any:
+    async def call(
+        self, address: str, spec: CallSpec, request: Any, timeout_s: float, deadline_s: float = 0.0
+    ) -> Any:
         """Make one attempt of a call with a single response. Raises FailedAttempt.
+
+        While it is queued behind other calls that make progress, the attempt may exceed
+        `timeout_s`, but not the monotonic `deadline_s`.
 
         For a streaming method, returns None unless the exchange can carry the whole result.
         """
         channel = self._channels.get(address) or self.channel(address)
         now_s = time.monotonic()
-        deadline_s = now_s + timeout_s
+        deadline_s = deadline_s or now_s + timeout_s
+        limit_s = max(deadline_s - now_s, timeout_s)
         method, probe, field = spec
         try:
             if probe or not (channel.is_connected(now_s) or (field and self._is_checked(channel))):
-                channel = await (self.connect if probe else self.reconnect)(address, timeout_s)
-                timeout_s = _remaining_s(deadline_s)
+                connect = self.connect if probe else partial(self.reconnect, limit_s=limit_s)
+                channel = await connect(address, timeout_s)
+                limit_s = _remaining_s(deadline_s)
             while field is not None and field in channel.exchange_fields:
                 try:
-                    reply = await channel.call_on_exchange(field, request, timeout_s)
+                    reply = await channel.call_on_exchange(
+                        field, request, min(timeout_s, limit_s), limit_s
+                    )
                 except ExchangeClosed:
-                    timeout_s = _remaining_s(deadline_s)
+                    limit_s = _remaining_s(deadline_s)
                     continue
                 except TooLargeForExchange:
                     break
@@ -229,7 +250,8 @@ class ChannelPool(Generic[C]):
                 break
             if method.server_streaming:
                 return None
-            response = await channel.call_unary(method, request, _remaining_s(deadline_s))
+            timeout_s = min(timeout_s, _remaining_s(deadline_s))
+            response = await channel.call_unary(method, request, timeout_s)
         except grpc.RpcError as error:
             raise self.failure(channel, error) from None
         except (ValueError, grpc.aio.UsageError) as error:
@@ -253,8 +275,8 @@ class ChannelPool(Generic[C]):
         try:
             if spec.probe or not channel.is_connected(time.monotonic()):
                 # Otherwise a connection failure would look like an unanswered stream.
-                connect = self.connect if spec.probe else self.reconnect
-                limit_s = CONNECT_TIMEOUT_S if silence is None else silence.first_s
+                limit_s = (timeout_s or CONNECT_TIMEOUT_S) if silence is None else silence.first_s
+                connect = self.connect if spec.probe else partial(self.reconnect, limit_s=limit_s)
                 channel = await connect(address, min(limit_s, CONNECT_TIMEOUT_S))
             start = channel.callable_of(spec.method)
             call = start(request, timeout=timeout_s, metadata=channel.metadata)
@@ -315,8 +337,8 @@ class ChannelPool(Generic[C]):
         channel.used_s = time.monotonic()
         return channel
 
-    def reconnect(self, address: str, timeout_s: float) -> Awaitable[C]:
-        """Like `connect`, but may reuse the result of a concurrent caller's check."""
+    def reconnect(self, address: str, timeout_s: float, limit_s: float) -> Awaitable[C]:
+        """Like `connect`, but may wait up to `limit_s` for a concurrent caller's check instead."""
         return self.connect(address, timeout_s)
 
     def _is_checked(self, channel: C) -> bool:
@@ -415,6 +437,11 @@ class ChannelPool(Generic[C]):
             self._channels.clear()
         for channel in old:
             await self.end(channel)
+
+    def take_members_checksum(self, address: str) -> int:
+        """Return the node's checksum of its member list, or 0 if it has not sent one lately."""
+        channel = self._channels.get(address)
+        return 0 if channel is None else channel.take_members_checksum()
 
     def require_recheck(self, address: str) -> None:
         """Make the next call to the node verify the connection first."""

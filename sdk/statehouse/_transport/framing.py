@@ -27,8 +27,10 @@ CALL_BYTES_MAX: Final = 128 * 1024
 such RPCs at a time.
 """
 
-IDLE_S: Final = 15.0
-"""An exchange is closed after this long without calls."""
+IDLE_S: Final = 50.0
+"""An exchange is closed after this long without calls. That is longer than most waits for a model,
+and shorter than the idle timeout of 60 s that many load balancers have by default.
+"""
 
 
 class ExchangeClosed(Exception):

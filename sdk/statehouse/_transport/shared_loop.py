@@ -28,6 +28,7 @@ class SharedTransport:
         self._transport = transport
         self.sleep = transport.sleep
         self.require_recheck = transport.require_recheck
+        self.take_members_checksum = transport.take_members_checksum
         self.redial = transport.redial
         weakref.finalize(self, _close_soon, transport).atexit = False
 

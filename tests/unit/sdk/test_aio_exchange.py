@@ -3,7 +3,6 @@
 import asyncio
 import time
 from concurrent import futures
-from itertools import count
 from types import SimpleNamespace
 
 import grpc
@@ -63,9 +62,6 @@ class Wire:
     def reply(self, *numbers):
         self._reply(state.Reply(id=n, get=state.GetResponse(served_at=n)) for n in numbers)
 
-    def reply_commits(self, *numbers):
-        self._reply(state.Reply(id=n, commit=state.CommitResponse()) for n in numbers)
-
     def _reply(self, replies):
         self._replies.put_nowait(state.ExchangeResponse(replies=replies).SerializeToString())
 
@@ -79,6 +75,24 @@ class Stream:
 
     def start_get(self, key="k", timeout_s=20.0):
         return self.exchange.call("get", state.GetRequest(key=key), timeout_s)
+
+
+class Clock:
+    """Replaces the time of an exchange, but not that of its event loop."""
+
+    def __init__(self, exchange, monkeypatch):
+        loop = asyncio.get_running_loop()
+        self._exchange, self._now_s = exchange, loop.time()
+        shared = {name: getattr(loop, name) for name in ("call_at", "create_future", "is_closed")}
+        monkeypatch.setattr(exchange, "_loop", SimpleNamespace(time=lambda: self._now_s, **shared))
+
+    def advance(self, duration_s):
+        self._now_s += duration_s
+
+    def advance_and_expire(self, duration_s):
+        self.advance(duration_s)
+        self._exchange._set_timer(self._now_s)
+        self._exchange._on_timer()
 
 
 def with_stream(scenario):
@@ -142,46 +156,6 @@ class TestMessages:
         assert [(await future).id for future in pending] == ids
 
     @with_stream
-    async def test_first_batch_sends_again_while_later_replies_are_delivered(
-        self, stream, monkeypatch
-    ):
-        monkeypatch.setattr(exchange_module, "READ_BATCH_SIZE_MIN", 2)
-
-        async def get_twice():
-            await stream.start_get()
-            await stream.start_get()
-
-        tasks = [asyncio.create_task(get_twice()) for _ in range(6)]
-        stream.wire.reply(*[call.id for call in await stream.wire.take()])
-        sizes = []
-        while sum(sizes) < 6:
-            calls = await stream.wire.take()
-            sizes.append(len(calls))
-            stream.wire.reply(*[call.id for call in calls])
-        assert sizes == [3, 3]
-        await asyncio.gather(*tasks)
-
-    @with_stream
-    async def test_commit_replies_to_cpu_heavy_tasks_are_delivered_in_batches(
-        self, stream, monkeypatch
-    ):
-        clock = SimpleNamespace(thread_time=count().__next__)
-        monkeypatch.setattr(exchange_module, "time", clock)
-
-        async def commit_repeatedly():
-            for _ in range(3):
-                await stream.exchange.call("commit", state.CommitRequest(), 20.0)
-
-        tasks = [asyncio.create_task(commit_repeatedly()) for _ in range(6)]
-        sizes = []
-        while sum(sizes) < 18:
-            calls = await stream.wire.take()
-            sizes.append(len(calls))
-            stream.wire.reply_commits(*[call.id for call in calls])
-        assert sizes == [6, 6, 3, 3]
-        await asyncio.gather(*tasks)
-
-    @with_stream
     async def test_message_call_count_is_bounded(self, stream, monkeypatch):
         monkeypatch.setattr(exchange_module, "EXCHANGE_CALLS_MAX", 2)
         pending = [stream.start_get() for _ in range(5)]
@@ -212,6 +186,31 @@ class TestTimeoutsAndCancellation:
         # The loop sees the reply one iteration later, as with a socket.
         asyncio.get_running_loop().call_soon(stream.wire.reply, call.id)
         assert (await future).id == call.id
+
+    @with_stream
+    async def test_timeout_restarts_while_older_calls_get_replies(self, stream, monkeypatch):
+        clock = Clock(stream.exchange, monkeypatch)
+        pending = [stream.exchange.call("get", state.GetRequest(), 100, 400) for _ in range(9)]
+        clock.advance(150)  # Starting the calls took this long, and they are not sent yet.
+        await stream.wire.take()
+        for number in range(1, 4):
+            clock.advance_and_expire(80)
+            stream.wire.reply(number)
+            await pending[number - 1]
+        assert not any(future.done() for future in pending[3:])
+        clock.advance_and_expire(20)
+        assert {type(future.exception()) for future in pending[3:]} == {TimeoutError}
+
+    @with_stream
+    async def test_replies_to_newer_calls_do_not_delay_a_timeout(self, stream, monkeypatch):
+        clock = Clock(stream.exchange, monkeypatch)
+        stuck, newer = [stream.exchange.call("get", state.GetRequest(), 100, 400) for _ in range(2)]
+        await stream.wire.take()
+        clock.advance_and_expire(80)
+        stream.wire.reply(2)
+        await newer
+        clock.advance_and_expire(30)
+        assert isinstance(stuck.exception(), TimeoutError)
 
     @with_stream
     async def test_each_call_has_its_own_deadline(self, stream, monkeypatch):
@@ -331,13 +330,14 @@ def test_replies_received_before_a_failed_write_are_delivered():
 
     async def scenario(channel):
         exchange = AsyncExchange(channel)
-        may_continue, receive = asyncio.Event(), exchange._receive
+        may_continue, read = asyncio.Event(), exchange._call._read
 
-        async def delayed_receive(message):
+        async def delayed_read():
+            message = await read()
             await may_continue.wait()
-            await receive(message)
+            return message
 
-        exchange._receive = delayed_receive
+        exchange._call._read = delayed_read
         pending = [exchange.call("get", state.GetRequest(), 20.0) for _ in range(3)]
         lost_calls = []
         while not exchange._writing.done():

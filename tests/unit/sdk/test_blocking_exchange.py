@@ -106,17 +106,6 @@ class Caller(threading.Thread):
         return self.result
 
 
-def reply_in_one_batch(wire, exchange, count):
-    """Return callers whose calls shared one message, as did their replies."""
-    callers = [Caller(exchange) for _ in range(count)]
-    calls = wire.take()
-    assert len(calls) == count
-    wire.reply(*[call.id for call in calls])
-    for caller in callers:
-        caller.end()
-    return callers
-
-
 class TestOneStream:
     def test_queued_calls_share_a_message(self, wire, exchange):
         callers = [Caller(exchange, f"k{number}") for number in range(5)]
@@ -134,42 +123,6 @@ class TestOneStream:
         second.end()
         wire.reply(1)
         first.end()
-
-    def test_callers_that_got_replies_together_are_batched_again(self, wire, exchange, monkeypatch):
-        monkeypatch.setattr(exchange_module, "HOLD_S", 20.0)
-        callers = reply_in_one_batch(wire, exchange, 3)
-        message = SimpleQueue()
-        threading.Thread(target=lambda: message.put(wire.take())).start()
-        next_callers = [Caller(exchange, f"k{number}") for number in range(3)]
-        calls = message.get(timeout=60)
-        assert [call.get.key for call in calls] == ["k0", "k1", "k2"]
-        wire.reply(*[call.id for call in calls])
-        for caller in (*callers, *next_callers):
-            caller.end()
-
-    def test_caller_that_does_not_return_is_awaited_once_and_briefly(
-        self, wire, exchange, monkeypatch
-    ):
-        """A batch waits for the previous batch's threads to call again, but only up to HOLD_S."""
-        monkeypatch.setattr(exchange_module, "HOLD_S", 0.02)
-        reply_in_one_batch(wire, exchange, 3)
-        callers = [Caller(exchange) for _ in range(2)]
-        assert len(wire.take()) == 2
-        monkeypatch.setattr(exchange_module, "HOLD_S", 20.0)
-        callers.append(Caller(exchange))
-        started_s = time.monotonic()
-        assert len(wire.take()) == 1
-        assert time.monotonic() - started_s < 10
-        wire.reply(*[4, 5, 6])
-        for caller in callers:
-            caller.end()
-
-    def test_single_caller_is_not_delayed(self, wire, exchange, monkeypatch):
-        monkeypatch.setattr(exchange_module, "HOLD_S", 20.0)
-        started_s = time.monotonic()
-        for _ in range(3):
-            reply_in_one_batch(wire, exchange, 1)
-        assert time.monotonic() - started_s < 10
 
     def test_replies_may_arrive_in_any_order_and_grouping(self, wire, exchange):
         callers = [Caller(exchange) for _ in range(4)]

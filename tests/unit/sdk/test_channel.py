@@ -12,13 +12,14 @@ from threading import Thread
 import pytest
 from statehouse._async.client import AsyncStatehouse
 from statehouse._sync.client import Statehouse
+from statehouse._transport.aio import AsyncTransport
 from statehouse._transport.blocking import Transport
 from statehouse._transport.channel import ChannelPool, NodeChannel
 from statehouse._transport.failure import FailedAttempt
 from statehouse.config import Credentials, resolve
 from statehouse.errors import UnavailableError
 
-from tests.fakes.fake_cluster import FakeCluster
+from tests.fakes.fake_cluster import Break, FakeCluster
 
 NODE = """
 import sys
@@ -123,6 +124,24 @@ def test_burst_of_tasks_shares_one_check(monkeypatch):
             return await asyncio.gather(*[client.list_keys("a") for _ in range(20)])
 
     assert asyncio.run(burst()) == [[]] * 20
+    assert fake.nodes[0].count("Status") == 1
+    fake.stop()
+
+
+def test_burst_of_tasks_shares_a_failed_check():
+    fake = FakeCluster(1)
+    fake.nodes[0].script("Status", Break())
+
+    async def burst():
+        transport, address = AsyncTransport(None), fake.nodes[0].address
+        checks = [transport.reconnect(address, 20, 20) for _ in range(20)]
+        failures = await asyncio.gather(*checks, return_exceptions=True)
+        await transport.close()
+        return failures
+
+    failures = asyncio.run(burst())
+    assert all(failure.retry for failure in failures)
+    assert len({id(failure.error) for failure in failures}) == 20
     assert fake.nodes[0].count("Status") == 1
     fake.stop()
 

@@ -121,8 +121,14 @@ class LocalTransport:
     def sleep(self, wait_s: float) -> Awaitable[None]:
         raise NotImplementedError
 
-    async def call(self, address: str, spec: CallSpec, request: Any, timeout_s: float) -> Any:
-        """Make one attempt of a unary call. Raises FailedAttempt."""
+    async def call(
+        self, address: str, spec: CallSpec, request: Any, timeout_s: float, deadline_s: float = 0.0
+    ) -> Any:
+        """Make one attempt of a unary call. Raises FailedAttempt.
+
+        It waits until `deadline_s` if there is one: no other node could respond sooner.
+        """
+        timeout_s = max(timeout_s, deadline_s - time.monotonic())
         call = await self.start(self._encode(address, spec.method, request), timeout_s)
         message = b""
         try:
@@ -176,6 +182,10 @@ class LocalTransport:
 
     def require_recheck(self, address: str) -> None:
         """Do nothing: every new connection is checked, and none reconnects by itself."""
+
+    def take_members_checksum(self, address: str) -> int:
+        """Return 0, for unknown: only an exchange carries the checksum."""
+        return 0
 
     def redial(self, address: str) -> None:
         """Do nothing: the socket always leads to the same node."""

@@ -62,9 +62,14 @@ class Replies:
         self._encoded.clear()
         self._hold(-self.size_bytes)
 
-    def next_message(self) -> tuple[bytes, int]:
+    def next_message(self, members_checksum: int) -> tuple[bytes, int]:
         """The next message and its number of replies: at least one, and as many as fit."""
-        message, count = self._next_committed()
+        response = state_pb2.ExchangeResponse()
+        response.members_checksum = members_checksum
+        count = self._fill_committed(response) if self._committed else 0
+        message = response.SerializeToString()
+        if not self._encoded:
+            return message, count
         parts, size_bytes = [message], len(message)
         while self._encoded:
             reply_bytes = len(self._encoded[0])
@@ -77,8 +82,7 @@ class Replies:
             count += 1
         return b"".join(parts), count
 
-    def _next_committed(self) -> tuple[bytes, int]:
-        response = state_pb2.ExchangeResponse()
+    def _fill_committed(self, response: state_pb2.ExchangeResponse) -> int:
         add, waiting = response.replies.add, self._committed
         size_bytes = 0
         all_started_s: list[float] = []
@@ -91,7 +95,7 @@ class Replies:
             all_started_s.append(started_s)
         self._hold(-size_bytes)
         self._count_commits(all_started_s)
-        return response.SerializeToString(), len(all_started_s)
+        return len(all_started_s)
 
     def _hold(self, size_bytes: int) -> None:
         self.size_bytes += size_bytes

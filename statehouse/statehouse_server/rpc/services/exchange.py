@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import grpc
-from statehouse_proto import routing
+from statehouse_proto import members, routing
 from statehouse_proto.services import STATE_SERVICE, methods
 from statehouse_proto.v2 import state_pb2
 
@@ -27,7 +27,7 @@ from statehouse_server.rpc.auth.authentication import AccessController
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.identity import header_of
 from statehouse_server.rpc.auth.requirements import reveals_agent
-from statehouse_server.rpc.backend import CommitCallback, StateView
+from statehouse_server.rpc.backend import Backend, CommitCallback, StateView
 from statehouse_server.rpc.backpressure.replies import Replies
 from statehouse_server.rpc.backpressure.request_budget import RequestBudget
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
@@ -76,6 +76,8 @@ _UNSENT_BYTES_MAX = limits.MESSAGE_BYTES_MAX
 _DECODE_S_MAX = 0.02
 """How long the calls of one message are decoded before yielding to the event loop."""
 
+_MEMBERS_AGE_S_MAX = 0.25
+
 _QUOTA_PAUSE_S, _QUOTA_PAUSE_S_MAX = 0.01, 1.0
 """How long reading pauses for each call that exceeds a quota, and the maximum pause."""
 
@@ -87,6 +89,25 @@ class _Read(NamedTuple):
     kind: str
     request: Any
     started_s: float
+
+
+class _MembersChecksum:
+    """The checksum of the member list, cached because every message carries it."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._checksum = 0
+        self._expires_at_s = 0.0
+
+    def get(self) -> int:
+        now_s = time.monotonic()
+        if now_s >= self._expires_at_s:
+            status = self._backend.status()
+            addresses = [member.member.client_address for member in status.members]
+            # A node without a leader may have been removed, or be out of date.
+            self._checksum = 0 if status.leader is None else members.checksum(addresses)
+            self._expires_at_s = now_s + _MEMBERS_AGE_S_MAX
+        return self._checksum
 
 
 class Exchange:
@@ -105,6 +126,7 @@ class Exchange:
         self._request_budget = request_budget
         self._response_budget = response_budget
         self._controller = controller
+        self._members_checksum = _MembersChecksum(reads.backend)
         self._streams: set[_Stream] = set()
         self._is_ending = False
 
@@ -136,7 +158,8 @@ class Exchange:
     async def _serve_here(self, context: Context, caller: Caller) -> None:
         if self._controller is not None:
             self._controller.authorize(caller, _EXCHANGE.path, None)
-        stream = _Stream(self._reads, self._request_budget, self._response_budget, context, caller)
+        budgets = self._request_budget, self._response_budget
+        stream = _Stream(self._reads, *budgets, self._members_checksum, context, caller)
         self._streams.add(stream)
         if self._is_ending:
             stream.end()
@@ -154,12 +177,14 @@ class _Stream:
         reads: Reads,
         request_budget: RequestBudget,
         response_budget: ResponseBudget,
+        members_checksum: _MembersChecksum,
         context: Context,
         caller: Caller,
     ) -> None:
         self._reads = reads
         self._request_budget = request_budget
         self._response_budget = response_budget
+        self._members_checksum = members_checksum
         self._context = context
         self._caller = caller
         self._is_routed = header_of(context, routing.HEADER) not in ("", routing.LOCAL)
@@ -384,7 +409,7 @@ class _Stream:
                     return
                 self._has_replies.clear()
                 await self._has_replies.wait()
-            message, count = self._replies.next_message()
+            message, count = self._replies.next_message(self._members_checksum.get())
             await self._response_budget.write(self._context, message, deadline)
             self._in_flight -= count
             self._has_capacity.set()

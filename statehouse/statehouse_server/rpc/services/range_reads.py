@@ -13,7 +13,6 @@ from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits, validation
 from statehouse_server.core.model import Record
 from statehouse_server.rpc.backend import StateView
-from statehouse_server.rpc.backpressure.scheduler import TURN_S
 from statehouse_server.rpc.services import queries
 from statehouse_server.rpc.services.point_resolution import LabelScope
 from statehouse_server.rpc.services.queries import FoundRecord, page_of
@@ -21,7 +20,7 @@ from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.rpc.wire import state
 from statehouse_server.rpc.wire.previews import truncate_record, truncate_rows
 
-_SHORT_CPU_S: Final = 2 * TURN_S
+_SHORT_CPU_S: Final = 0.01
 """A read that needs more CPU time is long, and must take turns with other calls."""
 
 
