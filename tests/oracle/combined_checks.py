@@ -92,6 +92,9 @@ def check_reads(client, model, agent, at, key, prefix, *, verified):
         check(f"scan, {context}", summaries(results), summaries(records))
         page = client.list_keys(agent, prefix=prefix, limit=2, reverse=True, **options)
         check(f"last page, {context}", page, [record.key for record in reversed(records)][:2])
+        recent = client.recent_keys(agent, prefix, limit=2, **options)
+        by_time = sorted(results, key=lambda result: result.committed_at, reverse=True)
+        check(f"recent keys, {context}", summaries(recent), summaries(by_time[:2]))
 
 
 def check_diff(client, model, agent, at, other):

@@ -1887,6 +1887,50 @@ class AsyncStatehouse:
 
     # -- Activity ---------------------------------------------------------------------------------
 
+    async def recent_keys(
+        self,
+        agent_id: str,
+        prefix: str = "",
+        *,
+        limit: int = 50,
+        namespace: str | None = None,
+        at: At | None = None,
+        stale: bool = False,
+        preview_bytes: int | None = None,
+        verified: bool | Head = False,
+    ) -> list[StateResult]:
+        """Read the keys that were written last, and their values, from one snapshot.
+
+        The node examines the agent's events back to the oldest result, or the keys with the prefix
+        if those are fewer.
+
+        Args:
+            agent_id: The agent.
+            prefix: Only keys with this prefix.
+            limit: Return at most this many, up to 1,024.
+            namespace: Overrides the client's namespace.
+            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
+            verified: Check the data against the hash chain. With a `Head`, also check that history
+                contains that commit.
+
+        Returns:
+            The live records in descending order of `committed_at`, and then in order of their keys.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+            HistoryRewrittenError: Verification failed.
+            UpgradeNeededError: The node's release does not support this call.
+        """
+        page = requests.page(prefix, limit, "", reverse=False)
+        fields: dict[str, Any] = {"agent_id": agent_id, "prefix": prefix, "at": at, "page": page}
+        fields |= {"preview_bytes": preview_bytes, "verified": verified, "recent": True}
+        request = self._request(state.ScanRequest, namespace, stale=stale, **fields)
+        return (await self._session.run(reads.scan, request))[0]
+
     async def recent_agents(
         self,
         prefix: str = "",

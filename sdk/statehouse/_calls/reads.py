@@ -105,6 +105,10 @@ async def items(session: Session, request: Any, field: str) -> list[Any]:
 async def scan(session: Session, request: state.ScanRequest) -> tuple[list[StateResult], int]:
     """Return the live records of one agent, and the commit_ts that was read."""
     responses: list[state.ScanResponse] = await _collect(session, request)
+    if request.recent and not all(response.recent for response in responses):
+        raise UpgradeNeededError(
+            "the node's release does not support recent_keys: upgrade it, or use scan_prefix"
+        )
     results = [
         decode.result_of(record, response.served_at)
         for response in responses

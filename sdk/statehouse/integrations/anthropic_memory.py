@@ -8,6 +8,9 @@ its key. Earlier releases used the path as the key and the text as the value; th
 from __future__ import annotations
 
 import posixpath
+from bisect import bisect_left
+from dataclasses import dataclass
+from operator import attrgetter
 from secrets import token_hex
 from types import SimpleNamespace
 from typing import Any, Final
@@ -17,6 +20,7 @@ from statehouse.integrations.batching import OPERATIONS_MAX
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import finish_erasures, schedule_erasure
 from statehouse.integrations.large_values import ValueWriter, load_rows, transact
+from statehouse.integrations.sorted_index import Entry, Indexes, Source
 
 with requires_extra("anthropic"):
     from anthropic.lib.tools import BetaAbstractMemoryTool, BetaAsyncAbstractMemoryTool, ToolError
@@ -37,7 +41,7 @@ Files = dict[str, str]
 class StatehouseMemoryTool(ClientOwner, BetaAbstractMemoryTool):
     """A memory tool for `client.beta.messages.tool_runner(tools=[...])`.
 
-    Each command reads all files, so use a separate agent for each memory. A command is one commit,
+    Each change reads all files, so use a separate agent for each memory. A command is one commit,
     unless it deletes more than 1,000 files. Commands raise `ToolError` for the model's mistakes,
     `TooLargeError` for a file above 64 MiB, and the client's errors.
 
@@ -61,11 +65,16 @@ class StatehouseMemoryTool(ClientOwner, BetaAbstractMemoryTool):
         self._clients = Clients(client)
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
+        self._indexes = Indexes()
 
     def _run(self, command: Any) -> str:
         return self._clients.run(_execute, self._agent_id, command, self._erase_on_delete)
 
-    view = create = str_replace = insert = delete = rename = _run
+    def _read(self, command: Any) -> str:
+        return self._clients.run(_read, self._indexes, self._agent_id, command)
+
+    view = _read
+    create = str_replace = insert = delete = rename = _run
 
     def clear_all_memory(self) -> str:
         """Delete all files. They stay in history unless `erase_on_delete` is set.
@@ -98,11 +107,16 @@ class AsyncStatehouseMemoryTool(ClientOwner, BetaAsyncAbstractMemoryTool):
         self._clients = Clients(client)
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
+        self._indexes = Indexes()
 
     async def _run(self, command: Any) -> str:
         return await _execute(self._client, self._agent_id, command, self._erase_on_delete)
 
-    view = create = str_replace = insert = delete = rename = _run
+    async def _read(self, command: Any) -> str:
+        return await _read(self._client, self._indexes, self._agent_id, command)
+
+    view = _read
+    create = str_replace = insert = delete = rename = _run
 
     async def clear_all_memory(self) -> str:
         """Delete all files. They stay in history unless `erase_on_delete` is set.
@@ -111,6 +125,28 @@ class AsyncStatehouseMemoryTool(ClientOwner, BetaAsyncAbstractMemoryTool):
             A confirmation for the model.
         """
         return await self._run(_CLEAR)
+
+
+@dataclass(frozen=True)
+class _Paths(Source):
+    """The files in the order of their paths."""
+
+    async def entries(self, client: AsyncStatehouse, agent_id: str, rows: list[Any]) -> list[Entry]:
+        loaded = await load_rows(client, agent_id, rows)
+        return [Entry(0, _stored_file(row)[0], agent_id, row.key) for row in loaded]
+
+
+async def _read(client: AsyncStatehouse, indexes: Indexes, agent_id: str, command: Any) -> str:
+    """Run `view`, reading only the file or the directory that it names."""
+    path = _normalize(command.path)
+    index = await indexes.current(client, _Paths(agent_id, f"{_ROOT}/"))
+    file_start, file_end, start, end = (
+        bisect_left(index.ordered, path + suffix, key=attrgetter("rank"))
+        for suffix in ("", "\0", "/", "0")  # "0" follows "/".
+    )
+    entries = index.ordered[file_start:file_end] or index.ordered[start:end]
+    rows = await load_rows(client, agent_id, [row for _, row in await index.read(client, entries)])
+    return _view(dict(_stored_files(rows).values()), command)
 
 
 async def _execute(
@@ -122,8 +158,7 @@ async def _execute(
 
     async def apply(writer: ValueWriter) -> str | None:
         rows = await writer.tx.scan_prefix(agent_id, f"{_ROOT}/")
-        if command.command != "view":
-            writer.release(agent_id, rows)
+        writer.release(agent_id, rows)
         return _apply(writer, agent_id, command, await load_rows(client, agent_id, rows), erase)
 
     if erase:
@@ -143,8 +178,7 @@ def _apply(
 
     Returns None if it must run again, because it deletes more files than fit in one transaction.
     """
-    # A merge or a revert can leave several keys with one path. The last one written is the file.
-    stored = {row.key: _stored_file(row) for row in sorted(rows, key=lambda row: row.commit_ts)}
+    stored = _stored_files(rows)
     files = dict(stored.values())
     before = dict(files)
     text = _COMMANDS[command.command](files, command)
@@ -164,6 +198,12 @@ def _apply(
     elif files == before:
         writer.tx.abort()
     return text if len(deleted) <= OPERATIONS_MAX else None
+
+
+def _stored_files(rows: list[StateResult]) -> dict[str, tuple[str, str]]:
+    """Return the path and text of each key, in the order in which they were written."""
+    # A merge or a revert can leave several keys with one path. The last one written is the file.
+    return {row.key: _stored_file(row) for row in sorted(rows, key=lambda row: row.commit_ts)}
 
 
 def _stored_file(row: Any) -> tuple[str, str]:
@@ -295,7 +335,6 @@ def _clear(files: Files, _: Any) -> str:
 
 
 _COMMANDS: Final[dict[str, Callable[[Files, Any], str]]] = {
-    "view": _view,
     "create": _create,
     "str_replace": _str_replace,
     "insert": _insert,

@@ -145,6 +145,7 @@ _READS: Final = {
     "history",
     "list_keys",
     "read",
+    "recent_keys",
     "scan_prefix",
     "search",
     "snapshot",

@@ -15,13 +15,14 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
+from itertools import islice
 from secrets import token_hex
 from typing import Any, Final
 from urllib.parse import quote
 
-from statehouse import AsyncTransaction, Get, Scan, StateResult
+from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan, StateResult
 from statehouse._extras import requires_extra
 from statehouse._layouts.items import is_large, parts_prefix
 from statehouse._layouts.names import fit_segment
@@ -31,6 +32,7 @@ from statehouse.integrations.batching import OPERATIONS_MAX
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import delete_job, erase_values
 from statehouse.integrations.large_values import ValueWriter, load_items, transact
+from statehouse.integrations.sorted_index import Entry, Indexes, Source
 
 with requires_extra("pydantic-ai"):
     from pydantic import TypeAdapter
@@ -58,6 +60,25 @@ class _LostEntryError(LostValueError, LookupError):
     """Pydantic AI expects a LookupError, and reads again if the conversation changed meanwhile."""
 
 
+@dataclass(frozen=True)
+class _Records(Source):
+    """The conversations, most recently saved first, optionally grouped by their scope."""
+
+    by_scope: bool
+
+    def group(self, scope: str | None) -> int:
+        """Return the group of a scope's conversations."""
+        return hash(scope) if self.by_scope else 0
+
+    async def entries(self, client: AsyncStatehouse, agent_id: str, rows: list[Any]) -> list[Entry]:
+        entries = []
+        for row, fields in zip(rows, await load_items(client, agent_id, rows), strict=True):
+            record = _decoded(_RECORD, fields)
+            rank = -record.updated_at.timestamp()
+            entries.append(Entry(self.group(record.scope), rank, agent_id, row.key, record.scope))
+        return entries
+
+
 class StatehouseConversationStore(ClientOwner, ConversationStore):
     """A `ConversationStore` for Pydantic AI.
 
@@ -82,6 +103,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         self._clients = Clients(client, **options)
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
+        self._indexes = Indexes()
 
     async def read_record(self, conversation_id: str) -> ConversationRecord | None:
         """Read a conversation without its messages.
@@ -107,11 +129,11 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         Returns:
             Their records, the most recently saved first.
         """
-        rows = await self._client.scan_prefix(self._agent_id, PYDANTIC_RECORDS)
-        records = [await self._record(row) for row in rows]
-        records = [record for record in records if scope is None or record.scope == scope]
-        records.sort(key=lambda record: record.updated_at, reverse=True)
-        return records[:limit]
+        source = _Records(self._agent_id, PYDANTIC_RECORDS, by_scope=scope is not None)
+        index = await self._indexes.current(self._client, source)
+        group = index.group(source.group(scope))
+        entries = islice((entry for entry in group if scope in (None, entry.detail)), limit)
+        return [await self._record(row) for _, row in await index.read(self._client, entries)]
 
     async def write_record(
         self,

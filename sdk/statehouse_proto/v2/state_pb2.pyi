@@ -1518,6 +1518,7 @@ class ScanRequest(_message.Message):
     AT_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     PAGE_FIELD_NUMBER: _builtins.int
+    RECENT_FIELD_NUMBER: _builtins.int
     AT_LEAST_FIELD_NUMBER: _builtins.int
     ALLOW_FOLLOWER_FIELD_NUMBER: _builtins.int
     PREVIEW_BYTES_FIELD_NUMBER: _builtins.int
@@ -1526,6 +1527,10 @@ class ScanRequest(_message.Message):
     agent_id: _builtins.str
     prefix: _builtins.str
     consistency: _common_pb2.Consistency.ValueType
+    recent: _builtins.bool
+    """Orders by the time of the last write, latest first, and then by key. The page must have a limit
+    of at most 1,024, and neither reverse nor after.
+    """
     at_least: _builtins.int
     allow_follower: _builtins.bool
     preview_bytes: _builtins.int
@@ -1544,6 +1549,7 @@ class ScanRequest(_message.Message):
         at: _common_pb2.Point | None = ...,
         consistency: _common_pb2.Consistency.ValueType = ...,
         page: Global___Page | None = ...,
+        recent: _builtins.bool = ...,
         at_least: _builtins.int = ...,
         allow_follower: _builtins.bool = ...,
         preview_bytes: _builtins.int | None = ...,
@@ -1551,7 +1557,7 @@ class ScanRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "at", b"at", "page", b"page", "preview_bytes", b"preview_bytes", "verified", b"verified"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "agent_id", b"agent_id", "allow_follower", b"allow_follower", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "namespace", b"namespace", "page", b"page", "prefix", b"prefix", "preview_bytes", b"preview_bytes", "verified", b"verified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "agent_id", b"agent_id", "allow_follower", b"allow_follower", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "namespace", b"namespace", "page", b"page", "prefix", b"prefix", "preview_bytes", b"preview_bytes", "recent", b"recent", "verified", b"verified"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__preview_bytes: _TypeAlias = _typing.Literal["preview_bytes"]  # noqa: Y015
     _WhichOneofArgType__preview_bytes: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes"]  # noqa: Y015
@@ -1565,8 +1571,11 @@ class ScanResponse(_message.Message):
 
     RECORDS_FIELD_NUMBER: _builtins.int
     SERVED_AT_FIELD_NUMBER: _builtins.int
+    RECENT_FIELD_NUMBER: _builtins.int
     VERIFIED_FIELD_NUMBER: _builtins.int
     served_at: _builtins.int
+    recent: _builtins.bool
+    """Confirms the requested order. Older releases ignore that request."""
     verified: _builtins.bool
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]: ...
@@ -1575,11 +1584,12 @@ class ScanResponse(_message.Message):
         *,
         records: _abc.Iterable[Global___Record] | None = ...,
         served_at: _builtins.int = ...,
+        recent: _builtins.bool = ...,
         verified: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["records", b"records", "served_at", b"served_at", "verified", b"verified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["recent", b"recent", "records", b"records", "served_at", b"served_at", "verified", b"verified"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import chain, islice, product
 
 from statehouse_server.core import codec, system_records
 from statehouse_server.core.apply.retention.watermarks import (
@@ -23,12 +23,29 @@ from statehouse_server.core.apply.retention.watermarks import (
 )
 from statehouse_server.core.codec import GENESIS, HASH_BYTES, OMITTED, TRIMMED_VALUE
 from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.core.keys import Table, agent_key, namespace_key, number_of, run_key, u64
+from statehouse_server.core.keys import (
+    Table,
+    agent_key,
+    decode_record_suffix,
+    escaped,
+    namespace_key,
+    number_of,
+    run_key,
+    terminated,
+    u64,
+)
 from statehouse_server.core.model import Event, EventBody, EventOperationRow
 from statehouse_server.storage.event_values import Match, salt_of, value_of, with_values
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.mvcc.trims import trimmed_event, trimmed_events
-from statehouse_server.storage.table_rows import Row, Rows, YieldPoint, missing_event, rows_of
+from statehouse_server.storage.table_rows import (
+    YIELD_AFTER_BYTES,
+    Row,
+    Rows,
+    YieldPoint,
+    missing_event,
+    rows_of,
+)
 
 _NO_GAP = (0, b"")
 
@@ -36,6 +53,9 @@ _WINDOW_MAX = 256
 """How many of an agent's events to read before choosing again between lookups and a scan."""
 
 _FEW_COMMITS = 256
+
+_PREFIX_VERSIONS_MAX = 512
+"""How many versions a replay with a prefix reads, without yielding, to find its events."""
 
 _SAMPLE = 16
 _DENSE_COMMITS = 20
@@ -317,6 +337,50 @@ class Events:
             after = min(sample[0] + window - 1, last)
             yield from self.scan_all(sample[0], after)
             numbers = self.of_agent(segments, after + 1, last)
+
+    def walk_prefix(
+        self,
+        segments: Sequence[LineageSegment],
+        prefix: str,
+        first: int,
+        last: int,
+        newest_first: bool,
+    ) -> Iterator[bytes]:
+        """Like `walk_agent`, but may omit events that change no key with the prefix.
+
+        If such keys have few versions and the agent has many events, the versions name the events.
+        """
+        numbers = None
+        if last - first >= _FEW_COMMITS:
+            events = islice(self.of_agent(segments, first, last), _PREFIX_VERSIONS_MAX)
+            numbers = self._commits_under(segments, prefix, events)
+        # Check after reading, because trimming runs concurrently.
+        if numbers is None or self._has_trimmed(segments, first):
+            yield from self.walk_agent(segments, first, last, newest_first)
+            return
+        in_range = sorted((n for n in numbers if first <= n <= last), reverse=newest_first)
+        yield from rows_of(self._rows, in_range, newest_first=newest_first)
+
+    def _has_trimmed(self, segments: Sequence[LineageSegment], first: int) -> bool:
+        """Whether an event from `first` on may have lost its versions."""
+        return any(watermark_of(self._rows, segment.agent).events >= first for segment in segments)
+
+    def _commits_under(
+        self, segments: Sequence[LineageSegment], prefix: str, events: Iterator[int]
+    ) -> set[int] | None:
+        """Returns the commits of the keys with a prefix; None if versions outnumber `events`."""
+        prefixes = [escaped(prefix), *map(terminated, system_records.NEVER_TRIMMED)]
+        numbers, size_bytes = set(), 0
+        for segment, name in product(segments, prefixes):
+            start = segment.agent + name
+            for key, row in self._rows.forward(Table.RECORDS, start, start):
+                size_bytes += len(row)
+                if size_bytes > YIELD_AFTER_BYTES or next(events, None) is None:
+                    return None
+                commit_ts = decode_record_suffix(key)[0]
+                if segment.since < commit_ts <= segment.through:
+                    numbers.add(commit_ts)
+        return numbers
 
     def walk_fork(
         self,

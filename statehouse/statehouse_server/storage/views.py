@@ -71,6 +71,7 @@ from statehouse_server.storage.mvcc.retention import Retention
 from statehouse_server.storage.mvcc.timers import StoredTimers
 from statehouse_server.storage.mvcc.tombstones import TombstoneRangeCache
 from statehouse_server.storage.mvcc.trims import compacted_event, last_commit_at
+from statehouse_server.storage.recent_keys import RecentKeys
 from statehouse_server.storage.table_rows import Rows, YieldPoint
 
 _TOMBSTONE = Kind.TOMBSTONE.value
@@ -221,6 +222,15 @@ class StateView:
         record, scan = self._records.record, PrefixScan(prefix, after, reverse)
         for entry in self._records.live(namespace, agent_id, scan, self._clamp(at)):
             yield None if entry is None else record(*entry)
+
+    def recent_keys(
+        self, namespace: str, agent_id: str, prefix: str, at: int | None, limit: int
+    ) -> Iterator[Record | None]:
+        """Yields the first `limit` records of `scan` by descending commit time, and then by key."""
+        at = self._clamp(at)
+        sources = self._records, self._events, self._lineage
+        keys = RecentKeys(*sources, namespace, agent_id, prefix, at)
+        return keys.first(limit, may_be_trimmed=self._lineage.trims and at < self.commit_ts)
 
     def agents(
         self, namespace: str, prefix: str = "", after: str = "", reverse: bool = False
@@ -391,6 +401,8 @@ class StateView:
             walk = events.walk_caused(caused_by, first, last, newest_first)
         elif later:
             walk = events.walk_fork(segments, later, first, last, newest_first)
+        elif segments and prefix and not follows:
+            walk = events.walk_prefix(segments, prefix, first, last, newest_first)
         elif segments:
             walk = events.walk_agent(segments, first, last, newest_first)
         else:

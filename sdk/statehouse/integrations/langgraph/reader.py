@@ -1,7 +1,6 @@
 """Finds checkpoints and loads their channel values."""
 
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -10,20 +9,16 @@ from langgraph.checkpoint.base import CheckpointTuple, get_checkpoint_id, writes
 from statehouse import AsyncStatehouse, Get, Scan, TrimmedError
 from statehouse._layouts.chunks import CHUNK_BYTES_MAX, Layout, chunk_keys, chunk_prefixes, join
 from statehouse._layouts.langgraph import (
-    CHECKPOINTS,
     LARGE_METADATA,
     WHOLE_CHECKPOINT,
     GraphKeys,
     delta_channels,
-    quoted,
     stored_writes,
     unpack_records,
 )
-from statehouse._layouts.names import fit
 from statehouse.errors import LostValueError
 from statehouse.integrations.batching import batches
 from statehouse.integrations.langgraph.records import Codec
-from statehouse.integrations.langgraph.store_filters import field_at
 
 Write = tuple[str, str, Any]
 """Task id, channel and value."""
@@ -259,37 +254,3 @@ async def delta_history(
                 history[name]["seed"] = await _seed(client, codec, graph, record, name)
                 remaining.discard(name)
     return history
-
-
-async def find(
-    client: AsyncStatehouse, codec: Codec, config: Any, filter: Any, before: Any, limit: int | None
-) -> list[Match]:
-    """Find all matching checkpoints, newest first."""
-    names = config["configurable"] if config else {}
-    ns, requested_id = names.get("checkpoint_ns"), names.get("checkpoint_id")
-    until = get_checkpoint_id(before) if before else None
-    # A missing thread id means all threads. An empty one does not.
-    threads = None if (thread_id := names.get("thread_id")) is None else [fit(str(thread_id))]
-    matches = []
-    for thread in (await client.list_agents(live=True)) if threads is None else threads:
-        prefix, page = CHECKPOINTS, dict[str, Any]()
-        if ns is not None:
-            prefix = GraphKeys(thread, ns).checkpoints
-            page["after"] = f"{prefix}{quoted(until)}" if until else ""
-            page["limit"] = None if filter or requested_id else limit or None
-        for record in await client.scan_prefix(thread, prefix, reverse=True, **page):
-            graph, checkpoint_id = GraphKeys.of_checkpoint(thread, record.key)
-            if (requested_id and checkpoint_id != requested_id) or (
-                until and checkpoint_id >= until
-            ):
-                continue
-            metadata = codec.metadata(record.value["metadata"]) if filter else {}
-            if filter and LARGE_METADATA in record.value["values"]:
-                with suppress(LostValueError):  # Such a checkpoint is not listed anyway.
-                    metadata = metadata | await load_channel(
-                        client, codec, graph, record, LARGE_METADATA
-                    )
-            if all(field_at(metadata, name) == value for name, value in (filter or {}).items()):
-                matches.append((checkpoint_id, graph, record))
-    matches.sort(key=lambda match: match[0], reverse=True)
-    return [(graph, record) for _, graph, record in matches[:limit]]

@@ -39,10 +39,10 @@ from statehouse._layouts.names import fit
 from statehouse.errors import LostValueError
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients, HeadFile
 from statehouse.integrations.langgraph import deletion, reasons, transcripts, writer
+from statehouse.integrations.langgraph.listing import find
 from statehouse.integrations.langgraph.reader import (
     checkpoint_of,
     delta_history,
-    find,
     load,
     load_first,
     ordered_writes,
@@ -52,6 +52,7 @@ from statehouse.integrations.langgraph.records import Codec
 from statehouse.integrations.langgraph.step_inputs import StepInputs
 from statehouse.integrations.langgraph.thread_ids import check_thread_id
 from statehouse.integrations.langgraph.writer import GraphState
+from statehouse.integrations.sorted_index import Indexes
 
 Config = dict[str, Any]
 
@@ -91,6 +92,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         self._clients = Clients(client, head_file=self._head_file, **options)
         self._states: dict[GraphKeys, GraphState] = {}
         self._claim: Claim | AsyncClaim | None = None
+        self._indexes = Indexes()
         self._random = Random()
         self.step_inputs = StepInputs()
         """Where `StatehouseStore` reports the reads of running steps. Not for applications."""
@@ -349,7 +351,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         Yields:
             The checkpoints, newest first.
         """
-        matches = self._clients.run(find, self.codec, config, filter, before, limit)
+        matches = self._clients.run(find, self.codec, self._indexes, config, filter, before, limit)
         while matches:
             checkpoints, matches = self._clients.run(load_first, self.codec, matches)
             yield from checkpoints
@@ -363,7 +365,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         limit: int | None = None,
     ) -> AsyncIterator[CheckpointTuple]:
         """The asyncio version of `list`."""
-        matches = await find(self._client, self.codec, config, filter, before, limit)
+        matches = await find(self._client, self.codec, self._indexes, config, filter, before, limit)
         while matches:
             checkpoints, matches = await load_first(self._client, self.codec, matches)
             for checkpoint in checkpoints:

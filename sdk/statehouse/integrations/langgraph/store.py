@@ -5,6 +5,7 @@ that one user's data can be replayed, forked or erased as a unit.
 """
 
 import json
+import sys
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
@@ -29,6 +30,7 @@ from statehouse.integrations.langgraph.provenance import calling_step
 from statehouse.integrations.langgraph.store_index import StoreIndex
 from statehouse.integrations.langgraph.store_items import StoredItem, unshared
 from statehouse.integrations.large_values import PART_BYTES_MAX
+from statehouse.integrations.sorted_index import Indexes
 
 _BACKFILL_BATCH_ITEMS: Final = 64
 
@@ -75,6 +77,7 @@ class StatehouseStore(ClientOwner, BaseStore):
         self.embeddings = self._index and self._index.embeddings
         self._clients = Clients(client, **options)
         self._calls = ConcurrentCalls()
+        self._listings = Indexes()
 
     @property
     def supports_ttl(self) -> bool:
@@ -142,10 +145,9 @@ class StatehouseStore(ClientOwner, BaseStore):
     ) -> Backfill:
         if self._index is None:
             raise InvalidRequestError("this store has no index=; nothing was written")
-        op = SearchOp(namespace_prefix)
+        op = SearchOp(namespace_prefix, limit=sys.maxsize)
         validate_op_namespace(op)
-        (candidates,) = await store_reader.read_candidates(client, [op])
-        items = await store_reader.matching(client, op, candidates)
+        items = await store_reader.newest(client, Indexes(), op)
         progress, matches = Backfill(len(items)), self._index.embedder.matches
         for start in range(0, len(items), _BACKFILL_BATCH_ITEMS):
             batch = items[start : start + _BACKFILL_BATCH_ITEMS]
@@ -201,7 +203,7 @@ class StatehouseStore(ClientOwner, BaseStore):
 
     async def _read_all(self, client: AsyncStatehouse, ops: list[Any]) -> list[_Answer]:
         answers = []
-        for op, items in zip(ops, await store_reader.read_candidates(client, ops), strict=True):
+        for op, items in zip(ops, await store_reader.read_items(client, ops), strict=True):
             if isinstance(op, PutOp):
                 answers.append(_Answer(items, None, []))
             else:
@@ -231,15 +233,15 @@ class StatehouseStore(ClientOwner, BaseStore):
             items = [await item.loaded(client) for item in candidates]
             return (items[0].as_item(Item) if items else None), items
         if isinstance(op, SearchOp) and store_reader.has_query(op):
-            matches = await store_search.search(client, op, self._index)
+            matches = await store_search.search(client, op, self._index, self._listings)
             results = [item.as_item(SearchItem, score=score) for item, score in matches]
             return results, [match.item for match in matches]
         if isinstance(op, SearchOp):
-            items = await store_reader.matching(client, op, candidates)
-            items = [await item.loaded(client) for item in items[op.offset : op.offset + op.limit]]
+            page = await store_reader.newest(client, self._listings, op)
+            items = [await item.loaded(client) for item in page]
             return [item.as_item(SearchItem) for item in items], items
         if isinstance(op, ListNamespacesOp):
-            return await store_reader.list_namespaces(client, op), []
+            return await store_reader.list_namespaces(client, self._listings, op), []
         raise InvalidRequestError(f"Unknown operation type: {type(op)}; nothing was written")
 
 

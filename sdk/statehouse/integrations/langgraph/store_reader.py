@@ -1,12 +1,15 @@
 """Runs the reads of a batch of store operations."""
 
-from collections.abc import Iterable, Sequence
-from itertools import chain
-from typing import Any, Final
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from operator import attrgetter
+from typing import Any, ClassVar, Final
 
 from langgraph.store.base import GetOp, ListNamespacesOp, PutOp, SearchOp
 
-from statehouse import AsyncStatehouse, Get, Scan
+from statehouse import AsyncStatehouse, Get, Preview, Scan, UpgradeNeededError
 from statehouse._layouts.names import RESERVED
 from statehouse._layouts.store import (
     AGENTS,
@@ -21,63 +24,124 @@ from statehouse._layouts.store import (
 from statehouse.integrations.batching import batches
 from statehouse.integrations.langgraph.store_filters import compile_filter, matches
 from statehouse.integrations.langgraph.store_items import StoredItem
+from statehouse.integrations.sorted_index import Entry, Indexes, Source, in_pages, query_bytes
 
 _AFTER_RESERVED: Final = RESERVED.replace("/", "0")
+_RECENT_KEYS_MAX: Final = 256
+_PREVIEW_BYTES: Final = 64 * 1024
+"""Recent keys include the parts of large items, which a search must not download."""
 
 
-async def read_candidates(client: AsyncStatehouse, ops: Sequence[Any]) -> list[list[StoredItem]]:
-    """Return the items that each operation addresses, without loading large ones.
+@dataclass(frozen=True)
+class _Items(Source):
+    """The items in or below a namespace, most recently updated first."""
 
-    The item of a get or a put may not exist.
-    """
-    agents: list[str] = []
-    if any(_is_listing(op) and not op.namespace_prefix for op in ops):
-        agents = await client.list_agents(prefix=AGENTS, live=True)
-    queries = [_queries(op, agents) for op in ops]
-    items_by_query: dict[Get | Scan, list[StoredItem]] = {}
-    for batch in batches(dict.fromkeys(chain.from_iterable(queries)), _query_bytes):
-        for query, response in zip(batch, await client.read(*batch), strict=True):
-            rows = response if isinstance(query, Scan) else [response]
-            items_by_query[query] = [
-                StoredItem(query.agent_id, row) for row in rows if is_item(row.key)
-            ]
-    return [
-        [item for query in op_queries for item in items_by_query[query]] for op_queries in queries
+    namespace: Namespace
+
+    agent_prefix: ClassVar[str] = AGENTS
+
+    def scans(self, agent_id: str) -> list[Scan]:
+        if self.prefix:
+            return super().scans(agent_id)
+        # Scan around the reserved keys, which hold the parts of large items.
+        return [Scan(agent_id, reverse=True, after=RESERVED), Scan(agent_id, after=_AFTER_RESERVED)]
+
+    def includes(self, key: str) -> bool:
+        return is_item(key)
+
+    def contains(self, namespace: Namespace) -> bool:
+        """Keys are shortened, so items of other namespaces may have the same prefix."""
+        return namespace[: len(self.namespace)] == self.namespace
+
+    async def entries(self, client: AsyncStatehouse, agent_id: str, rows: list[Any]) -> list[Entry]:
+        items = (StoredItem(agent_id, row) for row in rows)
+        return [_entry(item) for item in items if self.contains(item.names[0])]
+
+
+@dataclass(frozen=True)
+class _Namespaces(_Items):
+    """The same items, in the order of their namespaces up to `max_depth`."""
+
+    max_depth: int | None
+
+    @property
+    def preview_bytes(self) -> int | None:
+        return 0
+
+    async def entries(self, client: AsyncStatehouse, agent_id: str, rows: list[Any]) -> list[Entry]:
+        shortened = {row.key for row in rows if has_names_in_record(agent_id, row.key)}
+        namespaces = {
+            row.key: item_names(agent_id, row.key, {})[0]
+            for row in rows
+            if row.key not in shortened
+        }
+        for batch in batches(shortened, len):
+            records = await client.get_many(agent_id, batch, at=rows[0].served_at)
+            items = (StoredItem(agent_id, row) for row in records.values() if row.exists)
+            namespaces |= {item.row.key: item.names[0] for item in items}
+        # The items of a namespace share one copy of it.
+        templates = {
+            namespace: Entry(0, self._rank(namespace), agent_id, "", namespace)
+            for namespace in set(namespaces.values())
+        }
+        return [
+            templates[namespace]._replace(key=key)
+            for key, namespace in namespaces.items()
+            if self.contains(namespace)
+        ]
+
+    def _rank(self, namespace: Namespace) -> tuple[str, Namespace]:
+        truncated = namespace[: self.max_depth]
+        return ".".join(truncated), truncated
+
+
+async def read_items(client: AsyncStatehouse, ops: Sequence[Any]) -> list[list[StoredItem]]:
+    """Return the item of each get and put, which may not exist, without loading large ones."""
+    queries = [
+        Get(*item_address(op.namespace, op.key)) if isinstance(op, GetOp | PutOp) else None
+        for op in ops
     ]
+    items: dict[Get | None, list[StoredItem]] = {None: []}
+    for batch in batches(filter(None, dict.fromkeys(queries)), query_bytes):
+        for query, row in zip(batch, await client.read(*batch), strict=True):
+            items[query] = [StoredItem(query.agent_id, row)]
+    return [items[query] for query in queries]
 
 
-async def matching(
-    client: AsyncStatehouse, op: SearchOp, candidates: Iterable[StoredItem]
-) -> list[StoredItem]:
-    """Return all items that a search selects, most recently updated first.
+async def newest(client: AsyncStatehouse, indexes: Indexes, op: SearchOp) -> list[StoredItem]:
+    """Return a page of the items that a search selects, most recently updated first.
 
     Large ones are loaded only if there is a filter.
     """
-    prefix = tuple(op.namespace_prefix)
-    items = [item for item in candidates if item.names[0][: len(prefix)] == prefix]
-    if op.filter:
-        is_match = compile_filter(op.filter)
-        items = [
-            loaded
-            for item in items
-            if is_match((loaded := await item.loaded(client)).record["value"])
-        ]
-    return sorted(items, key=lambda item: item.updated_at, reverse=True)
+    source, count = _Items(*_scope(tuple(op.namespace_prefix))), op.offset + op.limit
+    is_match = compile_filter(op.filter)
+
+    async def selected(items: Iterable[StoredItem]) -> list[StoredItem]:
+        if not op.filter:
+            return list(items)
+        loaded = [await item.loaded(client) for item in items]
+        return [item for item in loaded if is_match(item.record["value"])]
+
+    if source.agent_id and source not in indexes:
+        recent, is_complete = await _recent(client, source, min(2 * count, _RECENT_KEYS_MAX))
+        items = await selected(recent)
+        if is_complete or len(items) >= count:
+            return items[op.offset : count]
+    index = await indexes.current(client, source)
+    skipped = 0 if op.filter else op.offset
+    pages, items = in_pages(islice(index.ordered, skipped, None), count - skipped), []
+    while len(items) < count - skipped and (page := next(pages, None)):
+        items += await selected(StoredItem(*row) for row in await index.read(client, page))
+    return items[op.offset - skipped : count - skipped]
 
 
-async def list_namespaces(client: AsyncStatehouse, op: ListNamespacesOp) -> list[Namespace]:
+async def list_namespaces(
+    client: AsyncStatehouse, indexes: Indexes, op: ListNamespacesOp
+) -> list[Namespace]:
     """Return a page of the namespaces that have items."""
-    conditions, prefix = op.match_conditions or (), _literal_prefix(op)
-    agents = [agent_of(prefix)] if prefix else await client.list_agents(prefix=AGENTS, live=True)
-    namespaces: set[Namespace] = set()
-    for agent_id in agents:
-        namespaces |= await _namespaces_in(client, agent_id, key_prefix(prefix))
-    selected = {
-        namespace[: op.max_depth]
-        for namespace in namespaces
-        if all(matches(condition, namespace) for condition in conditions)
-    }
-    return sorted(selected, key=".".join)[op.offset : op.offset + op.limit]
+    index = await indexes.current(client, _Namespaces(*_scope(_literal_prefix(op)), op.max_depth))
+    namespaces = _matching_namespaces(index.ordered, op.match_conditions or ())
+    return list(islice(namespaces, op.offset, op.offset + op.limit))
 
 
 def has_query(op: SearchOp) -> bool:
@@ -85,31 +149,51 @@ def has_query(op: SearchOp) -> bool:
     return bool(op.query and op.query.strip())
 
 
-def _is_listing(op: Any) -> bool:
-    return isinstance(op, SearchOp) and not has_query(op)
+def _scope(namespace: Namespace) -> tuple[str, str, Namespace]:
+    return agent_of(namespace) if namespace else "", key_prefix(namespace), namespace
 
 
-def _queries(op: Any, agents: list[str]) -> list[Get | Scan]:
-    if isinstance(op, GetOp | PutOp):
-        return [Get(*item_address(op.namespace, op.key))]
-    if not _is_listing(op):
-        return []
-    namespace = op.namespace_prefix
-    if len(namespace) > 1:
-        return [Scan(agent_of(namespace), key_prefix(namespace))]
-    # Scan around the reserved keys, which hold the parts of large items.
-    return [
-        scan
-        for agent_id in ([agent_of(namespace)] if namespace else agents)
-        for scan in (
-            Scan(agent_id, reverse=True, after=RESERVED),
-            Scan(agent_id, after=_AFTER_RESERVED),
+def _entry(item: StoredItem) -> Entry:
+    # `_recent` relies on no item sorting ahead of its commit. An imported one may claim to.
+    updated_at = min(item.updated_at, item.row.committed_at)
+    return Entry(0, -updated_at.timestamp(), item.agent_id, item.row.key)
+
+
+async def _recent(
+    client: AsyncStatehouse, source: _Items, limit: int
+) -> tuple[list[StoredItem], bool]:
+    """Return the first items of a source without an index, and whether those are all of them.
+
+    The engine orders keys by their last write. That is later than `updated_at` if an item was
+    imported or its TTL was renewed, so only items ahead of the last key read are certain.
+    """
+    agent_id, limit = source.agent_id, max(limit, 1)
+    try:
+        rows: list[Any] = await client.recent_keys(
+            agent_id, source.prefix, limit=limit, preview_bytes=_PREVIEW_BYTES
         )
-    ]
+    except UpgradeNeededError:
+        return [], False
+    by_key = {row.key: row for row in rows if is_item(row.key)}
+    if truncated := [key for key, row in by_key.items() if isinstance(row.value, Preview)]:
+        by_key |= await client.get_many(agent_id, truncated, at=rows[0].served_at)
+    stored = (StoredItem(agent_id, row) for row in by_key.values() if row.exists)
+    items = sorted((item for item in stored if source.contains(item.names[0])), key=_entry)
+    if len(rows) < limit:
+        return items, True
+    last = Entry(0, -rows[-1].committed_at.timestamp(), agent_id, rows[-1].key)
+    return [item for item in items if _entry(item) <= last], False
 
 
-def _query_bytes(query: Get | Scan) -> int:
-    return len(query.agent_id.encode()) + len(query.key if isinstance(query, Get) else query.prefix)
+def _matching_namespaces(entries: list[Entry], conditions: Sequence[Any]) -> Iterator[Namespace]:
+    position = 0
+    while position < len(entries):
+        entry = entries[position]
+        if all(matches(condition, entry.detail) for condition in conditions):
+            yield entry.rank[1]
+            position = bisect_right(entries, entry.rank, position, key=attrgetter("rank"))
+        else:
+            position += 1
 
 
 def _literal_prefix(op: ListNamespacesOp) -> Namespace:
@@ -119,13 +203,3 @@ def _literal_prefix(op: ListNamespacesOp) -> Namespace:
             path = tuple(condition.path)
             return path[: path.index("*")] if "*" in path else path
     return ()
-
-
-async def _namespaces_in(client: AsyncStatehouse, agent_id: str, prefix: str) -> set[Namespace]:
-    keys = list(filter(is_item, await client.list_keys(agent_id, prefix=prefix)))
-    shortened = {key for key in keys if has_names_in_record(agent_id, key)}
-    namespaces = {item_names(agent_id, key, {})[0] for key in keys if key not in shortened}
-    for batch in batches(shortened, lambda key: len(agent_id) + len(key)):
-        rows = (await client.get_many(agent_id, batch)).values()
-        namespaces |= {StoredItem(agent_id, row).names[0] for row in rows if row.exists}
-    return namespaces

@@ -14,6 +14,7 @@ from statehouse.integrations.langgraph import store_reader
 from statehouse.integrations.langgraph.store_filters import compile_filter
 from statehouse.integrations.langgraph.store_index import StoreIndex
 from statehouse.integrations.langgraph.store_items import StoredItem
+from statehouse.integrations.sorted_index import Indexes
 
 
 class Match(NamedTuple):
@@ -23,7 +24,9 @@ class Match(NamedTuple):
     score: float | None = None
 
 
-async def search(client: AsyncStatehouse, op: SearchOp, index: StoreIndex | None) -> list[Match]:
+async def search(
+    client: AsyncStatehouse, op: SearchOp, index: StoreIndex | None, listings: Indexes
+) -> list[Match]:
     """Return the page of a search that has a query."""
     count, namespace = op.offset + op.limit, op.namespace_prefix
     agents = (
@@ -34,8 +37,7 @@ async def search(client: AsyncStatehouse, op: SearchOp, index: StoreIndex | None
     others: list[StoredItem] = []
     if len(matches) < count and index is None:
         # Without an index, the official stores return the newest items, whatever the query.
-        (items,) = await store_reader.read_candidates(client, [op._replace(query=None)])
-        others = await store_reader.matching(client, op, items)
+        others = await store_reader.newest(client, listings, op._replace(offset=0, limit=count))
     elif len(matches) < count and options["mode"] == "semantic":
         # Items without a vector are found by keyword search, whose scores are not comparable.
         keyword_matches = await _ranked(client, op, agents, count, options | {"mode": "keyword"})

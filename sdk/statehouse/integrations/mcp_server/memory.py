@@ -10,11 +10,13 @@ Remembering it again moves it to the layout above.
 """
 
 import asyncio
-import heapq
 import re
 from collections import deque
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from datetime import UTC, datetime
+from itertools import groupby
+from operator import attrgetter
 from secrets import token_hex
 from typing import Any, Final
 
@@ -32,10 +34,23 @@ from statehouse._search.text import text_of
 from statehouse.integrations.clients import verifying
 from statehouse.integrations.deletion import PENDING, finish_erasures, schedule_erasure
 from statehouse.integrations.mcp_server.index import NameIndex
+from statehouse.integrations.sorted_index import Entry, Indexes, Source
 
 _FACTS: Final = "fact/"
 _GENERATED: Final = re.compile(rf"({_FACTS}|entity/|relation/|/memories/|{PENDING})[0-9a-f]{{32}}")
 """Keys that are ids, not names: those of facts, and of integrations that may share the agent."""
+
+
+@dataclass(frozen=True)
+class _Facts(Source):
+    """The facts with their keys, most recently written first."""
+
+    async def entries(self, client: AsyncStatehouse, agent_id: str, rows: list[Any]) -> list[Entry]:
+        return [
+            Entry(0, -row.commit_ts, agent_id, row.key, name)
+            for row in rows
+            if (name := _fact_key(row))
+        ]
 
 
 class Memory:
@@ -54,6 +69,7 @@ class Memory:
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
         self._index = NameIndex(self._client, agent_id, _fact_key, [""], [_FACTS])
+        self._listings = Indexes()
         self._lock = asyncio.Lock()
         """Serializes writes, which share the index and could conflict."""
 
@@ -108,11 +124,7 @@ class Memory:
             )
             rows = [hit.record for hit in hits]
         else:
-            rows = await self._client.scan_prefix(self._agent_id, "", at=point(at))
-            rows.sort(key=lambda row: row.commit_ts)
-            by_key = {key: row for row in rows if (key := _fact_key(row))}
-            matches = [row for key, row in by_key.items() if key.startswith(prefix)]
-            rows = heapq.nlargest(limit, matches, key=lambda row: row.commit_ts)
+            rows = await self._newest(prefix, max(limit, 0), point(at))
         facts = [row.to_dict() | _fact(row) for row in rows]
         return [
             {"key": fact["key"], "value": fact["value"], "when": fact["committed_at"]}
@@ -201,6 +213,18 @@ class Memory:
             filter(_GENERATED.fullmatch, storage_keys), lookup.new_key(_FACTS)
         )
 
+    async def _newest(self, prefix: str, limit: int, at: int | str | datetime | None) -> list[StateResult]:
+        """Return the last written facts whose keys have a prefix."""
+        source = _Facts(self._agent_id, "")
+        if at is None:
+            index = await self._listings.current(self._client, source)
+            entries = _first_facts(index.ordered, prefix, limit)
+            return [row for _, row in await index.read(self._client, entries)]
+        rows = await self._client.scan_prefix(self._agent_id, "", at=at)
+        ordered = sorted(await source.entries(self._client, self._agent_id, rows))
+        by_key = {row.key: row for row in rows}
+        return [by_key[entry.key] for entry in _first_facts(ordered, prefix, limit)]
+
     async def _replay_fact(self, key: str, limit: int) -> tuple[set[str], list[dict[str, Any]]]:
         """Return the keys that ever stored a fact, and its last `limit` changes, oldest first."""
         storage_keys: set[str] = set()
@@ -226,6 +250,17 @@ class Memory:
         rows = await self._client.scan_prefix(self._agent_id, "")
         stored = {fact["key"] for row in rows if row.key not in keys and (fact := _fact(row))}
         return stored & deleted
+
+
+def _first_facts(entries: Iterable[Entry], prefix: str, limit: int) -> list[Entry]:
+    """Select facts. After a merge, several keys may hold one fact, and the last write wins."""
+    by_name: dict[str, Entry] = {}
+    for _, same_commit in groupby(entries, attrgetter("rank")):
+        if len(by_name) >= limit:
+            break
+        facts = {entry.detail: entry for entry in same_commit if entry.detail.startswith(prefix)}
+        by_name |= {name: entry for name, entry in facts.items() if name not in by_name}
+    return list(by_name.values())[:limit]
 
 
 def _fact(version: StateResult | Operation) -> dict[str, Any]:

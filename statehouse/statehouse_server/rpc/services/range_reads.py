@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits, validation
+from statehouse_server.core.errors import invalid_argument
 from statehouse_server.core.model import Record
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.services import queries
@@ -66,9 +67,16 @@ def points_of(request: Any) -> list[Any]:
 
 
 def check_range(request: state_pb2.ListKeysRequest | state_pb2.ScanRequest) -> None:
-    """Reject invalid names."""
+    """Reject invalid names and pages."""
     validation.check_scope(request.namespace, request.agent_id, request.prefix)
     validation.check_page(request.prefix, request.page.after)
+    if isinstance(request, state_pb2.ScanRequest) and request.recent:
+        page, maximum = request.page, limits.GET_MANY_KEYS_MAX
+        # The node sorts that many keys in memory.
+        if not page.HasField("limit") or page.limit > maximum or page.after or page.reverse:
+            raise invalid_argument(
+                f"recent keys need a limit of at most {maximum}, and neither reverse nor after"
+            )
 
 
 def check_read_many(request: state_pb2.ReadManyRequest) -> None:
@@ -94,12 +102,15 @@ def scan(reads: Reads, view: StateView, request: state_pb2.ScanRequest) -> Rows:
     at, verified = reads.resolve(view, request, "at", LabelScope(*names)), _is_verified(request)
 
     def build(records: list[Record]) -> state_pb2.ScanResponse:
-        response = state_pb2.ScanResponse(served_at=at, verified=verified)
+        response = state_pb2.ScanResponse(served_at=at, verified=verified, recent=request.recent)
         for record in records:
             state.fill_record(response.records.add(), record.key, record)
         return response
 
-    matches = view.scan(*names, request.prefix, at, page.after, page.reverse)
+    if request.recent:
+        matches = view.recent_keys(*names, request.prefix, at, page.limit)
+    else:
+        matches = view.scan(*names, request.prefix, at, page.after, page.reverse)
     rows = truncate_rows(page_of(matches, page), truncate_record, request)
     return Rows(rows, state.record_bytes, build)
 

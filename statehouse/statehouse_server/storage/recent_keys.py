@@ -1,0 +1,110 @@
+"""Finds the live keys of an agent that were written last, without an index of its own.
+
+Two searches give the same result. One reads the agent's events backwards, and is slow if most of
+them are about other keys or are superseded. The other reads all keys with the prefix. They take
+turns, and the first to finish wins, so the cost is about twice that of the better one.
+
+Long scans yield None periodically, so that other calls can run.
+"""
+
+from collections.abc import Generator, Iterator
+from dataclasses import dataclass
+from itertools import cycle
+from typing import Final
+
+from statehouse_server.core import codec, system_records
+from statehouse_server.core.model import Kind, Record
+from statehouse_server.storage.events import Events
+from statehouse_server.storage.mvcc.lineage import Lineage
+from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
+from statehouse_server.storage.mvcc.records import Records, VersionRef
+
+_TOMBSTONE: Final = Kind.TOMBSTONE.value
+_KEYS_PER_TURN: Final = 4
+"""Scanning this many keys costs about as much as reading one event, or looking up one key."""
+
+_Search = Generator[None, None, list[tuple[str, VersionRef]]]
+"""Yields after each turn, and returns the result."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecentKeys:
+    """The keys with `prefix` that have a value at `at`, by descending commit time and by key."""
+
+    records: Records
+    events: Events
+    lineage: Lineage
+    namespace: str
+    agent_id: str
+    prefix: str
+    at: int
+
+    def first(self, limit: int, *, may_be_trimmed: bool) -> Iterator[Record | None]:
+        """Yields the first records.
+
+        If the state at `at` may be trimmed, only the search of keys runs: it alone would notice.
+        """
+        searches = [self._search_keys(limit)]
+        if not may_be_trimmed:
+            searches.append(self._search_events(limit))
+        for search in cycle(searches):
+            try:
+                next(search)
+            except StopIteration as end:
+                yield from (self.records.record(key, ref) for key, ref in end.value)
+                return
+            yield None
+
+    def _search_keys(self, limit: int) -> _Search:
+        newest: list[tuple[str, VersionRef]] = []
+        live = self.records.live(self.namespace, self.agent_id, PrefixScan(self.prefix), self.at)
+        for count, entry in enumerate(live, 1):
+            if entry is not None:
+                # Without the row: a historical read would keep thousands of values in memory.
+                newest.append((entry[0], (entry[1][0], entry[1][1], None)))
+            if len(newest) > 2 * limit:
+                newest = sorted(newest, key=_order)[:limit]
+            if entry is None or count % _KEYS_PER_TURN == 0:
+                yield None
+        return sorted(newest, key=_order)[:limit]
+
+    def _search_events(self, limit: int) -> _Search:
+        newest: list[tuple[str, VersionRef]] = []
+        names, seen = (self.namespace, self.agent_id), set[str]()
+        for keys in self._written_keys():
+            yield None
+            for key in sorted(keys - seen):
+                # This is the key's last write, so any value that it has is from this time.
+                seen.add(key)
+                ref = self.records.locate(*names, key, self.at)
+                if ref is not None and ref[1][2] != _TOMBSTONE:
+                    newest.append((key, (ref[0], ref[1], None)))
+                if len(newest) == limit:
+                    return newest
+                yield None
+        return newest
+
+    def _written_keys(self) -> Iterator[set[str]]:
+        """Yields the keys written at each time, latest first, and an empty set for each event."""
+        segments = self.lineage.segments(self.namespace, self.agent_id, self.at)
+        scope = self.events.scope(self.namespace, segments, self.prefix)
+        keys, time_us = set[str](), 0
+        for row in self.events.walk_agent(segments, 1, self.at, newest_first=True):
+            body = codec.decode_event(row)
+            # Consecutive commits may share a time.
+            if body.committed_at_us == time_us:
+                yield set()
+            else:
+                yield keys
+                keys, time_us = set(), body.committed_at_us
+            keys.update(
+                operation.key
+                for operation in scope.operations(body)
+                if not operation.key.startswith(system_records.PREFIX)
+            )
+        yield keys
+
+
+def _order(entry: tuple[str, VersionRef]) -> tuple[int, str]:
+    key, (_, (_, _, _, committed_at_us), _) = entry
+    return -committed_at_us, key

@@ -1,0 +1,169 @@
+"""An index equals a fresh scan after anything that can change an agent."""
+
+import random
+from contextlib import suppress
+from dataclasses import dataclass
+
+import pytest
+from statehouse.integrations import sorted_index
+from statehouse.integrations.clients import Clients
+from statehouse.integrations.sorted_index import Entry, Indexes, Source
+from statehouse.testing import Server
+
+from statehouse import Grant, NotFoundError, PermissionDeniedError, Statehouse, StatehouseError
+from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.waiting import eventually
+
+AGENTS = ["a", "b", "c"]
+
+
+@dataclass(frozen=True)
+class ByValue(Source):
+    async def entries(self, client, agent_id, rows):
+        return [Entry(0, row.value, agent_id, row.key) for row in rows]
+
+
+@dataclass(frozen=True)
+class Ranges(ByValue):
+    is_summary = True
+
+
+def listed(client, indexes, source):
+    return Clients(client).run(indexes.current, source).ordered
+
+
+def scanned(client, agents):
+    return sorted(
+        Entry(0, row.value, agent, row.key)
+        for agent in agents
+        for row in client.scan_prefix(agent, "item/")
+    )
+
+
+@pytest.fixture
+def builds(monkeypatch):
+    """The sources that were scanned in full."""
+    sources, build = [], sorted_index._build
+
+    def recording(client, source, head):
+        sources.append(source)
+        return build(client, source, head)
+
+    monkeypatch.setattr(sorted_index, "_build", recording)
+    return sources
+
+
+def change(client, rng):
+    (agent, other), key = rng.sample(AGENTS, 2), f"item/{rng.randint(0, 5)}"
+    earlier = max(client.head().commit_ts - rng.randint(0, 4), 1)
+
+    def reuse_name():
+        client.remove_agent(agent)
+        client.put(agent, key, rng.randint(0, 99))
+
+    def replace_with_fork():
+        with suppress(NotFoundError):
+            client.remove_agent(agent)
+        client.fork(other, agent)
+
+    changes = [
+        *[lambda: client.put(agent, key, rng.randint(0, 99))] * 8,
+        lambda: client.put(agent, "other", 1),
+        lambda: client.delete(agent, key),
+        lambda: client.remove_agent(agent),
+        reuse_name,
+        replace_with_fork,
+        replace_with_fork,
+        lambda: client.merge(other, agent),
+        lambda: client.rollback(agent, earlier),
+        lambda: client.erase(agent, key=key, timeout=0),
+    ]
+    # Such as a merge of unrelated agents, or the removal of a missing one.
+    with suppress(StatehouseError):
+        rng.choice(changes)()
+
+
+@pytest.mark.slow
+def test_random_changes(statehouse, builds):
+    rng, indexes, steps = random.Random(3), Indexes(), 60
+    for _ in range(steps):
+        for _ in range(rng.randint(0, 3)):
+            change(statehouse, rng)
+        expected = scanned(statehouse, AGENTS)
+        assert listed(statehouse, indexes, ByValue("", "item/")) == expected
+        for agent in AGENTS:
+            own = [entry for entry in expected if entry.agent_id == agent]
+            assert listed(statehouse, indexes, ByValue(agent, "item/")) == own
+        ranges = {
+            entry.agent_id: entry for entry in listed(statehouse, indexes, Ranges("", "item/"))
+        }
+        for entry in expected:
+            assert ranges[entry.agent_id].detail <= entry.rank <= ranges[entry.agent_id].rank
+    assert builds.count(Ranges("", "item/")) == 1
+    assert len(builds) < steps
+
+
+def test_an_erasure_of_the_parent_and_an_expiry_remove_entries(statehouse):
+    indexes, sources = Indexes(), [ByValue("fork", "item/"), ByValue("", "item/")]
+    statehouse.put("parent", "item/erased", 1)
+    statehouse.fork("parent", "fork")
+    assert all(listed(statehouse, indexes, source) for source in sources)
+    statehouse.erase("parent", key="item/erased", timeout=0)
+    statehouse.put("fork", "item/expires", 2, ttl=1)
+    for source in sources:
+        assert "item/erased" not in [entry.key for entry in listed(statehouse, indexes, source)]
+    eventually(lambda: not statehouse.list_keys("fork"))
+    assert [listed(statehouse, indexes, source) for source in sources] == [[], []]
+
+
+@pytest.mark.slow
+def test_a_different_history_is_scanned_again():
+    """As after a restore, the latest commit is the same, a later one, or an earlier one."""
+    indexes, source = Indexes(), ByValue("a", "item/")
+    with Server() as first, Server() as second:
+        for number, (server, writes) in enumerate(
+            [(first, 1), (second, 1), (first, 2), (second, 1)]
+        ):
+            with Statehouse(server.url) as client:
+                for write in range(writes):
+                    client.put("a", f"item/{number}-{write}", number)
+                assert listed(client, indexes, source) == scanned(client, ["a"])
+
+
+def test_it_is_scanned_again_only_if_that_is_cheaper_than_its_events(
+    statehouse, builds, monkeypatch
+):
+    monkeypatch.setattr(sorted_index, "_EVENTS_MIN", 3)
+    indexes, source = Indexes(), ByValue("a", "item/")
+    for agent, expected_builds in [("a", 1), ("b", 1), ("a", 2)]:
+        for number in range(10):
+            statehouse.put(agent, "item/1", number)
+        assert listed(statehouse, indexes, source) == scanned(statehouse, ["a"])
+        assert len(builds) == expected_builds
+
+
+def test_the_least_recently_used_indexes_are_dropped(statehouse, monkeypatch):
+    monkeypatch.setattr(sorted_index, "CACHED_ENTRIES_MAX", 120)
+    indexes = Indexes()
+    for agent in "abac":
+        listed(statehouse, indexes, ByValue(agent, ""))
+    assert [ByValue(agent, "") in indexes for agent in "abc"] == [True, False, True]
+
+
+@pytest.mark.slow
+def test_it_follows_the_users_permissions(tmp_path):
+    indexes, everything, one_agent = Indexes(), ByValue("", "item/"), ByValue("b", "item/")
+    with SecureCluster(tmp_path, nodes=1) as cluster, cluster.client() as admin:
+        for agent in AGENTS:
+            admin.put(agent, "item/1", 1)
+        cluster.create_user("reader", Grant.on("default/a", "read"))
+        with cluster.client("reader") as reader:
+            assert listed(reader, indexes, everything) == scanned(admin, ["a"])
+            admin.auth.set_role("of-reader", [Grant.on("default/*", "read")])
+            assert listed(reader, indexes, everything) == scanned(admin, AGENTS)
+            assert listed(reader, indexes, one_agent) == scanned(admin, ["b"])
+            admin.auth.set_role("of-reader", [Grant.on("default/c", "read")])
+            assert listed(reader, indexes, everything) == scanned(admin, ["c"])
+            with pytest.raises(PermissionDeniedError):
+                listed(reader, indexes, one_agent)
+    assert one_agent not in indexes
