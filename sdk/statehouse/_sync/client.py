@@ -2546,8 +2546,8 @@ class Statehouse:
     ) -> list[Effect]:
         """List the effects that began, have no outcome, and are not being attempted now.
 
-        This replays the agent's events, so its cost grows with the agent's history, even with
-        `run_id`. Erased effects are not listed.
+        This replays the commits of those effects. If there are hundreds, or retention has trimmed
+        the agent, the node scans its whole history for them. Erased effects are not listed.
 
         Args:
             agent_id: The agent that stores the records.
