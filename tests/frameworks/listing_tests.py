@@ -24,7 +24,7 @@ from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import AsyncStatehouse, Statehouse, UpgradeNeededError
 
-SIZES = (30, 150)
+SIZES = (30, 100)
 
 
 @pytest.fixture

@@ -32,6 +32,8 @@ CACHED_ENTRIES_MAX: Final = 200_000
 """For all indexes of one integration object. The last one used is kept, whatever its size."""
 
 _INDEX_OVERHEAD_ENTRIES: Final = 50
+_SMALL_SCAN_ROWS: Final = 64
+"""One scan of fewer rows costs less than the four calls that update an index."""
 _EVENTS_MIN: Final = 1000
 """This many events are replayed even for a small index."""
 _CHANGED_KEYS_MAX: Final = 20_000
@@ -232,6 +234,8 @@ async def _updated(
     if index.head.commit_ts >= head.commit_ts:
         # The cluster may have been restored from a backup.
         return index if index.head.chain_hash == head.chain_hash else None
+    if source.agent_id and max(index.scan_cost, len(index.ordered)) < _SMALL_SCAN_ROWS:
+        return None
     try:
         if (await client.head(index.head.commit_ts)).chain_hash != index.head.chain_hash:
             return None

@@ -40,6 +40,11 @@ def scanned(client, agents):
     )
 
 
+@pytest.fixture(autouse=True)
+def _update_small_indexes(monkeypatch):
+    monkeypatch.setattr(sorted_index, "_SMALL_SCAN_ROWS", 0)
+
+
 @pytest.fixture
 def builds(monkeypatch):
     """The sources that were scanned in full."""

@@ -213,7 +213,9 @@ class Memory:
             filter(_GENERATED.fullmatch, storage_keys), lookup.new_key(_FACTS)
         )
 
-    async def _newest(self, prefix: str, limit: int, at: int | str | datetime | None) -> list[StateResult]:
+    async def _newest(
+        self, prefix: str, limit: int, at: int | str | datetime | None
+    ) -> list[StateResult]:
         """Return the last written facts whose keys have a prefix."""
         source = _Facts(self._agent_id, "")
         if at is None:
