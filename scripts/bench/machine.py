@@ -12,17 +12,20 @@ from typing import Final
 
 import psutil
 
+from scripts.bench.results import BUSY, MACHINE_STATE
 from scripts.bench.run import ROOT
 
 SYNCS: Final = 100
 SYNC_BYTES: Final = 4096
+IDLE_PROBES: Final = 10
 IDLE_PROBE_S: Final = 0.3
 BUSY_PERCENT: Final = 25
 
 
 def describe(directory: Path) -> dict[str, str]:
     """Describe this checkout, the machine, and the disk that holds the directory."""
-    is_busy = psutil.cpu_percent(IDLE_PROBE_S) > BUSY_PERCENT
+    # Cleaning up after the previous section may take a moment.
+    is_busy = all(psutil.cpu_percent(IDLE_PROBE_S) > BUSY_PERCENT for _ in range(IDLE_PROBES))
     return {
         "Date": time.strftime("%Y-%m-%d", time.gmtime()),
         "Statehouse": f"commit {git('rev-parse', '--short=8', 'HEAD') or 'unknown'}",
@@ -30,7 +33,7 @@ def describe(directory: Path) -> dict[str, str]:
         "Memory": f"{psutil.virtual_memory().total / 2**30:.0f} GiB",
         "System": f"{platform.system()} {platform.release()}, Python {platform.python_version()}",
         "fsync of 4 KiB": f"{_fsync_ms(directory):.1f} ms",
-        "Machine at the start": "busy" if is_busy else "idle",
+        MACHINE_STATE: BUSY if is_busy else "idle",
     }
 
 

@@ -44,12 +44,15 @@ def update(docs: Path) -> None:
 
 def _block(name: str, reports: Mapping[str, Report]) -> str:
     rows = [row for report in reports.values() for row in report.rows]
-    quick = ", ".join(section for section, report in reports.items() if report.quick)
-    warning = quick and f"**Do not rely on the sections from `--quick` runs: {quick}.**\n\n"
     if name == "targets":
-        return warning + tables.targets(rows)
+        return tables.caveats(reports) + tables.targets(rows)
     if name in ("wins", "losses"):
-        return warning + tables.comparisons(rows, wins=name == "wins")
+        compared = {
+            section: report
+            for section, report in reports.items()
+            if any(row.peers for row in report.rows)
+        }
+        return tables.caveats(compared) + tables.comparisons(rows, wins=name == "wins")
     if name == "sizing":
         return sizing.figures(reports)
     if name == "environment":

@@ -9,6 +9,8 @@ from typing import Final, Self
 STATEHOUSE: Final = "Statehouse"
 OTHER_SYSTEMS: Final = ("etcd", "PostgreSQL", "SQLite")
 """A column whose name starts with one of these is a peer; others are variants of Statehouse."""
+MACHINE_STATE: Final = "Machine at the start"
+BUSY: Final = "busy"
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +74,13 @@ class Report:
     environment: dict[str, str]
     rounds: int
     quick: bool
+
+    @property
+    def caveat(self) -> str:
+        """Why the results are less reliable than usual, or ""."""
+        if self.quick:
+            return "from a `--quick` run, which is too short to rely on"
+        return "from a busy machine" if self.environment.get(MACHINE_STATE) == BUSY else ""
 
     def save(self, file: Path) -> None:
         """Write the report as JSON."""

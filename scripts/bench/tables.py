@@ -17,9 +17,21 @@ def section(report: Report) -> str:
     ]
     if any(row.target for row in report.rows):
         tables.append(targets(report.rows))
-    if report.quick:
-        tables.append("These results are from a `--quick` run, which is too short to rely on.")
+    if report.caveat:
+        tables.append(f"These results are {report.caveat}.")
     return "\n\n".join(tables)
+
+
+def caveats(reports: Mapping[str, Report]) -> str:
+    """Return a paragraph for each caveat, which names the sections that it applies to."""
+    sections = defaultdict(list)
+    for name, report in reports.items():
+        sections[report.caveat].append(name)
+    return "".join(
+        f"**These sections are {caveat}: {', '.join(names)}.**\n\n"
+        for caveat, names in sections.items()
+        if caveat
+    )
 
 
 def targets(rows: Iterable[Row]) -> str:

@@ -28,7 +28,7 @@ def measure(run: Run) -> Iterator[Row]:
     for name, server in servers.items():
         load = Load(processes, agents, server.endpoint(), count // PROCESSES)
         load.call("one_turn_each", 16)  # Each measured turn then has a history to load.
-        samplers[name] = partial(load.sample, server, run.seconds(7), "at_rate", rate, PROCESSES)
+        samplers[name] = partial(load.sample, server, run.seconds(6), "at_rate", rate, PROCESSES)
     samples = run.paired(samplers)
     title = f"{count:,} agents, {rate} turns/s"
     yield Row(f"{title}: turn latency, p50", "ms", samples["p50_ms"])

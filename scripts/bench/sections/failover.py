@@ -37,7 +37,7 @@ def _sample(load: Load, cluster: RaftCluster, failure: signal.Signals) -> dict[s
 
 
 def measure(run: Run) -> Iterator[Row]:
-    clusters = {STATEHOUSE: start_statehouse(run)} | start_peers(run, ("etcd", "etcd-newer"))
+    clusters = {STATEHOUSE: start_statehouse(run)} | start_peers(run, ("etcd",))
     load = Load(workers.start(run), failover)
     for mode, failure in FAILURES.items():
         samplers = {name: partial(_sample, load, clusters[name], failure) for name in clusters}

@@ -21,7 +21,7 @@ def measure(run: Run) -> Iterator[Row]:
     for name, server in servers.items():
         load = Load(processes, callers, server.endpoint(), CLIENTS // PROCESSES, 1)
         commits[name] = partial(load.sample, server, run.seconds(2), "repeat", "commit")
-        gets[name] = partial(load.sample, server, run.seconds(0.8), "repeat", "get")
+        gets[name] = partial(load.sample, server, run.seconds(0.6), "repeat", "get")
     title, samples = f"{CLIENTS} clients", run.paired(commits)
     yield Row(f"{title}: commits", "/s", samples["per_s"], Target(1, ETCD_3_4), True)
     yield Row(f"{title}: commit latency, p99", "ms", samples["p99_ms"])

@@ -16,7 +16,7 @@ def measure(run: Run) -> Iterator[Row]:
     servers = {
         STATEHOUSE: start_statehouse(run, tls=True),
         "Statehouse without TLS": start_statehouse(run),
-        **start_peers(run, ("etcd", "etcd-newer", "postgresql-quorum"), tls=True),
+        **start_peers(run, ("etcd", "postgresql-quorum"), tls=True),
     }
     processes = workers.start(run, PROCESSES)
     samplers = {}
