@@ -38,10 +38,11 @@ SECTIONS: Final = {
     "failover": "the time without commits after the leader fails",
     "interference": "how long reads and watchers slow other clients",
     "capacity": "one node with a large store: memory, restart, backup and more",
+    "overload": "goodput and recovery under several times the capacity",
     "tenants": "the effect of one user's abuse on another user",
     "search": "recall and cost of search; needs the LoCoMo data set",
 }
-OPTIONAL: Final = ("capacity", "interference", "tenants", "search")
+OPTIONAL: Final = ("capacity", "interference", "overload", "tenants", "search")
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -67,11 +67,18 @@ RULES: Final[dict[str, Rule]] = {
 }
 
 
+def next_attempt_timeout_s(timeout_s: float, latency_s: float) -> float:
+    """Return the timeout for the first attempt of later calls, given the latency of a response.
+
+    If a busy cluster always took longer than a fixed timeout, every call would be sent twice.
+    """
+    return min(max(ATTEMPT_TIMEOUT_S, 3 * latency_s, timeout_s / 2), ATTEMPT_TIMEOUT_MAX_S)
+
+
 class RetryState:
     """Tracks one call's attempts: their timeouts, whether to retry, and the final error."""
 
     # Class-level defaults, so that a call that succeeds immediately does not initialize them.
-    _attempt_timeout_s = ATTEMPT_TIMEOUT_S
     _backoff_s = BACKOFF_FIRST_S
     _immediate_retries = 1
     _failures = 0
@@ -88,7 +95,9 @@ class RetryState:
         random: Callable[[], float],
         contacted: bool = True,
         uncertain: bool = False,
+        attempt_timeout_s: float = ATTEMPT_TIMEOUT_S,
     ) -> None:
+        self._attempt_timeout_s = attempt_timeout_s
         self._rule = rule
         self._started_s = started_s
         self.deadline_s = deadline_s
@@ -111,6 +120,15 @@ class RetryState:
             # Later attempts are shortened too, because less time remains and their timeouts grow.
             self._is_shortened = True
         return max(remaining_s, 0.001)
+
+    def queue_time_s(self, now_s: float) -> float:
+        """Return how long the call may wait to be sent, and still have time for an attempt."""
+        time_left_s = self.time_left_s(now_s)
+        return max(time_left_s - self._attempt_timeout_s, time_left_s / 2)
+
+    def unsent_error(self, error: errors.StatehouseError) -> errors.StatehouseError:
+        """Return the final error of a call that gave up waiting to be sent."""
+        return self._final_error(FailedAttempt(error, False, Certainty.NOT_APPLIED), error)
 
     def time_until_give_up_s(self, now_s: float) -> float:
         """Return the time until the call gives up, which is sooner if no node was ever reached."""
@@ -139,7 +157,7 @@ class RetryState:
             is_uninformative = (failure.timed_out and self._is_shortened) or self._cluster_replaced
             error = (self._last_error if is_uninformative else None) or failure.error
             raise self._final_error(failure, self._with_count(error, now_s)) from None
-        if not (failure.timed_out or self._cluster_replaced):
+        if not (self._cluster_replaced or (failure.timed_out and self._last_error)):
             self._last_error = failure.error
             self._cluster_replaced = isinstance(failure.error, errors.HistoryReplacedError)
         return delay_s

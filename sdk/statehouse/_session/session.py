@@ -7,6 +7,7 @@ import logging
 import random
 import threading
 import time
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from typing import Any, Final, Protocol
@@ -23,9 +24,16 @@ from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import common_pb2 as common
 
 from statehouse._session.cache import Cache
+from statehouse._session.concurrency import ConcurrencyLimit
 from statehouse._session.endpoints import Endpoints
 from statehouse._session.ids import OpIds
-from statehouse._session.retry import RULES, RetryState, Rule
+from statehouse._session.retry import (
+    ATTEMPT_TIMEOUT_S,
+    RULES,
+    RetryState,
+    Rule,
+    next_attempt_timeout_s,
+)
 from statehouse._transport import after_fork, routes, status_codes
 from statehouse._transport.channel import (
     CONNECT_TIMEOUT_S,
@@ -58,6 +66,9 @@ _SPECS: Final = {
     name: CallSpec(METHODS[name], probe=rule is Rule.NEVER, exchange_field=FIELDS.get(name))
     for name, rule in RULES.items()
 }
+
+_SHORT_CALLS: Final = frozenset({"Commit", "Get"})
+"""Their latency shows how busy the cluster is, rather than how much was asked for."""
 
 MEMBERS_AGE_S_MAX: Final = 5.0
 """How often the member list is refreshed. All members may be replaced while a client is open."""
@@ -117,6 +128,9 @@ class Session:
         self.search_cache = Cache(config.search_cache_bytes)
         self._endpoints = Endpoints(config.endpoints)
         self._lock = threading.Lock()
+        self._limits: defaultdict[str, ConcurrencyLimit] = defaultdict(ConcurrencyLimit)
+        """By method, so that slow scans do not hold up commits."""
+        self._attempt_timeout_s = ATTEMPT_TIMEOUT_S
         self._epoch: int | None = None
         self._seen_ts = 0
         """The highest commit_ts of any stale read."""
@@ -131,6 +145,7 @@ class Session:
         """Use new op ids in a forked child, or its commits would look like the parent's retries."""
         self.op_ids = OpIds()
         self._lock = threading.Lock()
+        self._limits.clear()
         # Another thread may have been updating an index.
         self.search_cache = Cache(self.search_cache.capacity_bytes)
 
@@ -157,6 +172,7 @@ class Session:
             self._random.random,
             self._endpoints.contacted,
             uncertain,
+            self._attempt_timeout_s,
         )
 
     # -- Calls
@@ -176,7 +192,35 @@ class Session:
         commit needs a new op id, because the request must then change.
         """
         retry = retry or self.retry_state(name)
-        attempt = attempt or self._transport.call
+        limit = await self._acquire_slot(name, retry)
+        try:
+            return await self._retry_call(
+                name, request, stale, retry, attempt or self._transport.call
+            )
+        finally:
+            if limit is not None:
+                limit.release()
+
+    async def _acquire_slot(self, name: str, retry: RetryState) -> ConcurrencyLimit | None:
+        """Wait until the call may be sent, and return the limit to release afterwards.
+
+        Blocking calls need no slot, because their threads already bound them.
+        """
+        if self.is_blocking:
+            return None
+        limit = self._limits[name]
+        if limit.try_acquire() or await limit.acquire(retry.queue_time_s(time.monotonic())):
+            return limit
+        raise retry.unsent_error(
+            OverloadedError(
+                f"the {name} call was not sent, because this client's earlier calls are still "
+                "waiting for the cluster, which is overloaded or unavailable; make fewer calls"
+            )
+        )
+
+    async def _retry_call(
+        self, name: str, request: Any, stale: bool, retry: RetryState, attempt: Attempt
+    ) -> Any:
         if stale:
             request = self._with_minimum_ts(request)
         size_bytes = len(request) if isinstance(request, bytes) else request.ByteSize()
@@ -197,10 +241,12 @@ class Session:
                 )
             except FailedAttempt as failure:
                 self.note_failure(address, failure, is_reader=bool(reader))
+                self._note_overload(name, now_s, failure)
                 if failure.needs_new_op_id and name == "Commit":
                     raise
                 await self.pause_or_raise(retry, failure)
                 continue
+            self._note_latency(name, now_s)
             if stale:
                 self._note_seen(response)
             if address != self._endpoints.confirmed_leader:
@@ -285,17 +331,23 @@ class Session:
         """Implement `resume`. `attempt` opens one stream, like `stream`."""
         retry = self.retry_state(name)
         while (request := position.next_request()) is not None:
-            reader = self._next_reader(stale=stale) if _is_spread(request) else ""
-            address = reader or await self.choose_node(retry, leader=not stale)
-            request = request if reader else _for_leader(request)
-            limits = self._stream_limits(retry, is_reader=bool(reader), follow=follow)
+            # The slot is held until the first message only, because the caller sets the pace.
+            limit = await self._acquire_slot(name, retry)
             responded = False
             try:
-                async with aclosing(attempt(name, address, request, *limits)) as responses:
+                reader = self._next_reader(stale=stale) if _is_spread(request) else ""
+                address = reader or await self.choose_node(retry, leader=not stale)
+                request = request if reader else _for_leader(request)
+                timeouts = self._stream_timeouts(retry, is_reader=bool(reader), follow=follow)
+                started_s = time.monotonic()
+                async with aclosing(attempt(name, address, request, *timeouts)) as responses:
                     async for response in responses:
                         if not responded:
-                            self.note_success(address, as_leader=not (stale or reader))
+                            if limit is not None:
+                                limit.record_response(started_s, time.monotonic())
+                                limit.release()
                             responded = True
+                            self.note_success(address, as_leader=not (stale or reader))
                         await self.refresh_members(address)
                         items = position.new_items(response)
                         if items is not None:
@@ -311,10 +363,30 @@ class Session:
                     retry = self.retry_state(name)
                     if failure.timed_out:
                         continue
+                else:
+                    self._note_overload(name, started_s, failure)
                 self.note_failure(address, failure, is_reader=bool(reader))
                 await self.pause_or_raise(retry, failure)
+            finally:
+                if limit is not None and not responded:
+                    limit.release()
 
-    def _stream_limits(
+    def _note_latency(self, name: str, started_s: float) -> None:
+        now_s = time.monotonic()
+        if not self.is_blocking:
+            self._limits[name].record_response(started_s, now_s)
+        if name in _SHORT_CALLS:
+            self._attempt_timeout_s = next_attempt_timeout_s(
+                self._attempt_timeout_s, now_s - started_s
+            )
+
+    def _note_overload(self, name: str, started_s: float, failure: FailedAttempt) -> None:
+        if not self.is_blocking and (
+            failure.timed_out or isinstance(failure.error, OverloadedError)
+        ):
+            self._limits[name].record_overload(started_s, time.monotonic())
+
+    def _stream_timeouts(
         self, retry: RetryState, *, is_reader: bool, follow: bool
     ) -> tuple[float, SilenceLimits | None]:
         """Return the timeout and the silence limits for one attempt of a resumable stream."""

@@ -120,6 +120,8 @@ class NodeChannel:
         """Whether a new connection to the same address might lead to another node."""
         self.used_s = -math.inf
         """When a call last completed or timed out. Minus infinity after the connection broke."""
+        self.is_established = False
+        """Whether the node has responded, and the connection has not broken since."""
         self.is_unresolved = False
         """Whether the last check failed in DNS. gRPC then backs off for up to two minutes."""
         self.exchange_fields = _EXCHANGE_FIELDS
@@ -366,7 +368,8 @@ class ChannelPool(Generic[C]):
             )
         except grpc.RpcError as error:
             failure = self.failure(channel, error)
-            if failure.broken or failure.timed_out:
+            # A node that is slow to respond on an established connection is busy, not unreachable.
+            if failure.broken or (failure.timed_out and not channel.is_established):
                 details = status_codes.details_of(error)
                 channel.is_unresolved = any(text in details for text in _DNS_ERRORS)
                 failure = status_codes.not_connected(
@@ -380,6 +383,7 @@ class ChannelPool(Generic[C]):
             failure.certainty = Certainty.NOT_APPLIED
             raise failure from None
         is_alone = len(status.members) == 1 and status.role == cluster.ROLE_LEADER
+        channel.is_established = True
         channel.is_unresolved = False
         channel.may_be_balanced = not is_alone and advertised_address(status) != channel.address
         return status
@@ -461,6 +465,7 @@ class ChannelPool(Generic[C]):
                 failure.retry = metadata_of(self._credentials.renewed()) != channel.authorization
             return failure
         channel.used_s = -math.inf
+        channel.is_established = False
         # The node may restart with another release.
         channel.exchange_fields = _EXCHANGE_FIELDS
         return failure
