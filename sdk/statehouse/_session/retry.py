@@ -84,6 +84,7 @@ class RetryState:
     _failures = 0
     _is_shortened = False
     _last_error: errors.StatehouseError | None = None
+    _timeout_error: errors.StatehouseError | None = None
     _cluster_replaced = False
     _is_logged = False
 
@@ -146,6 +147,10 @@ class RetryState:
             self._attempt_timeout_s = min(2 * self._attempt_timeout_s, ATTEMPT_TIMEOUT_MAX_S)
         if not failure.retry or self._may_have_executed(failure):
             raise self._final_error(failure, failure.error) from None
+        if failure.timed_out and not self._is_shortened:
+            self._timeout_error = failure.error
+        # If the leader is too slow, a follower's redirect to it does not explain the failure.
+        latest_error = (self._timeout_error if failure.leader_address else None) or failure.error
         delay_s = self._delay_s()
         if isinstance(failure.error, errors.OverloadedError):
             delay_s = max(delay_s, failure.error.retry_after_s)
@@ -155,10 +160,10 @@ class RetryState:
             # Report the previous error if this one is uninformative: the timeout of a shortened
             # last attempt, or any failure that follows a HistoryReplacedError.
             is_uninformative = (failure.timed_out and self._is_shortened) or self._cluster_replaced
-            error = (self._last_error if is_uninformative else None) or failure.error
+            error = (self._last_error if is_uninformative else None) or latest_error
             raise self._final_error(failure, self._with_count(error, now_s)) from None
         if not (self._cluster_replaced or (failure.timed_out and self._last_error)):
-            self._last_error = failure.error
+            self._last_error = latest_error
             self._cluster_replaced = isinstance(failure.error, errors.HistoryReplacedError)
         return delay_s
 

@@ -13,6 +13,7 @@ from statehouse._session.retry import (
     ConflictRetry,
     RetryState,
     Rule,
+    next_attempt_timeout_s,
 )
 from statehouse._session.session import SERVICES
 from statehouse._transport.failure import Certainty, FailedAttempt
@@ -209,3 +210,17 @@ def test_large_request_gets_time_to_upload_within_the_deadline():
     assert retry.timeout_s(0.0, 1000) == ATTEMPT_TIMEOUT_S
     assert retry.timeout_s(0.0, 320 * 1024) == ATTEMPT_TIMEOUT_S + 10
     assert retry.timeout_s(0.0, 4_000_000) == 30
+
+
+def test_redirect_to_a_slow_leader_is_not_reported_as_a_missing_leader():
+    redirect = FailedAttempt(
+        errors.NoLeaderError("ask n1"), True, Certainty.NOT_APPLIED, leader_address="n1:1"
+    )
+    error = final_error(retry_state(Rule.READ), SILENT, redirect, now_s=30.0)
+    assert isinstance(error, errors.DeadlineExceededError)
+
+
+def test_attempt_timeout_follows_the_latency_of_a_busy_cluster():
+    assert next_attempt_timeout_s(ATTEMPT_TIMEOUT_S, 2.0) == 6.0
+    assert next_attempt_timeout_s(6.0, 0.001) == 3.0
+    assert next_attempt_timeout_s(2.0, 0.001) == ATTEMPT_TIMEOUT_S

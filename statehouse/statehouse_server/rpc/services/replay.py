@@ -16,7 +16,7 @@ from statehouse_server.rpc.services.events import EventReader, EventScope
 from statehouse_server.rpc.services.point_reads import is_stale
 from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.rpc.services.watch import WatchHub
-from statehouse_server.rpc.wire.events import replay_response
+from statehouse_server.rpc.wire.events import progress_response, replay_response
 
 _PROGRESS_INTERVAL_S = 0.25
 """The minimum interval between progress reports while the scan finds nothing."""
@@ -104,7 +104,7 @@ class Replays:
                 with await self._reads.backend.view(stale=True) as view:
                     if view.has_agent(*names):
                         return
-                yield replay_response([], start - 1)
+                yield progress_response(start - 1, self._watchers.members_hash)
 
     async def _start_of_last(
         self, scope: EventScope, view: StateView, start: int, end: int, count: int

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import zlib
 from bisect import bisect_right
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Collection
@@ -21,12 +22,14 @@ from dataclasses import replace
 from itertools import islice, takewhile
 from typing import Final
 
+from statehouse_cluster.interfaces import MemberStatus
+
 from statehouse_server.core import limits, system_records
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.backend import Backend, StateView
 from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.services.events import EventReader, EventScope
-from statehouse_server.rpc.wire.events import event_field, replay_response
+from statehouse_server.rpc.wire.events import event_field, progress_response, replay_response
 
 PROGRESS_INTERVAL_S = 5.0
 """The interval between progress reports to an idle watcher, unless there are many watchers."""
@@ -84,6 +87,8 @@ class WatchHub:
         self._has_work = asyncio.Event()
         self._read_through = 0
         self._reported_at_s = 0.0
+        self.members_hash = 0
+        """Identifies the members' client addresses. Updated while there are watchers."""
 
     async def run(self) -> None:
         """Serve all watchers until cancelled."""
@@ -120,6 +125,11 @@ class WatchHub:
                     # The feed has moved on while the client was reading.
                     async for message in self._catch_up(watcher):
                         yield message
+                elif watcher.through >= feed.last:
+                    self._advance(feed)
+                    watcher.through = max(watcher.through, feed.through)
+                    watcher.taken_at_s = self._pacer.now_s()
+                    yield progress_response(watcher.through, self.members_hash)
                 else:
                     self._advance(feed)
                     message, watcher.through = feed.message_after(watcher.through)
@@ -210,6 +220,7 @@ class WatchHub:
             try:
                 if now_s >= barrier_at_s:
                     barrier_at_s = now_s + _BARRIER_INTERVAL_S
+                    self.members_hash = _hash_of(self._backend.status().members)
                     await self._check_leader_contact()
                 if not self._pending_feeds:
                     with contextlib.suppress(TimeoutError):
@@ -391,6 +402,11 @@ class WatchHub:
         if not self._send_queue:
             self._has_work.clear()
         return size_bytes
+
+
+def _hash_of(members: Collection[MemberStatus]) -> int:
+    addresses = sorted(member.member.client_address for member in members)
+    return zlib.crc32(" ".join(addresses).encode())
 
 
 def _fail_all(watchers: Collection[_Watcher], error: Exception) -> None:

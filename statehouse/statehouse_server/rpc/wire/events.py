@@ -33,6 +33,11 @@ def replay_response(events: Sequence[bytes], served_at: int) -> bytes:
     return b"".join((*events, b"\x10", varint(served_at)))
 
 
+def progress_response(served_at: int, members_hash: int) -> bytes:
+    """Encode the statehouse.v2.ReplayResponse of an idle watch."""
+    return b"".join((b"\x10", varint(served_at), b"\x18", varint(members_hash)))
+
+
 def event_field(event: Event) -> bytes:
     """Encode an event as a field of a ReplayResponse."""
     body, rows, values = event.body, event.rows, event.values

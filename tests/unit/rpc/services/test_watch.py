@@ -271,3 +271,22 @@ def test_follower_sends_no_event_without_a_read_barrier(tmp_path, monkeypatch):
                 await read_through(stream, 3)
 
     run(scenario)
+
+
+def test_progress_report_identifies_the_members(tmp_path, monkeypatch):
+    monkeypatch.setattr(watch, "PROGRESS_INTERVAL_S", 0.01)
+
+    async def scenario():
+        async with serving(tmp_path) as node:
+            await node.commit(("a", "k", "1"))
+            for agent_id in ("a", "absent"):
+                stream = node.stream(
+                    "state", "Replay", namespace="ns", agent_id=agent_id, follow=True
+                )
+                await stream.read()
+                assert (await stream.read()).members_hash == watch._hash_of(
+                    node.node.status().members
+                )
+                stream.cancel()
+
+    run(scenario)
