@@ -70,7 +70,8 @@ def test_new_calls_share_the_slots_with_a_long_backlog():
             limit._waiting[waiter] = 0.0
         limit.release()
         limit.release()
-        assert await newest and await oldest
+        assert await newest
+        assert await oldest
         assert not middle.done()
 
     asyncio.run(scenario())
