@@ -76,7 +76,7 @@ class Clients:
         random, options = self._world.random, self._world.options
         for _ in range(random.randint(1, options.burst)):
             if random.random() < options.read_fraction:
-                self.read(node)
+                self.read(self._pick_reader(node))
             else:
                 self.write(node)
 
@@ -215,6 +215,13 @@ class Clients:
     def _track(self, node: SimulatedNode, request: Request) -> None:
         self.open[request] = node
         node.wake(self._world.now)
+
+    def _pick_reader(self, default: SimulatedNode) -> SimulatedNode:
+        if not self._world.options.follower_reads:
+            return default
+        return self._world.random.choice(
+            [node for node in self._world.nodes.values() if node.is_up]
+        )
 
     def _pick_node(self) -> SimulatedNode | None:
         up = [node for node in self._world.nodes.values() if node.is_up]

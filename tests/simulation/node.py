@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
+import msgspec
 from statehouse_cluster import startup
 from statehouse_cluster.disk.identity import IdentityError
 from statehouse_cluster.disk.record import JournalFailedError
@@ -202,6 +203,9 @@ class SimulatedNode:
             send_probe=lambda address, hello, done: self.links.send_probe(address, hello, done),
             clock=world.clock,
             seen=identity.peers,
+        )
+        admission.me = msgspec.structs.replace(
+            admission.me, serves_read_index=world.options.follower_reads
         )
         self.links = SimulatedLinks(self, world.network, admission)
         randomness = Random(f"{world.options.seed} {self.host} {self.incarnation}")

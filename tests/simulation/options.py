@@ -88,6 +88,9 @@ RETENTION_FROM = 5_000_000
 MAINTENANCE_FROM = 6_000_000
 """The first seed in which members move to other addresses, and slow leaders step down."""
 
+FOLLOWER_READS_FROM = 7_000_000
+"""The first seed in which followers serve linearizable reads, and stale reads rotate."""
+
 _REATTACH_DIGITS = (3, 6)
 """Seeds that end in these digits reattach the disks of removed members.
 
@@ -187,6 +190,11 @@ class Options:
     def maintenance(self) -> bool:
         """Whether members move to other addresses, and slow leaders step down."""
         return self.seed >= MAINTENANCE_FROM
+
+    @property
+    def follower_reads(self) -> bool:
+        """Whether followers serve reads. Otherwise their leader acts like an older release."""
+        return self.seed >= FOLLOWER_READS_FROM
 
 
 def draw(seed: int) -> Options:

@@ -38,7 +38,6 @@ MUST_REACH = (
     "removed disk back at its successor's address",
     "transfer requested",
     "read served during a disk write",
-    "read served by a follower",
     "retry served from its stored result",
     "commit retried after an unknown outcome",
     "user redirected to the leader",

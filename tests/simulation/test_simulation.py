@@ -18,6 +18,7 @@ from tests.simulation.options import (
     COMMON_FAULTS,
     ERASERS_FROM,
     FAULTS,
+    FOLLOWER_READS_FROM,
     HOLDERS_FROM,
     MAINTENANCE_FROM,
     PRODUCTION,
@@ -79,6 +80,13 @@ def test_leases_are_fenced_and_nothing_expires_early():
     assert run.returncode == 0, run.stdout + run.stderr
     for counter in ("holder write: rejected", "lease expired", "value expired"):
         assert counter in run.stdout
+
+
+@pytest.mark.slow
+def test_followers_serve_linearizable_reads():
+    run = simulate("--seeds", 2, "--start", FOLLOWER_READS_FROM, "--verbose")
+    assert run.returncode == 0, run.stdout + run.stderr
+    assert "read served by a follower" in run.stdout
 
 
 @pytest.mark.slow

@@ -81,6 +81,8 @@ class User:
             ClientConfig(endpoints=endpoints, timeout_s=timeout_s), SimulatedWire()
         )
         self._session._random = Random(f"{world.options.seed} {name}")
+        if not world.options.follower_reads:
+            self._session._next_reader = lambda stale: ""
         self.last_error = ""
         """The most recent error message."""
         self._seen: dict[str, Row] = {}
