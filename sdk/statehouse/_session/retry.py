@@ -79,6 +79,7 @@ class RetryState:
     """Tracks one call's attempts: their timeouts, whether to retry, and the final error."""
 
     # Class-level defaults, so that a call that succeeds immediately does not initialize them.
+    _attempt_timeout_s = ATTEMPT_TIMEOUT_S
     _backoff_s = BACKOFF_FIRST_S
     _immediate_retries = 1
     _failures = 0
@@ -98,7 +99,8 @@ class RetryState:
         uncertain: bool = False,
         attempt_timeout_s: float = ATTEMPT_TIMEOUT_S,
     ) -> None:
-        self._attempt_timeout_s = attempt_timeout_s
+        if attempt_timeout_s > self._attempt_timeout_s:
+            self._attempt_timeout_s = attempt_timeout_s
         self._rule = rule
         self._started_s = started_s
         self.deadline_s = deadline_s
