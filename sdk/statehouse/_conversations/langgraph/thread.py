@@ -269,6 +269,8 @@ async def _steps_by_commit(
     }
     applied = {step.commit_ts: [step] for group in steps.values() for step in group}
     for at, checkpoint in zip(writes, task_checkpoints, strict=True):
+        if at in by_commit:
+            continue  # The results were committed with the checkpoint that applied them.
         steps[at] = applied.get(at, [])
         if not steps[at]:
             pending = await read_pending(reader, channel, checkpoint)

@@ -131,7 +131,8 @@ class _ThreadCopier:
         for (path, task), group in groupby(writes, key=lambda write: (write.path, write.task)):
             prefix = f"{graph.writes(checkpoint_id)}{quoted(task)}/"
             numbered = [(write.idx, write.channel, write.value) for write in group]
-            await writer.put_writes(_CODEC, self._begin, graph.thread, prefix, numbered, path)
+            packed = writer.pack_writes(_CODEC, prefix, numbered, path)
+            await writer.put_writes(self._begin, graph.thread, packed)
         if (await _stored_writes(self._client, graph, checkpoint_id)) != writes:
             raise ValueError("Statehouse has different pending writes for it")
 

@@ -27,6 +27,12 @@ def of_checkpoint(checkpoint: Mapping[str, Any], metadata: Mapping[str, Any]) ->
     return reason[:_REASON_CHARS_MAX]
 
 
+def joined(of_tasks: Sequence[str], checkpoint_reason: str) -> str:
+    """Describe a checkpoint that is committed with the results of its tasks."""
+    tasks = "; ".join(dict.fromkeys(of_tasks))[:_REASON_CHARS_MAX]
+    return f"{tasks}; {checkpoint_reason}" if tasks else checkpoint_reason
+
+
 def of_writes(writes: Sequence[tuple[str, Any]], task_path: str) -> str:
     """Describe a task's result, such as `node pay failed: KeyError`."""
     node = node_of_path(task_path)[:_REASON_CHARS_MAX]

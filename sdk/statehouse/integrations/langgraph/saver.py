@@ -8,6 +8,7 @@ commit_ts, so nothing is stored twice.
 import copy
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
 from os import PathLike
 from random import Random
 from typing import Any, Final, Self
@@ -34,11 +35,12 @@ from statehouse import (
 )
 from statehouse._bridge import location_of
 from statehouse._layouts.chunks import chunk_prefixes
-from statehouse._layouts.langgraph import CHECKPOINTS, GraphKeys, delta_channels
+from statehouse._layouts.langgraph import CHECKPOINTS, GraphKeys, Packed, delta_channels
 from statehouse._layouts.names import fit
 from statehouse.errors import LostValueError
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients, HeadFile
-from statehouse.integrations.langgraph import deletion, reasons, transcripts, writer
+from statehouse.integrations.langgraph import deletion, group_commit, reasons, transcripts, writer
+from statehouse.integrations.langgraph.group_commit import CheckpointCommit, GroupCommit, TaskResult
 from statehouse.integrations.langgraph.listing import find
 from statehouse.integrations.langgraph.reader import (
     checkpoint_of,
@@ -48,7 +50,7 @@ from statehouse.integrations.langgraph.reader import (
     ordered_writes,
     read_channels,
 )
-from statehouse.integrations.langgraph.records import Codec
+from statehouse.integrations.langgraph.records import Codec, pack_records
 from statehouse.integrations.langgraph.step_inputs import StepInputs
 from statehouse.integrations.langgraph.thread_ids import check_thread_id
 from statehouse.integrations.langgraph.writer import GraphState
@@ -94,6 +96,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         self._claim: Claim | AsyncClaim | None = None
         self._indexes = Indexes()
         self._random = Random()
+        self._group_commit = GroupCommit()
         self.step_inputs = StepInputs()
         """Where `StatehouseStore` reports the reads of running steps. Not for applications."""
 
@@ -157,6 +160,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         checkpoint: Any,
         metadata: Any,
         new_versions: Any,
+        commit: CheckpointCommit | None = None,
     ) -> Config:
         graph = GraphKeys.of(config)
         await check_thread_id(client, graph.thread)
@@ -166,12 +170,22 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         inputs = self.step_inputs.take_for_checkpoint(graph, checkpoint["id"], parent_id)
         new = new.with_small_metadata(self.codec)
 
-        def begin() -> AsyncTransaction:
-            reason = reasons.of_checkpoint(checkpoint, full_metadata)
+        def begin(task_reasons: Sequence[str] = ()) -> AsyncTransaction:
+            reason = reasons.joined(task_reasons, reasons.of_checkpoint(checkpoint, full_metadata))
             run_id = str(full_metadata.get("run_id") or "")
             return self._begin(
                 client, graph.thread, reason=reason, run_id=run_id, extra=inputs.extra
             )
+
+        def begin_with_results() -> tuple[AsyncTransaction, dict[str, bytes]]:
+            # A checkpoint with inputs links to its tasks' commits, so it cannot be one of them.
+            applies_results = full_metadata.get("source") == "loop" and not inputs
+            has_room = len(checkpoint["channel_values"]) <= group_commit.CHANNELS_MAX
+            if commit is None or not (applies_results and has_room):
+                return begin(), {}
+            results = self._group_commit.take(commit, (graph, parent_id, self._claim))
+            tx = begin([result.reason for result in results])
+            return tx, {result.key: result.record for result in results}
 
         while True:
             # Only a child of the latest checkpoint may skip unchanged channels.
@@ -179,7 +193,9 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
             if state is not None and state.checkpoint_id != parent_id:
                 state = None
             try:
-                tx, state = await writer.put(client, self.codec, begin, graph, state, new, inputs)
+                tx, state = await writer.put(
+                    client, self.codec, begin, graph, state, new, inputs, begin_with_results
+                )
                 break
             except ConflictError:
                 self._states.pop(graph, None)
@@ -188,7 +204,13 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         return graph.config(checkpoint["id"])
 
     async def _put_writes(
-        self, client: AsyncStatehouse, config: Config, writes: Any, task_id: str, task_path: str
+        self,
+        client: AsyncStatehouse,
+        config: Config,
+        writes: Any,
+        task_id: str,
+        task_path: str,
+        is_async: bool = False,
     ) -> None:
         graph = GraphKeys.of(config)
         await check_thread_id(client, graph.thread)
@@ -196,19 +218,21 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         prefix = graph.task_writes(checkpoint_id, task_id)
         inputs = self.step_inputs.take_for_task(graph, checkpoint_id, task_id)
 
-        def begin() -> AsyncTransaction:
-            reason = reasons.of_writes(writes, task_path)
-            return self._begin(client, graph.thread, reason=reason, extra=inputs.extra)
-
         numbered = [
             (WRITES_IDX_MAP.get(channel, idx), channel, value)
             for idx, (channel, value) in enumerate(writes)
         ]
-        tx = await writer.put_writes(
-            self.codec, begin, graph.thread, prefix, numbered, task_path, inputs
-        )
-        if tx is not None:
-            await self._save_head(client, tx)
+        packed = writer.pack_writes(self.codec, prefix, numbered, task_path)
+        if not packed:
+            return
+        reason = reasons.of_writes(writes, task_path)
+        if is_async:
+            # Writes without a path belong to no node, and LangGraph stores them repeatedly.
+            result = _task_result(reason, packed) if task_path and not inputs else None
+            if await self._group_commit.offer(graph, (graph, checkpoint_id, self._claim), result):
+                return
+        begin = partial(self._begin, client, graph.thread, reason=reason, extra=inputs.extra)
+        await self._save_head(client, await writer.put_writes(begin, graph.thread, packed, inputs))
 
     async def _save_head(self, client: AsyncStatehouse, tx: AsyncTransaction) -> None:
         if self._head_file is not None:
@@ -330,6 +354,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
 
     async def aget_tuple(self, config: Config) -> CheckpointTuple | None:
         """The asyncio version of `get_tuple`."""
+        self._group_commit.flush(GraphKeys.of(config).thread)
         return await self._get_tuple(self._client, config)
 
     def list(
@@ -393,7 +418,8 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         self, config: Config, checkpoint: Any, metadata: Any, new_versions: Any
     ) -> Config:
         """The asyncio version of `put`."""
-        return await self._put(self._client, config, checkpoint, metadata, new_versions)
+        with self._group_commit.checkpoint(GraphKeys.of(config)) as commit:
+            return await self._put(self._client, config, checkpoint, metadata, new_versions, commit)
 
     def put_writes(self, config: Config, writes: Any, task_id: str, task_path: str = "") -> None:
         """Store a task's pending writes atomically.
@@ -413,8 +439,8 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
     async def aput_writes(
         self, config: Config, writes: Any, task_id: str, task_path: str = ""
     ) -> None:
-        """The asyncio version of `put_writes`."""
-        await self._put_writes(self._client, config, writes, task_id, task_path)
+        """The asyncio version of `put_writes`. May share the commit of a concurrent `aput`."""
+        await self._put_writes(self._client, config, writes, task_id, task_path, is_async=True)
 
     def delete_thread(self, thread_id: str) -> None:
         """Delete a thread, and remove its agent unless that has other keys.
@@ -537,6 +563,15 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
 
 def _agent_id(thread_id: Any) -> str:
     return fit(str(thread_id))
+
+
+def _task_result(reason: str, packed: Sequence[Packed]) -> TaskResult | None:
+    """Return a task's writes as a checkpoint can commit them, or None if it cannot."""
+    first = packed[0]  # Errors and interrupts come first.
+    if writer.is_error_or_interrupt(first.key) or len(first.data) > group_commit.RESULT_BYTES_MAX:
+        return None
+    records, _ = pack_records(packed, token="")
+    return TaskResult(reason, first.key, records[first.key])
 
 
 def _advance_id_clock(checkpoint_id: str) -> None:

@@ -68,6 +68,9 @@ class Inputs:
     writes: list[int] = field(default_factory=list)
     """The commits of the steps' store writes."""
 
+    def __bool__(self) -> bool:
+        return bool(self.reads or self.links or self.writes)
+
     @property
     def extra(self) -> dict[str, str]:
         """The commit's `extra` metadata, which lists the store writes of its steps."""

@@ -24,6 +24,8 @@ from statehouse.integrations.langgraph.records import (
 from statehouse.integrations.langgraph.step_inputs import NO_INPUTS, Inputs
 
 Begin = Callable[[], AsyncTransaction]
+BeginWithResults = Callable[[], tuple[AsyncTransaction, dict[str, bytes]]]
+"""Also returns the records of task results that the transaction must create, by key."""
 
 METADATA_BYTES_MAX: Final = 250_000
 _OWN_METADATA: Final = ("source", "step", "parents", "run_id", "counters_since_delta_snapshot")
@@ -86,6 +88,7 @@ async def put(
     state: GraphState | None,
     new: Checkpoint,
     inputs: Inputs = NO_INPUTS,
+    begin_with_results: BeginWithResults | None = None,
 ) -> tuple[Any, GraphState]:
     """Commit a checkpoint, and return the transaction and the graph's new state.
 
@@ -102,7 +105,7 @@ async def put(
         channels, chunks = _split_changed(codec, graph, state, new, values, f"-{checkpoint_id}")
         chunks, parts = {}, parts | chunks
     required = await write_parts(begin, thread, parts)
-    tx = begin()
+    tx, results = (begin(), {}) if begin_with_results is None else begin_with_results()
     inputs.add_to(tx, thread)
     if state is None and new.parent_id is not None:
         # If `state` is given, `explain` finds the parent through the version condition below.
@@ -115,6 +118,8 @@ async def put(
         tx.write(thread, key, part)
     for append in appends:
         tx.write(thread, append.key, append.record, if_version=append.version)
+    for key, result in results.items():
+        tx.create(thread, key, result)
     # Retention may trim deleted keys, and later checkpoints need those of delta channels.
     previous_channels = {} if state is None else state.channels
     retained = {
@@ -136,29 +141,17 @@ async def put(
 
 
 async def put_writes(
-    codec: Codec,
-    begin: Begin,
-    thread: str,
-    prefix: str,
-    writes: Sequence[Any],
-    path: str,
-    inputs: Inputs = NO_INPUTS,
+    begin: Begin, thread: str, packed: Sequence[Packed], inputs: Inputs = NO_INPUTS
 ) -> Any:
-    """Commit a task's writes, and return the transaction, or None if there are no writes.
-
-    `prefix` is the task's key prefix. Each write is an (index, channel, value) tuple.
-    """
-    if not writes:
-        return None
-    packed = _pack_writes(codec, prefix, writes, path)
+    """Commit the result of `pack_writes`, and return the transaction."""
     while True:
         records, parts = pack_records(packed, token_hex(6))
         required = await write_parts(begin, thread, parts)
         tx = begin()
         inputs.add_to(tx, thread)
         for key, value in records.items():
-            # Errors and interrupts (negative indexes) are overwritten. Otherwise the first wins.
-            write = tx.write if key.startswith(f"{prefix}-") else tx.create
+            # Errors and interrupts are overwritten. Otherwise the first wins.
+            write = tx.write if is_error_or_interrupt(key) else tx.create
             write(thread, key, value)
         _require(tx, thread, required)
         try:
@@ -209,9 +202,10 @@ def _orphaned_keys(
     return sorted(before - keys_of(graph, channels))
 
 
-def _pack_writes(codec: Codec, prefix: str, writes: Sequence[Any], path: str) -> list[Packed]:
+def pack_writes(codec: Codec, prefix: str, writes: Sequence[Any], path: str) -> list[Packed]:
     """Pack a task's writes into one record, except errors and interrupts, which may change.
 
+    `prefix` is the task's key prefix. Each write is an (index, channel, value) tuple.
     The key contains the number of writes, because a task may add some and store them all again.
     """
     packed, index, parts = [], [], []
@@ -226,6 +220,11 @@ def _pack_writes(codec: Codec, prefix: str, writes: Sequence[Any], path: str) ->
         data = b"".join([to_bytes(index), b"\n", *parts])
         packed.append(Packed(f"{prefix}+{len(index):08}", {"path": path}, data))
     return packed
+
+
+def is_error_or_interrupt(key: str) -> bool:
+    """Return whether a key from `pack_writes` is that of a write with a negative index."""
+    return key.rpartition("/")[2].startswith("-")
 
 
 def _require(tx: AsyncTransaction, thread: str, versions: Versions) -> None:

@@ -1,0 +1,110 @@
+"""Commits the results of a step's tasks together with the checkpoint that applies them.
+
+LangGraph starts `aput_writes` just before the `aput` of the next checkpoint, but calls `aput` only
+once the previous one has returned. A task's result therefore waits for that previous call, if it is
+in flight, and then for one iteration of the event loop. There is no timer, and no call returns
+before its own data is durable. See docs/decisions/0053.
+"""
+
+import asyncio
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Final
+
+from statehouse._layouts.langgraph import GraphKeys
+
+# What a checkpoint's transaction has room for, besides its chunks and deletes.
+RESULTS_MAX: Final = 100
+RESULT_BYTES_MAX: Final = 250_000
+CHANNELS_MAX: Final = 200
+
+
+@dataclass(slots=True, eq=False)
+class TaskResult:
+    """The writes of a completed task, which the next checkpoint may commit."""
+
+    reason: str
+    key: str
+    record: bytes
+    checkpoint: "CheckpointCommit | None" = None
+    """The commit that has taken it."""
+
+
+@dataclass(slots=True, eq=False)
+class CheckpointCommit:
+    """A call of `aput` that is in progress."""
+
+    graph: GraphKeys
+    results: list[TaskResult] = field(default_factory=list)
+    is_committed: bool = False
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    stop_waiting: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set once the results that wait for the next checkpoint must be sent."""
+
+
+class GroupCommit:
+    """The asyncio writes of one saver that are in progress. Several event loops may share it.
+
+    A `step` identifies the results that one checkpoint may take.
+    """
+
+    def __init__(self) -> None:
+        self._checkpoints: dict[Hashable, CheckpointCommit] = {}
+        """The latest call of each thread."""
+        self._results: dict[Hashable, list[TaskResult]] = {}
+
+    async def offer(self, graph: GraphKeys, step: Hashable, result: TaskResult | None) -> bool:
+        """Wait for the next checkpoint, and return whether it has committed the result.
+
+        Writes that need their own commit pass None. They wait as long, and so keep their order.
+        """
+        loop = asyncio.get_running_loop()
+        offered = [] if result is None else self._results.setdefault((loop, step), [])
+        if result is not None:
+            offered.append(result)
+        try:
+            previous = self._checkpoints.get((loop, graph.thread))
+            if previous is not None and previous.graph == graph:
+                await previous.stop_waiting.wait()
+            await asyncio.sleep(0)
+        finally:
+            if result is not None:
+                offered.remove(result)
+                if not offered:
+                    del self._results[loop, step]
+        if result is None or result.checkpoint is None:
+            return False
+        await result.checkpoint.ended.wait()
+        return result.checkpoint.is_committed
+
+    def flush(self, thread: str) -> None:
+        """Send a thread's waiting results, so that they precede the commits of a new (sub)graph."""
+        if checkpoint := self._checkpoints.get((asyncio.get_running_loop(), thread)):
+            checkpoint.stop_waiting.set()
+
+    @contextmanager
+    def checkpoint(self, graph: GraphKeys) -> Iterator[CheckpointCommit]:
+        """Track a call of `aput`. If the block raises, its results commit on their own."""
+        self.flush(graph.thread)
+        key = asyncio.get_running_loop(), graph.thread
+        checkpoint = self._checkpoints[key] = CheckpointCommit(graph)
+        try:
+            yield checkpoint
+            checkpoint.is_committed = True
+        finally:
+            checkpoint.ended.set()
+            checkpoint.stop_waiting.set()
+            if self._checkpoints.get(key) is checkpoint:
+                del self._checkpoints[key]
+
+    def take(self, checkpoint: CheckpointCommit, step: Hashable) -> list[TaskResult]:
+        """Add the waiting results that fit to a checkpoint, and return all that it has."""
+        size_bytes = sum(len(result.record) for result in checkpoint.results)
+        for result in self._results.get((asyncio.get_running_loop(), step), ()):
+            fits = size_bytes + len(result.record) <= RESULT_BYTES_MAX
+            if fits and result.checkpoint is None and len(checkpoint.results) < RESULTS_MAX:
+                result.checkpoint = checkpoint
+                checkpoint.results.append(result)
+                size_bytes += len(result.record)
+        return checkpoint.results
