@@ -1,27 +1,38 @@
-"""Benchmarks how much one user's abuse affects another user. Takes about two minutes.
+"""Benchmarks how much one user's abuse affects another user. Takes about three minutes per round.
 
-Each abuse gets a new node with TLS and tokens. The victim repeats a put, a get and a scan, first
-alone and then during the abuse. The abuser runs in another process, and has a quota of 50 commits
-per second: user limits cap the resources that it holds, and quotas cap its rate. With
---forwarded, there are three nodes and the abuser calls a follower.
+Each abuse gets two new clusters with TLS and tokens, each with a victim in its own process. Only
+one is abused. The other is the control: it shows what the abuse costs a user who shares nothing
+with the abuser but the machine's CPUs and disk.
+
+A victim starts 100 calls per second (puts, gets and scans) on a fixed schedule, without waiting for
+earlier calls, so a stall counts for every call that it delays. The usual p99 comes from both
+victims before the abuse, and from the control after it.
+
+The abuser runs in another process, and has a quota of 50 commits per second: user limits cap the
+resources that it holds, and quotas cap its rate. With --forwarded, each cluster has three nodes and
+the abuser calls a follower.
 """
 
 import argparse
 import multiprocessing
 import os
 import statistics
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from operator import attrgetter
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import grpc
 import psutil
 from statehouse_proto.services import V1_SERVICE
 
-from scripts.bench.results import Row
+from scripts.bench.results import Row, Target
 from scripts.bench.run import Run, log
 from statehouse import Grant, Quota, Statehouse, StatehouseError
 from tests.helpers.secure_cluster import SecureCluster
@@ -29,6 +40,11 @@ from tests.helpers.tenant import Tenant, acquire, put, rejection
 
 BASELINE_S: Final = 4.0
 ABUSE_S: Final = 12.0
+DISCONNECT_S: Final = 1.0
+"""How long to measure after the abuser has closed its connections, and so ended all its calls."""
+WARM_UP_S: Final = 0.5
+VICTIM_CALLS_PER_S: Final = 100
+VICTIM_THREADS: Final = 64
 COMMITS_PER_S: Final = 50
 OPERATIONS: Final = 100
 """Per commit of the abuser."""
@@ -102,6 +118,7 @@ ABUSES: Final[dict[str, Abuse]] = {
 
 def _abuse(name: str, address: str, credentials: dict[str, str]) -> Counter[str]:
     """Run an abuse for ABUSE_S, and count the errors that it received."""
+    time.sleep(WARM_UP_S)
     end_s = time.monotonic() + ABUSE_S
     with ExitStack() as stack:
         calls = list(ABUSES[name](lambda: stack.enter_context(Tenant(address, credentials))))
@@ -110,45 +127,82 @@ def _abuse(name: str, address: str, credentials: dict[str, str]) -> Counter[str]
         return Counter(rejection(error) for error in errors if isinstance(error, grpc.RpcError))
 
 
-class Sample(NamedTuple):
-    """What the victim saw, and the peak memory of the largest node."""
+class Victim(NamedTuple):
+    """How a worker process reaches a cluster."""
 
-    p99_ms: float
+    addresses: list[str]
+    credentials: Path
+    pids: list[int]
+
+
+class Sample(NamedTuple):
+    """What a victim saw, and the peak memory of the largest node."""
+
+    latencies_s: list[float]
     errors: int
     expiry_s: float
     """The longest lifetime of a value with a TTL of one second."""
     memory_mib: float
 
 
-def _measure(victim: Statehouse, nodes: list[psutil.Process], duration_s: float) -> Sample:
-    calls: list[Callable[[], object]] = [
-        lambda: victim.put("a", "k", 1),
-        lambda: victim.get("a", "k"),
-        lambda: victim.scan_prefix("a", "k"),
-    ]
-    latencies_s, errors, expiry_s, memory_bytes = [], 0, 0.0, 0
-    written_s = time.monotonic()
-    end_s = written_s + duration_s
-    victim.put("a", "ttl", 1, ttl=1)
-    while time.monotonic() < end_s:
-        for call in calls:
-            started_s = time.monotonic()
-            try:
-                call()
-            except StatehouseError:
-                errors += 1
-            latencies_s.append(time.monotonic() - started_s)
-        expiry_s = max(expiry_s, time.monotonic() - written_s)
-        try:
-            if victim.get("a", "ttl") is None:
-                victim.put("a", "ttl", 1, ttl=1)
-                written_s = time.monotonic()
-        except StatehouseError:
-            errors += 1
-        memory_bytes = max(memory_bytes, *[node.memory_info().rss for node in nodes])
-        time.sleep(0.005)
-    p99_s = statistics.quantiles(latencies_s, n=100, method="inclusive")[-1]
-    return Sample(p99_s * 1000, errors, expiry_s, memory_bytes / MIB)
+class _ExpiryProbe:
+    """Writes a value with a TTL of one second whenever the previous one has expired."""
+
+    def __init__(self, client: Statehouse) -> None:
+        self._client = client
+        self.longest_s = 0.0
+        self._write()
+
+    def _write(self) -> None:
+        self._written_s = time.monotonic()
+        self._client.put("a", "ttl", 1, ttl=1)
+
+    def poll(self) -> None:
+        self.longest_s = max(self.longest_s, time.monotonic() - self._written_s)
+        if self._client.get("a", "ttl") is None:
+            self._write()
+
+
+def _timed(call: Callable[[], object], due_s: float) -> tuple[float, bool]:
+    """Returns the seconds from `due_s` until the call ends, and whether it failed."""
+    try:
+        call()
+    except StatehouseError:
+        return time.monotonic() - due_s, True
+    return time.monotonic() - due_s, False
+
+
+def _measure(victim: Victim, duration_s: float) -> Sample:
+    """Warm up for WARM_UP_S, then measure for `duration_s`."""
+    started_s = time.monotonic() + WARM_UP_S
+    nodes = [psutil.Process(pid) for pid in victim.pids]
+    futures, memory_bytes = [], 0
+    with (
+        Statehouse(victim.addresses, credentials=victim.credentials) as client,
+        ThreadPoolExecutor(VICTIM_THREADS) as threads,
+    ):
+        probe = _ExpiryProbe(client)
+        calls: list[Callable[[], object]] = [
+            lambda: client.put("a", "k", 1),
+            lambda: client.get("a", "k"),
+            lambda: client.scan_prefix("a", "k"),
+            probe.poll,
+        ]
+        for call in calls * 5:
+            call()
+        started_s = max(started_s, time.monotonic())
+        for number in range(int(duration_s * VICTIM_CALLS_PER_S)):
+            due_s = started_s + number / VICTIM_CALLS_PER_S
+            if number % 10 == 0:
+                memory_bytes = max(memory_bytes, *[node.memory_info().rss for node in nodes])
+            time.sleep(max(0, due_s - time.monotonic()))
+            futures.append(threads.submit(_timed, calls[number % len(calls)], due_s))
+    latencies_s, failures = zip(*[future.result() for future in futures], strict=True)
+    return Sample(list(latencies_s), sum(failures), probe.longest_s, memory_bytes / MIB)
+
+
+def _p99_ms(latencies_s: list[float]) -> float:
+    return statistics.quantiles(latencies_s, n=100, method="inclusive")[-1] * 1000
 
 
 def _prepare(cluster: SecureCluster, name: str) -> str:
@@ -166,24 +220,69 @@ def _prepare(cluster: SecureCluster, name: str) -> str:
     return (followers or cluster.nodes)[0].client_address
 
 
-def _rows(run: Run, name: str, pool: ProcessPoolExecutor) -> Iterator[Row]:
-    with SecureCluster(run.directory / name, nodes=3 if run.options.forwarded else 1) as cluster:
+@contextmanager
+def _cluster(run: Run, name: str) -> Iterator[tuple[Victim, Callable[[], Counter[str]]]]:
+    """Start a cluster. Yields its victim, and a function that abuses it."""
+    directory = Path(tempfile.mkdtemp(dir=run.directory))
+    with SecureCluster(directory, nodes=3 if run.options.forwarded else 1) as cluster:
         address = _prepare(cluster, name)
-        nodes = [psutil.Process(node.pid()) for node in cluster.nodes]
-        with cluster.client("victim") as victim:
-            _measure(victim, nodes, 0.5)  # Warm up.
-            usual = _measure(victim, nodes, BASELINE_S)
-            abuse = pool.submit(_abuse, name, address, cluster.credentials("guest"))
-            during = _measure(victim, nodes, ABUSE_S)
-        log(f"{name}: the abuser's errors were {dict(abuse.result())}")
-    for field, metric, unit in (
-        ("errors", "the victim's errors", ""),
-        ("p99_ms", "the victim's p99", "ms"),
-        ("expiry_s", "lifetime of a 1 s TTL", "s"),
-        ("memory_mib", "node memory", "MiB"),
+        victim = Victim(
+            [node.client_address for node in cluster.nodes],
+            directory / "certs/victim.toml",
+            [node.pid() for node in cluster.nodes],
+        )
+        yield victim, partial(_abuse, name, address, cluster.credentials("guest"))
+
+
+class Round(NamedTuple):
+    """The result of running one abuse once."""
+
+    usual_p99_ms: float
+    abused: Sample
+    control: Sample
+
+
+def _round(run: Run, name: str, pool: ProcessPoolExecutor) -> Round:
+    baseline = partial(_measure, duration_s=BASELINE_S)
+    with _cluster(run, name) as (bystander, _):
+        with _cluster(run, name) as (victim, abuse):
+            victims = victim, bystander
+            usual = list(pool.map(baseline, victims))
+            errors = pool.submit(abuse)
+            abused, control = pool.map(
+                partial(_measure, duration_s=ABUSE_S + DISCONNECT_S), victims
+            )
+            log(f"{name}: the abuser's errors were {dict(errors.result())}")
+        # Not on the abused cluster, whose remaining work would raise the baseline.
+        usual.append(pool.submit(baseline, bystander).result())
+    latencies_s = [latency_s for sample in usual for latency_s in sample.latencies_s]
+    return Round(_p99_ms(latencies_s), abused, control)
+
+
+def _rows(name: str, rounds: list[Round]) -> Iterator[Row]:
+    def columns(metric: Callable[[Sample], float]) -> dict[str, list[float]]:
+        return {
+            "Abused": [metric(result.abused) for result in rounds],
+            "Control": [metric(result.control) for result in rounds],
+        }
+
+    end = int(ABUSE_S * VICTIM_CALLS_PER_S)
+    p99s_ms = columns(lambda sample: _p99_ms(sample.latencies_s[:end]))
+    p99s_ms["Usual"] = [result.usual_p99_ms for result in rounds]
+    yield Row(f"{name}: p99", "ms", p99s_ms, Target(3, "Usual"))
+    for metric_name, unit, metric, target in (
+        ("errors", "", attrgetter("errors"), Target(0)),
+        ("node memory", "MiB", attrgetter("memory_mib"), Target(400)),
+        ("lifetime of a 1 s TTL", "s", attrgetter("expiry_s"), None),
     ):
-        samples = {"During the abuse": [getattr(during, field)], "Before": [getattr(usual, field)]}
-        yield Row(f"{name}: {metric}", unit, samples)
+        yield Row(f"{name}: {metric_name}", unit, columns(metric), target)
+    slowest_ms = columns(lambda sample: max(sample.latencies_s) * 1000)
+    yield Row(f"{name}: slowest call, including the disconnect", "ms", slowest_ms)
+
+
+def _idle(duration_s: float) -> None:
+    """Occupy a worker process, which must import this module first."""
+    time.sleep(duration_s)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -192,7 +291,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def measure(run: Run) -> Iterator[Row]:
-    pool = run.enter(ProcessPoolExecutor(1, multiprocessing.get_context("spawn")))
-    pool.submit(put, "", "").result()  # Finish its imports before measuring.
+    pool = run.enter(ProcessPoolExecutor(3, multiprocessing.get_context("spawn")))
+    list(pool.map(_idle, [1.0] * 3))  # Start all three processes before measuring.
     for name in run.options.abuses:
-        yield from _rows(run, name, pool)
+        yield from _rows(name, [_round(run, name, pool) for _ in range(run.rounds)])
