@@ -243,18 +243,20 @@ class ExpiryWorker:
             self._leases.renew(*self._renewals.popleft())
 
     async def _run(self) -> None:
-        stall_deadline_s = self._loop.time()
+        stall_deadline_s, commit_s = self._loop.time(), 0.0
         while True:
             if self._is_loading or self._loop.time() > stall_deadline_s + _STALL_S:
                 await self._load_leases()
             with self._store.view() as view:
                 self._apply_renewals()
                 leases = self._leases.take_expired(view, self._loop.time())
-                values = await self._backlog.next_batch(view.timers, self._store.now_us())
+                values = await self._backlog.next_batch(view.timers, self._store.now_us(), commit_s)
+            proposed_s = self._loop.time()
             # Leases first, because clients may be waiting for them.
             has_progress = bool(leases) and await self._propose(leases)
             if values and not self._clock_problem():
                 has_progress |= await self._propose(values)
+            commit_s = self._loop.time() - proposed_s
             delay_s = 0.0 if has_progress else self._leases.delay_s(self._loop.time())
             stall_deadline_s = self._loop.time() + delay_s
             await asyncio.sleep(delay_s)

@@ -11,8 +11,11 @@ from statehouse_server.storage.mvcc.timers import StoredTimers
 
 _PRIORITY_MAX: Final = 64
 """How many of a user's newly due values may overtake the backlog in each round."""
-_THROTTLED_BATCH_MAX: Final = 16
-"""The batch size for a user over the limit. Other users' commits wait behind each batch."""
+_BATCH_MIN: Final = 16
+_VALUES_PER_S: Final = 10_000
+"""The rate at which a backlog drains."""
+_RESTART_US: Final = 500_000
+"""How often the search for the oldest values restarts from the beginning."""
 _SCAN_ROWS_MAX: Final = 16_384
 _YIELD_ROWS: Final = 128
 
@@ -30,19 +33,37 @@ class ExpiryBacklog:
         self._scans: deque[tuple[Expiration, Counter[str]]] = deque()
         """The last value of each scan, and how many of its values joined the backlog."""
         self._scanned: Expiration | None = None
+        self._resume_after: Expiration | None = None
+        self._restarted_us = 0
 
-    async def next_batch(self, timers: StoredTimers, now_us: int) -> list[Expiration]:
-        """Return the values to expire next, up to the limit for one command."""
-        due = takewhile(lambda row: row[0].number <= now_us, timers.expiries_with_users())
-        oldest = list(islice(due, limits.EXPIRATIONS_MAX))
-        self._drop_scans_before(oldest[0][0] if oldest else None)
-        if len(oldest) < limits.EXPIRATIONS_MAX:
-            return [expiration for expiration, _ in oldest]
-        batch = dict.fromkeys(await self._scan(timers, now_us))
-        if self.counts[oldest[0][1]] > limits.USER_EXPIRY_BACKLOG_MAX:
-            del oldest[_THROTTLED_BATCH_MAX:]
-        batch.update(dict.fromkeys(expiration for expiration, _ in oldest))
+    async def next_batch(
+        self, timers: StoredTimers, now_us: int, previous_commit_s: float
+    ) -> list[Expiration]:
+        """Return the values to expire next.
+
+        Clients' commits wait behind each batch, so it is only as large as the drain rate requires,
+        given how long the previous batch took to commit.
+        """
+        count = min(max(_BATCH_MIN, int(previous_commit_s * _VALUES_PER_S)), limits.EXPIRATIONS_MAX)
+        oldest = self._oldest(timers, now_us, count)
+        self._drop_scans_before(oldest[0] if oldest else None)
+        if len(oldest) < count:
+            return oldest
+        batch = dict.fromkeys(await self._scan(timers, now_us) + oldest)
         return list(batch)[: limits.EXPIRATIONS_MAX]
+
+    def _oldest(self, timers: StoredTimers, now_us: int, count: int) -> list[Expiration]:
+        """Return up to `count` due values.
+
+        Seeking past the rows of deleted values takes milliseconds, so this usually resumes at the
+        previous batch. A restart finds values whose commit was slower than their TTL.
+        """
+        if abs(now_us - self._restarted_us) >= _RESTART_US:
+            self._resume_after, self._restarted_us = None, now_us
+        values = (value for value, _ in timers.expiries_with_users(self._resume_after))
+        oldest = list(islice(takewhile(lambda value: value.number <= now_us, values), count))
+        self._resume_after = Expiration(b"", oldest[0].number) if oldest else None
+        return oldest
 
     async def _scan(self, timers: StoredTimers, now_us: int) -> list[Expiration]:
         """Examine the values that became due, and return those that overtake the backlog."""
