@@ -102,6 +102,9 @@ class ResponseBudget:
         self.hold(account, len(message))
         try:
             await context.write(message)
+        except grpc.aio.InternalError:
+            # The connection has closed, and gRPC has not cancelled this task yet.
+            raise asyncio.CancelledError from None
         finally:
             self.hold(account, -len(message))
             del self._writes[deadline]

@@ -2,7 +2,8 @@
 
 Long reads are time-sliced: one runs for a turn of about 2 ms, then yields to every other call.
 While commits are in flight, a read that has already run for 0.2 s is throttled to a tenth of the
-time, so that reading the whole history has little effect on writers.
+time, so that reading the whole history has little effect on writers. Users take turns in
+round-robin order, so a user gains nothing by starting more reads.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
+from statehouse_server.rpc.backpressure.response_budget import Account, ResponseBudget
 
 TURN_S: Final = 0.002
 """The length of a turn: how long a read runs before it yields to other calls."""
@@ -51,7 +52,8 @@ class Pacer:
         self.wait_for_capacity = response_budget.wait_for_capacity
         self.wait_for_share = response_budget.wait_for_share
         self._is_locked = False
-        self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
+        self._queues: dict[Account, list[tuple[int, int, asyncio.Future[None]]]] = {}
+        """A heap of waiting reads for each user. The first user is served next."""
         self._positions = itertools.count()
         self._throttle_until_s = 0.0
         self._commit_credit_s = 0.0
@@ -81,8 +83,9 @@ class Pacer:
             return False
         if self._is_locked:
             future = asyncio.get_running_loop().create_future()
+            queue = self._queues.setdefault(self._response_budget.account(), [])
             # A read that waits again keeps its position, so the second number breaks ties.
-            heapq.heappush(self._waiting, (position, self.position(), future))
+            heapq.heappush(queue, (position, self.position(), future))
             try:
                 await asyncio.wait((future,), timeout=KEEPALIVE_INTERVAL_S)
             except asyncio.CancelledError:
@@ -120,9 +123,13 @@ class Pacer:
         )
 
     def release(self) -> None:
-        """Pass the turn to the first read in the queue."""
-        while self._waiting:
-            _, _, future = heapq.heappop(self._waiting)
+        """Pass the turn to the first read of the next user."""
+        while self._queues:
+            account = next(iter(self._queues))
+            queue = self._queues.pop(account)
+            _, _, future = heapq.heappop(queue)
+            if queue:
+                self._queues[account] = queue
             if not future.done():
                 future.set_result(None)
                 return

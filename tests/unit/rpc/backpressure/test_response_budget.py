@@ -2,6 +2,7 @@
 
 import asyncio
 
+import grpc
 import pytest
 from statehouse_server.core import limits
 from statehouse_server.rpc.backpressure import response_budget
@@ -115,3 +116,14 @@ def test_call_of_a_client_that_never_reads_is_ended(monkeypatch):
             assert not await stalled
 
     asyncio.run(scenario())
+
+
+def test_write_to_a_closed_connection_is_a_cancellation_and_not_an_internal_error():
+    class Disconnected(Client):
+        async def write(self, message):
+            raise grpc.aio.InternalError('Failed "execute_batch"')
+
+    budget = ResponseBudget(pytest.fail)
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(send(budget, Disconnected("gone", reads=False), b"x"))
+    assert budget.unsent_bytes == 0

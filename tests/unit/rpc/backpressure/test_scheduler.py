@@ -1,6 +1,7 @@
 """Long reads take turns, and are throttled after a while if commits are in flight."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 from statehouse_server.rpc.backpressure import scheduler
@@ -208,3 +209,19 @@ def test_a_cancelled_read_passes_its_turn_on():
         assert await first.resume()
 
     asyncio.run(scenario())
+
+
+def test_user_with_many_reads_does_not_delay_the_read_of_another(clock):
+    budget, finished = ResponseBudget(print), []
+
+    async def read_as(pacer, user):
+        budget.charge_to(SimpleNamespace(tenant=user))
+        await read(pacer, clock, 1, 0.002)
+        finished.append(user)
+
+    async def scenario():
+        pacer = Pacer(lambda: False, budget, now_s=clock, cpu_time_s=clock)
+        await asyncio.gather(*[read_as(pacer, user) for user in ["eve"] * 100 + ["ada"]])
+
+    asyncio.run(scenario())
+    assert finished.index("ada") == 2
