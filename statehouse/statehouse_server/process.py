@@ -18,8 +18,10 @@ _OPEN_FILES = 65_536
 _SWITCH_S = 0.001
 """The GIL switch interval. The Raft thread needs the GIL after each message and fsync, so with
 Python's default of 5 ms a busy event loop delays every commit."""
-_YOUNG_OBJECTS_MAX = 20_000
-"""Allocations between garbage collections; Python's default is 700."""
+_GC_THRESHOLDS = 4000, 0, 250
+"""The thresholds of `gc.set_threshold`. A collection pauses all threads for about 0.5 ms per 1,000
+objects, so the two young generations stay small. A full collection follows every two million
+new objects."""
 _BACKWARD_STEP_US_MAX = 60_000_000
 
 
@@ -63,7 +65,7 @@ def _make_garbage_collection_rare() -> None:
     """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(_YOUNG_OBJECTS_MAX, 20, 20)
+    gc.set_threshold(*_GC_THRESHOLDS)
 
 
 def connections_max() -> int:

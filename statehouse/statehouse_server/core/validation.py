@@ -34,9 +34,9 @@ _TOMBSTONE, _JSON, _BYTES = Kind.TOMBSTONE.value, Kind.JSON.value, Kind.BYTES.va
 _KINDS = frozenset(kind.value for kind in Kind)
 _ACTIONS = frozenset({Action.WRITE, Action.APPEND, Action.ADD, Action.CREATE})
 _EXPECTATIONS = frozenset(expectation.value for expectation in Expectation)
-_is_simple_name = re.compile(r"[ -~]{1,256}").fullmatch
+_is_simple_name = re.compile(r"[ -~]{1,256}+").fullmatch
 # Matches three newline-terminated names at once; a simple name contains no newline.
-_is_simple_key = re.compile(r"(?:[ -~]{1,256}\n){3}").fullmatch
+_is_simple_key = re.compile(r"(?:[ -~]{1,256}+\n){3}").fullmatch
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 # Possessive, so that no input causes backtracking.
 _NESTING = re.compile(rb'"(?:[^"\\]|\\.)*+"?|([\[{])|([\]}])', re.DOTALL)
@@ -360,7 +360,8 @@ def check_name(name: str, path: str, field: str = "") -> None:
     size_bytes = _text_bytes(name, path + field)
     if size_bytes > limits.NAME_BYTES_MAX:
         raise _too_large(path + field, "name_bytes_max", size_bytes)
-    match = _CONTROL.search(name)
+    # The search takes more than twice as long as `isprintable`.
+    match = None if name.isprintable() else _CONTROL.search(name)
     if match is not None:
         raise invalid_argument(
             f"{path}{field} contains the control character {match.group()!r}; remove it"
