@@ -14,6 +14,7 @@ the abuser calls a follower.
 """
 
 import argparse
+import gc
 import multiprocessing
 import os
 import statistics
@@ -175,6 +176,7 @@ def _timed(call: Callable[[], object], due_s: float) -> tuple[float, bool]:
 def _measure(victim: Victim, duration_s: float) -> Sample:
     """Warm up for WARM_UP_S, then measure for `duration_s`."""
     started_s = time.monotonic() + WARM_UP_S
+    gc.freeze()  # A full collection would pause the victim itself for 100 ms.
     nodes = [psutil.Process(pid) for pid in victim.pids]
     futures, memory_bytes = [], 0
     with (

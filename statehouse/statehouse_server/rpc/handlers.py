@@ -42,6 +42,9 @@ _Result = TypeVar("_Result")
 _DELAY_S_MAX = 1.0
 _DELAYED_MAX = 1024
 """The maximum number of quota errors that are delayed concurrently."""
+_UNADMITTED_DELAYED_MAX = 64
+"""The same for calls beyond `user_calls_max`. A delayed call stays open, which is what that limit
+bounds, and hundreds of them lengthen garbage collection pauses."""
 _PAUSE_S_MAX = 4.0
 """The longest pause of a throttled stream. After a longer one, the client would time out."""
 _CALL_TIME_S_MAX = limits.CALL_TIME_MS_MAX / 1000
@@ -215,12 +218,12 @@ class Handlers:
         if self._request_budget is not None:
             self._request_budget.record_delivery(client, payload)
 
-    async def _delay(self, failure: RequestError) -> None:
+    async def _delay(self, failure: RequestError, delayed_max: int = _DELAYED_MAX) -> None:
         """Delay a quota error until the quota has refilled.
 
         An error costs nearly as much as a response, so immediate retries would slow other clients.
         """
-        if failure.retry_after_ms and self._delayed < _DELAYED_MAX:
+        if failure.retry_after_ms and self._delayed < delayed_max:
             self._delayed += 1
             try:
                 # Each waits longer than the one before, so that they do not all return at once.
@@ -252,7 +255,7 @@ class Handlers:
             else:
                 self._response_budget.charge_to(caller)
                 return await handle(caller)
-        await self._delay(failure)
+        await self._delay(failure, _UNADMITTED_DELAYED_MAX)
         return await abort_call(context, failure, prefix)
 
     def _authorize(self, caller: Caller, method: Method, request: Any) -> None:
