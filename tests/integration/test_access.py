@@ -7,9 +7,11 @@ import time
 from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from unittest import mock
 
 import grpc
 import pytest
+from statehouse._session.endpoints import Endpoints
 from statehouse._transport import channel
 from statehouse.cli.main import run
 from statehouse.formatting import format_ts
@@ -285,7 +287,11 @@ def test_quota_throttles_only_its_user(secure):
             assert 0 < error.retry_after_s <= 0.6
 
             def rejected_watcher():
-                with closing(throttled.replay("bill-9", follow=True)) as stream:
+                # The quota applies per node, so both watches go to the leader.
+                with (
+                    mock.patch.object(Endpoints, "next_reader", return_value=""),
+                    closing(throttled.replay("bill-9", follow=True)) as stream,
+                ):
                     next(stream)
                     try:
                         next(short_timeout.replay("bill-9", follow=True))

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from functools import partial
 
 import pytest
+from statehouse._session.endpoints import Endpoints
 from statehouse._session.retry import RetryState
 from statehouse._sync.client import Statehouse
 
@@ -16,8 +17,12 @@ from tests.helpers.served_node import run, serving
 
 
 @pytest.fixture
-def fake():
-    """Three fake nodes, with n1 as the leader."""
+def fake(monkeypatch):
+    """Three fake nodes, with n1 as the leader. It also has the first turn to serve reads."""
+    next_reader = Endpoints.next_reader
+    monkeypatch.setattr(
+        Endpoints, "next_reader", lambda self, now_s, _random: next_reader(self, now_s, lambda: 0.0)
+    )
     cluster = FakeCluster()
     yield cluster
     cluster.stop()

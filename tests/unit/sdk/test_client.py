@@ -189,11 +189,25 @@ class TestReads:
         assert view.get_state("a", "k").value == 1
         assert view.list_keys("a") == ["k"]
 
-    def test_stale_reads_stick_to_one_node(self, client, fake):
+    def test_consecutive_stale_reads_share_a_node(self, client, fake):
         put(client, "k", 1)
         for _ in range(6):
             assert client.get_state("a", "k", stale=True).value == 1
         assert sorted(node.count("Get") for node in fake.nodes) == [0, 0, 6]
+
+    def test_nodes_take_turns_to_serve_stale_reads(self, client, fake, monkeypatch):
+        monkeypatch.setattr("statehouse._session.endpoints.READS_PER_NODE", 2)
+        put(client, "k", 1)
+        for _ in range(6):
+            assert client.get_state("a", "k", stale=True).value == 1
+        assert [node.count("Get") for node in fake.nodes] == [2, 2, 2]
+
+    def test_historical_read_skips_followers_of_an_older_release(self, client, fake):
+        put(client, "k", 1)
+        fake.elect(fake.nodes[2])
+        for _ in range(6):
+            assert client.get_state("a", "k", at=1).value == 1
+        assert [node.count("Get") for node in fake.nodes] == [1, 1, 6]
 
     def test_stale_reads_are_monotonic_when_nodes_lag(self, client, fake):
         for value in (1, 2, 3):
