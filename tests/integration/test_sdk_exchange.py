@@ -4,6 +4,7 @@ import threading
 from collections.abc import Callable
 
 from statehouse._session.session import Session
+from statehouse._transport import framing
 from statehouse.testing import LocalCluster
 
 from statehouse import ConflictError, Get, Statehouse, TooLargeError, TransactionError
@@ -183,3 +184,19 @@ def test_status_is_called_only_if_the_members_differ(
         client.put(agent_id, "k", 2)
         client.put(agent_id, "k", 3)
         assert calls == ["Status"]
+
+
+def test_a_repeated_scan_skips_the_exchange_while_it_is_long(
+    cluster: LocalCluster, agent_id: str, monkeypatch
+) -> None:
+    fields, encode = [], framing.encode
+    monkeypatch.setattr(framing, "encode", lambda *call: fields.append(call[1]) or encode(*call))
+    with Statehouse(cluster.endpoints) as client:
+        client.put(agent_id, "last", 1)
+        scans_on_exchange = []
+        for value in (b"x" * 300_000, b"x" * 400_000, b"short", b"shorter"):
+            client.put(agent_id, "first", value)
+            fields.clear()
+            assert [result.value for result in client.scan_prefix(agent_id, "")] == [value, 1]
+            scans_on_exchange.append("scan" in fields)
+        assert scans_on_exchange == [True, False, False, True]

@@ -70,6 +70,9 @@ _SPECS: Final = {
 _SHORT_CALLS: Final = frozenset({"Commit", "Get"})
 """Their latency shows how busy the cluster is, rather than how much was asked for."""
 
+LONG_READS_MAX: Final = 10_000
+"""How many long reads a session remembers."""
+
 MEMBERS_AGE_S_MAX: Final = 5.0
 """How often the member list is refreshed. All members may be replaced while a client is open."""
 
@@ -134,6 +137,8 @@ class Session:
         self._epoch: int | None = None
         self._seen_ts = 0
         """The highest commit_ts of any stale read."""
+        self._long_reads: set[int] = set()
+        """The hashes of requests whose last result had several messages."""
         self._members_hash = 0
         self._members_learned_s = time.monotonic()
         self._members_expire_s = self._members_learned_s + MEMBERS_AGE_S_MAX
@@ -259,14 +264,17 @@ class Session:
     async def collect(self, request: Any) -> list[Any]:
         """Return all messages of a finite stream from one attempt, so they share one commit_ts.
 
-        A short result arrives on the exchange, which saves opening a stream.
+        A short result arrives on the exchange, which saves opening a stream. A node discards a long
+        one, so a repeated long read, such as that of a growing conversation, skips the exchange.
         """
         name = method_of(request)
         retry = self.retry_state(name)
         stale = is_stale(request)
+        request_hash = hash((name, request.SerializeToString()))
+        may_be_short = name in FIELDS and request_hash not in self._long_reads
 
         async def attempt(address: str, spec: CallSpec, request: Any, *limits: float) -> list[Any]:
-            if name in FIELDS and self._transport.has_exchange:
+            if may_be_short and self._transport.has_exchange:
                 response = await self._transport.call(address, spec, request, *limits)
                 if response is not None:
                     if stale:
@@ -282,6 +290,12 @@ class Session:
         messages: list[Any] = await self.unary(
             name, request, stale=stale, retry=retry, attempt=attempt
         )
+        if len(messages) <= 1:
+            self._long_reads.discard(request_hash)
+        elif may_be_short:
+            if len(self._long_reads) >= LONG_READS_MAX:
+                self._long_reads.clear()
+            self._long_reads.add(request_hash)
         return messages
 
     async def call_node(self, name: str, address: str, request: Any, timeout_s: float) -> Any:
