@@ -150,9 +150,10 @@ class RetryState:
         if not failure.retry or self._may_have_executed(failure):
             raise self._final_error(failure, failure.error) from None
         if failure.timed_out and not self._is_shortened:
-            self._timeout_error = failure.error
-        # If the leader is too slow, a follower's redirect to it does not explain the failure.
-        latest_error = (self._timeout_error if failure.leader_address else None) or failure.error
+            self._timeout_error = self._timeout_error or failure.error
+        # If the leader is too slow, redirects and timeouts of other nodes do not explain that.
+        is_secondary = failure.leader_address or failure.timed_out
+        latest_error = (self._timeout_error if is_secondary else None) or failure.error
         delay_s = self._delay_s()
         if isinstance(failure.error, errors.OverloadedError):
             delay_s = max(delay_s, failure.error.retry_after_s)

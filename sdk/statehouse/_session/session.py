@@ -139,7 +139,6 @@ class Session:
         """The highest commit_ts of any stale read."""
         self._long_reads: set[int] = set()
         """The hashes of requests whose last result had several messages."""
-        self._members_hash = 0
         self._members_learned_s = time.monotonic()
         self._members_expire_s = self._members_learned_s + MEMBERS_AGE_S_MAX
         self._probe_at_s = self._probe_interval_s = 0.0
@@ -363,7 +362,9 @@ class Session:
                                 limit.release()
                             responded = True
                             self.note_success(address, as_leader=not (stale or reader))
-                        await self._follow_members(address, getattr(response, "members_hash", 0))
+                        checksum = getattr(response, "members_checksum", 0)
+                        if not checksum or checksum != members.checksum(self._endpoints.members):
+                            await self.refresh_members(address)
                         items = position.new_items(response)
                         if items is not None:
                             yield items
@@ -623,18 +624,12 @@ class Session:
                     "STATEHOUSE_URL, or stop the one that was replaced"
                 )
 
-    async def _follow_members(self, address: str, members_hash: int) -> None:
-        """Like `refresh_members`, unless a watch reports that the members are unchanged."""
-        is_unchanged = members_hash and members_hash == self._members_hash
-        if not is_unchanged and await self.refresh_members(address):
-            self._members_hash = members_hash
-
-    async def refresh_members(self, address: str) -> bool:
-        """Refresh an outdated member list from a node that has just responded. True if done."""
+    async def refresh_members(self, address: str) -> None:
+        """Refresh an outdated member list from a node that has just responded."""
         now_s = time.monotonic()
         with self._lock:
             if now_s < self._members_expire_s:
-                return False
+                return
             self._members_learned_s, self._members_expire_s = now_s, now_s + MEMBERS_AGE_S_MAX
             should_probe = self._endpoints.is_forwarding and now_s >= self._probe_at_s
             if should_probe:
@@ -648,14 +643,13 @@ class Session:
                 "Status", cluster.StatusRequest(), address, MEMBERS_TIMEOUT_S
             )
         except FailedAttempt:
-            return False
+            return
         # A node without a leader may have been removed, or be out of date.
         if status.leader_name:
             self.learn_members([member.client_address for member in status.members])
             if should_probe and status.leader_address:
                 round_trip_s = time.monotonic() - now_s
                 await self._probe_leader(status.leader_address, 2 * round_trip_s + PROBE_SLACK_S)
-        return bool(status.leader_name)
 
     def _has_same_members(self, address: str) -> bool:
         """Return whether the node's replies show that this client's member list is current."""

@@ -2254,10 +2254,10 @@ class ReplayResponse(_message.Message):
 
     EVENTS_FIELD_NUMBER: _builtins.int
     SERVED_AT_FIELD_NUMBER: _builtins.int
-    MEMBERS_HASH_FIELD_NUMBER: _builtins.int
+    MEMBERS_CHECKSUM_FIELD_NUMBER: _builtins.int
     served_at: _builtins.int
     """All events in scope up to this commit_ts have been sent. A watcher resumes after it."""
-    members_hash: _builtins.int
+    members_checksum: _builtins.int
     """In the progress reports of a watch: changes with the members' client addresses, so that an idle
     client need not poll Status. 0: unknown.
     """
@@ -2268,11 +2268,11 @@ class ReplayResponse(_message.Message):
         *,
         events: _abc.Iterable[Global___Event] | None = ...,
         served_at: _builtins.int = ...,
-        members_hash: _builtins.int = ...,
+        members_checksum: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "members_hash", b"members_hash", "served_at", b"served_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "members_checksum", b"members_checksum", "served_at", b"served_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

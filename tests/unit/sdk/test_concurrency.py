@@ -29,8 +29,11 @@ def test_limit_halves_once_per_round_trip_down_to_a_minimum():
         limit.record_response(0.0, 1.0)
     assert limit.limit == LIMIT_FIRST / 2
     for started_s in range(1, 10):
-        limit.record_overload(started_s, started_s + 1)
+        limit.record_response(started_s, started_s + 1)
     assert limit.limit == LIMIT_MIN
+    for started_s in range(10, 20):
+        limit.record_overload(started_s, started_s + 1)
+    assert limit.limit == 1
 
 
 def test_distant_cluster_is_not_mistaken_for_a_congested_one():

@@ -104,7 +104,7 @@ class Replays:
                 with await self._reads.backend.view(stale=True) as view:
                     if view.has_agent(*names):
                         return
-                yield progress_response(start - 1, self._watchers.members_hash)
+                yield progress_response(start - 1, self._watchers.members_checksum)
 
     async def _start_of_last(
         self, scope: EventScope, view: StateView, start: int, end: int, count: int

@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import zlib
 from bisect import bisect_right
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Collection
@@ -23,6 +22,7 @@ from itertools import islice, takewhile
 from typing import Final
 
 from statehouse_cluster.interfaces import MemberStatus
+from statehouse_proto.members import checksum
 
 from statehouse_server.core import limits, system_records
 from statehouse_server.core.errors import Reason, RequestError
@@ -87,7 +87,7 @@ class WatchHub:
         self._has_work = asyncio.Event()
         self._read_through = 0
         self._reported_at_s = 0.0
-        self.members_hash = 0
+        self.members_checksum = 0
         """Identifies the members' client addresses. Updated while there are watchers."""
 
     async def run(self) -> None:
@@ -129,7 +129,7 @@ class WatchHub:
                     self._advance(feed)
                     watcher.through = max(watcher.through, feed.through)
                     watcher.taken_at_s = self._pacer.now_s()
-                    yield progress_response(watcher.through, self.members_hash)
+                    yield progress_response(watcher.through, self.members_checksum)
                 else:
                     self._advance(feed)
                     message, watcher.through = feed.message_after(watcher.through)
@@ -220,7 +220,7 @@ class WatchHub:
             try:
                 if now_s >= barrier_at_s:
                     barrier_at_s = now_s + _BARRIER_INTERVAL_S
-                    self.members_hash = _hash_of(self._backend.status().members)
+                    self.members_checksum = _checksum_of(self._backend.status().members)
                     await self._check_leader_contact()
                 if not self._pending_feeds:
                     with contextlib.suppress(TimeoutError):
@@ -404,9 +404,8 @@ class WatchHub:
         return size_bytes
 
 
-def _hash_of(members: Collection[MemberStatus]) -> int:
-    addresses = sorted(member.member.client_address for member in members)
-    return zlib.crc32(" ".join(addresses).encode())
+def _checksum_of(members: Collection[MemberStatus]) -> int:
+    return checksum(member.member.client_address for member in members)
 
 
 def _fail_all(watchers: Collection[_Watcher], error: Exception) -> None:

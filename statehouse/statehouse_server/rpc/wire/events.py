@@ -33,9 +33,9 @@ def replay_response(events: Sequence[bytes], served_at: int) -> bytes:
     return b"".join((*events, b"\x10", varint(served_at)))
 
 
-def progress_response(served_at: int, members_hash: int) -> bytes:
+def progress_response(served_at: int, members_checksum: int) -> bytes:
     """Encode the statehouse.v2.ReplayResponse of an idle watch."""
-    return b"".join((b"\x10", varint(served_at), b"\x18", varint(members_hash)))
+    return b"".join((b"\x10", varint(served_at), b"\x18", varint(members_checksum)))
 
 
 def event_field(event: Event) -> bytes:

@@ -284,7 +284,7 @@ def test_progress_report_identifies_the_members(tmp_path, monkeypatch):
                     "state", "Replay", namespace="ns", agent_id=agent_id, follow=True
                 )
                 await stream.read()
-                assert (await stream.read()).members_hash == watch._hash_of(
+                assert (await stream.read()).members_checksum == watch._checksum_of(
                     node.node.status().members
                 )
                 stream.cancel()
