@@ -35,6 +35,9 @@ async def _main(address: str, threads: int, client_count: int, reads_per_client:
             for _ in range(client_count)
         ]
         dataset = Dataset(threads)
+        # One process cannot open a thousand connections at once within the connect timeout.
+        for client in clients:
+            await client.health()
         await asyncio.gather(*(_read(client, dataset, reads_per_client) for client in clients))
         print("done", flush=True)
         await asyncio.to_thread(sys.stdin.read)
