@@ -17,7 +17,6 @@ from typing import Final
 
 from statehouse_cluster.settings import ClusterSettings
 
-from statehouse_server.core import limits
 from statehouse_server.core.codec import Head
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.logs import Log
@@ -31,6 +30,8 @@ _log = Log("backup")
 _PREFIX: Final = "copy-"
 _KEEPALIVE_S: Final = 0.5
 _STALLED_S: Final = 60.0
+_CHUNK_BYTES: Final = 1024 * 1024
+"""Each chunk costs two thread switches and a message."""
 _FINGERPRINTED_BYTES: Final = 16 * 1024
 """An SST file ends with its properties, which identify its database and file number."""
 _TABLE: Final = ".sst"
@@ -140,8 +141,8 @@ def _fingerprint(path: Path) -> bytes:
 
 
 def _chunks(path: Path, size_bytes: int) -> Iterator[bytes]:
-    for offset in range(0, size_bytes, limits.CHUNK_BYTES_MAX):
-        chunk_bytes = min(size_bytes - offset, limits.CHUNK_BYTES_MAX)
+    for offset in range(0, size_bytes, _CHUNK_BYTES):
+        chunk_bytes = min(size_bytes - offset, _CHUNK_BYTES)
         try:
             # Not kept open: a stalled client would keep a removed file on the disk.
             with path.open("rb") as file:

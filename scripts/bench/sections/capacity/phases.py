@@ -21,7 +21,7 @@ from scripts.bench.sections.capacity.store import Progress, Store
 from statehouse import Statehouse
 
 _LATENCY_CALLS: Final = 200
-_READS_PER_CLIENT: Final = 50
+_READS_PER_CLIENT: Final = 30
 _MEMORY_TARGET: Final = Target(500)
 _ERASURE_TIMEOUT_S: Final = 6 * 60 * 60
 _PIPE_BYTES: Final = 1024 * 1024

@@ -37,7 +37,7 @@ async def _main(address: str, threads: int, client_count: int, reads_per_client:
         dataset = Dataset(threads)
         # One process cannot open a thousand connections at once within the connect timeout.
         for client in clients:
-            await client.health()
+            await _read(client, dataset, 1)
         await asyncio.gather(*(_read(client, dataset, reads_per_client) for client in clients))
         print("done", flush=True)
         await asyncio.to_thread(sys.stdin.read)
