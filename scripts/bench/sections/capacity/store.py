@@ -99,7 +99,8 @@ class Store:
         """Return to a cluster of one node, and delete the data of the second."""
         node = self.cluster.node(2)
         with self.client() as client:
-            if any(member.name == node.name for member in client.cluster.status().members):
+            members = client.cluster.status().members
+            if any(member.name == node.name and member.voter for member in members):
                 client.cluster.remove_member(node.name)
         self.cluster.stop_node(node.number)
         shutil.rmtree(node.directory)
