@@ -25,7 +25,7 @@ def measure(run: Run) -> Iterator[Row]:
             for name, load in loads.items()
         }
         yield Row(f"{title} by one caller: latency, p50", "ms", run.paired(samplers)["p50_ms"])
-    events, samplers = 500 if run.quick else 10_000, {}
+    events, samplers = 500 if run.quick else 5000, {}
     for name, load in loads.items():
         if not name.startswith("etcd"):
             load.call("add_history", events)

@@ -20,7 +20,7 @@ def measure(run: Run) -> Iterator[Row]:
     samplers = {}
     for name, server in servers.items():
         load = Load(process, callers, server.endpoint(), 1, CALLERS)
-        samplers[name] = partial(load.sample, server, run.seconds(1.5), "repeat", "commit")
+        samplers[name] = partial(load.sample, server, run.seconds(1.2), "repeat", "commit")
     title, samples = f"{CALLERS} callers on one client", run.paired(samplers)
     yield Row(f"{title}: commits", "/s", samples["per_s"], Target(1.5, ETCD_3_4), True)
     yield Row(f"{title}: commit latency, p99", "ms", samples["p99_ms"])
