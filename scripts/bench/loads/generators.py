@@ -26,14 +26,18 @@ class Window(NamedTuple):
 
 
 async def closed_loop(calls: Iterable[Call], window: Window) -> list[float]:
-    """Repeat each call in its own task. Returns the latencies of those that end in the window."""
+    """Repeat each call in its own task. Returns the latencies of those that end in the window.
+
+    If none does, the first one that ends later counts, so that a slow sample is not empty.
+    """
     start_s, end_s = window
     latencies_s = []
 
     async def repeat(call: Call) -> None:
         while (called_s := time.monotonic()) < end_s:
             await call()
-            if start_s <= (returned_s := time.monotonic()) < end_s:
+            returned_s = time.monotonic()
+            if returned_s >= start_s and (returned_s < end_s or not latencies_s):
                 latencies_s.append(returned_s - called_s)
 
     await asyncio.gather(*map(repeat, calls))

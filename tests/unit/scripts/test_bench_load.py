@@ -37,6 +37,7 @@ def test_closed_loop_counts_only_calls_that_end_in_the_window(clock):
         clock.now_s += next(durations_s)
 
     assert asyncio.run(closed_loop([call], Window(2, 7))) == [2, 3]
+    assert asyncio.run(closed_loop([call], Window(10, 11))) == [5], "unless none does"
 
 
 def test_open_loop_charges_a_stall_to_every_call_that_it_delays(clock):
