@@ -18,7 +18,7 @@ from statehouse.limits import EXCHANGE_CALLS_MAX
 
 LIMIT_FIRST: Final = 64
 LIMIT_MIN: Final = 4
-"""Slow responses alone do not go below this, because the calls may simply be large."""
+"""The lowest limit while no calls wait, so that one slow call does not block others."""
 LIMIT_MAX: Final = EXCHANGE_CALLS_MAX
 
 PROMPT_S: Final = 0.2
@@ -28,9 +28,13 @@ CONGESTED_S: Final = 0.5
 
 
 class ConcurrencyLimit:
-    """The slots for the calls of one method. Thread-safe, and usable from several event loops."""
+    """The slots for the calls of one method. Thread-safe, and usable from several event loops.
 
-    def __init__(self) -> None:
+    `minimum` is the lowest limit while calls are waiting.
+    """
+
+    def __init__(self, minimum: int = LIMIT_MIN) -> None:
+        self._minimum = minimum
         self.limit: float = LIMIT_FIRST
         self._in_flight = 0
         self._lock = threading.RLock()
@@ -80,22 +84,19 @@ class ConcurrencyLimit:
             self._latency_min_s = latency_s
         delay_s = latency_s - self._latency_min_s
         if delay_s > CONGESTED_S:
-            self._decrease(started_s, now_s, LIMIT_MIN)
+            self.record_overload(started_s, now_s)
         elif self._waiting:
             with self._lock:
                 step = 1 if delay_s < PROMPT_S else 1 / self.limit
                 self.limit = min(self.limit + step, LIMIT_MAX)
 
     def record_overload(self, started_s: float, now_s: float) -> None:
-        """Adapt the limit to an attempt that timed out or was rejected."""
-        self._decrease(started_s, now_s, 1)
-
-    def _decrease(self, started_s: float, now_s: float, minimum: int) -> None:
         """Halve the limit, unless the attempt began before the last decrease."""
         with self._lock:
             if started_s >= self._decreased_at_s:
                 self._decreased_at_s = now_s
-                self.limit = max(min(self.limit, self._in_flight) / 2, min(self.limit, minimum))
+                minimum = self._minimum if self._waiting else LIMIT_MIN
+                self.limit = max(min(self.limit, self._in_flight) / 2, minimum)
 
     def _leave_queue(self, waiter: asyncio.Future[None]) -> bool:
         """Return whether the waiter was admitted, and so holds a slot."""

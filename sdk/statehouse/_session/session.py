@@ -131,7 +131,7 @@ class Session:
         self.search_cache = Cache(config.search_cache_bytes)
         self._endpoints = Endpoints(config.endpoints)
         self._lock = threading.Lock()
-        self._limits: defaultdict[str, ConcurrencyLimit] = defaultdict(ConcurrencyLimit)
+        self._limits = _new_limits()
         """By method, so that slow scans do not hold up commits."""
         self._attempt_timeout_s = ATTEMPT_TIMEOUT_S
         self._epoch: int | None = None
@@ -150,7 +150,7 @@ class Session:
         """Use new op ids in a forked child, or its commits would look like the parent's retries."""
         self.op_ids = OpIds()
         self._lock = threading.Lock()
-        self._limits.clear()
+        self._limits = _new_limits()
         # Another thread may have been updating an index.
         self.search_cache = Cache(self.search_cache.capacity_bytes)
 
@@ -669,6 +669,11 @@ class Session:
 def is_stale(request: Any) -> bool:
     """Return whether any node may serve the request, even one that lags."""
     return bool(getattr(request, "consistency", 0) == common.CONSISTENCY_STALE)
+
+
+def _new_limits() -> defaultdict[str, ConcurrencyLimit]:
+    """Short calls may go down to one, because hundreds of clients may share the cluster."""
+    return defaultdict(ConcurrencyLimit, {name: ConcurrencyLimit(1) for name in _SHORT_CALLS})
 
 
 def _is_spread(request: Any) -> bool:

@@ -9,8 +9,8 @@ from statehouse.config import ClientConfig
 from statehouse.errors import OverloadedError, TransactionAbortedError
 
 
-def full_limit():
-    limit = ConcurrencyLimit()
+def full_limit(**options):
+    limit = ConcurrencyLimit(**options)
     assert all(limit.try_acquire() for _ in range(LIMIT_FIRST))
     assert not limit.try_acquire()
     return limit
@@ -31,9 +31,20 @@ def test_limit_halves_once_per_round_trip_down_to_a_minimum():
     for started_s in range(1, 10):
         limit.record_response(started_s, started_s + 1)
     assert limit.limit == LIMIT_MIN
-    for started_s in range(10, 20):
-        limit.record_overload(started_s, started_s + 1)
-    assert limit.limit == 1
+
+
+def test_limit_goes_lower_only_while_calls_wait():
+    async def scenario():
+        limit = full_limit(minimum=1)
+        for started_s in range(10):
+            limit.record_overload(started_s, started_s + 1)
+        assert limit.limit == LIMIT_MIN
+        await queued(limit, 60)
+        for started_s in range(10, 20):
+            limit.record_overload(started_s, started_s + 1)
+        assert limit.limit == 1
+
+    asyncio.run(scenario())
 
 
 def test_distant_cluster_is_not_mistaken_for_a_congested_one():
