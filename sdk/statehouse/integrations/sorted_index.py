@@ -61,11 +61,11 @@ class Source:
     """The records of an index, and their order. Equal sources share an index.
 
     Attributes:
-        agent_id: The agent. Empty means all agents with `agent_prefix`.
+        agent_id: The agent. None means all agents with `agent_prefix`.
         prefix: The key prefix.
     """
 
-    agent_id: str
+    agent_id: str | None
     prefix: str
 
     agent_prefix: ClassVar[str] = ""
@@ -180,7 +180,7 @@ def query_bytes(query: Get | Scan) -> int:
 
 async def _may_replay(client: AsyncStatehouse, source: Source) -> bool:
     """False if the user sees only some agents: a later grant would leave its index incomplete."""
-    if source.agent_id:
+    if source.agent_id is not None:
         return True
     try:
         async for _ in client.replay(limit=0):
@@ -191,9 +191,10 @@ async def _may_replay(client: AsyncStatehouse, source: Source) -> bool:
 
 
 async def _build(client: AsyncStatehouse, source: Source, head: Head) -> SortedIndex:
-    agents = [source.agent_id]
-    if not source.agent_id:
+    if source.agent_id is None:
         agents = await client.list_agents(prefix=source.agent_prefix, live=True)
+    else:
+        agents = [source.agent_id]
     by_agent, scan_cost = await _scan(client, source, agents, head)
     ordered = sorted(entry for entries in by_agent.values() for entry in entries.values())
     return SortedIndex(head, ordered, by_agent, scan_cost)
@@ -261,7 +262,8 @@ async def _changes(
     ):
         return None
     changes, key_count = _Changes(), 0
-    async for event in client.replay(source.agent_id, *span, prefix=source.prefix, preview_bytes=0):
+    events = client.replay(source.agent_id or "", *span, prefix=source.prefix, preview_bytes=0)
+    async for event in events:
         for operation in event.operations:
             # A fork's replay has its parent's events too.
             agent_id, change = source.agent_id or operation.agent_id, operation.system_change

@@ -10,7 +10,14 @@ from statehouse.integrations.clients import Clients
 from statehouse.integrations.sorted_index import Entry, Indexes, Source
 from statehouse.testing import Server
 
-from statehouse import Grant, NotFoundError, PermissionDeniedError, Statehouse, StatehouseError
+from statehouse import (
+    Grant,
+    InvalidRequestError,
+    NotFoundError,
+    PermissionDeniedError,
+    Statehouse,
+    StatehouseError,
+)
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
@@ -95,21 +102,21 @@ def test_random_changes(statehouse, builds):
         for _ in range(rng.randint(0, 3)):
             change(statehouse, rng)
         expected = scanned(statehouse, AGENTS)
-        assert listed(statehouse, indexes, ByValue("", "item/")) == expected
+        assert listed(statehouse, indexes, ByValue(None, "item/")) == expected
         for agent in AGENTS:
             own = [entry for entry in expected if entry.agent_id == agent]
             assert listed(statehouse, indexes, ByValue(agent, "item/")) == own
         ranges = {
-            entry.agent_id: entry for entry in listed(statehouse, indexes, Ranges("", "item/"))
+            entry.agent_id: entry for entry in listed(statehouse, indexes, Ranges(None, "item/"))
         }
         for entry in expected:
             assert ranges[entry.agent_id].detail <= entry.rank <= ranges[entry.agent_id].rank
-    assert builds.count(Ranges("", "item/")) == 1
+    assert builds.count(Ranges(None, "item/")) == 1
     assert len(builds) < steps
 
 
 def test_an_erasure_of_the_parent_and_an_expiry_remove_entries(statehouse):
-    indexes, sources = Indexes(), [ByValue("fork", "item/"), ByValue("", "item/")]
+    indexes, sources = Indexes(), [ByValue("fork", "item/"), ByValue(None, "item/")]
     statehouse.put("parent", "item/erased", 1)
     statehouse.fork("parent", "fork")
     assert all(listed(statehouse, indexes, source) for source in sources)
@@ -147,6 +154,11 @@ def test_it_is_scanned_again_only_if_that_is_cheaper_than_its_events(
         assert len(builds) == expected_builds
 
 
+def test_an_empty_agent_id_does_not_mean_all_agents(statehouse):
+    with pytest.raises(InvalidRequestError):
+        listed(statehouse, Indexes(), ByValue("", "item/"))
+
+
 def test_the_least_recently_used_indexes_are_dropped(statehouse, monkeypatch):
     monkeypatch.setattr(sorted_index, "CACHED_ENTRIES_MAX", 120)
     indexes = Indexes()
@@ -157,7 +169,7 @@ def test_the_least_recently_used_indexes_are_dropped(statehouse, monkeypatch):
 
 @pytest.mark.slow
 def test_it_follows_the_users_permissions(tmp_path):
-    indexes, everything, one_agent = Indexes(), ByValue("", "item/"), ByValue("b", "item/")
+    indexes, everything, one_agent = Indexes(), ByValue(None, "item/"), ByValue("b", "item/")
     with SecureCluster(tmp_path, nodes=1) as cluster, cluster.client() as admin:
         for agent in AGENTS:
             admin.put(agent, "item/1", 1)

@@ -271,3 +271,15 @@ def test_unverified_empty_history_is_rejected():
     request = history_pb2.VersionsRequest(verified=common_pb2.Verified())
     with pytest.raises(UpgradeNeededError):
         history._VersionsPosition(request).new_items(history_pb2.VersionsResponse())
+
+
+def test_recent_keys_are_the_live_keys_written_last(statehouse):
+    for key in ("note/a", "note/b", "note/c", "other", "note/a"):
+        statehouse.put("agent", key, 1)
+    before = statehouse.delete("agent", "note/c") - 1
+    assert [row.key for row in statehouse.recent_keys("agent", "note/")] == ["note/a", "note/b"]
+    earlier = statehouse.recent_keys("agent", "note/", limit=2, at=before)
+    assert [row.key for row in earlier] == ["note/a", "note/c"]
+    assert statehouse.recent_keys("agent", limit=0) == []
+    with pytest.raises(InvalidRequestError, match="at most 1024"):
+        statehouse.recent_keys("agent", limit=1025)

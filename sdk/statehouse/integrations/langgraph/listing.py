@@ -92,7 +92,7 @@ class _Listing:
     async def search_all_threads(self, client: AsyncStatehouse, indexes: Indexes) -> None:
         """Search threads in the order of their newest checkpoints, until no other can matter."""
         fields = sorted(name for name, value in self._filter.items() if type(value) in (str, int))
-        source = _Threads("", CHECKPOINTS, tuple(fields), self._codec)
+        source = _Threads(None, CHECKPOINTS, tuple(fields), self._codec)
         index = await indexes.current(client, source)
         groups = source.group(self._filter), _UNKNOWN_GROUP
         entries = heapq.merge(

@@ -149,8 +149,8 @@ def has_query(op: SearchOp) -> bool:
     return bool(op.query and op.query.strip())
 
 
-def _scope(namespace: Namespace) -> tuple[str, str, Namespace]:
-    return agent_of(namespace) if namespace else "", key_prefix(namespace), namespace
+def _scope(namespace: Namespace) -> tuple[str | None, str, Namespace]:
+    return agent_of(namespace) if namespace else None, key_prefix(namespace), namespace
 
 
 def _entry(item: StoredItem) -> Entry:
@@ -167,7 +167,7 @@ async def _recent(
     The engine orders keys by their last write. That is later than `updated_at` if an item was
     imported or its TTL was renewed, so only items ahead of the last key read are certain.
     """
-    agent_id, limit = source.agent_id, max(limit, 1)
+    agent_id, limit = agent_of(source.namespace), max(limit, 1)
     try:
         rows: list[Any] = await client.recent_keys(
             agent_id, source.prefix, limit=limit, preview_bytes=_PREVIEW_BYTES
