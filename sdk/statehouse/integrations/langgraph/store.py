@@ -23,7 +23,7 @@ from langgraph.store.base import (
 )
 
 from statehouse import AsyncStatehouse, Backfill, InvalidRequestError
-from statehouse.integrations.batching import ConcurrentCalls
+from statehouse.integrations.batching import ConcurrentReads
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.langgraph import store_reader, store_search, store_writer
 from statehouse.integrations.langgraph.provenance import calling_step
@@ -76,7 +76,7 @@ class StatehouseStore(ClientOwner, BaseStore):
         self._index = None if index is None else StoreIndex(index)
         self.embeddings = self._index and self._index.embeddings
         self._clients = Clients(client, **options)
-        self._calls = ConcurrentCalls()
+        self._reads = ConcurrentReads()
         self._listings = Indexes()
 
     @property
@@ -104,8 +104,7 @@ class StatehouseStore(ClientOwner, BaseStore):
 
     async def abatch(self, ops: Iterable[Any]) -> list[Any]:
         """The asyncio version of `batch`. Concurrent calls share their reads, but no commit."""
-        async with self._calls.admitted():
-            return await self._batch(self._client, list(ops), False)
+        return await self._batch(self._client, list(ops), False)
 
     def backfill_embeddings(
         self,
@@ -218,9 +217,9 @@ class StatehouseStore(ClientOwner, BaseStore):
             return await self._read_all(client, ops[:1]) * len(ops)
 
         if isinstance(op, GetOp | PutOp):
-            answer = await self._calls.read(GetOp, op, partial(self._read_all, client))
+            answer = await self._reads.read(GetOp, op, partial(self._read_all, client))
         elif (key := _listing_key(op)) is not None:
-            answer = await self._calls.read(key, op, read_once)
+            answer = await self._reads.read(key, op, read_once)
         else:
             (answer,) = await self._read_all(client, [op])
         return answer._replace(result=unshared(answer.result))
