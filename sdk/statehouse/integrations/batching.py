@@ -2,8 +2,9 @@
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar, cast
 
 import msgspec
@@ -17,6 +18,9 @@ Result = TypeVar("Result")
 # leave headroom for key names and framing.
 OPERATIONS_MAX: Final = 1000
 BYTES_MAX: Final = 2 * 1024 * 1024
+
+CONCURRENT_CALLS_MAX: Final = 500
+"""Per event loop. A call's timeout starts once it is admitted, so a burst does not time out."""
 
 
 def batches(
@@ -50,14 +54,38 @@ class _JoinedRead:
     waiters: int = 0
 
 
-class ConcurrentReads:
-    """Joins the reads of an integration's concurrent asyncio calls.
+@dataclass(slots=True)
+class _Admission:
+    slots: asyncio.Semaphore = field(
+        default_factory=lambda: asyncio.Semaphore(CONCURRENT_CALLS_MAX)
+    )
+    calls: int = 0
+    """Those that run and those that wait."""
+
+
+class ConcurrentCalls:
+    """Limits an integration's concurrent asyncio calls, and joins their reads.
 
     Any number of event loops may share one instance.
     """
 
     def __init__(self) -> None:
+        self._admissions: dict[asyncio.AbstractEventLoop, _Admission] = {}
         self._unsent: dict[tuple[asyncio.AbstractEventLoop, Hashable], _JoinedRead] = {}
+
+    @asynccontextmanager
+    async def admitted(self) -> AsyncIterator[None]:
+        """Wait until fewer than CONCURRENT_CALLS_MAX calls are in this block."""
+        loop = asyncio.get_running_loop()
+        admission = self._admissions.get(loop) or self._admissions.setdefault(loop, _Admission())
+        admission.calls += 1
+        try:
+            async with admission.slots:
+                yield
+        finally:
+            admission.calls -= 1
+            if not admission.calls:
+                del self._admissions[loop]
 
     async def read(
         self,

@@ -1,10 +1,10 @@
-"""Joining concurrent reads."""
+"""Joining and limiting concurrent calls."""
 
 import asyncio
 from functools import wraps
 
 import pytest
-from statehouse.integrations.batching import ConcurrentReads
+from statehouse.integrations.batching import CONCURRENT_CALLS_MAX, ConcurrentCalls
 
 from statehouse import NoLeaderError
 
@@ -13,7 +13,7 @@ class Backend:
     """Doubles numbers, once `may_answer` is set."""
 
     def __init__(self):
-        self.reads = ConcurrentReads()
+        self.calls = ConcurrentCalls()
         self.batches = []
         self.started, self.may_answer = asyncio.Event(), asyncio.Event()
 
@@ -27,7 +27,7 @@ class Backend:
         return [2 * request for request in requests]
 
     def start(self, request, key="key"):
-        return asyncio.create_task(self.reads.read(key, request, self.read_all))
+        return asyncio.create_task(self.calls.read(key, request, self.read_all))
 
     async def results(self, *tasks):
         self.may_answer.set()
@@ -90,3 +90,22 @@ async def test_a_read_ends_with_its_last_caller(backend, loop_iterations):
     caller.cancel()
     await asyncio.wait(asyncio.all_tasks() - before)
     assert await backend.results(backend.start(2)) == [4]
+
+
+def test_a_burst_is_admitted_gradually_in_any_event_loop():
+    calls, running, peaks = ConcurrentCalls(), set(), []
+
+    async def call(number):
+        async with calls.admitted():
+            running.add(number)
+            await asyncio.sleep(0)
+            count = len(running)
+            running.remove(number)
+            return count
+
+    async def burst():
+        peaks.append(max(await asyncio.gather(*map(call, range(2 * CONCURRENT_CALLS_MAX)))))
+
+    asyncio.run(burst())
+    asyncio.run(burst())
+    assert peaks == [CONCURRENT_CALLS_MAX] * 2

@@ -7,6 +7,7 @@ that one user's data can be replayed, forked or erased as a unit.
 import json
 import sys
 from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -23,7 +24,7 @@ from langgraph.store.base import (
 )
 
 from statehouse import AsyncStatehouse, Backfill, InvalidRequestError
-from statehouse.integrations.batching import ConcurrentReads
+from statehouse.integrations.batching import ConcurrentCalls
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.langgraph import store_reader, store_search, store_writer
 from statehouse.integrations.langgraph.provenance import calling_step
@@ -76,7 +77,7 @@ class StatehouseStore(ClientOwner, BaseStore):
         self._index = None if index is None else StoreIndex(index)
         self.embeddings = self._index and self._index.embeddings
         self._clients = Clients(client, **options)
-        self._reads = ConcurrentReads()
+        self._calls = ConcurrentCalls()
         self._listings = Indexes()
 
     @property
@@ -173,8 +174,10 @@ class StatehouseStore(ClientOwner, BaseStore):
         results: list[Any] = []
         changes: list[store_writer.Change] = []
         to_refresh: list[StoredItem] = []
-        if is_blocking or len(ops) != 1:
+        if is_blocking:
             answers = await self._read_all(client, ops)
+        elif len(ops) != 1:
+            answers = await self._read_admitted(client, ops)
         else:
             answers = [await self._read_joined(client, ops[0])]
         step = calling_step(client)
@@ -196,8 +199,11 @@ class StatehouseStore(ClientOwner, BaseStore):
                 change._replace(embedding=embedding)
                 for change, embedding in zip(changes, embeddings, strict=True)
             ]
-        await store_writer.refresh(client, to_refresh)
-        await store_writer.write(client, changes, self._erase_on_delete, step)
+        to_refresh = [item for item in to_refresh if "ttl_minutes" in item.record]
+        if changes or to_refresh:
+            async with nullcontext() if is_blocking else self._calls.admitted():
+                await store_writer.refresh(client, to_refresh)
+                await store_writer.write(client, changes, self._erase_on_delete, step)
         return results
 
     async def _read_all(self, client: AsyncStatehouse, ops: list[Any]) -> list[_Answer]:
@@ -210,18 +216,22 @@ class StatehouseStore(ClientOwner, BaseStore):
                 answers.append(_Answer(items, *await self._read(client, op, candidates)))
         return answers
 
+    async def _read_admitted(self, client: AsyncStatehouse, ops: list[Any]) -> list[_Answer]:
+        async with self._calls.admitted():
+            return await self._read_all(client, ops)
+
     async def _read_joined(self, client: AsyncStatehouse, op: Any) -> _Answer:
         """Read together with concurrent calls: gets and puts with each other, listings if equal."""
 
         async def read_once(ops: list[Any]) -> list[_Answer]:
-            return await self._read_all(client, ops[:1]) * len(ops)
+            return await self._read_admitted(client, ops[:1]) * len(ops)
 
         if isinstance(op, GetOp | PutOp):
-            answer = await self._reads.read(GetOp, op, partial(self._read_all, client))
+            answer = await self._calls.read(GetOp, op, partial(self._read_admitted, client))
         elif (key := _listing_key(op)) is not None:
-            answer = await self._reads.read(key, op, read_once)
+            answer = await self._calls.read(key, op, read_once)
         else:
-            (answer,) = await self._read_all(client, [op])
+            (answer,) = await self._read_admitted(client, [op])
         return answer._replace(result=unshared(answer.result))
 
     async def _read(

@@ -88,12 +88,12 @@ async def _apply(changes: list[Change], step: CallingStep, writer: ValueWriter) 
 
 
 async def refresh(client: AsyncStatehouse, items: Iterable[StoredItem]) -> None:
-    """Restart the TTL of loaded items, unless they have been written since they were read.
+    """Restart the TTL of loaded items that have one, unless they were written since the read.
 
     A user who may only read gets the items without renewing them.
     """
     with suppress(PermissionDeniedError):
-        await rewrite(client, [item for item in items if "ttl_minutes" in item.record])
+        await rewrite(client, items)
 
 
 async def rewrite(client: AsyncStatehouse, items: Iterable[StoredItem]) -> int:
