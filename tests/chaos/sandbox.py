@@ -17,6 +17,7 @@ TOOLS = {
     "mount": "mount",
     "nft": "nftables",
     "nsenter": "util-linux",
+    "setpriv": "util-linux",
     "strace": "strace",
     "tc": "iproute2",
     "unshare": "util-linux",
@@ -24,6 +25,7 @@ TOOLS = {
 """The required tools and the Debian packages that provide them."""
 
 _UNSHARE = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+_EXIT_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
 
 
 def missing() -> str:
@@ -38,8 +40,11 @@ def missing() -> str:
 
 
 def run_inside(module: str, arguments: Sequence[str]) -> int:
-    """Run `python -m module` in a new sandbox and return its exit code."""
-    command = [*_UNSHARE, sys.executable, "-m", module, *arguments]
+    """Run `python -m module` in a new sandbox and return its exit code.
+
+    The sandbox ends if the calling process is killed.
+    """
+    command = [*_EXIT_WITH_PARENT, *_UNSHARE, sys.executable, "-m", module, *arguments]
     with subprocess.Popen(command, cwd=ROOT, env=_environment()) as process:
         try:
             return process.wait()
