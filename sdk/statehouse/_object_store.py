@@ -18,6 +18,10 @@ _URL: Final = re.compile(r"(?P<bucket>(?:s3|gs|az)://[\w.-]+)/(?P<key>[^@?#]*[^@
 _PART_BYTES: Final = 32 * 1024 * 1024
 """S3 allows 10,000 parts, so a backup can have 312 GiB."""
 _CONCURRENT_PARTS: Final = 2
+_READ_AHEAD_BYTES: Final = 1024
+"""tarfile reads the byte before each header and then the header; one request serves both."""
+_TAIL_BYTES: Final = 4096
+"""This many trailing bytes identify a backup, because they hold the checksum of its manifest."""
 _CLIENT_OPTIONS: Final[Any] = {
     # The default of 30 s is too short to send a part over a slow link.
     "timeout": "10m",
@@ -74,7 +78,7 @@ class ObjectPath:
         return True
 
     def open(self, _mode: str = "rb") -> IO[bytes]:
-        """Open the object for reading. Each read is one request for exactly that range."""
+        """Open the object for reading. Each read is at most one request."""
         with _redacted(f"cannot read {self}"):
             size_bytes = self._store.head(self._key)["size"]
         return cast("IO[bytes]", _Download(self._store, self._key, size_bytes, str(self)))
@@ -88,18 +92,24 @@ class ObjectPath:
             writer = open_writer(
                 self._store, self._key, buffer_size=_PART_BYTES, max_concurrency=_CONCURRENT_PARTS
             )
+        upload = _Upload(writer, str(self))
         # Not `with writer`, which completes the upload after an exception too.
-        yield cast("IO[bytes]", _Upload(writer, str(self)))
+        yield cast("IO[bytes]", upload)
         if self.exists():
             raise ObjectStoreError(f"another process has written {self}; verify it")
         with _redacted(f"cannot complete the upload of {self}"):
             writer.close()
+        with self.open() as file:
+            file.seek(upload.size_bytes - len(upload.tail))
+            if file.read(len(upload.tail) + 1) != upload.tail:
+                raise ObjectStoreError(f"another process has replaced {self}; verify it")
 
 
 class _Download(io.RawIOBase):
     def __init__(self, store: Any, key: str, size_bytes: int, url: str) -> None:
         self._store, self._key, self._size_bytes, self._url = store, key, size_bytes, url
         self._offset = 0
+        self._buffer, self._buffer_offset = b"", 0
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         self._offset = offset + (0, self._offset, self._size_bytes)[whence]
@@ -110,19 +120,31 @@ class _Download(io.RawIOBase):
         end = self._size_bytes if size < 0 else min(start + size, self._size_bytes)
         if start >= end:
             return b""
-        with _redacted(f"cannot read {self._url}"):
-            data = bytes(self._store.get_range(self._key, start=start, end=end))
+        if start < self._buffer_offset or end > self._buffer_offset + len(self._buffer):
+            self._fetch(start, min(max(end, start + _READ_AHEAD_BYTES), self._size_bytes))
+        data = self._buffer[start - self._buffer_offset : end - self._buffer_offset]
         self._offset += len(data)
+        if end == self._buffer_offset + len(self._buffer):
+            # Every backup of a chain stays open, and each would hold its last chunk.
+            self._buffer = b""
         return data
+
+    def _fetch(self, start: int, end: int) -> None:
+        with _redacted(f"cannot read {self._url}"):
+            self._buffer = bytes(self._store.get_range(self._key, start=start, end=end))
+        self._buffer_offset = start
 
 
 class _Upload(io.RawIOBase):
     def __init__(self, writer: Any, url: str) -> None:
         self._writer, self._url = writer, url
+        self.size_bytes, self.tail = 0, b""
 
     def write(self, data: Any) -> int:
         with _redacted(f"cannot upload {self._url}"):
             self._writer.write(bytes(data))
+        self.size_bytes += len(data)
+        self.tail = (self.tail + bytes(data[-_TAIL_BYTES:]))[-_TAIL_BYTES:]
         return len(data)
 
 

@@ -197,11 +197,7 @@ def _directory(location: Path | ObjectPath) -> Path | str:
 
 def _upload(job: BackupJob, target: ObjectPath) -> Manifest:
     with target.upload() as file:
-        manifest = job.run(Writer(file), [])
-    with Reader(target) as reader:
-        if reader.manifest != manifest:
-            raise BackupError(f"another process has replaced {target}; verify it")
-    return manifest
+        return job.run(Writer(file), [])
 
 
 def _write_stdout(job: BackupJob) -> Manifest:

@@ -1,0 +1,64 @@
+"""Backups in object stores take few requests, and an upload is confirmed by reading it back."""
+
+import os
+
+import pytest
+from obstore.store import MemoryStore
+from statehouse._backup_format import Manifest, Reader, Writer
+from statehouse._object_store import ObjectPath, ObjectStoreError
+
+from tests.unit.sdk.test_backup_format import MANIFEST_FIELDS
+
+TABLES = 50
+TABLE_BYTES = 5000
+PATH = "s3://bucket", "backup"
+
+
+@pytest.fixture
+def ranges(monkeypatch):
+    """The ranges that have been requested."""
+    requested, get_range = [], MemoryStore.get_range
+
+    def record(store, key, **bounds):
+        requested.append(bounds)
+        return get_range(store, key, **bounds)
+
+    monkeypatch.setattr(MemoryStore, "get_range", record)
+    return requested
+
+
+def upload(path):
+    with path.upload() as file:
+        writer, tables = Writer(file), []
+        for number in range(TABLES):
+            writer.begin(f"{number}.sst", os.urandom(32), TABLE_BYTES)
+            writer.write(os.urandom(TABLE_BYTES))
+            tables.append(writer.end())
+        writer.finish(Manifest(**MANIFEST_FIELDS, files=tuple(tables)))
+
+
+def test_upload_is_confirmed_with_one_read(ranges):
+    upload(ObjectPath(*PATH, MemoryStore()))
+    assert len(ranges) == 1
+
+
+def test_opening_takes_one_request_per_table(ranges):
+    path = ObjectPath(*PATH, MemoryStore())
+    upload(path)
+    with Reader(path) as reader:
+        assert len(ranges) < TABLES + 10
+        assert sum(reader.check()) == TABLES * TABLE_BYTES
+
+
+def test_upload_that_is_replaced_by_one_of_the_same_size_fails(monkeypatch):
+    store, other_store = MemoryStore(), MemoryStore()
+    upload(ObjectPath(*PATH, other_store))
+    open_object = ObjectPath.open
+
+    def replace_and_open(path):
+        store.put("backup", other_store.get("backup").bytes())
+        return open_object(path)
+
+    monkeypatch.setattr(ObjectPath, "open", replace_and_open)
+    with pytest.raises(ObjectStoreError, match="another process has replaced"):
+        upload(ObjectPath(*PATH, store))
