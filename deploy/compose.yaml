@@ -1,7 +1,7 @@
 # Three nodes on one machine: docker compose -f deploy/compose.yaml up --build
 # `certs` creates certificates in a volume, and renews them on every `up`. To add an agent,
 # give its service that volume and STATEHOUSE_CREDENTIALS as below. Clients on the host use the
-# published ports; see docs/operations.md#containers.
+# published ports. For that, and to restore a backup, see docs/operations.md#containers.
 x-image: &image
   build: {context: .., dockerfile: deploy/Dockerfile}
 x-node: &node

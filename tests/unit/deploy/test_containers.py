@@ -219,5 +219,52 @@ def test_replace_a_volume_back_up_and_restore(tmp_path, create_certs, kubernetes
         machines.kill(*machines.pids())
 
 
+@pytest.mark.slow
+def test_restore_into_a_new_compose_project(tmp_path, create_certs, compose):
+    """Each container is a process on localhost, with its own ports in place of its host name."""
+    certs, machines = create_certs("compose.yaml"), Machines(tmp_path)
+    ports = iter(free_addresses(6))
+    local = {
+        f"n{number}:{port}": next(ports).replace("127.0.0.1", "localhost")
+        for number in (1, 2, 3)
+        for port in (50051, 51051)
+    }
+
+    def run(command):
+        machines.run(re.sub(r"\bn\d:\d+", lambda match: local[match[0]], command))
+
+    def variables(service):
+        name = service["STATEHOUSE_NAME"]
+        service = service | {
+            "STATEHOUSE_JOIN": "1",
+            "STATEHOUSE_ADDR": service["STATEHOUSE_ADVERTISE"],
+            "STATEHOUSE_PEER_LISTEN": f"{name}:51051",
+            "STATEHOUSE_DATA_DIR": name,
+            "STATEHOUSE_CERTS_DIR": certs / name,
+        }
+        del service["STATEHOUSE_PEERS"]
+        return " ".join(f"{name}={value}" for name, value in service.items())
+
+    guide = section("Containers")[-1].code
+    try:
+        machines.run(f"statehoused --listen {machines.nodes[0].client_address} --data old")
+        machines.run("statehousectl put scout goal 42 && statehousectl backup compose.backup")
+        machines.kill(*machines.pids())
+
+        machines.environment |= {
+            "STATEHOUSE_URL": local["n1:50051"],
+            "STATEHOUSE_CREDENTIALS": str(certs / "admin.toml"),
+        }
+        run(f"{variables(compose[0])} {re.search(r'statehoused restore .*', guide)[0]}")
+        starts = [f"{variables(service)} statehoused --log-level=info & " for service in compose]
+        run("".join(starts) + "wait")
+        for command in re.findall(r"^statehousectl .*", guide, re.MULTILINE):
+            run(command)
+        run("statehousectl get scout goal | grep 42")
+        run("statehousectl cluster status | grep n3")
+    finally:
+        machines.kill(*machines.pids())
+
+
 def pod_name(pid: int) -> str:
     return psutil.Process(pid).environ()["STATEHOUSE_NAME"]
