@@ -172,7 +172,7 @@ def member(setup: Setup) -> Iterator[Row]:
 def verify(setup: Setup) -> Iterator[Row]:
     """Check every event and value against the hash chain."""
     store = setup.large
-    progress = Progress("verify")
+    progress = Progress("verifying events, and then their values")
     with store.client() as client, monitored(store) as usage:
         for result in client.verify():
             progress.update(result.events, store.dataset.commits)
