@@ -14,6 +14,7 @@ from typing import Final
 
 from statehouse_server.node.disk import reserve_bytes_of
 
+from scripts.bench import machine
 from scripts.bench.errors import BenchmarkError
 from scripts.bench.results import Report, Row
 from scripts.bench.run import Run, log
@@ -51,10 +52,15 @@ def measure(run: Run) -> Iterator[Row]:
         file = directory / f"{name}.json"
         if name in options.phases if options.phases else not file.exists():
             log(f"capacity: {name}")
+            environment = machine.describe(directory)
             large.start()
-            Report(list(phase(setup)), {}, run.rounds, run.quick).save(file)
+            Report(list(phase(setup)), environment, run.rounds, run.quick).save(file)
         if file.exists():
-            yield from Report.load(file).rows
+            report = Report.load(file)
+            # A resumed run reports the conditions of its measurements, not the present ones.
+            if "busy" not in run.versions.values():
+                run.versions.update(report.environment)
+            yield from report.rows
 
 
 def _require_space(directory: Path, size_bytes: int) -> None:
