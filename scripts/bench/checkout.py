@@ -8,13 +8,22 @@ from scripts.bench.run import ROOT
 
 
 def environment(checkout: Path = ROOT) -> dict[str, str]:
-    """Return the variables that import the benchmark from here and Statehouse from `checkout`."""
+    """Return an environment that imports this benchmark, but the Statehouse of `checkout`."""
     parts = ("", "sdk", "cluster", "proto" if _has_old_layout(checkout) else "statehouse")
     path = os.pathsep.join(map(str, [ROOT, *(checkout / part for part in parts)]))
-    # Settings of the caller would change what is measured.
-    ignored = ("STATEHOUSE_", "LANGSMITH_", "LANGCHAIN_", "ETCD_", "PG", "PYTHONDONTWRITEBYTECODE")
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith(ignored)}
-    return inherited | {"PYTHONPATH": path}
+    # The caller's settings would change what is measured.
+    ignored_prefixes = (
+        "STATEHOUSE_",
+        "LANGSMITH_",
+        "LANGCHAIN_",
+        "ETCD_",
+        "PG",
+        "PYTHONDONTWRITEBYTECODE",
+    )
+    variables = {
+        name: value for name, value in os.environ.items() if not name.startswith(ignored_prefixes)
+    }
+    return variables | {"PYTHONPATH": path}
 
 
 def daemon_module(checkout: Path) -> str:

@@ -1,4 +1,4 @@
-"""Benchmarks Statehouse, beside etcd, PostgreSQL and SQLite where they can do the same work.
+"""Benchmarks Statehouse against etcd, PostgreSQL and SQLite where they can do the same work.
 
 The benchmark starts all servers itself, on loopback. Without a SECTION it runs all but the
 optional ones. It exits with 1 if a measurement fails; the other sections still run.
@@ -28,7 +28,7 @@ SECTIONS: Final = {
     "embedded": "embedded mode and SQLite",
     "pause": "the latency of a commit after a pause",
     "shared": "commits of 64 callers that share one client",
-    "turn": "the leader's CPU time per LangGraph turn, beside an older commit",
+    "turn": "the leader's CPU time per LangGraph turn, compared with an older commit",
     "pages": "a page of 10 among 10,000 items, namespaces or threads",
     "burst": "10,000 concurrent reads after a pause",
     "watches": "the CPU time of 5,000 idle watches",
@@ -36,7 +36,7 @@ SECTIONS: Final = {
     "chat": "the storage and console page of a long chat",
     "provenance": "what recording store reads adds to a LangGraph step",
     "failover": "the time without commits after the leader fails",
-    "interference": "how long reads and watchers slow other clients",
+    "interference": "how much long reads and watchers slow other clients",
     "capacity": "one node with a large store: memory, restart, backup and more",
     "overload": "goodput and recovery under several times the capacity",
     "tenants": "the effect of one user's abuse on another user",
@@ -95,22 +95,22 @@ def _run_section(name: str, section: ModuleType, options: argparse.Namespace) ->
 def main(arguments: list[str]) -> int:
     """Run the command, and return its exit status."""
     parser = _parser()
-    named = list(takewhile(lambda argument: not argument.startswith("-"), arguments))
-    if unknown := [name for name in named if name not in SECTIONS]:
+    requested_names = list(takewhile(lambda argument: not argument.startswith("-"), arguments))
+    if unknown := [name for name in requested_names if name not in SECTIONS]:
         parser.error(f"unknown section {unknown[0]}; choose from {', '.join(SECTIONS)}")
     if arguments == ["--render"]:
         pages.update(ROOT / "docs")
         return 0
-    names = named or [name for name in SECTIONS if name not in OPTIONAL]
+    names = requested_names or [name for name in SECTIONS if name not in OPTIONAL]
     sections = {name: importlib.import_module(f"scripts.bench.sections.{name}") for name in names}
     for section in sections.values():
         if hasattr(section, "add_arguments"):
             section.add_arguments(parser)
-    options = parser.parse_args(arguments[len(named) :])
+    options = parser.parse_args(arguments[len(requested_names) :])
     if options.render:
         parser.error("--render takes no other arguments")
 
-    # Thousands of clients need as many sockets, and SIGTERM must stop the servers too.
+    # Each of thousands of clients needs a socket. SIGTERM must stop the servers too.
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(files_max, 65_536), files_max))
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -32,8 +32,8 @@ def outdated(docs: Path) -> dict[Path, str]:
     def fill(match: re.Match[str]) -> str:
         return f"{match[1]}\n{_block(match[2], reports)}\n\n{match[3]}"
 
-    filled = {page: BLOCK.sub(fill, text) for page, text in texts.items()}
-    return {page: text for page, text in filled.items() if text != texts[page]}
+    new_texts = {page: BLOCK.sub(fill, text) for page, text in texts.items()}
+    return {page: text for page, text in new_texts.items() if text != texts[page]}
 
 
 def update(docs: Path) -> None:
@@ -47,12 +47,12 @@ def _block(name: str, reports: Mapping[str, Report]) -> str:
     if name == "targets":
         return tables.caveats(reports) + tables.targets(rows)
     if name in ("wins", "losses"):
-        compared = {
+        peer_reports = {
             section: report
             for section, report in reports.items()
             if any(row.peers for row in report.rows)
         }
-        return tables.caveats(compared) + tables.comparisons(rows, wins=name == "wins")
+        return tables.caveats(peer_reports) + tables.comparisons(rows, wins=name == "wins")
     if name == "sizing":
         return sizing.figures(reports)
     if name == "environment":

@@ -37,8 +37,10 @@ class Run:
         self._stack = ExitStack()
 
     def __enter__(self) -> Self:
-        temporary = tempfile.TemporaryDirectory(prefix="bench-", dir=self.options.directory)
-        self.directory = Path(self.enter(temporary)).resolve()
+        temporary_directory = tempfile.TemporaryDirectory(
+            prefix="bench-", dir=self.options.directory
+        )
+        self.directory = Path(self.enter(temporary_directory)).resolve()
         self.directory.chmod(0o711)  # PostgreSQL may run as another user.
         return self
 
@@ -56,7 +58,7 @@ class Run:
     def paired(
         self, samplers: Mapping[str, Callable[[], Mapping[str, float]]]
     ) -> dict[str, Samples]:
-        """Sample every system once per round, so that drift of the machine affects all of them.
+        """Sample every system once per round, so that machine noise affects all of them alike.
 
         Args:
             samplers: For each system, a function that measures it and returns values by metric.

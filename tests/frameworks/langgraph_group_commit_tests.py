@@ -44,7 +44,7 @@ def reasons(client):
     return [event.metadata.reason for event in client.replay("t")]
 
 
-def says(text):
+def node_replying(text):
     async def node(_state):
         return {"messages": [AIMessage(text)]}
 
@@ -53,7 +53,7 @@ def says(text):
 
 async def test_a_step_is_one_commit_with_the_same_history(client, saver):
     graph = StateGraph(MessagesState).add_edge(START, "plan")
-    graph.add_sequence([("plan", says("plan")), ("answer", says("answer"))])
+    graph.add_sequence([("plan", node_replying("plan")), ("answer", node_replying("answer"))])
     app = graph.compile(checkpointer=saver)
     await app.ainvoke({"messages": ["question"]}, THREAD, durability="sync")
     assert reasons(client) == [
@@ -76,7 +76,7 @@ async def test_a_step_is_one_commit_with_the_same_history(client, saver):
 async def test_a_commit_decodes_to_all_the_steps_that_it_applies(client, saver):
     graph = StateGraph(MessagesState)
     for name in "ab":
-        graph.add_node(name, says(name)).add_edge(START, name)
+        graph.add_node(name, node_replying(name)).add_edge(START, name)
     await graph.compile(checkpointer=saver).ainvoke({"messages": []}, THREAD, durability="sync")
     *_, last = events = list(client.replay("t"))
     assert "completed; loop step 1" in last.metadata.reason
@@ -109,8 +109,8 @@ async def test_a_step_that_used_the_store_keeps_its_own_commit(client, saver):
 async def test_other_writes_keep_their_own_commit(client, saver, parent, writes, source):
     await asyncio.gather(put_writes(saver, parent, writes=writes), put(saver, parent, source))
     assert len(reasons(client)) == 3
-    stored = (await saver.aget_tuple(parent)).pending_writes
-    assert {channel: value for _, channel, value in stored} == dict(writes)
+    pending_writes = (await saver.aget_tuple(parent)).pending_writes
+    assert {channel: value for _, channel, value in pending_writes} == dict(writes)
 
 
 async def test_results_beyond_the_limits_of_a_transaction_are_all_stored(saver, parent):
@@ -138,8 +138,8 @@ async def test_results_are_stored_if_their_checkpoint_is_not(saver, parent, monk
 
     monkeypatch.setattr(writer, "put", failing_put)
     calls = put_writes(saver, parent), put(saver, parent)
-    written, failure = await asyncio.gather(*calls, return_exceptions=True)
-    assert written is None
+    writes_result, failure = await asyncio.gather(*calls, return_exceptions=True)
+    assert writes_result is None
     assert isinstance(failure, error)
     assert (await saver.aget_tuple(THREAD)).pending_writes == [("task-a", "log", 1)]
 
@@ -147,18 +147,18 @@ async def test_results_are_stored_if_their_checkpoint_is_not(saver, parent, monk
 async def test_the_owner_of_a_thread_does_not_commit_the_results_of_others(saver, parent):
     async with saver.aclaim("t") as owner:
         calls = put_writes(saver, parent), put(owner, parent)
-        rejected, _ = await asyncio.gather(*calls, return_exceptions=True)
-    assert isinstance(rejected, StaleOwnerError)
+        error, _ = await asyncio.gather(*calls, return_exceptions=True)
+    assert isinstance(error, StaleOwnerError)
     assert (await saver.aget_tuple(parent)).pending_writes == []
 
 
 async def test_waiting_results_are_sent_when_a_subgraph_starts(saver, parent, monkeypatch):
     """The conversation view assigns a subgraph's commits to its calls by their order."""
     monkeypatch.setattr(writer, "put", lambda *_: asyncio.Event().wait())
-    stuck = asyncio.create_task(put(saver, parent))
+    blocked_put = asyncio.create_task(put(saver, parent))
     result = asyncio.create_task(put_writes(saver, parent))
     await asyncio.sleep(0)
     await saver.aget_tuple({"configurable": {"thread_id": "t", "checkpoint_ns": "inner"}})
     await result
-    stuck.cancel()
+    blocked_put.cancel()
     assert (await saver.aget_tuple(parent)).pending_writes == [("task-a", "log", 1)]

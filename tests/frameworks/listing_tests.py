@@ -1,4 +1,4 @@
-"""Listings return what the official implementations return, and read about as much as that."""
+"""Listings match the official implementations, and read little more than they return."""
 
 import random
 from datetime import UTC, datetime, timedelta
@@ -66,7 +66,7 @@ def test_random_checkpoint_listings_match_sqlite(client):
     ids = [f"{number:04}" for number in rng.sample(range(10_000), 150)]
     threads, namespaces = [f"thread {number}" for number in range(14)], ["", "", "-a", "0", "b:1|c"]
     filters = [None, None, {"user_id": "ada"}, {"user_id": 1, "step": 2}, {"tags": [1]}]
-    writer, ours = StatehouseSaver(client), StatehouseSaver(client)
+    writer, reader = StatehouseSaver(client), StatehouseSaver(client)
     with SqliteSaver.from_conn_string(":memory:") as sqlite:
         for checkpoint_id in ids:
             thread, ns, is_deleted = (
@@ -89,7 +89,7 @@ def test_random_checkpoint_listings_match_sqlite(client):
             query = {"filter": rng.choice(filters), "before": before}
             query["limit"] = rng.choice([0, 1, 2, 7, None])
             results = [
-                [row.config for row in saver.list(config, **query)] for saver in (ours, sqlite)
+                [row.config for row in saver.list(config, **query)] for saver in (reader, sqlite)
             ]
             assert results[0] == results[1], (config, query)
 
@@ -110,7 +110,7 @@ def test_copies_and_threads_with_large_metadata_are_found(client):
     assert threads() == ["large"]
 
 
-def test_checkpoint_pages_read_the_same_among_more_threads(url, records_read):
+def test_checkpoint_page_cost_is_independent_of_thread_count(url, records_read):
     costs = []
     for size in SIZES:
         with StatehouseSaver(url, namespace=f"test-{uuid4()}") as saver:
@@ -119,14 +119,14 @@ def test_checkpoint_pages_read_the_same_among_more_threads(url, records_read):
                     saver, f"thread {number}", f"{number:04}", user_id=f"u{number // 10}"
                 )
                 put_checkpoint(saver, "long", f"-{number:04}", user_id="long")
-            long = {"configurable": {"thread_id": "long"}}
+            long_thread = {"configurable": {"thread_id": "long"}}
             queries = [
                 (None, {}),
                 (None, {"before": {"configurable": {"checkpoint_id": "0025"}}}),
                 (None, {"filter": {"user_id": "u1"}}),
-                (long, {}),
-                (long, {"before": {"configurable": {"checkpoint_id": "-0020"}}}),
-                (long, {"filter": {"user_id": "long"}}),
+                (long_thread, {}),
+                (long_thread, {"before": {"configurable": {"checkpoint_id": "-0020"}}}),
+                (long_thread, {"filter": {"user_id": "long"}}),
             ]
             list(saver.list(None, limit=1))
             list(saver.list(None, limit=1, filter={"user_id": "another user"}))
@@ -140,14 +140,14 @@ def test_checkpoint_pages_read_the_same_among_more_threads(url, records_read):
 
 @pytest.mark.parametrize("is_old_node", [False, True])
 def test_store_pages_are_in_order_of_updates(client, monkeypatch, is_old_node):
-    """Imports and TTL renewals make that differ from the order of commits."""
+    """Imports and TTL renewals make update order differ from commit order."""
 
     async def unsupported(*_, **__):
         raise UpgradeNeededError("upgrade")
 
     if is_old_node:
         monkeypatch.setattr(AsyncStatehouse, "recent_keys", unsupported)
-    rng, cached, model = random.Random(2), StatehouseStore(client), {}
+    rng, warm_store, model = random.Random(2), StatehouseStore(client), {}
     namespaces = [("u",), ("u", "a"), ("u", "b"), ("v",)]
     for _ in range(60):
         names = [
@@ -160,9 +160,11 @@ def test_store_pages_are_in_order_of_updates(client, monkeypatch, is_old_node):
             client.put(*item_address(*names[0]), record)
             names = names[:1]
         else:
-            cached.batch([PutOp(*name, rng.choice([value, value, None]), ttl=60) for name in names])
-        model |= {name: cached.get(*name, refresh_ttl=False) for name in names}
-        cached.get(*rng.choice(list(model)), refresh_ttl=True)
+            warm_store.batch(
+                [PutOp(*name, rng.choice([value, value, None]), ttl=60) for name in names]
+            )
+        model |= {name: warm_store.get(*name, refresh_ttl=False) for name in names}
+        warm_store.get(*rng.choice(list(model)), refresh_ttl=True)
         prefix, filter = rng.choice([*namespaces, ()]), rng.choice([None, None, {"n": 1}])
         items = [
             item for item in model.values() if item and item.namespace[: len(prefix)] == prefix
@@ -171,14 +173,14 @@ def test_store_pages_are_in_order_of_updates(client, monkeypatch, is_old_node):
         items.sort(key=lambda item: item_address(item.namespace, item.key))
         items.sort(key=lambda item: item.updated_at, reverse=True)
         offset, limit = rng.choice([0, 0, 1, 5]), rng.randint(0, 4)
-        for store in (cached, StatehouseStore(client)):
+        for store in (warm_store, StatehouseStore(client)):
             page = store.search(prefix, filter=filter, offset=offset, limit=limit)
             assert [(item.namespace, item.key) for item in page] == [
                 (item.namespace, item.key) for item in items[offset : offset + limit]
             ]
 
 
-def test_store_pages_read_the_same_among_more_items(url, records_read):
+def test_store_page_cost_is_independent_of_item_count(url, records_read):
     first_costs, later_costs = [], []
     for size in (300, 1500):
         with StatehouseStore(url, namespace=f"test-{uuid4()}") as store:
@@ -196,7 +198,7 @@ def test_store_pages_read_the_same_among_more_items(url, records_read):
                 assert len(store.list_namespaces(limit=10)) == 10
                 assert store.list_namespaces(max_depth=1) == [("docs",)]
             later_costs.append(records_read())
-            # As deepagents' `ls` does. Each page renews no TTL and reads only itself.
+            # As deepagents' `ls` does. A page renews no TTL and reads only its own items.
             for offset in range(0, size, 100):
                 store.search(("docs",), limit=100, offset=offset)
             assert records_read() == size
@@ -253,7 +255,7 @@ async def mcp(client, size):
 
 
 @pytest.mark.parametrize("populate", [adk, openai_agents, claude, pydantic_ai, mcp])
-async def test_other_pages_read_the_same_among_more_data(url, records_read, populate):
+async def test_other_page_costs_are_independent_of_data_size(url, records_read, populate):
     costs = []
     for size in SIZES:
         async with AsyncStatehouse(url, f"test-{uuid4()}") as client:

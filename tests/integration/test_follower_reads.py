@@ -1,4 +1,4 @@
-"""Followers serve historical reads and watches, but never what the leader would refuse."""
+"""Followers serve historical reads and watches, but nothing that the leader would reject."""
 
 import contextlib
 import signal
@@ -40,8 +40,8 @@ class RelayedCluster(SecureCluster):
         credentials = self.directory / f"certs/{user}.toml"
         return connect([node.client_address for node in nodes], credentials=credentials, **options)
 
-    def ask_follower(self, name, *, user="admin", **fields):
-        """Make one call that the follower cannot pass on. Returns the response or the error."""
+    def call_follower(self, name, *, user="admin", **fields):
+        """Make one call that the follower cannot forward. Returns the response or the error."""
         token = ("authorization", f"Bearer {self.credentials(user)['token']}")
         fields = {"namespace": "default", "allow_follower": True, **fields}
         return self.call(self.follower, STATE_SERVICE, name, LOCAL, token, user=user, **fields)
@@ -58,7 +58,7 @@ def nodes(tmp_path_factory):
 def admin(nodes):
     with nodes.client_of(*nodes.nodes[:2]) as client:
         members.transfer_leadership(client, "n1")
-        eventually(lambda: not is_error(nodes.ask_follower("Get", agent_id="a", key="k")))
+        eventually(lambda: not is_error(nodes.call_follower("Get", agent_id="a", key="k")))
         yield client
 
 
@@ -69,40 +69,40 @@ def is_error(response):
 def test_follower_sees_every_acknowledged_write(nodes, admin, agent_id):
     for number in range(10):
         commit_ts = admin.put(agent_id, "k", number)
-        assert nodes.ask_follower("Get", agent_id=agent_id, key="k").record.commit_ts == commit_ts
-    assert is_error(nodes.ask_follower("Get", agent_id=agent_id, key="k", allow_follower=False))
+        assert nodes.call_follower("Get", agent_id=agent_id, key="k").record.commit_ts == commit_ts
+    assert is_error(nodes.call_follower("Get", agent_id=agent_id, key="k", allow_follower=False))
 
 
 def test_only_the_leader_serves_a_time_after_the_last_commit(nodes, admin, agent_id):
     admin.put(agent_id, "k", 1)
     now = datetime.now(UTC)
     read = {"agent_id": agent_id, "key": "k", "at": {"time_us": int(now.timestamp() * 1e6)}}
-    assert nodes.ask_follower("Get", **read).code() is grpc.StatusCode.FAILED_PRECONDITION
+    assert nodes.call_follower("Get", **read).code() is grpc.StatusCode.FAILED_PRECONDITION
     with nodes.client_of(nodes.follower) as client:
         assert client.get_state(agent_id, "k", at=now).value == 1
     admin.put(agent_id, "k", 2)
-    assert nodes.ask_follower("Get", **read).record.version == 1
+    assert nodes.call_follower("Get", **read).record.version == 1
 
 
 def test_isolated_follower_serves_neither_erased_values_nor_removed_users(nodes, admin, agent_id):
-    nodes.create_user("leaver", roles=["admin"])
+    nodes.create_user("former", roles=["admin"])
     commit_ts = admin.put(agent_id, "k", "secret")
     read = {"agent_id": agent_id, "key": "k", "at": {"commit_ts": commit_ts}}
     with nodes.client_of(nodes.follower, *nodes.nodes[:2]) as client:
-        assert b"secret" in nodes.ask_follower("Get", user="leaver", **read).SerializeToString()
+        assert b"secret" in nodes.call_follower("Get", user="former", **read).SerializeToString()
         with nodes.relay.cut():
-            admin.auth.remove_user("leaver")
+            admin.auth.remove_user("former")
             admin.erase(agent_id, key="k", timeout=0)
-            assert is_error(nodes.ask_follower("Get", **read))
-            assert is_error(nodes.ask_follower("Get", user="leaver", **read))
-            assert is_error(nodes.ask_follower("Replay", agent_id=agent_id))
+            assert is_error(nodes.call_follower("Get", **read))
+            assert is_error(nodes.call_follower("Get", user="former", **read))
+            assert is_error(nodes.call_follower("Replay", agent_id=agent_id))
             for _ in range(3 * endpoints.READS_PER_NODE):
                 assert client.get_state(agent_id, "k", at=commit_ts).value is None
             # The follower does still have the value.
-            stale = nodes.ask_follower("Get", **read, consistency=common_pb2.CONSISTENCY_STALE)
+            stale = nodes.call_follower("Get", **read, consistency=common_pb2.CONSISTENCY_STALE)
             assert b"secret" in stale.SerializeToString()
-    eventually(lambda: not is_error(nodes.ask_follower("Get", **read)))
-    assert nodes.ask_follower("Get", **read).record.erased
+    eventually(lambda: not is_error(nodes.call_follower("Get", **read)))
+    assert nodes.call_follower("Get", **read).record.erased
 
 
 @pytest.mark.parametrize("stale", [False, True])

@@ -38,7 +38,7 @@ def on_disk(directory, values):
     return [
         value
         for value in values
-        if any(value[at : at + 16].encode() in content for at in (0, 16, 32))
+        if any(value[offset : offset + 16].encode() in content for offset in (0, 16, 32))
     ]
 
 

@@ -28,7 +28,7 @@ class Window(NamedTuple):
 async def closed_loop(calls: Iterable[Call], window: Window) -> list[float]:
     """Repeat each call in its own task. Returns the latencies of those that end in the window.
 
-    If none does, the first one that ends later counts, so that a slow sample is not empty.
+    If no call ends in it, the first to end afterwards is included, so that the sample is not empty.
     """
     start_s, end_s = window
     latencies_s = []

@@ -95,10 +95,10 @@ async def callers(
     """Connect the clients, and write their callers' keys."""
     connect = partial(_module(endpoint).Client, endpoint, callers_per_client)
     async with AsyncExitStack() as stack:
-        connected = [await stack.enter_async_context(connect()) for _ in range(clients)]
+        connections = [await stack.enter_async_context(connect()) for _ in range(clients)]
         agents = [
             Caller(client, f"agent-{process}-{number}")
-            for number, client in enumerate(connected * callers_per_client)
+            for number, client in enumerate(connections * callers_per_client)
         ]
         await run_all(caller.prepare for caller in agents)
         yield Callers(agents)

@@ -85,7 +85,7 @@ class Agents:
         await run_all((partial(self._turn, thread) for thread in self._graphs), concurrency)
 
     async def at_rate(self, window: Window, per_s: float, processes: int) -> list[float]:
-        """Run this process's share of the turns. Returns their latencies without the model's."""
+        """Run this process's share of the turns. Returns their latencies minus model time."""
         self._model_s = MODEL_S
         latencies_s = await open_loop(
             lambda: self._turn(next(self._threads)),
@@ -131,7 +131,7 @@ LISTINGS: Final[dict[str, Callable[[Any, Any], Any]]] = {
 
 
 class Listings:
-    """Pages among `count` items, namespaces and threads. Each user has a page of threads."""
+    """Paginated listings of `count` items, namespaces and threads. Each user has PAGE threads."""
 
     def __init__(self, endpoint: dict[str, Any], writer: Backend, count: int) -> None:
         self._endpoint = endpoint

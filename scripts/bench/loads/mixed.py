@@ -1,4 +1,4 @@
-"""Loads of different kinds that run beside each other on Statehouse."""
+"""Loads of different kinds that run concurrently on Statehouse."""
 
 import asyncio
 import os
@@ -90,7 +90,7 @@ _CALLS = {
 
 
 class Mixed:
-    """Callers that repeat one kind of call. A call of a watcher receives one message."""
+    """Callers that repeat one kind of call. For a watcher, a call receives one message."""
 
     def __init__(self, client: AsyncStatehouse, leader: grpc.aio.Channel) -> None:
         self._client = client

@@ -1,4 +1,4 @@
-"""A long LangGraph chat: the space that it takes, and the time in which the console serves it."""
+"""A long LangGraph chat: its storage size, and the latency of its console page."""
 
 from __future__ import annotations
 

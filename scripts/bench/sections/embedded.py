@@ -1,4 +1,4 @@
-"""Embedded mode beside SQLite, for one caller. Both sync every commit to the same disk."""
+"""Embedded mode compared with SQLite, for one caller. Both sync every commit to the same disk."""
 
 import subprocess
 import sys

@@ -27,13 +27,13 @@ def run_concurrently(
     processes: Sequence[Load], duration_s: float, *loads: tuple[str, int]
 ) -> list[list[float]]:
     """Run each load, a kind and a number of callers, in its own process. Returns the latencies."""
-    used = processes[: len(loads)]
-    for process, load in zip(used, loads, strict=True):
+    active_processes = processes[: len(loads)]
+    for process, load in zip(active_processes, loads, strict=True):
         process.call("prepare", *load)
     window = Window.after_warm_up(duration_s)
-    for process in used:
+    for process in active_processes:
         process.begin("repeat", window)
-    return [process.results()[0] for process in used]
+    return [process.results()[0] for process in active_processes]
 
 
 def measure(run: Run) -> Iterator[Row]:

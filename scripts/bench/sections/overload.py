@@ -26,7 +26,7 @@ Operation = Callable[[AsyncStatehouse, int], Awaitable[object]]
 CAPACITY_S: Final = 2.0
 CALLERS: Final = 64
 KEYS_PER_COMMIT: Final = 16
-PROMPT_S: Final = 0.25
+RECOVERED_LATENCY_S: Final = 0.25
 """The cluster has recovered once a commit takes less than this."""
 
 
@@ -157,7 +157,7 @@ class _Trial:
         halfway = None
         async with asyncio.TaskGroup() as tasks:
             while (elapsed_s := time.monotonic() - started_s) < self._duration_s:
-                # A generator that is behind must still let the clients run.
+                # Cap each burst, so that the clients still run when the generator lags.
                 for number in range(sent, min(int(elapsed_s * rate), sent + int(rate / 10) + 1)):
                     tasks.create_task(self._call(number))
                     sent += 1
@@ -177,5 +177,5 @@ class _Trial:
             with suppress(StatehouseError):
                 await self._clients[0].put("probe", "key", 1)
                 await self._operation(self._clients[0], 0)
-                if time.monotonic() - started_s < PROMPT_S:
+                if time.monotonic() - started_s < RECOVERED_LATENCY_S:
                     return started_s - ended_s

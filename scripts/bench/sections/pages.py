@@ -1,4 +1,4 @@
-"""A page of 10 from LangGraph's store and saver, in a large collection and in a small one."""
+"""A page of 10 results from LangGraph's store and saver, in a large and a small collection."""
 
 import argparse
 from collections.abc import Iterator

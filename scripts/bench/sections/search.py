@@ -69,13 +69,13 @@ def cached_model(conversations: list[Conversation], cache: Path) -> Embedder:
     texts |= {question for item in conversations for question, _ in item.questions}
     vectors = {}
     if cache.exists():
-        with np.load(cache) as stored:
-            vectors = dict(zip(stored["texts"].tolist(), stored["vectors"], strict=True))
+        with np.load(cache) as archive:
+            vectors = dict(zip(archive["texts"].tolist(), archive["vectors"], strict=True))
     if missing := sorted(texts - vectors.keys()):
         from sentence_transformers import SentenceTransformer
 
-        computed = SentenceTransformer(MODEL).encode(missing, show_progress_bar=True)
-        vectors |= dict(zip(missing, computed, strict=True))
+        new_vectors = SentenceTransformer(MODEL).encode(missing, show_progress_bar=True)
+        vectors |= dict(zip(missing, new_vectors, strict=True))
         with cache.open("wb") as file:
             np.savez(file, texts=list(vectors), vectors=list(vectors.values()))
     return Embedder(lambda texts: [vectors[text] for text in texts], model=MODEL, dims=DIMS)
@@ -111,7 +111,7 @@ def recall_rows(url: str, conversations: list[Conversation], cache: Path | None)
 
 
 def random_model() -> Embedder:
-    """The cost of a search does not depend on what the vectors mean. It excludes the model's."""
+    """Return random vectors: a search costs the same, and no model time is measured."""
     random = np.random.default_rng(0)
     return Embedder(lambda texts: random.normal(size=(len(texts), DIMS)), model="random", dims=DIMS)
 
@@ -125,31 +125,35 @@ def elapsed_ms(call: Callable[..., object], *arguments: Any, **options: Any) -> 
 def search_costs(
     url: str, agent: str, is_hybrid: bool, questions: list[str], rounds: int
 ) -> list[Row]:
-    """Runs in a new process, so that its growth is that of the index."""
+    """Runs in a new process, so that its memory growth is due only to the index."""
     embedder, process = random_model() if is_hybrid else None, psutil.Process()
     with Statehouse(url, timeout=600) as client:
         client.search("empty", "warm up", embedder=embedder)
-        before = process.memory_info().rss
+        before_bytes = process.memory_info().rss
         first_ms = elapsed_ms(client.search, agent, questions[0], embedder=embedder)
-        grown_mib = (process.memory_info().rss - before) / 2**20
+        growth_mib = (process.memory_info().rss - before_bytes) / 2**20
         cache_mib = client._session.search_cache.size_bytes / 2**20
-        scans, repeated, after_write, remaining = [], [], [], cycle(questions)
+        scans_ms, repeated_ms, after_write_ms, question_cycle = [], [], [], cycle(questions)
         search = partial(elapsed_ms, client.search, agent, embedder=embedder)
         for _ in range(rounds):
-            scans.append(elapsed_ms(client.scan_prefix, agent, ""))
-            asked = list(islice(remaining, SEARCHES_PER_ROUND))
-            repeated.append(statistics.median(map(search, asked)))
-            times = []
-            for question in asked:
+            scans_ms.append(elapsed_ms(client.scan_prefix, agent, ""))
+            round_questions = list(islice(question_cycle, SEARCHES_PER_ROUND))
+            repeated_ms.append(statistics.median(map(search, round_questions)))
+            latencies_ms = []
+            for question in round_questions:
                 client.put(agent, "latest", question)
-                times.append(search(question))
-            after_write.append(statistics.median(times))
+                latencies_ms.append(search(question))
+            after_write_ms.append(statistics.median(latencies_ms))
     return [
         Row.single(f"{agent}: first search", "ms", first_ms),
         Row.single(f"{agent}: size of the cache", "MiB", cache_mib),
-        Row.single(f"{agent}: growth of the process", "MiB", grown_mib),
-        Row(f"{agent}: repeated search", "ms", {STATEHOUSE: repeated, "Full scan": scans}),
-        Row(f"{agent}: search after a write", "ms", {STATEHOUSE: after_write, "Full scan": scans}),
+        Row.single(f"{agent}: growth of the process", "MiB", growth_mib),
+        Row(f"{agent}: repeated search", "ms", {STATEHOUSE: repeated_ms, "Full scan": scans_ms}),
+        Row(
+            f"{agent}: search after a write",
+            "ms",
+            {STATEHOUSE: after_write_ms, "Full scan": scans_ms},
+        ),
     ]
 
 

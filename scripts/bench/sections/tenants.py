@@ -53,7 +53,7 @@ MIB: Final = 1024 * 1024
 
 Connect = Callable[[], Tenant]
 Abuse = Callable[[Connect], Iterator[Any]]
-"""Yields the calls that it starts. There is a finite number of them."""
+"""Starts a finite number of calls, and yields each."""
 
 
 def _paced(count: int, duration_s: float) -> Iterator[int]:
@@ -249,15 +249,15 @@ def _round(run: Run, name: str, pool: ProcessPoolExecutor) -> Round:
     with _cluster(run, name) as (bystander, _):
         with _cluster(run, name) as (victim, abuse):
             victims = victim, bystander
-            usual = list(pool.map(baseline, victims))
+            baseline_samples = list(pool.map(baseline, victims))
             errors = pool.submit(abuse)
             abused, control = pool.map(
                 partial(_measure, duration_s=ABUSE_S + DISCONNECT_S), victims
             )
             log(f"{name}: the abuser's errors were {dict(errors.result())}")
         # Not on the abused cluster, whose remaining work would raise the baseline.
-        usual.append(pool.submit(baseline, bystander).result())
-    latencies_s = [latency_s for sample in usual for latency_s in sample.latencies_s]
+        baseline_samples.append(pool.submit(baseline, bystander).result())
+    latencies_s = [latency_s for sample in baseline_samples for latency_s in sample.latencies_s]
     return Round(_p99_ms(latencies_s), abused, control)
 
 

@@ -1,4 +1,4 @@
-"""The leader's CPU time per LangGraph turn, beside an older commit with its own SDK and saver."""
+"""The leader's CPU time per LangGraph turn, compared with an older commit and its SDK."""
 
 import argparse
 from collections.abc import Iterator
@@ -32,16 +32,19 @@ def _sample_busy(load: Load, server: Server, turns: int) -> dict[str, float]:
 
 def measure(run: Run) -> Iterator[Row]:
     baseline = checkout.export(run.options.baseline, run.directory / "baseline")
-    paced, busy = {}, {}
+    paced_samplers, busy_samplers = {}, {}
     for name, source in ((STATEHOUSE, ROOT), (f"commit {run.options.baseline}", baseline)):
         server = start_statehouse(run, source=source)
         count = CONCURRENCY * (1 if run.quick else 3)
         load = Load(workers.start(run, 1, source), agents, server.endpoint(), count)
         load.call("one_turn_each", CONCURRENCY)
-        paced[name] = partial(load.sample, server, run.seconds(3), "at_rate", RATE, 1)
-        busy[name] = partial(_sample_busy, load, server, count)
+        paced_samplers[name] = partial(load.sample, server, run.seconds(3), "at_rate", RATE, 1)
+        busy_samplers[name] = partial(_sample_busy, load, server, count)
     target = Target(0.5, f"commit {TARGET_BASELINE}")
-    for title, samplers in ((f"{RATE} turns/s", paced), (f"{CONCURRENCY} at once", busy)):
+    for title, samplers in (
+        (f"{RATE} turns/s", paced_samplers),
+        (f"{CONCURRENCY} at once", busy_samplers),
+    ):
         samples = run.paired(samplers)
         yield Row(f"Leader CPU per LangGraph turn, {title}", "ms", samples["leader_ms"], target)
         yield Row(f"CPU of all nodes per LangGraph turn, {title}", "ms", samples["servers_ms"])

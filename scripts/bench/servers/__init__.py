@@ -24,7 +24,7 @@ def start_statehouse(run: Run, *, tls: bool = False, source: Path = ROOT) -> Sta
 def start_peers(
     run: Run, peers: Collection[str] = PEERS, *, tls: bool = False
 ) -> dict[str, Server]:
-    """Start those of the peers that are installed and selected. Returns them by column name."""
+    """Start the peers that are installed and selected. Returns them by column name."""
     servers = {}
     for peer in (peer for peer in peers if peer in run.options.peers):
         if peer == "etcd-newer":

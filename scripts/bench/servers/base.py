@@ -27,7 +27,7 @@ class Server(ABC):
 
     Args:
         directory: A new directory for data and logs.
-        certificates: For TLS, the directory of a CA that has issued the nodes n0, n1 and n2.
+        certificates: For TLS, the directory of a CA with certificates for n0, n1 and n2.
     """
 
     stop_signal = signal.SIGKILL

@@ -21,7 +21,7 @@ LIMIT_MIN: Final = 4
 """The lowest limit while no calls wait, so that one slow call does not block others."""
 LIMIT_MAX: Final = EXCHANGE_CALLS_MAX
 
-PROMPT_S: Final = 0.2
+UNCONGESTED_S: Final = 0.2
 """With less queueing delay than this, the limit doubles with each round trip."""
 CONGESTED_S: Final = 0.5
 """With more queueing delay than this, the limit halves with each round trip."""
@@ -40,7 +40,7 @@ class ConcurrencyLimit:
         self._lock = threading.RLock()
         """Reentrant, because garbage collection may end an abandoned call at any time."""
         self._waiting: OrderedDict[asyncio.Future[None], float] = OrderedDict()
-        """Each waiting call, and the time at which half of its wait is over."""
+        """Each waiting call, and the time at which half of its timeout has elapsed."""
         self._takes_newest = False
         self._latency_min_s = math.inf
         self._decreased_at_s = -math.inf
@@ -87,7 +87,7 @@ class ConcurrencyLimit:
             self.record_overload(started_s, now_s)
         elif self._waiting:
             with self._lock:
-                step = 1 if delay_s < PROMPT_S else 1 / self.limit
+                step = 1 if delay_s < UNCONGESTED_S else 1 / self.limit
                 self.limit = min(self.limit + step, LIMIT_MAX)
 
     def record_overload(self, started_s: float, now_s: float) -> None:
@@ -105,7 +105,7 @@ class ConcurrencyLimit:
 
     def _admit(self) -> None:
         while self._waiting and self._in_flight < self.limit:
-            # Behind a long backlog, every other slot goes to the newest call. New calls are then
+            # With a long backlog, every other slot goes to the newest call. New calls are then
             # served promptly as soon as an overload ends, and old ones do not starve.
             has_backlog = next(iter(self._waiting.values())) < time.monotonic()
             self._takes_newest = has_backlog and not self._takes_newest

@@ -1,8 +1,8 @@
-"""Orders records by something other than their keys, so that a page costs what it returns.
+"""A client-side secondary index, so that the cost of a listing depends only on its page size.
 
 The index is derived, and kept in the client's memory. The first listing builds it with a scan. Each
-later one brings it up to the latest commit from the events since, and then reads only its page. It
-therefore covers whatever wrote the records, and adds nothing to a write. See decision 0054.
+later one updates it by replaying the new events, and then reads only its page. It therefore sees
+the records of every writer, and adds no cost to writes. See decision 0054.
 
 An index is immutable, so threads and event loops share it without a lock.
 """
@@ -42,7 +42,7 @@ _ROWS_PER_READ_MAX: Final = 1000
 
 
 class Entry(NamedTuple):
-    """A record's place in an index. Entries sort by their fields."""
+    """A record's position in an index. Entries sort by their fields."""
 
     group: int
     """Entries that a listing selects together share a group, such as the hash of a user id."""
@@ -70,7 +70,7 @@ class Source:
 
     agent_prefix: ClassVar[str] = ""
     is_summary: ClassVar[bool] = False
-    """Whether an agent has one entry per group, with its highest rank, and its lowest as detail."""
+    """If true, each agent has one entry per group: `rank` is the maximum, `detail` the minimum."""
 
     @property
     def preview_bytes(self) -> int | None:
@@ -123,7 +123,7 @@ class SortedIndex:
 
 @dataclass(slots=True)
 class _Changes:
-    """What has to be read again."""
+    """The keys and agents to read again."""
 
     keys: dict[str, set[str]] = field(default_factory=dict)
     agents: set[str] = field(default_factory=set)
@@ -211,8 +211,8 @@ async def _scan(
         results = await client.read(*scans, at=head.commit_ts, preview_bytes=source.preview_bytes)
         for scan, rows in zip(scans, results, strict=True):
             cost += 1 + len(rows)
-            included = [row for row in rows if source.includes(row.key)]
-            for entry in await source.entries(client, scan.agent_id, included):
+            source_rows = [row for row in rows if source.includes(row.key)]
+            for entry in await source.entries(client, scan.agent_id, source_rows):
                 _add(source, by_agent.setdefault(scan.agent_id, {}), entry)
     return by_agent, cost
 
@@ -291,7 +291,7 @@ async def _apply(
     client: AsyncStatehouse, source: Source, index: SortedIndex, changes: _Changes, head: Head
 ) -> SortedIndex:
     """Return a copy of the index in which the changed agents and keys have been read again."""
-    scanned, _ = await _scan(client, source, sorted(changes.agents), head)
+    scanned_entries, _ = await _scan(client, source, sorted(changes.agents), head)
     agents = changes.keys.keys() - changes.agents
     queries = (Get(agent_id, key) for agent_id in agents for key in changes.keys[agent_id])
     rows_by_agent: dict[str, list[StateResult]] = {}
@@ -308,7 +308,7 @@ async def _apply(
     for agent_id in changes.agents:
         for entry in by_agent.pop(agent_id, {}).values():
             swap(entry, None)
-        for entry in scanned.get(agent_id, {}).values():
+        for entry in scanned_entries.get(agent_id, {}).values():
             swap(None, entry)
     for agent_id, rows in rows_by_agent.items():
         entries = dict(by_agent.pop(agent_id, {}))
@@ -318,7 +318,7 @@ async def _apply(
             swap(*_add(source, entries, entry))
         if entries:
             by_agent[agent_id] = entries
-    return SortedIndex(head, ordered, by_agent | scanned, index.scan_cost)
+    return SortedIndex(head, ordered, by_agent | scanned_entries, index.scan_cost)
 
 
 async def _get(

@@ -1,8 +1,8 @@
-"""Finds the live keys of an agent that were written last, without an index of its own.
+"""Finds an agent's most recently written live keys, without a dedicated index.
 
 Two searches give the same result. One reads the agent's events backwards, and is slow if most of
-them are about other keys or are superseded. The other reads all keys with the prefix. They take
-turns, and the first to finish wins, so the cost is about twice that of the better one.
+them are about other keys or are superseded. The other reads all keys with the prefix. They are
+interleaved, and the first to finish wins, so the cost is about twice that of the better one.
 
 Long scans yield None periodically, so that other calls can run.
 """
@@ -42,7 +42,7 @@ class RecentKeys:
     def first(self, limit: int, *, may_be_trimmed: bool) -> Iterator[Record | None]:
         """Yields the first records.
 
-        If the state at `at` may be trimmed, only the search of keys runs: it alone would notice.
+        If the state at `at` may be trimmed, only the key search runs, because only it detects that.
         """
         searches = [self._search_keys(limit)]
         if not may_be_trimmed:
@@ -60,7 +60,7 @@ class RecentKeys:
         live = self.records.live(self.namespace, self.agent_id, PrefixScan(self.prefix), self.at)
         for count, entry in enumerate(live, 1):
             if entry is not None:
-                # Without the row: a historical read would keep thousands of values in memory.
+                # Drop the row, or a historical read would keep thousands of values in memory.
                 newest.append((entry[0], (entry[1][0], entry[1][1], None)))
             if len(newest) > 2 * limit:
                 newest = sorted(newest, key=_order)[:limit]
@@ -74,7 +74,7 @@ class RecentKeys:
         for keys in self._written_keys():
             yield None
             for key in sorted(keys - seen):
-                # This is the key's last write, so any value that it has is from this time.
+                # This is the key's latest write, so its value, if any, has this commit time.
                 seen.add(key)
                 ref = self.records.locate(*names, key, self.at)
                 if ref is not None and ref[1][2] != _TOMBSTONE:

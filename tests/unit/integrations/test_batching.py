@@ -1,4 +1,4 @@
-"""Joining and limiting concurrent calls."""
+"""Coalescing and limiting concurrent calls."""
 
 import asyncio
 from functools import wraps
@@ -10,17 +10,17 @@ from statehouse import NoLeaderError
 
 
 class Backend:
-    """Doubles numbers, once `may_answer` is set."""
+    """Doubles numbers, once `may_respond` is set."""
 
     def __init__(self):
         self.calls = ConcurrentCalls()
         self.batches = []
-        self.started, self.may_answer = asyncio.Event(), asyncio.Event()
+        self.started, self.may_respond = asyncio.Event(), asyncio.Event()
 
     async def read_all(self, requests):
         self.batches.append(requests)
         self.started.set()
-        await self.may_answer.wait()
+        await self.may_respond.wait()
         for request in requests:
             if isinstance(request, Exception):
                 raise request
@@ -30,7 +30,7 @@ class Backend:
         return asyncio.create_task(self.calls.read(key, request, self.read_all))
 
     async def results(self, *tasks):
-        self.may_answer.set()
+        self.may_respond.set()
         return await asyncio.gather(*tasks, return_exceptions=True)
 
 

@@ -35,11 +35,11 @@ class Ranges(ByValue):
     is_summary = True
 
 
-def listed(client, indexes, source):
+def index_entries(client, indexes, source):
     return Clients(client).run(indexes.current, source).ordered
 
 
-def scanned(client, agents):
+def scan_entries(client, agents):
     return sorted(
         Entry(0, row.value, agent, row.key)
         for agent in agents
@@ -67,7 +67,7 @@ def builds(monkeypatch):
 
 def change(client, rng):
     (agent, other), key = rng.sample(AGENTS, 2), f"item/{rng.randint(0, 5)}"
-    earlier = max(client.head().commit_ts - rng.randint(0, 4), 1)
+    earlier_ts = max(client.head().commit_ts - rng.randint(0, 4), 1)
 
     def reuse_name():
         client.remove_agent(agent)
@@ -87,7 +87,7 @@ def change(client, rng):
         replace_with_fork,
         replace_with_fork,
         lambda: client.merge(other, agent),
-        lambda: client.rollback(agent, earlier),
+        lambda: client.rollback(agent, earlier_ts),
         lambda: client.erase(agent, key=key, timeout=0),
     ]
     # Such as a merge of unrelated agents, or the removal of a missing one.
@@ -101,13 +101,14 @@ def test_random_changes(statehouse, builds):
     for _ in range(steps):
         for _ in range(rng.randint(0, 3)):
             change(statehouse, rng)
-        expected = scanned(statehouse, AGENTS)
-        assert listed(statehouse, indexes, ByValue(None, "item/")) == expected
+        expected = scan_entries(statehouse, AGENTS)
+        assert index_entries(statehouse, indexes, ByValue(None, "item/")) == expected
         for agent in AGENTS:
-            own = [entry for entry in expected if entry.agent_id == agent]
-            assert listed(statehouse, indexes, ByValue(agent, "item/")) == own
+            agent_entries = [entry for entry in expected if entry.agent_id == agent]
+            assert index_entries(statehouse, indexes, ByValue(agent, "item/")) == agent_entries
         ranges = {
-            entry.agent_id: entry for entry in listed(statehouse, indexes, Ranges(None, "item/"))
+            entry.agent_id: entry
+            for entry in index_entries(statehouse, indexes, Ranges(None, "item/"))
         }
         for entry in expected:
             assert ranges[entry.agent_id].detail <= entry.rank <= ranges[entry.agent_id].rank
@@ -119,13 +120,15 @@ def test_an_erasure_of_the_parent_and_an_expiry_remove_entries(statehouse):
     indexes, sources = Indexes(), [ByValue("fork", "item/"), ByValue(None, "item/")]
     statehouse.put("parent", "item/erased", 1)
     statehouse.fork("parent", "fork")
-    assert all(listed(statehouse, indexes, source) for source in sources)
+    assert all(index_entries(statehouse, indexes, source) for source in sources)
     statehouse.erase("parent", key="item/erased", timeout=0)
     statehouse.put("fork", "item/expires", 2, ttl=1)
     for source in sources:
-        assert "item/erased" not in [entry.key for entry in listed(statehouse, indexes, source)]
+        assert "item/erased" not in [
+            entry.key for entry in index_entries(statehouse, indexes, source)
+        ]
     eventually(lambda: not statehouse.list_keys("fork"))
-    assert [listed(statehouse, indexes, source) for source in sources] == [[], []]
+    assert [index_entries(statehouse, indexes, source) for source in sources] == [[], []]
 
 
 @pytest.mark.slow
@@ -139,48 +142,46 @@ def test_a_different_history_is_scanned_again():
             with Statehouse(server.url) as client:
                 for write in range(writes):
                     client.put("a", f"item/{number}-{write}", number)
-                assert listed(client, indexes, source) == scanned(client, ["a"])
+                assert index_entries(client, indexes, source) == scan_entries(client, ["a"])
 
 
-def test_it_is_scanned_again_only_if_that_is_cheaper_than_its_events(
-    statehouse, builds, monkeypatch
-):
+def test_index_is_rebuilt_only_if_that_is_cheaper_than_a_replay(statehouse, builds, monkeypatch):
     monkeypatch.setattr(sorted_index, "_EVENTS_MIN", 3)
     indexes, source = Indexes(), ByValue("a", "item/")
     for agent, expected_builds in [("a", 1), ("b", 1), ("a", 2)]:
         for number in range(10):
             statehouse.put(agent, "item/1", number)
-        assert listed(statehouse, indexes, source) == scanned(statehouse, ["a"])
+        assert index_entries(statehouse, indexes, source) == scan_entries(statehouse, ["a"])
         assert len(builds) == expected_builds
 
 
 def test_an_empty_agent_id_does_not_mean_all_agents(statehouse):
     with pytest.raises(InvalidRequestError):
-        listed(statehouse, Indexes(), ByValue("", "item/"))
+        index_entries(statehouse, Indexes(), ByValue("", "item/"))
 
 
 def test_the_least_recently_used_indexes_are_dropped(statehouse, monkeypatch):
     monkeypatch.setattr(sorted_index, "CACHED_ENTRIES_MAX", 120)
     indexes = Indexes()
     for agent in "abac":
-        listed(statehouse, indexes, ByValue(agent, ""))
+        index_entries(statehouse, indexes, ByValue(agent, ""))
     assert [ByValue(agent, "") in indexes for agent in "abc"] == [True, False, True]
 
 
 @pytest.mark.slow
-def test_it_follows_the_users_permissions(tmp_path):
-    indexes, everything, one_agent = Indexes(), ByValue(None, "item/"), ByValue("b", "item/")
+def test_index_follows_the_users_permissions(tmp_path):
+    indexes, all_agents, one_agent = Indexes(), ByValue(None, "item/"), ByValue("b", "item/")
     with SecureCluster(tmp_path, nodes=1) as cluster, cluster.client() as admin:
         for agent in AGENTS:
             admin.put(agent, "item/1", 1)
         cluster.create_user("reader", Grant.on("default/a", "read"))
         with cluster.client("reader") as reader:
-            assert listed(reader, indexes, everything) == scanned(admin, ["a"])
+            assert index_entries(reader, indexes, all_agents) == scan_entries(admin, ["a"])
             admin.auth.set_role("of-reader", [Grant.on("default/*", "read")])
-            assert listed(reader, indexes, everything) == scanned(admin, AGENTS)
-            assert listed(reader, indexes, one_agent) == scanned(admin, ["b"])
+            assert index_entries(reader, indexes, all_agents) == scan_entries(admin, AGENTS)
+            assert index_entries(reader, indexes, one_agent) == scan_entries(admin, ["b"])
             admin.auth.set_role("of-reader", [Grant.on("default/c", "read")])
-            assert listed(reader, indexes, everything) == scanned(admin, ["c"])
+            assert index_entries(reader, indexes, all_agents) == scan_entries(admin, ["c"])
             with pytest.raises(PermissionDeniedError):
-                listed(reader, indexes, one_agent)
+                index_entries(reader, indexes, one_agent)
     assert one_agent not in indexes

@@ -1,4 +1,4 @@
-"""How the benchmark pairs samples, judges them and generates the docs."""
+"""How the benchmark pairs samples, compares them and generates the docs."""
 
 from argparse import Namespace
 from functools import partial

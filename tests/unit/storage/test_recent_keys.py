@@ -1,4 +1,4 @@
-"""The keys that were written last, and the events of a key prefix: exact, and cheap."""
+"""Reads of recent keys and replays by key prefix are correct, and read few rows."""
 
 import random
 
@@ -17,7 +17,7 @@ AGENTS = "abc"
 PREFIXES = ["", "x/", "y/", "none/"]
 
 
-def present(rows):
+def without_pauses(rows):
     return [row for row in rows if row is not None]
 
 
@@ -40,9 +40,11 @@ def random_store():
     return store
 
 
-@pytest.mark.parametrize("loser", ["_search_keys", "_search_events"])
-def test_either_search_returns_the_newest_records_of_a_scan(random_store, monkeypatch, loser):
-    monkeypatch.setattr(recent_keys.RecentKeys, loser, lambda *_: iter(lambda: None, 0))
+@pytest.mark.parametrize("stalled_search", ["_search_keys", "_search_events"])
+def test_either_search_returns_the_newest_records_of_a_scan(
+    random_store, monkeypatch, stalled_search
+):
+    monkeypatch.setattr(recent_keys.RecentKeys, stalled_search, lambda *_: iter(lambda: None, 0))
     rng = random.Random(1)
     with random_store.view() as view:
         assert any(view.lineage("default", agent, at) for agent in AGENTS for at in (300, 600, 900))
@@ -51,24 +53,26 @@ def test_either_search_returns_the_newest_records_of_a_scan(random_store, monkey
                 ("default", rng.choice(AGENTS), rng.choice(PREFIXES), at),
                 rng.randint(1, 30),
             )
-            expected = sorted(present(view.scan(*scope)), key=lambda row: -row.committed_at_us)
-            assert present(view.recent_keys(*scope, limit)) == expected[:limit], scope
+            expected = sorted(
+                without_pauses(view.scan(*scope)), key=lambda row: -row.committed_at_us
+            )
+            assert without_pauses(view.recent_keys(*scope, limit)) == expected[:limit], scope
 
 
 def test_a_replay_with_a_prefix_has_the_matching_events_of_a_full_replay(random_store):
     with random_store.view() as view:
         for agent in AGENTS:
             for last in (400, 650, view.commit_ts):
-                everything = present(view.events("default", agent, 50, last))
+                all_events = without_pauses(view.events("default", agent, 50, last))
                 for prefix in PREFIXES[1:]:
                     expected = [
                         event.commit_ts
-                        for event in everything
+                        for event in all_events
                         if any(row.key.startswith((prefix, "\0")) for row in event.rows)
                     ]
                     for is_reversed in (False, True):
                         events = view.events("default", agent, 50, last, is_reversed, prefix=prefix)
-                        numbers = [event.commit_ts for event in present(events)]
+                        numbers = [event.commit_ts for event in without_pauses(events)]
                         assert numbers == sorted(expected, reverse=is_reversed)
 
 
@@ -85,7 +89,7 @@ def test_trimmed_history_is_reported_and_not_skipped():
         with pytest.raises(RequestError) as caught:
             list(view.recent_keys("default", "a", "", at, 1))
         assert caught.value.reason is Reason.TRIMMED
-        assert present(view.events("default", "a", prefix="x/2"))[0].commit_ts == at + 1
+        assert without_pauses(view.events("default", "a", prefix="x/2"))[0].commit_ts == at + 1
 
 
 def test_costs_do_not_grow_with_the_other_keys():

@@ -23,7 +23,7 @@ from scripts.bench.sections.capacity.phases import PHASES, Setup
 from scripts.bench.sections.capacity.store import Store
 
 _SPACE_FACTOR: Final = 1.2
-"""Disk space per byte of values for one copy of the store, with room for compactions."""
+"""Disk space per byte of values for one copy of the store, with headroom for compactions."""
 _SMALL_FRACTION: Final = 1000
 
 
@@ -57,7 +57,7 @@ def measure(run: Run) -> Iterator[Row]:
             Report(list(phase(setup)), environment, run.rounds, run.quick).save(file)
         if file.exists():
             report = Report.load(file)
-            # A resumed run reports the conditions of its measurements, not the present ones.
+            # A resumed run reports the conditions of its measurements, not the current ones.
             if "busy" not in run.versions.values():
                 run.versions.update(report.environment)
             yield from report.rows

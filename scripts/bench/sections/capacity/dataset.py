@@ -99,15 +99,17 @@ class _TurnEncoder:
         return [self._submission(thread_name(thread), writes) for thread in threads]
 
     def _submission(self, agent_id: str, writes: tuple[tuple[str, range], ...]) -> bytes:
-        earlier, client = divmod(self._count, _CLIENTS)
+        last_sequence, client = divmod(self._count, _CLIENTS)
         self._count += 1
         operations = tuple(
             Operation(NAMESPACE, agent_id, key, Kind.JSON.value, self._value(sizes))
             for key, sizes in writes
         )
-        transaction = Transaction(self._client_ids[client], earlier + 1, "", operations)
+        transaction = Transaction(self._client_ids[client], last_sequence + 1, "", operations)
         return codec.encode_submission(
-            Submission(0, max(0, earlier - _UNACKNOWLEDGED), codec.encode_transaction(transaction))
+            Submission(
+                0, max(0, last_sequence - _UNACKNOWLEDGED), codec.encode_transaction(transaction)
+            )
         )
 
     def _value(self, sizes: range) -> bytes:

@@ -71,7 +71,7 @@ def in_process_node(data: Path, *, history_s: int, **settings: Any) -> Iterator[
                 raise TimeoutError(f"the node did not become ready: {status}")
             time.sleep(_POLL_S)
         yield InProcessNode(consensus, limiter)
-        files.store.merge_small_files()  # A complete node does this in the background.
+        files.store.merge_small_files()  # The daemon does this in the background.
     finally:
         consensus.stop(transfer_leadership=False, timeout_s=_WAIT_S)
         files.close()

@@ -1,4 +1,4 @@
-"""The measurements. Each finds the large store's node running, and leaves it a cluster of one."""
+"""The capacity phases. Each starts and ends with the large store as a running one-node cluster."""
 
 import random
 import subprocess
@@ -43,7 +43,7 @@ def size(setup: Setup) -> Iterator[Row]:
 
 
 def restart(setup: Setup) -> Iterator[Row]:
-    """Kill the node, and measure from its next start until it answers a read."""
+    """Kill the node, and measure from its next start until it serves a read."""
     store = setup.large
     store.cluster.kill(store.node.number)
     store.evict_from_page_cache()
@@ -96,7 +96,7 @@ def _duration_ms(call: Callable[[], object]) -> float:
 
 
 def readers(setup: Setup) -> Iterator[Row]:
-    """Many clients read all over the store at once, without pauses."""
+    """Many clients read random keys concurrently, without pauses."""
     store = setup.large
     store.evict_from_page_cache()
     arguments = store.node.client_address, store.dataset.threads, setup.clients, _READS_PER_CLIENT

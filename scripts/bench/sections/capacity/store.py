@@ -76,11 +76,11 @@ class Store:
         return Statehouse(self.node.client_address, NAMESPACE, TIMEOUT_S, credentials="")
 
     def start(self) -> None:
-        """Start the node unless it is running, and return once it has answered a read."""
+        """Start the node unless it is running, and return once it has served a read."""
         node = self.node
         if node.pid() is None:
             node.start(["--peers", f"{node.name}={node.peer_address}", *self._settings])
-        # A client that is refused would back off, and notice the node late.
+        # Wait for the port first: a client's reconnect backoff would inflate the startup time.
         while not is_listening(node.client_address):
             if node.pid() is None:
                 raise BenchmarkError(f"the node exited:{node.last_log_lines()}")

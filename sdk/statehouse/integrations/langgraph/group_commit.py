@@ -14,7 +14,7 @@ from typing import Final
 
 from statehouse._layouts.langgraph import GraphKeys
 
-# What a checkpoint's transaction has room for, besides its chunks and deletes.
+# Limits that leave space for chunks and deletes in a checkpoint's transaction.
 RESULTS_MAX: Final = 100
 RESULT_BYTES_MAX: Final = 250_000
 CHANNELS_MAX: Final = 200
@@ -28,7 +28,7 @@ class TaskResult:
     key: str
     record: bytes
     checkpoint: "CheckpointCommit | None" = None
-    """The commit that has taken it."""
+    """The checkpoint commit that includes this result."""
 
 
 @dataclass(slots=True, eq=False)
@@ -57,12 +57,12 @@ class GroupCommit:
     async def offer(self, graph: GraphKeys, step: Hashable, result: TaskResult | None) -> bool:
         """Wait for the next checkpoint, and return whether it has committed the result.
 
-        Writes that need their own commit pass None. They wait as long, and so keep their order.
+        Writes that need their own commit pass None. They wait too, which preserves commit order.
         """
         loop = asyncio.get_running_loop()
-        offered = [] if result is None else self._results.setdefault((loop, step), [])
+        step_results = [] if result is None else self._results.setdefault((loop, step), [])
         if result is not None:
-            offered.append(result)
+            step_results.append(result)
         try:
             previous = self._checkpoints.get((loop, graph.thread))
             if previous is not None and previous.graph == graph:
@@ -70,8 +70,8 @@ class GroupCommit:
             await asyncio.sleep(0)
         finally:
             if result is not None:
-                offered.remove(result)
-                if not offered:
+                step_results.remove(result)
+                if not step_results:
                     del self._results[loop, step]
         if result is None or result.checkpoint is None:
             return False
@@ -99,7 +99,7 @@ class GroupCommit:
                 del self._checkpoints[key]
 
     def take(self, checkpoint: CheckpointCommit, step: Hashable) -> list[TaskResult]:
-        """Add the waiting results that fit to a checkpoint, and return all that it has."""
+        """Add the waiting results that fit to a checkpoint, and return all its results."""
         size_bytes = sum(len(result.record) for result in checkpoint.results)
         for result in self._results.get((asyncio.get_running_loop(), step), ()):
             fits = size_bytes + len(result.record) <= RESULT_BYTES_MAX

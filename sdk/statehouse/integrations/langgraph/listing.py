@@ -71,7 +71,7 @@ class _Threads(Source):
 
 
 class _Listing:
-    """Collects the newest matching checkpoints of the threads that it is given."""
+    """Collects the newest matching checkpoints of one or more threads."""
 
     def __init__(
         self, codec: Codec, names: Mapping[str, Any], filter: Any, before: Any, limit: int | None
@@ -90,7 +90,7 @@ class _Listing:
         return [match for _, match in self._matches]
 
     async def search_all_threads(self, client: AsyncStatehouse, indexes: Indexes) -> None:
-        """Search threads in the order of their newest checkpoints, until no other can matter."""
+        """Search threads by newest checkpoint, until the remaining ones cannot change the page."""
         fields = sorted(name for name, value in self._filter.items() if type(value) in (str, int))
         source = _Threads(None, CHECKPOINTS, tuple(fields), self._codec)
         index = await indexes.current(client, source)
@@ -107,7 +107,7 @@ class _Listing:
             count = min(2 * count, _BATCH_THREADS_MAX)
 
     async def search(self, client: AsyncStatehouse, threads: list[str]) -> None:
-        """Search threads. A scan continues, with twice the limit, while its rest can matter."""
+        """Search threads. A scan continues with a doubled limit while it can change the page."""
         scans = [scan for thread in threads for scan in self._scans(thread)]
         while scans:
             unfinished: list[tuple[Scan, int, str]] = []
@@ -122,23 +122,23 @@ class _Listing:
             scans = [
                 replace(scan, after=key, limit=2 * count)
                 for scan, count, key in unfinished
-                if self._has_room((GraphKeys.of_checkpoint("", key)[1], scan.agent_id))
+                if self._fits_in_page((GraphKeys.of_checkpoint("", key)[1], scan.agent_id))
             ]
 
     def _candidates(self, entries: Iterator[Entry]) -> Iterator[str]:
-        searched = set()
+        seen_threads = set()
         for entry in entries:
             newest, oldest, thread = entry.rank, entry.detail, entry.agent_id
-            if not self._has_room((newest, thread)):
+            if not self._fits_in_page((newest, thread)):
                 return
             is_too_new = self._until and oldest >= self._until
             is_outside = self._requested_id and not oldest <= self._requested_id <= newest
-            if not (is_too_new or is_outside or thread in searched):
-                searched.add(thread)
+            if not (is_too_new or is_outside or thread in seen_threads):
+                seen_threads.add(thread)
                 yield thread
 
-    def _has_room(self, position: Position) -> bool:
-        """Return whether a checkpoint at this position would displace one of the result."""
+    def _fits_in_page(self, position: Position) -> bool:
+        """Return whether a checkpoint at this position would be among the first `limit`."""
         if self._limit is None or len(self._matches) < self._limit:
             return True
         return bool(self._matches) and position > self._matches[-1][0]
@@ -161,8 +161,10 @@ class _Listing:
         metadata = self._codec.metadata(record.value["metadata"]) if self._filter else {}
         if self._filter and LARGE_METADATA in record.value["values"]:
             with suppress(LostValueError):  # Such a checkpoint is not listed anyway.
-                large = await load_channel(client, self._codec, graph, record, LARGE_METADATA)
-                metadata = metadata | large
+                large_metadata = await load_channel(
+                    client, self._codec, graph, record, LARGE_METADATA
+                )
+                metadata = metadata | large_metadata
         if all(field_at(metadata, name) == value for name, value in self._filter.items()):
             self._matches.append(((checkpoint_id, thread), (graph, record)))
 

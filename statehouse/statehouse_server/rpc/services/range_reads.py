@@ -22,7 +22,7 @@ from statehouse_server.rpc.wire import state
 from statehouse_server.rpc.wire.previews import truncate_record, truncate_rows
 
 _SHORT_CPU_S: Final = 0.01
-"""A read that needs more CPU time is long, and must take turns with other calls."""
+"""A read that needs more CPU time is streamed instead, so that it yields to other calls."""
 
 
 class Rows(NamedTuple):
@@ -119,10 +119,12 @@ def read_many(reads: Reads, view: StateView, request: state_pb2.ReadManyRequest)
     """Serve a validated request."""
     at, verified = reads.resolve(view, request, "at", LabelScope("", "")), _is_verified(request)
     timestamps = [_timestamp(reads, view, query, at) for query in request.queries]
-    reported = timestamps if any(query.HasField("at") for query in request.queries) else ()
+    query_timestamps = timestamps if any(query.HasField("at") for query in request.queries) else ()
 
     def build(batch: list[FoundRecord]) -> state_pb2.ReadManyResponse:
-        response = state_pb2.ReadManyResponse(served_at=at, moments=reported, verified=verified)
+        response = state_pb2.ReadManyResponse(
+            served_at=at, moments=query_timestamps, verified=verified
+        )
         for query, key, record in batch:
             state.fill_record(response.answers.add(query=query).record, key, record)
         return response
