@@ -1,4 +1,4 @@
-"""Describes the machine, and measures what processes use of it."""
+"""Describes the machine, and measures the CPU time of processes."""
 
 import os
 import platform

@@ -43,7 +43,7 @@ class Row:
 
     @property
     def peers(self) -> list[str]:
-        """The columns of other systems, except those with a zero, to which there is no ratio."""
+        """The columns of other systems, except those with a zero, whose ratio is undefined."""
         return [
             column
             for column, values in self.samples.items()

@@ -105,7 +105,7 @@ def _quantity(value: float, unit: str) -> str:
 
 
 def _number(value: float) -> str:
-    """Format with three significant digits, or as a whole number."""
+    """Format with three significant digits, or as an integer."""
     if value == int(value):
         return f"{int(value):,}"
     decimals = max(0, 2 - math.floor(math.log10(abs(value))))

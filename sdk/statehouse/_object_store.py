@@ -125,7 +125,7 @@ class _Download(io.RawIOBase):
         data = self._buffer[start - self._buffer_offset : end - self._buffer_offset]
         self._offset += len(data)
         if end == self._buffer_offset + len(self._buffer):
-            # Every backup of a chain stays open, and each would hold its last chunk.
+            # Free the buffer: all backups of an incremental chain stay open at once.
             self._buffer = b""
         return data
 

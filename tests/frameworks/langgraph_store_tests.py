@@ -248,6 +248,6 @@ async def test_a_denied_read_does_not_fail_concurrent_calls(tmp_path):
             async with StatehouseStore(client) as store:
                 await store.aput(("ada",), "key", {"n": 1})
                 gets = [store.aget((user,), "key") for user in ("ada", "bob")]
-                own, denied = await asyncio.gather(*gets, return_exceptions=True)
-    assert own.value == {"n": 1}
-    assert isinstance(denied, PermissionDeniedError)
+                item, error = await asyncio.gather(*gets, return_exceptions=True)
+    assert item.value == {"n": 1}
+    assert isinstance(error, PermissionDeniedError)

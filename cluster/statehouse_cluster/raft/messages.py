@@ -117,7 +117,7 @@ class ReadIndexRequest(_Envelope):
     type: Literal["x_read_index"]
     request_id: int
     commit_index: int
-    """The follower's. If the leader's is higher, the leader announces it without delay."""
+    """The follower's commit index. If it is behind, the leader sends an append immediately."""
 
 
 class ReadIndexResponse(_Envelope):

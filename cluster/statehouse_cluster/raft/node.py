@@ -1258,7 +1258,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             return
         read = _RemoteRead(node.id, message["request_id"], message["commit_index"])
         if self.is_ready() and quorum_size(len(self._configuration.members)) <= 2:
-            # Both nodes were in this term after the read arrived, which is all that a round proves.
+            # No heartbeat round is needed: these two nodes are a quorum, and both were in this
+            # term after the read arrived.
             self._send_read_index(read)
         else:
             self._reads.add([read])

@@ -22,11 +22,11 @@ REROUTE_AFTER_FAILURES: Final = 5
 was calling directly, and untried members if it was relying on forwarding.
 """
 READS_PER_NODE: Final = 100
-"""How many reads go to one node before the next gets its turn. Consecutive reads then share a
+"""How many reads go to one node before the client moves to the next. Consecutive reads then share a
 connection and can be batched, and a stale read rarely waits for its node to catch up.
 """
 SKIP_READS_S: Final = 10.0
-"""How long a node gets no turn after a read has failed there. Doubles with each further failure."""
+"""How long reads skip a node after one has failed there. Doubles with each further failure."""
 
 
 @dataclass(slots=True)
@@ -89,9 +89,9 @@ class Endpoints:
         return routes.to_leader(address) if leader and self.is_forwarding else address, wait_s
 
     def next_reader(self, now_s: float, random: Callable[[], float]) -> str:
-        """Return the node whose turn it is to serve a read, or an empty string to use `choose`.
+        """Return the next node for a read, round-robin, or an empty string to use `choose`.
 
-        Only configured addresses take turns, because advertised ones may be unreachable.
+        Only configured addresses are used, because advertised ones may be unreachable.
         """
         if len(self._nodes) == 1:
             return ""

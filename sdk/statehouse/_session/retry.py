@@ -151,7 +151,7 @@ class RetryState:
             raise self._final_error(failure, failure.error) from None
         if failure.timed_out and not self._is_shortened:
             self._timeout_error = self._timeout_error or failure.error
-        # If the leader is too slow, redirects and timeouts of other nodes do not explain that.
+        # Report the first timeout (a slow leader), not the redirects and timeouts that follow.
         is_secondary = failure.leader_address or failure.timed_out
         latest_error = (self._timeout_error if is_secondary else None) or failure.error
         delay_s = self._delay_s()

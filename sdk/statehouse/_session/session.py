@@ -68,7 +68,7 @@ _SPECS: Final = {
 }
 
 _SHORT_CALLS: Final = frozenset({"Commit", "Get"})
-"""Their latency shows how busy the cluster is, rather than how much was asked for."""
+"""Their latency reflects the cluster's load, rather than the size of the result."""
 
 LONG_READS_MAX: Final = 10_000
 """How many long reads a session remembers."""
@@ -229,9 +229,9 @@ class Session:
         if stale:
             request = self._with_minimum_ts(request)
         size_bytes = len(request) if isinstance(request, bytes) else request.ByteSize()
-        is_spread = _is_spread(request)
+        is_balanced = _is_load_balanced(request)
         while True:
-            reader = self._next_reader(stale=stale) if is_spread else ""
+            reader = self._next_reader(stale=stale) if is_balanced else ""
             address = reader or ("" if stale else self._endpoints.confirmed_leader)
             if not address:
                 address = await self.choose_node(retry, leader=not stale)
@@ -239,7 +239,7 @@ class Session:
             timeout_s = retry.timeout_s(now_s, size_bytes)
             if reader:
                 timeout_s = min(timeout_s, _reader_timeout_s(retry))
-            message = _for_leader(request) if is_spread and not reader else request
+            message = _for_leader(request) if is_balanced and not reader else request
             try:
                 response = await attempt(
                     address, _SPECS[name], message, timeout_s, retry.deadline_s
@@ -281,7 +281,7 @@ class Session:
                     return [response]
             timeout_s = retry.time_left_s(time.monotonic())
             silence = None
-            if _is_spread(request) and len(self._endpoints.addresses) > 1:
+            if _is_load_balanced(request) and len(self._endpoints.addresses) > 1:
                 silence = SilenceLimits(_reader_timeout_s(retry), _reader_timeout_s(retry))
             stream = self.stream(name, address, request, timeout_s, silence)
             return [message async for message in stream]
@@ -349,7 +349,7 @@ class Session:
             limit = await self._acquire_slot(name, retry)
             responded = False
             try:
-                reader = self._next_reader(stale=stale) if _is_spread(request) else ""
+                reader = self._next_reader(stale=stale) if _is_load_balanced(request) else ""
                 address = reader or await self.choose_node(retry, leader=not stale)
                 request = request if reader else _for_leader(request)
                 timeouts = self._stream_timeouts(retry, is_reader=bool(reader), follow=follow)
@@ -456,7 +456,7 @@ class Session:
 
     def _next_reader(self, *, stale: bool) -> str:
         if stale and not self._endpoints.contacted:
-            # The first address decides, because another may be left over from a lost cluster.
+            # Use the first address, because the others may belong to a cluster that was replaced.
             return ""
         with self._lock:
             return self._endpoints.next_reader(time.monotonic(), self._random.random)
@@ -672,12 +672,12 @@ def is_stale(request: Any) -> bool:
 
 
 def _new_limits() -> defaultdict[str, ConcurrencyLimit]:
-    """Short calls may go down to one, because hundreds of clients may share the cluster."""
+    """The limit of short calls may drop to 1, because hundreds of clients may share the cluster."""
     return defaultdict(ConcurrencyLimit, {name: ConcurrencyLimit(1) for name in _SHORT_CALLS})
 
 
-def _is_spread(request: Any) -> bool:
-    """Return whether the nodes take turns to serve such requests."""
+def _is_load_balanced(request: Any) -> bool:
+    """Return whether such requests are distributed round-robin over the nodes."""
     return getattr(request, "allow_follower", False) or is_stale(request)
 
 

@@ -88,9 +88,9 @@ class AsyncTransport(ChannelPool[AsyncNodeChannel]):
         try:
             # Let the rest of a burst start first, so that its CPU time does not count as a timeout.
             await asyncio.sleep(0)
-            checked = await self.connect(channel.address, timeout_s)
-            checked.is_checked = True
-            return checked
+            connected_channel = await self.connect(channel.address, timeout_s)
+            connected_channel.is_checked = True
+            return connected_channel
         except FailedAttempt as error:
             failure = error
             raise

@@ -37,8 +37,8 @@ class AsyncExchange:
         self._outgoing: deque[tuple[asyncio.Future[state.Reply], bytes]] = deque()
         self._pending: dict[int, _PendingCall] = {}
         """The calls in flight, oldest first."""
-        self._advanced_s = 0.0
-        """When the oldest call in flight was last sent, or replaced after a reply."""
+        self._last_progress_s = 0.0
+        """When the oldest call in flight was sent, or the previous oldest call got its reply."""
         self.members_checksum = 0
         self._has_calls: asyncio.Future[None] | None = None
         """What the writer waits for while it is idle. A future costs less than an Event."""
@@ -112,7 +112,7 @@ class AsyncExchange:
         outgoing = self._outgoing
         if len(outgoing) == len(self._pending):
             # Nothing was sent yet. Starting thousands of calls may have taken seconds.
-            self._advanced_s = self._loop.time()
+            self._last_progress_s = self._loop.time()
         parts: list[bytes] = []
         size_bytes = 0
         while outgoing and len(parts) < EXCHANGE_CALLS_MAX:
@@ -152,7 +152,7 @@ class AsyncExchange:
             if call is not None and not call[0].done():
                 call[0].set_result(reply)
         if pending and oldest_id not in pending:
-            self._advanced_s = self._loop.time()
+            self._last_progress_s = self._loop.time()
 
     def _end(self, error: grpc.RpcError | None) -> None:
         self._reject_calls()
@@ -187,7 +187,7 @@ class AsyncExchange:
             self._set_timer(now_s + BLOCKED_S)
             return
         deadlines_s = {
-            call_id: min(max(started_s, self._advanced_s) + timeout_s, deadline_s)
+            call_id: min(max(started_s, self._last_progress_s) + timeout_s, deadline_s)
             for call_id, (_, started_s, timeout_s, deadline_s) in self._pending.items()
         }
         self._fail(

@@ -77,7 +77,7 @@ class Exchange:
         self._end(None)
 
     def close_with(self, owner: object) -> None:
-        """End the stream once `owner` is garbage-collected, which its threads would outlive."""
+        """End the stream when `owner` is garbage-collected, or its threads would keep running."""
         self._owner = weakref.ref(owner, self._on_owner_collected)
 
     def _on_owner_collected(self, _owner: object) -> None:

@@ -1,4 +1,4 @@
-"""Splits large writes into transactions, joins concurrent reads, and encodes JSON items."""
+"""Splits large writes into transactions, coalesces concurrent reads, and encodes JSON items."""
 
 import asyncio
 import json
@@ -48,7 +48,7 @@ def batches(
 
 
 @dataclass(slots=True)
-class _JoinedRead:
+class _SharedRead:
     task: asyncio.Task[list[Any]]
     requests: list[Any]
     waiters: int = 0
@@ -60,18 +60,18 @@ class _Admission:
         default_factory=lambda: asyncio.Semaphore(CONCURRENT_CALLS_MAX)
     )
     calls: int = 0
-    """Those that run and those that wait."""
+    """The number of running and waiting calls."""
 
 
 class ConcurrentCalls:
-    """Limits an integration's concurrent asyncio calls, and joins their reads.
+    """Limits an integration's concurrent asyncio calls, and coalesces their reads.
 
     Any number of event loops may share one instance.
     """
 
     def __init__(self) -> None:
         self._admissions: dict[asyncio.AbstractEventLoop, _Admission] = {}
-        self._unsent: dict[tuple[asyncio.AbstractEventLoop, Hashable], _JoinedRead] = {}
+        self._unsent: dict[tuple[asyncio.AbstractEventLoop, Hashable], _SharedRead] = {}
 
     @asynccontextmanager
     async def admitted(self) -> AsyncIterator[None]:
@@ -93,36 +93,36 @@ class ConcurrentCalls:
         request: Item,
         read_all: Callable[[list[Item]], Awaitable[list[Result]]],
     ) -> Result:
-        """Answer the requests that tasks make at once with the same key by one `read_all`.
+        """Serve concurrent requests that have the same key with a single call of `read_all`.
 
         There is no timer. A request never joins a read that has started, so it sees every write
         that was acknowledged before it. Cancelling a caller does not affect the others.
 
         Args:
-            key: Equal for requests that may be joined.
+            key: Equal for requests that may be coalesced.
             request: This caller's request.
             read_all: Returns one result per request. It must be safe to repeat: if it fails, each
                 caller repeats its own request, and so gets only its own error.
         """
         unsent_key = asyncio.get_running_loop(), key
-        joined = self._unsent.get(unsent_key)
-        if joined is None:
+        shared_read = self._unsent.get(unsent_key)
+        if shared_read is None:
             task = asyncio.create_task(self._send(unsent_key, read_all))
-            joined = self._unsent[unsent_key] = _JoinedRead(task, [])
-        index = len(joined.requests)
-        joined.requests.append(request)
-        joined.waiters += 1
+            shared_read = self._unsent[unsent_key] = _SharedRead(task, [])
+        index = len(shared_read.requests)
+        shared_read.requests.append(request)
+        shared_read.waiters += 1
         try:
-            return cast("Result", (await asyncio.shield(joined.task))[index])
+            return cast("Result", (await asyncio.shield(shared_read.task))[index])
         except Exception as error:
             # An outage affects every request, and repeating one would double its timeout.
-            if len(joined.requests) == 1 or isinstance(error, UnavailableError):
+            if len(shared_read.requests) == 1 or isinstance(error, UnavailableError):
                 raise
         finally:
-            joined.waiters -= 1
-            if not joined.waiters:
-                joined.task.cancel()
-                if self._unsent.get(unsent_key) is joined:
+            shared_read.waiters -= 1
+            if not shared_read.waiters:
+                shared_read.task.cancel()
+                if self._unsent.get(unsent_key) is shared_read:
                     del self._unsent[unsent_key]
         return (await read_all([request]))[0]
 

@@ -62,7 +62,7 @@ _consensus_log = Log("consensus")
 _NEW_LEADER_WAIT_S = 5.0
 _DRAIN_WAIT_S = 3.0
 _FOLLOWER_BARRIER_S = 1.0
-"""Shorter than the time a client waits for one node."""
+"""The timeout of a follower's read barrier. Shorter than a client's timeout for one node."""
 
 
 def bounds(disk_reserve_bytes: int, **others: int) -> Bounds:

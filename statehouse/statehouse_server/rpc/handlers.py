@@ -43,8 +43,8 @@ _DELAY_S_MAX = 1.0
 _DELAYED_MAX = 1024
 """The maximum number of quota errors that are delayed concurrently."""
 _UNADMITTED_DELAYED_MAX = 64
-"""The same for calls beyond `user_calls_max`. A delayed call stays open, which is what that limit
-bounds, and hundreds of them lengthen garbage collection pauses."""
+"""The same for calls that exceed `user_calls_max`. It is lower because a delayed call stays open,
+and hundreds of open calls lengthen garbage collection pauses."""
 _PAUSE_S_MAX = 4.0
 """The longest pause of a throttled stream. After a longer one, the client would time out."""
 _CALL_TIME_S_MAX = limits.CALL_TIME_MS_MAX / 1000

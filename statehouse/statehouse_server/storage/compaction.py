@@ -96,14 +96,14 @@ def compact(database: Database, table: Table, ranges: Iterable[KeyRange] | None 
 
 
 def merge_small_files(database: Database, table: Table) -> None:
-    """Merges long runs of adjacent small files; blocks until then. Raises CompactionError.
+    """Merges long runs of adjacent small files. Blocking. Raises CompactionError.
 
     Each flush writes one file per table. If the keys only increase, as those of events do, no two
     files overlap, so RocksDB moves them down the levels without ever merging them.
     """
     file_bytes = database.sizes.file_bytes
     for run in _runs_of_small_files(database.table_files(table), file_bytes):
-        # Ordinary compactions wait for a piece, so each is about as large as one full file.
+        # Each piece blocks automatic compactions, so limit it to about one full file.
         piece_files = len(run) * file_bytes // _size(run)
         for start in range(0, len(run) - 1, piece_files):
             _compact_piece(database, table, KeyRange.covering(run[start : start + piece_files]))

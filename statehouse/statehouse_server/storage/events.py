@@ -348,7 +348,7 @@ class Events:
     ) -> Iterator[bytes]:
         """Like `walk_agent`, but may omit events that change no key with the prefix.
 
-        If such keys have few versions and the agent has many events, the versions name the events.
+        If such keys have fewer versions than the agent has events, it finds events by the versions.
         """
         numbers = None
         if last - first >= _FEW_COMMITS:

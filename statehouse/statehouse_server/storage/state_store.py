@@ -203,7 +203,7 @@ class StateStore:
             return database.obsolete_files()
 
     def merge_small_files(self) -> None:
-        """Merges small table files that RocksDB leaves apart. Slow. Raises CompactionError."""
+        """Merges small table files that RocksDB never merges. Slow. Raises CompactionError."""
         with self._retained() as database:
             for table in Table:
                 compaction.merge_small_files(database, table)

@@ -15,7 +15,7 @@ from scripts.bench.sections.failover import check_guarantee
 
 
 class Clock:
-    """Replaces the generators' clock. It advances only when told to."""
+    """Replaces the generators' clock. Tests advance it manually."""
 
     now_s = 0.0
 

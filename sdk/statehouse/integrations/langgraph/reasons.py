@@ -27,9 +27,9 @@ def of_checkpoint(checkpoint: Mapping[str, Any], metadata: Mapping[str, Any]) ->
     return reason[:_REASON_CHARS_MAX]
 
 
-def joined(of_tasks: Sequence[str], checkpoint_reason: str) -> str:
+def with_tasks(task_reasons: Sequence[str], checkpoint_reason: str) -> str:
     """Describe a checkpoint that is committed with the results of its tasks."""
-    tasks = "; ".join(dict.fromkeys(of_tasks))[:_REASON_CHARS_MAX]
+    tasks = "; ".join(dict.fromkeys(task_reasons))[:_REASON_CHARS_MAX]
     return f"{tasks}; {checkpoint_reason}" if tasks else checkpoint_reason
 
 

@@ -171,17 +171,19 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         new = new.with_small_metadata(self.codec)
 
         def begin(task_reasons: Sequence[str] = ()) -> AsyncTransaction:
-            reason = reasons.joined(task_reasons, reasons.of_checkpoint(checkpoint, full_metadata))
+            reason = reasons.with_tasks(
+                task_reasons, reasons.of_checkpoint(checkpoint, full_metadata)
+            )
             run_id = str(full_metadata.get("run_id") or "")
             return self._begin(
                 client, graph.thread, reason=reason, run_id=run_id, extra=inputs.extra
             )
 
         def begin_with_results() -> tuple[AsyncTransaction, dict[str, bytes]]:
-            # A checkpoint with inputs links to its tasks' commits, so it cannot be one of them.
+            # A checkpoint with inputs links to its tasks' commits, so those must be separate.
             applies_results = full_metadata.get("source") == "loop" and not inputs
-            has_room = len(checkpoint["channel_values"]) <= group_commit.CHANNELS_MAX
-            if commit is None or not (applies_results and has_room):
+            is_within_limit = len(checkpoint["channel_values"]) <= group_commit.CHANNELS_MAX
+            if commit is None or not (applies_results and is_within_limit):
                 return begin(), {}
             results = self._group_commit.take(commit, (graph, parent_id, self._claim))
             tx = begin([result.reason for result in results])
@@ -566,7 +568,7 @@ def _agent_id(thread_id: Any) -> str:
 
 
 def _task_result(reason: str, packed: Sequence[Packed]) -> TaskResult | None:
-    """Return a task's writes as a checkpoint can commit them, or None if it cannot."""
+    """Pack a task's writes for a group commit. Returns None if they need their own commit."""
     first = packed[0]  # Errors and interrupts come first.
     if writer.is_error_or_interrupt(first.key) or len(first.data) > group_commit.RESULT_BYTES_MAX:
         return None

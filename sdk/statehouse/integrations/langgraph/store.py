@@ -29,18 +29,18 @@ from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.langgraph import store_reader, store_search, store_writer
 from statehouse.integrations.langgraph.provenance import calling_step
 from statehouse.integrations.langgraph.store_index import StoreIndex
-from statehouse.integrations.langgraph.store_items import StoredItem, unshared
+from statehouse.integrations.langgraph.store_items import StoredItem, copy_result
 from statehouse.integrations.large_values import PART_BYTES_MAX
 from statehouse.integrations.sorted_index import Indexes
 
 _BACKFILL_BATCH_ITEMS: Final = 64
 
 
-class _Answer(NamedTuple):
+class _OpResult(NamedTuple):
     """What was read for one operation."""
 
-    addressed: list[StoredItem]
-    """The item of a get or a put may not exist."""
+    items: list[StoredItem]
+    """The item that a get or a put names, even if it does not exist."""
     result: Any
     hits: list[StoredItem]
     """The items in the result."""
@@ -104,7 +104,7 @@ class StatehouseStore(ClientOwner, BaseStore):
         return self._clients.run(self._batch, list(ops), True)
 
     async def abatch(self, ops: Iterable[Any]) -> list[Any]:
-        """The asyncio version of `batch`. Concurrent calls share their reads, but no commit."""
+        """The asyncio version of `batch`. Concurrent calls share reads, but never a commit."""
         return await self._batch(self._client, list(ops), False)
 
     def backfill_embeddings(
@@ -175,13 +175,13 @@ class StatehouseStore(ClientOwner, BaseStore):
         changes: list[store_writer.Change] = []
         to_refresh: list[StoredItem] = []
         if is_blocking:
-            answers = await self._read_all(client, ops)
+            op_results = await self._read_all(client, ops)
         elif len(ops) != 1:
-            answers = await self._read_admitted(client, ops)
+            op_results = await self._read_admitted(client, ops)
         else:
-            answers = [await self._read_joined(client, ops[0])]
+            op_results = [await self._read_coalesced(client, ops[0])]
         step = calling_step(client)
-        for op, (items, result, hits) in zip(ops, answers, strict=True):
+        for op, (items, result, hits) in zip(ops, op_results, strict=True):
             results.append(result)
             if isinstance(op, PutOp):
                 old = next((item for item in items if item.row.exists), None)
@@ -206,33 +206,33 @@ class StatehouseStore(ClientOwner, BaseStore):
                 await store_writer.write(client, changes, self._erase_on_delete, step)
         return results
 
-    async def _read_all(self, client: AsyncStatehouse, ops: list[Any]) -> list[_Answer]:
-        answers = []
+    async def _read_all(self, client: AsyncStatehouse, ops: list[Any]) -> list[_OpResult]:
+        op_results = []
         for op, items in zip(ops, await store_reader.read_items(client, ops), strict=True):
             if isinstance(op, PutOp):
-                answers.append(_Answer(items, None, []))
+                op_results.append(_OpResult(items, None, []))
             else:
                 candidates = [item for item in items if item.row.exists]
-                answers.append(_Answer(items, *await self._read(client, op, candidates)))
-        return answers
+                op_results.append(_OpResult(items, *await self._read(client, op, candidates)))
+        return op_results
 
-    async def _read_admitted(self, client: AsyncStatehouse, ops: list[Any]) -> list[_Answer]:
+    async def _read_admitted(self, client: AsyncStatehouse, ops: list[Any]) -> list[_OpResult]:
         async with self._calls.admitted():
             return await self._read_all(client, ops)
 
-    async def _read_joined(self, client: AsyncStatehouse, op: Any) -> _Answer:
-        """Read together with concurrent calls: gets and puts with each other, listings if equal."""
+    async def _read_coalesced(self, client: AsyncStatehouse, op: Any) -> _OpResult:
+        """Share one read among concurrent gets and puts, or among identical listings."""
 
-        async def read_once(ops: list[Any]) -> list[_Answer]:
+        async def read_once(ops: list[Any]) -> list[_OpResult]:
             return await self._read_admitted(client, ops[:1]) * len(ops)
 
         if isinstance(op, GetOp | PutOp):
-            answer = await self._calls.read(GetOp, op, partial(self._read_admitted, client))
+            op_result = await self._calls.read(GetOp, op, partial(self._read_admitted, client))
         elif (key := _listing_key(op)) is not None:
-            answer = await self._calls.read(key, op, read_once)
+            op_result = await self._calls.read(key, op, read_once)
         else:
-            (answer,) = await self._read_admitted(client, [op])
-        return answer._replace(result=unshared(answer.result))
+            (op_result,) = await self._read_admitted(client, [op])
+        return op_result._replace(result=copy_result(op_result.result))
 
     async def _read(
         self, client: AsyncStatehouse, op: Any, candidates: list[StoredItem]
@@ -255,7 +255,7 @@ class StatehouseStore(ClientOwner, BaseStore):
 
 
 def _listing_key(op: Any) -> str | None:
-    """Return a key that only equal listings have, or None if the operation must run alone."""
+    """Return a key that identifies a listing, or None if it must not be coalesced."""
     # The embedding function must run in its caller's context, which may be recording it.
     if isinstance(op, SearchOp) and store_reader.has_query(op):
         return None

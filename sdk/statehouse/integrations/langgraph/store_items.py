@@ -74,10 +74,10 @@ class StoredItem:
         return datetime.fromisoformat(text) if text else self.row.committed_at
 
 
-def unshared(result: Any) -> Any:
-    """Copy the result of a joined read, so that its caller may modify it."""
+def copy_result(result: Any) -> Any:
+    """Copy the result of a coalesced read, so that its caller may modify it."""
     if isinstance(result, list):
-        return [unshared(element) for element in result]
+        return [copy_result(element) for element in result]
     if isinstance(result, Item):
         result = copy.copy(result)
         result.value = json.loads(json.dumps(result.value))

@@ -69,13 +69,13 @@ class _Namespaces(_Items):
         return 0
 
     async def entries(self, client: AsyncStatehouse, agent_id: str, rows: list[Any]) -> list[Entry]:
-        shortened = {row.key for row in rows if has_names_in_record(agent_id, row.key)}
+        shortened_keys = {row.key for row in rows if has_names_in_record(agent_id, row.key)}
         namespaces = {
             row.key: item_names(agent_id, row.key, {})[0]
             for row in rows
-            if row.key not in shortened
+            if row.key not in shortened_keys
         }
-        for batch in batches(shortened, len):
+        for batch in batches(shortened_keys, len):
             records = await client.get_many(agent_id, batch, at=rows[0].served_at)
             items = (StoredItem(agent_id, row) for row in records.values() if row.exists)
             namespaces |= {item.row.key: item.names[0] for item in items}
@@ -116,7 +116,7 @@ async def newest(client: AsyncStatehouse, indexes: Indexes, op: SearchOp) -> lis
     source, count = _Items(*_scope(tuple(op.namespace_prefix))), op.offset + op.limit
     is_match = compile_filter(op.filter)
 
-    async def selected(items: Iterable[StoredItem]) -> list[StoredItem]:
+    async def apply_filter(items: Iterable[StoredItem]) -> list[StoredItem]:
         if not op.filter:
             return list(items)
         loaded = [await item.loaded(client) for item in items]
@@ -124,15 +124,15 @@ async def newest(client: AsyncStatehouse, indexes: Indexes, op: SearchOp) -> lis
 
     if source.agent_id and source not in indexes:
         recent, is_complete = await _recent(client, source, min(2 * count, _RECENT_KEYS_MAX))
-        items = await selected(recent)
+        items = await apply_filter(recent)
         if is_complete or len(items) >= count:
             return items[op.offset : count]
     index = await indexes.current(client, source)
-    skipped = 0 if op.filter else op.offset
-    pages, items = in_pages(islice(index.ordered, skipped, None), count - skipped), []
-    while len(items) < count - skipped and (page := next(pages, None)):
-        items += await selected(StoredItem(*row) for row in await index.read(client, page))
-    return items[op.offset - skipped : count - skipped]
+    skip_count = 0 if op.filter else op.offset
+    pages, items = in_pages(islice(index.ordered, skip_count, None), count - skip_count), []
+    while len(items) < count - skip_count and (page := next(pages, None)):
+        items += await apply_filter(StoredItem(*row) for row in await index.read(client, page))
+    return items[op.offset - skip_count : count - skip_count]
 
 
 async def list_namespaces(
@@ -154,7 +154,7 @@ def _scope(namespace: Namespace) -> tuple[str | None, str, Namespace]:
 
 
 def _entry(item: StoredItem) -> Entry:
-    # `_recent` relies on no item sorting ahead of its commit. An imported one may claim to.
+    # `_recent` requires `updated_at` <= commit time, which an imported item may violate.
     updated_at = min(item.updated_at, item.row.committed_at)
     return Entry(0, -updated_at.timestamp(), item.agent_id, item.row.key)
 
@@ -165,7 +165,7 @@ async def _recent(
     """Return the first items of a source without an index, and whether those are all of them.
 
     The engine orders keys by their last write. That is later than `updated_at` if an item was
-    imported or its TTL was renewed, so only items ahead of the last key read are certain.
+    imported or its TTL was renewed, so items that sort after the last key read are dropped.
     """
     agent_id, limit = agent_of(source.namespace), max(limit, 1)
     try:
@@ -177,8 +177,8 @@ async def _recent(
     by_key = {row.key: row for row in rows if is_item(row.key)}
     if truncated := [key for key, row in by_key.items() if isinstance(row.value, Preview)]:
         by_key |= await client.get_many(agent_id, truncated, at=rows[0].served_at)
-    stored = (StoredItem(agent_id, row) for row in by_key.values() if row.exists)
-    items = sorted((item for item in stored if source.contains(item.names[0])), key=_entry)
+    live_items = (StoredItem(agent_id, row) for row in by_key.values() if row.exists)
+    items = sorted((item for item in live_items if source.contains(item.names[0])), key=_entry)
     if len(rows) < limit:
         return items, True
     last = Entry(0, -rows[-1].committed_at.timestamp(), agent_id, rows[-1].key)

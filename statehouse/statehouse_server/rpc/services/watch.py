@@ -4,7 +4,7 @@ Watchers with the same scope share a feed. If commits arrive faster than the nod
 watchers lag together: each message then carries more events, and they catch up when there is time.
 A client that reads too slowly for its feed catches up from the store.
 
-A commit costs nothing for the feeds that it does not concern: they are not visited, and learn how
+A commit costs nothing for the feeds that it does not affect: they are not visited, and learn how
 far the hub has read when they next send a message. A follower passes a read barrier before it reads
 events, so it does not send what an acknowledged erasure or revocation would have prevented.
 """
@@ -43,7 +43,7 @@ _BUSY_REPORTS_PER_SECOND: Final = 1000
 _BARRIER_INTERVAL_S: Final = 1.0
 """How often a follower with idle watchers checks that it is in contact with the leader."""
 _ISOLATED_S: Final = 3.0
-"""After this long without a leader, stale watchers are sent to look for a better node."""
+"""After this long without a leader, stale watches fail, so that clients try another node."""
 _FEED_BYTES_MAX: Final = 1024 * 1024
 _FEEDS_BYTES_MAX: Final = 32 * 1024 * 1024
 _MESSAGES_MAX: Final = 16
@@ -60,7 +60,7 @@ _SENT_BYTES_PER_SECOND: Final = 100_000_000
 _LAGGING_WATCHERS_MAX: Final = 256
 _READ_S_MAX: Final = 0.002
 _TOUCHED_COMMITS_MAX: Final = 64
-"""Up to this many new commits, or one per feed, only the feeds that they write to are read."""
+"""With more new commits than this, and than there are feeds, all feeds are read."""
 
 _Address = tuple[str | None, str | None]
 """A namespace and an agent. None stands for all."""
@@ -80,7 +80,7 @@ class WatchHub:
         self._watchers: dict[_Watcher, None] = {}
         """Ordered by the time of their last message."""
         self._notified_watchers: set[_Watcher] = set()
-        """Those that asked for prompt progress reports."""
+        """The watchers that set `progress_notify`."""
         self._linearizable_watchers: set[_Watcher] = set()
         self._send_queue: deque[_Watcher] = deque()
         self._has_watchers = asyncio.Event()
@@ -254,7 +254,7 @@ class WatchHub:
             )
 
     async def _view_for_all(self) -> StateView:
-        """A view for all watchers. If only a stale one is available, the others fail."""
+        """A view for all watchers. If only a stale one is available, linearizable watchers fail."""
         try:
             return await self._view(stale=not self._linearizable_watchers)
         except RequestError as failure:
@@ -263,7 +263,7 @@ class WatchHub:
             return await self._view(stale=True)
 
     async def _find_touched_feeds(self) -> None:
-        """Advance `_read_through`, and mark the feeds that the new commits may concern."""
+        """Advance `_read_through`, and mark the feeds that the new commits may affect."""
         with await self._backend.view(stale=True) as view:
             first, last = self._read_through + 1, view.commit_ts
             addresses = await self._written_addresses(view, first, last)

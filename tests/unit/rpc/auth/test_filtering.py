@@ -36,7 +36,7 @@ class RestrictedCaller(Caller):
         if not self.may_read(namespace, agent_id):
             raise RequestError(
                 Reason.NOT_PERMITTED,
-                f"restricted_caller may not read {namespace}/{agent_id or '*'}",
+                f"guest may not read {namespace}/{agent_id or '*'}",
             )
 
 
@@ -188,7 +188,7 @@ def test_agent_is_not_verified_for_a_caller_without_read_permission(tmp_path, mo
                     replies = EXCHANGE.response.FromString(await stream.read()).replies
                     reply_count += len(replies)
                     errors += [reply.error.message for reply in replies if reply.HasField("error")]
-            assert errors == ["restricted_caller may not read ns/secret"] * 2
+            assert errors == ["guest may not read ns/secret"] * 2
             assert verified_agents == ["a"]
 
     run(scenario)
