@@ -113,7 +113,7 @@ class Load:
         self.begin(method, window, *arguments)
         time.sleep(max(0, window.start_s - time.monotonic()))
         before = {metric: clock() for metric, clock in clocks.items()}
-        # Calls that outlast the window count too, or an overloaded system would look cheaper.
+        # Count CPU time until the last call ends, or an overloaded system would look cheaper.
         latencies_s = list(chain.from_iterable(self.results()))
         after = {metric: clock() for metric, clock in clocks.items()}
         return latency_metrics(latencies_s, duration_s) | {

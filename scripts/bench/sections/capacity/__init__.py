@@ -32,7 +32,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     option("--gigabytes", type=float, help="size of the store (default: 20; with --quick, 0.2)")
     option("--store", type=Path, metavar="DIRECTORY", help="keep the store here, or reuse it")
     option("--phases", nargs="+", choices=PHASES, help="default: those without saved results")
-    option("--clients", type=int, help="concurrent readers (default: 1000; with --quick, 100)")
+    option("--readers", type=int, help="concurrent readers (default: 1000; with --quick, 100)")
     option("--cache-size-mib", type=int, help="the node's setting (default: the node's default)")
 
 
@@ -45,7 +45,7 @@ def measure(run: Run) -> Iterator[Row]:
     small = Store(directory / "small", Dataset.of_size(size_bytes // _SMALL_FRACTION), settings)
     if not large.is_filled():
         _require_space(directory, int(2 * _SPACE_FACTOR * size_bytes))
-    setup = Setup(run, large, small, options.clients or (100 if run.quick else 1000))
+    setup = Setup(run, large, small, options.readers or (100 if run.quick else 1000))
     for store in (large, small):
         run.enter(store)
     for name, phase in PHASES.items():
