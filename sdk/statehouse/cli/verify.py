@@ -143,7 +143,7 @@ def check_node(client: Statehouse, agent: str, name: str, address: str) -> NodeR
     try:
         with output.live_line() as show:
             for last in client.verify(agent, address=address):
-                show(f"{name}: {last.events} events checked, up to commit_ts {last.through}")
+                show(f"{name}: {_progress(last)}")
     except StatehouseError as error:
         return NodeResult(name, address, last, f"not verified: {error}")
     if last is None or not last.finished:
@@ -152,6 +152,12 @@ def check_node(client: Statehouse, agent: str, name: str, address: str) -> NodeR
         fault = f"commit_ts {last.bad_commit_ts}: {last.fault}"
         return NodeResult(name, address, last, fault, last.bad_commit_ts)
     return NodeResult(name, address, last, "")
+
+
+def _progress(step: Verification) -> str:
+    if step.records:
+        return f"{step.events:,} events checked; checking values, {step.records:,} so far"
+    return f"{step.events:,} events checked, up to commit_ts {step.through}"
 
 
 def _compare(hash_at: HashAt, results: list[NodeResult], through: int) -> list[NodeResult]:

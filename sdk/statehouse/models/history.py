@@ -196,6 +196,8 @@ class Verification(Model):
         fault: A description of that failure.
         finished: True in the last report.
         trimmed: The number of trimmed events, which the check skips.
+        records: The number of records (versions of keys) checked so far. They are scanned after
+            the events, which on a large store takes most of the time.
     """
 
     address: str
@@ -206,6 +208,7 @@ class Verification(Model):
     fault: str = ""
     finished: bool = False
     trimmed: int = 0
+    records: int = 0
 
     @property
     def ok(self) -> bool:

@@ -1029,6 +1029,7 @@ class VerifyResponse(_message.Message):
     FAULT_FIELD_NUMBER: _builtins.int
     FINISHED_FIELD_NUMBER: _builtins.int
     TRIMMED_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
     events: _builtins.int
     """The number of events verified so far, and the commit_ts of the last one."""
     through: _builtins.int
@@ -1040,6 +1041,8 @@ class VerifyResponse(_message.Message):
     """Set in the last message: everything was verified, or an event failed."""
     trimmed: _builtins.int
     """The number of trimmed events, which the chain skips."""
+    records: _builtins.int
+    """The number of records checked so far by the scan that follows the events."""
     def __init__(
         self,
         *,
@@ -1050,10 +1053,11 @@ class VerifyResponse(_message.Message):
         fault: _builtins.str = ...,
         finished: _builtins.bool = ...,
         trimmed: _builtins.int = ...,
+        records: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bad_commit_ts", b"bad_commit_ts", "chain_hash", b"chain_hash", "events", b"events", "fault", b"fault", "finished", b"finished", "through", b"through", "trimmed", b"trimmed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bad_commit_ts", b"bad_commit_ts", "chain_hash", b"chain_hash", "events", b"events", "fault", b"fault", "finished", b"finished", "records", b"records", "through", b"through", "trimmed", b"trimmed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

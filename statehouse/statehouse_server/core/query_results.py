@@ -180,3 +180,5 @@ class VerifyRow(Struct, frozen=True, gc=False):
     """Whether this is the last row: verification completed or found an error."""
     trimmed: int = 0
     """The number of trimmed events, which the chain skips."""
+    records: int = 0
+    """The number of records checked by the scan that follows the events."""

@@ -1,6 +1,7 @@
 """Verifying and comparing nodes. Verifying a file is covered by test_history_file.py."""
 
 import json
+import sys
 from dataclasses import replace
 
 import pytest
@@ -30,6 +31,18 @@ def test_real_node_passes(ctl, ts):
     document = json.loads(ctl("verify", "--agent", "a", "-o", "json").out)
     assert (document["ok"], document["compared_at"]) == (True, ts(1))
     assert [node["events"] for node in document["nodes"]] == [1]
+
+
+def test_progress_advances_while_values_are_scanned(client, monkeypatch, capsys):
+    steps = [Verification("n1", 6, 6, b"hash", records=records) for records in (0, 1000, 2000)]
+    monkeypatch.setattr(Statehouse, "verify", lambda *_, **__: steps)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    check_node(client, "", "n1", "host:1")
+    assert [line.strip() for line in capsys.readouterr().err.split("\r")[1:]] == [
+        "n1: 6 events checked, up to commit_ts 6",
+        "n1: 6 events checked; checking values, 1,000 so far",
+        "n1: 6 events checked; checking values, 2,000 so far",
+    ]
 
 
 def test_nodes_that_agree_pass(render):

@@ -26,6 +26,8 @@ async def verify(context: RequestContext) -> Response:
                     yield f"All {step.events:,} commits verified.\n"
                 elif step.finished:
                     yield f"Commit {step.bad_commit_ts} is corrupt: {step.fault}\n"
+                elif step.records:
+                    yield f"{step.events:,} commits and {step.records:,} values checked\n"
                 else:
                     yield f"{step.events:,} commits checked\n"
         except StatehouseError as error:

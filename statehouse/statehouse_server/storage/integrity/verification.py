@@ -82,7 +82,7 @@ class Verification:
         self._begin()
 
     def _begin(self) -> None:
-        self._count = self._through = self._trimmed_count = 0
+        self._count = self._through = self._trimmed_count = self._record_count = 0
         self._hash = GENESIS
         self.fault: tuple[int, str] | None = None
         """The commit_ts and message of an error that ended the event scan; reported last."""
@@ -236,6 +236,7 @@ class Verification:
         if self.fault is None:
             index_fault: tuple[int, str] | None = None
             for key, row, index_check in records:
+                self._record_count += 1
                 if index_fault is None and (fault := index_check.fault(key, row)):
                     index_fault = decode_record_suffix(key)[0], fault
                 if is_trimmed_with_event(row) and self._is_compacted(key):
@@ -326,6 +327,7 @@ class Verification:
         """Finds the first record without an event."""
         first: tuple[int, int] | None = None
         for key, row in self._records(ranges):
+            self._record_count += 1
             commit_ts, version = decode_record_suffix(key)
             if (
                 (first is None or commit_ts < first[0])
@@ -383,6 +385,7 @@ class Verification:
             fault,
             finished or bool(fault),
             self._trimmed_count,
+            self._record_count,
         )
 
 

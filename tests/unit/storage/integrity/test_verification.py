@@ -41,11 +41,12 @@ def agent_report(view, agent):
 
 def test_intact_history_verifies(store):
     with store.view() as view:
-        assert final_report(view.verify()) == VerifyRow(5, 5, view.chain_head, finished=True)
-        assert final_report(view.verify(after=3)) == VerifyRow(2, 5, view.chain_head, finished=True)
-        assert final_report(view.verify(after=5)) == VerifyRow(0, 5, view.chain_head, finished=True)
-        assert agent_report(view, "a") == VerifyRow(2, 3, view.chain_hash_at(3), finished=True)
-        assert agent_report(view, "f") == VerifyRow(3, 5, view.chain_head, finished=True)
+        head, third = view.chain_head, view.chain_hash_at(3)
+        assert final_report(view.verify()) == VerifyRow(5, 5, head, finished=True, records=6)
+        assert final_report(view.verify(after=3)) == VerifyRow(2, 5, head, finished=True)
+        assert final_report(view.verify(after=5)) == VerifyRow(0, 5, head, finished=True)
+        assert agent_report(view, "a") == VerifyRow(2, 3, third, finished=True, records=2)
+        assert agent_report(view, "f") == VerifyRow(3, 5, head, finished=True, records=3)
         assert agent_report(view, "nobody") == VerifyRow(0, 0, bytes(32), finished=True)
 
 
@@ -241,6 +242,7 @@ def test_verification_reports_progress(store, monkeypatch):
         chain = [None, (2, 2, False), None, (4, 4, False), None]
         assert progress[:5] == chain
         assert progress[5:] == [(5, 5, False), None] * 3 + [(5, 5, True)]
+        assert [row.records for row in rows if row] == [0, 0, 1, 3, 5, 6]
         agent = list(view.verify(namespace="default", agent_id="a"))
         assert [row is None for row in agent] == [True, False, True, False, False]
 
