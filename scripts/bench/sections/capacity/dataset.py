@@ -26,6 +26,7 @@ RESPONSE_BYTES = range(1_000, 17_001)
 STATE_BYTES = range(2_000, 6_001)
 TURN_BYTES = 14_000
 """The mean size of the values of one turn."""
+WRITES_PER_TURN = 3
 
 _ORDERED_TURNS = 20
 _CLIENTS = 16

@@ -15,7 +15,7 @@ from scripts.bench import machine
 from scripts.bench.errors import BenchmarkError
 from scripts.bench.results import Row, Target
 from scripts.bench.run import ROOT, Run
-from scripts.bench.sections.capacity.dataset import STATE_KEY, TURNS, Dataset
+from scripts.bench.sections.capacity.dataset import STATE_KEY, TURNS, WRITES_PER_TURN, Dataset
 from scripts.bench.sections.capacity.monitor import memory_mib, monitored
 from scripts.bench.sections.capacity.store import Progress, Store
 from statehouse import Statehouse
@@ -172,10 +172,11 @@ def member(setup: Setup) -> Iterator[Row]:
 def verify(setup: Setup) -> Iterator[Row]:
     """Check every event and value against the hash chain."""
     store = setup.large
-    progress = Progress("verifying events, and then their values")
+    progress = Progress("verifying events and values")
+    total = store.dataset.commits * (1 + WRITES_PER_TURN)
     with store.client() as client, monitored(store) as usage:
         for result in client.verify():
-            progress.update(result.events, store.dataset.commits)
+            progress.update(result.events + result.records, total)
     if not result.ok or result.events < store.dataset.commits:
         raise BenchmarkError(f"the store failed verification: {result}")
     yield from usage.rows("Verifying the history")
