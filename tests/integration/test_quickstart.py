@@ -1,6 +1,7 @@
 """scripts/quickstart works with nothing but Python and a fresh checkout."""
 
 import os
+import runpy
 import shutil
 import subprocess
 import sys
@@ -47,6 +48,21 @@ def test_quickstart_succeeds_on_a_fresh_checkout_and_cleans_up(tmp_path):
     # A second run installs nothing.
     install = [sys.executable, checkout / "scripts" / "environment.py"]
     assert subprocess.run(install, capture_output=True, check=True).stdout == b""
+
+
+def test_a_slow_installation_is_not_cut_short(monkeypatch):
+    timeouts = []
+
+    def interrupt(arguments, *, timeout, **_):
+        timeouts.append((Path(arguments[-1]).name, timeout))
+        raise KeyboardInterrupt
+
+    main = runpy.run_path(str(ROOT / "scripts" / "quickstart"))["main"]
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "environ", dict(os.environ))
+        patch.setattr(subprocess, "run", interrupt)
+        assert main() == 130
+    assert timeouts == [("environment.py", None)]
 
 
 def _files(checkout: Path) -> set[str]:
