@@ -18,6 +18,7 @@ from statehouse.formatting import format_ts
 from statehouse.models.events import CursorChange, LabelChange
 from statehouse_proto.services import STATE_SERVICE, V1_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
+from statehouse_server.core import limits
 
 from statehouse import (
     Grant,
@@ -69,6 +70,37 @@ def test_short_range_reads_need_permission_for_every_agent(secure):
         assert denied(clerk.scan_prefix, "bob", "") == "clerk read default/bob"
         queries = Scan("bill-0", ""), Scan("bob", "")
         assert denied(clerk.read, *queries) == "clerk read default/bob"
+
+
+@pytest.mark.parametrize(("quota", "maximum"), [("reads_per_s", 1), ("bytes_per_s", 100)])
+def test_short_range_reads_count_against_quotas(secure, quota, maximum):
+    with secure.client() as admin:
+        admin.put("short", "k" * 200, 1)
+        admin.auth.set_role(quota, quota=Quota(**{quota: maximum}))
+    secure.create_user(quota, roles=["reader", quota])
+    with secure.client(quota, timeout=0.4) as client:
+
+        def exceeded_quota():
+            try:
+                client.scan_prefix("short", "")
+            except StatehouseError as error:
+                return getattr(error, "quota", None)
+
+        assert eventually(exceeded_quota) == quota
+
+
+def test_a_long_read_succeeds_when_the_read_quota_is_exhausted(secure):
+    """A retry must not spend the only token on the exchange, leaving none for the stream."""
+    count = limits.CHUNK_ROWS_MAX + 1
+    with secure.client() as admin:
+        with admin.begin_transaction() as tx:
+            for number in range(count):
+                tx.put("long", f"k{number}", 1)
+        admin.auth.set_role("few-reads", quota=Quota(reads_per_s=1))
+    secure.create_user("patient", roles=["reader", "few-reads"])
+    with secure.client("patient", timeout=10) as client:
+        client.get("long", "k0")
+        assert len(client.list_keys("long")) == count
 
 
 def test_erasure_reports_and_erases_only_permitted_agents(secure):

@@ -273,12 +273,15 @@ class Session:
         may_be_short = name in FIELDS and request_hash not in self._long_reads
 
         async def attempt(address: str, spec: CallSpec, request: Any, *limits: float) -> list[Any]:
+            nonlocal may_be_short
             if may_be_short and self._transport.has_exchange:
                 response = await self._transport.call(address, spec, request, *limits)
                 if response is not None:
                     if stale:
                         self._note_seen(response)
                     return [response]
+                # A retry would spend the user's read quota here, and leave none for the stream.
+                may_be_short = False
             timeout_s = retry.time_left_s(time.monotonic())
             silence = None
             if _is_load_balanced(request) and len(self._endpoints.addresses) > 1:
@@ -291,7 +294,7 @@ class Session:
         )
         if len(messages) <= 1:
             self._long_reads.discard(request_hash)
-        elif may_be_short:
+        elif name in FIELDS:
             if len(self._long_reads) >= LONG_READS_MAX:
                 self._long_reads.clear()
             self._long_reads.add(request_hash)

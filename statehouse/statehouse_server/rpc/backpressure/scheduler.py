@@ -14,7 +14,7 @@ import itertools
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import Final, TypeVar
 
 from statehouse_server.rpc.backpressure.response_budget import Account, ResponseBudget
 
@@ -32,6 +32,10 @@ KEEPALIVE_INTERVAL_S: Final = 0.5
 _COMMITS_SHARE: Final = 0.5
 _COMMIT_WAIT_S: Final = 0.001
 _COMMIT_CREDIT_S_MAX: Final = 0.01
+_UNSCHEDULED_S_MAX: Final = 0.01
+"""How long short reads may run without a turn, in one iteration of the event loop."""
+
+_Result = TypeVar("_Result")
 
 
 class Pacer:
@@ -57,10 +61,35 @@ class Pacer:
         self._positions = itertools.count()
         self._throttle_until_s = 0.0
         self._commit_credit_s = 0.0
+        self._unscheduled_s = 0.0
 
     def start(self, *, throttled: bool = False) -> LongRead:
         """Start a read, throttled from the outset if `throttled`. Call `resume` before using it."""
         return LongRead(self, THROTTLE_AFTER_S if throttled else 0.0)
+
+    async def run_short(self, read: Callable[[], _Result]) -> _Result | None:
+        """Run a read that cannot pause. Returns None if it has waited too long for a turn.
+
+        It runs immediately, unless other short reads are already delaying the event loop.
+        """
+        if self._unscheduled_s < _UNSCHEDULED_S_MAX:
+            if not self._unscheduled_s:
+                asyncio.get_running_loop().call_soon(self._reset_unscheduled)
+            started_s = self.now_s()
+            try:
+                return read()
+            finally:
+                self._unscheduled_s += self.now_s() - started_s
+        scheduled = self.start()
+        if not await scheduled.resume():
+            return None
+        try:
+            return read()
+        finally:
+            scheduled.pause()
+
+    def _reset_unscheduled(self) -> None:
+        self._unscheduled_s = 0.0
 
     @contextmanager
     def track_unsent(self, size_bytes: int) -> Iterator[None]:

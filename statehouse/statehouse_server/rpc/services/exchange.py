@@ -362,7 +362,9 @@ class _Stream:
             await self._response_budget.wait_for_capacity()
             for query in range_reads.queries_of(request):
                 self._caller.require_read(query.namespace, query.agent_id)
-            message = range_reads.single_message(serve, self._reads, view, request)
+            message = await self._reads.pacer.run_short(
+                partial(range_reads.single_message, serve, self._reads, view, request)
+            )
         except Exception as error:
             self._fail(read.call_id, read.kind, read.started_s, error)
             return

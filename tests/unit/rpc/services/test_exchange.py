@@ -10,12 +10,14 @@ import pytest
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits
+from statehouse_server.rpc.backpressure import scheduler
 from statehouse_server.rpc.backpressure.request_budget import RequestBudget
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.channels import Channels
 from statehouse_server.rpc.forwarding import Forwarder
 from statehouse_server.rpc.services import exchange as exchange_module
+from statehouse_server.rpc.services import range_reads
 from statehouse_server.rpc.services.exchange import Exchange
 from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.storage.views import StateView
@@ -161,6 +163,33 @@ def test_range_reads_with_a_long_verification_need_a_stream(tmp_path, monkeypatc
         async with open_exchange(tmp_path) as (_, stream):
             replies = await stream.round_trip(*range_calls(verified={}))
             assert all(reply.needs_stream for reply in replies.values())
+
+    run(scenario)
+
+
+def test_concurrent_range_reads_let_other_calls_run(tmp_path, monkeypatch):
+    monkeypatch.setattr(scheduler, "_UNSCHEDULED_S_MAX", 1e-9)
+    running, running_counts = [], []
+    single_message = range_reads.single_message
+
+    def count_reads_per_iteration(*arguments):
+        running.append(None)
+        running_counts.append(len(running))
+        asyncio.get_running_loop().call_soon(running.pop)
+        return single_message(*arguments)
+
+    monkeypatch.setattr(range_reads, "single_message", count_reads_per_iteration)
+
+    async def scenario():
+        async with open_exchange(tmp_path) as (_, stream):
+            committed = (await stream.round_trip(commit(1)))[1].commit
+            # Each read at a time gets its own task.
+            at = {"time_us": committed.committed_at_us}
+            scan = {"namespace": "ns", "agent_id": "a", "at": at}
+            replies = await stream.round_trip(*({"id": n, "scan": scan} for n in range(1, 21)))
+            assert all(reply.scan.records or reply.needs_stream for reply in replies.values())
+            # One read without a turn, and one with.
+            assert max(running_counts) <= 2
 
     run(scenario)
 
