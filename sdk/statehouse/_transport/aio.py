@@ -27,7 +27,8 @@ class AsyncNodeChannel(NodeChannel):
     def __init__(
         self, transport: AsyncTransport, address: str, credentials: grpc.ChannelCredentials | None
     ) -> None:
-        super().__init__(address, open_channel(grpc.aio, address, credentials))
+        timeout_s = transport.connect_timeout_s(address)
+        super().__init__(address, open_channel(grpc.aio, address, credentials, timeout_s))
         self._transport = transport
         self._exchange: AsyncExchange | None = None
         self.check: asyncio.Future[FailedAttempt | None] | None = None
@@ -73,7 +74,7 @@ class AsyncTransport(ChannelPool[AsyncNodeChannel]):
                 async with asyncio.timeout(deadline_s - time.monotonic()):
                     failure = await asyncio.shield(check)
             except TimeoutError:
-                failure = status_codes.not_connected(address, timed_out=True)
+                failure = self.check_timeout(address, limit_s)
             if failure is not None:
                 # Each caller raises its own exception, with its own traceback.
                 raise dataclasses.replace(failure, error=copy.copy(failure.error))

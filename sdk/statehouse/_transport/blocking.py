@@ -16,8 +16,8 @@ from statehouse._transport.channel import ChannelPool, NodeChannel, open_channel
 class _NodeChannel(NodeChannel):
     """A channel that threads share."""
 
-    def __init__(self, address: str, credentials: grpc.ChannelCredentials | None) -> None:
-        super().__init__(address, open_channel(grpc, address, credentials))
+    def __init__(self, address: str, grpc_channel: Any) -> None:
+        super().__init__(address, grpc_channel)
         self._lock = threading.Lock()
         self._exchange: Exchange | None = None
 
@@ -55,7 +55,8 @@ class Transport(ChannelPool[_NodeChannel]):
     client = "Statehouse"
 
     def open(self, address: str, credentials: grpc.ChannelCredentials | None) -> _NodeChannel:
-        return _NodeChannel(address, credentials)
+        timeout_s = self.connect_timeout_s(address)
+        return _NodeChannel(address, open_channel(grpc, address, credentials, timeout_s))
 
     async def end(self, channel: _NodeChannel) -> None:
         channel.close()

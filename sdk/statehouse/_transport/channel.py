@@ -34,7 +34,6 @@ OPTIONS: Final = (
     ("grpc.http2.max_pings_without_data", 0),
     # Reconnect quickly, because _session/endpoints.py already backs off.
     ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.min_reconnect_backoff_ms", 1_000),
     ("grpc.max_reconnect_backoff_ms", 1_000),
     # A restarted container has a new IP address. By default, gRPC looks for it after 30 s.
     ("grpc.dns_min_time_between_resolutions_ms", 500),
@@ -47,6 +46,11 @@ OPTIONS: Final = (
 )
 
 CONNECT_TIMEOUT_S: Final = 1.5
+"""The time to connect to a node and check it. Doubles whenever that node proves to be slower."""
+CONNECT_TIMEOUT_MAX_S: Final = 12.0
+
+_HANDSHAKE_SHARE: Final = 2 / 3
+"""gRPC gives up after this share of the connect timeout, so that it can report the reason."""
 
 CONNECTED_S: Final = 1.0
 """After this much idle time, the next call first checks the node's cluster id. gRPC reconnects
@@ -76,15 +80,20 @@ def channel_credentials(credentials: Credentials | None) -> grpc.ChannelCredenti
     return grpc.ssl_channel_credentials(*[text.encode() or None for text in pems])
 
 
-def open_channel(kind: Any, route: str, credentials: grpc.ChannelCredentials | None) -> Any:
+def open_channel(
+    kind: Any, route: str, credentials: grpc.ChannelCredentials | None, connect_timeout_s: float
+) -> Any:
     """Open a channel. `kind` is the module `grpc` or `grpc.aio`."""
     if kind is grpc.aio and grpc_setup.has_gevent():
         raise StatehouseError("gRPC cannot use asyncio under gevent; use Statehouse() instead")
     address = routes.address_of(route)
+    # Despite its name, this option is the timeout of a connection attempt.
+    handshake_ms = round(1000 * _HANDSHAKE_SHARE * connect_timeout_s)
+    options = (*OPTIONS, ("grpc.min_reconnect_backoff_ms", handshake_ms))
     with grpc_setup.opening_channel():
         if credentials is None:
-            return kind.insecure_channel(address, options=OPTIONS)
-        return kind.secure_channel(address, credentials, options=OPTIONS)
+            return kind.insecure_channel(address, options=options)
+        return kind.secure_channel(address, credentials, options=options)
 
 
 Metadata = tuple[tuple[str, str], ...] | None
@@ -120,8 +129,6 @@ class NodeChannel:
         """Whether a new connection to the same address might lead to another node."""
         self.used_s = -math.inf
         """When a call last completed or timed out. Minus infinity after the connection broke."""
-        self.is_established = False
-        """Whether the node has responded, and the connection has not broken since."""
         self.is_unresolved = False
         """Whether the last check failed in DNS. gRPC then backs off for up to two minutes."""
         self.exchange_fields = _EXCHANGE_FIELDS
@@ -191,6 +198,8 @@ class ChannelPool(Generic[C]):
         """Channels that take no new calls, but may still have calls in flight."""
         self._abandoned: list[C] = []
         """Channels that `redial` has replaced, which may also have calls in flight."""
+        self._connect_timeouts_s: dict[str, float] = {}
+        """By address, for the nodes that were too slow since they last responded."""
         self._closed = False
         self.cluster_id = ""
         """The id of this client's cluster, or empty until a node has responded."""
@@ -277,9 +286,9 @@ class ChannelPool(Generic[C]):
         try:
             if spec.probe or not channel.is_connected(time.monotonic()):
                 # Otherwise a connection failure would look like an unanswered stream.
-                limit_s = (timeout_s or CONNECT_TIMEOUT_S) if silence is None else silence.first_s
+                limit_s = silence.first_s if silence else timeout_s or CONNECT_TIMEOUT_MAX_S
                 connect = self.connect if spec.probe else partial(self.reconnect, limit_s=limit_s)
-                channel = await connect(address, min(limit_s, CONNECT_TIMEOUT_S))
+                channel = await connect(address, min(limit_s, self.connect_timeout_s(address)))
             start = channel.callable_of(spec.method)
             call = start(request, timeout=timeout_s, metadata=channel.metadata)
         except (ValueError, grpc.aio.UsageError) as error:
@@ -368,25 +377,55 @@ class ChannelPool(Generic[C]):
             )
         except grpc.RpcError as error:
             failure = self.failure(channel, error)
-            # A node that is slow to respond on an established connection is busy, not unreachable.
-            if failure.broken or (failure.timed_out and not channel.is_established):
-                details = status_codes.details_of(error)
-                channel.is_unresolved = any(text in details for text in _DNS_ERRORS)
-                failure = status_codes.not_connected(
-                    channel.address,
-                    details,
-                    timed_out=failure.timed_out,
-                    expired=_certificate_expiry.expired_message(self._credentials),
-                )
+            if failure.broken:
+                failure = self._connect_failure(channel, status_codes.details_of(error))
+            elif failure.timed_out:
+                if timeout_s >= self.connect_timeout_s(channel.address):
+                    self._extend_connect_timeout(channel.address)
+                failure = self.check_timeout(channel.address, timeout_s)
             # The cluster id is still unverified, and the actual call was not sent.
             channel.used_s = -math.inf
             failure.certainty = Certainty.NOT_APPLIED
             raise failure from None
         is_alone = len(status.members) == 1 and status.role == cluster.ROLE_LEADER
-        channel.is_established = True
+        self._connect_timeouts_s.pop(channel.address, None)
         channel.is_unresolved = False
         channel.may_be_balanced = not is_alone and advertised_address(status) != channel.address
         return status
+
+    def connect_timeout_s(self, address: str) -> float:
+        """Return how long to wait for a checked connection to the node."""
+        return self._connect_timeouts_s.get(address, CONNECT_TIMEOUT_S)
+
+    def _extend_connect_timeout(self, address: str) -> None:
+        timeout_s = min(2 * self.connect_timeout_s(address), CONNECT_TIMEOUT_MAX_S)
+        self._connect_timeouts_s[address] = timeout_s
+
+    def check_timeout(self, address: str, waited_s: float) -> FailedAttempt:
+        """Return the failure for a check that got no response.
+
+        The node is probably busy. For a wrong address gRPC reports an error, if it has the time.
+        """
+        if not self.cluster_id and waited_s <= _HANDSHAKE_SHARE * CONNECT_TIMEOUT_S:
+            return status_codes.not_connected(address, timed_out=True)
+        failure = status_codes.timed_out(address)
+        failure.certainty = Certainty.NOT_APPLIED
+        return failure
+
+    def _connect_failure(self, channel: C, details: str) -> FailedAttempt:
+        """Translate a failure to connect. After a slow handshake, the next one gets more time."""
+        address = channel.address
+        channel.is_unresolved = any(text in details for text in _DNS_ERRORS)
+        if not status_codes.is_handshake_timeout(details):
+            self._connect_timeouts_s.pop(address, None)
+            expired = _certificate_expiry.expired_message(self._credentials)
+            return status_codes.not_connected(address, details, expired=expired)
+        with self._lock:
+            # gRPC cannot change the timeout of an open channel.
+            if self._channels.get(address) is channel:
+                self._extend_connect_timeout(address)
+                self._abandoned.append(self._channels.pop(address))
+        return status_codes.handshake_timed_out(address)
 
     def redial(self, address: str) -> None:
         """Use a new connection from now on if a load balancer or DNS might lead elsewhere."""
@@ -465,7 +504,6 @@ class ChannelPool(Generic[C]):
                 failure.retry = metadata_of(self._credentials.renewed()) != channel.authorization
             return failure
         channel.used_s = -math.inf
-        channel.is_established = False
         # The node may restart with another release.
         channel.exchange_fields = _EXCHANGE_FIELDS
         return failure

@@ -13,7 +13,7 @@ from typing import Any, Final
 import grpc
 
 from statehouse._transport.aio import AsyncNodeChannel, AsyncTransport
-from statehouse._transport.channel import CONNECT_TIMEOUT_S, OPTIONS
+from statehouse._transport.channel import OPTIONS
 from statehouse._transport.failure import FailedAttempt
 from statehouse.config import ClientConfig
 from statehouse.errors import StatehouseError
@@ -87,7 +87,8 @@ class Proxy(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stubs
             if channel.is_connected(time.monotonic()):
                 return channel
             try:
-                return await self._transport.connect(channel.address, CONNECT_TIMEOUT_S)
+                timeout_s = self._transport.connect_timeout_s(channel.address)
+                return await self._transport.connect(channel.address, timeout_s)
             except FailedAttempt:
                 if time.monotonic() > give_up_at_s:
                     raise

@@ -112,12 +112,13 @@ _STATUS_ERRORS = grpc.Call | grpc.aio.AioRpcError
 _CONNECTION_ERRORS = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED}
 
 
-_NO_HANDSHAKE: Final = "before receiving SETTINGS frame"
-"""gRPC's message when a node accepts a connection but never completes the HTTP/2 handshake."""
+_HANDSHAKE_TIMEOUTS: Final = (
+    "before receiving SETTINGS frame",
+    "Handshake read failed (Endpoint closing)",
+)
+"""gRPC's messages when a node accepts a connection, but the HTTP/2 or TLS handshake times out."""
 
 _ADVICE: Final = {
-    _NO_HANDSHAKE: "it accepts connections but does not respond: is the node suspended, "
-    "or its machine overloaded?",
     "WRONG_VERSION_NUMBER": "it does not use TLS: omit the credentials, or start it with "
     "--certs-dir",
     "CERTIFICATE_VERIFY_FAILED": "its certificate is not signed by the CA in the credentials, or "
@@ -141,13 +142,22 @@ def not_connected(
     advice = next((advice for part, advice in _ADVICE.items() if part in details), default)
     error = errors.ConnectionError(f"no connection to {address}; {expired or advice}")
     return FailedAttempt(
-        error,
-        True,
-        Certainty.NOT_APPLIED,
-        reached=_NO_HANDSHAKE in details,
-        timed_out=timed_out,
-        broken=True,
+        error, True, Certainty.NOT_APPLIED, reached=False, timed_out=timed_out, broken=True
     )
+
+
+def is_handshake_timeout(details: str) -> bool:
+    """Return whether gRPC's message says that the node accepted the connection but was too slow."""
+    return any(text in details for text in _HANDSHAKE_TIMEOUTS)
+
+
+def handshake_timed_out(address: str) -> FailedAttempt:
+    """The node accepted a connection but did not complete the handshake, so nothing was sent."""
+    error = errors.DeadlineExceededError(
+        f"{address} accepts connections but did not respond in time; is the node suspended, or a"
+        " machine overloaded?"
+    )
+    return FailedAttempt(error, True, Certainty.NOT_APPLIED, timed_out=True, broken=True)
 
 
 def other_cluster(

@@ -9,17 +9,19 @@ import sys
 import time
 from threading import Thread
 
+import grpc
 import pytest
 from statehouse._async.client import AsyncStatehouse
 from statehouse._sync.client import Statehouse
 from statehouse._transport.aio import AsyncTransport
 from statehouse._transport.blocking import Transport
-from statehouse._transport.channel import ChannelPool, NodeChannel
-from statehouse._transport.failure import FailedAttempt
+from statehouse._transport.channel import CONNECT_TIMEOUT_S, ChannelPool, NodeChannel
+from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse.config import Credentials, resolve
-from statehouse.errors import UnavailableError
+from statehouse.errors import DeadlineExceededError, UnavailableError
 
-from tests.fakes.fake_cluster import Break, FakeCluster
+from tests.fakes.fake_cluster import Break, FakeCluster, Stall
+from tests.helpers.relay import Relay
 
 NODE = """
 import sys
@@ -52,14 +54,62 @@ def test_watcher_detects_a_suspended_node(monkeypatch):
         node.communicate(timeout=10)
 
 
-def test_slow_handshake_is_not_treated_as_a_wrong_address():
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_slow_handshake_is_not_treated_as_a_wrong_address(has_tls):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         transport = Transport(None)
+        transport._grpc_credentials = grpc.ssl_channel_credentials() if has_tls else None
         with pytest.raises(FailedAttempt, match="is the node suspended") as caught:
             asyncio.run(transport.connect(f"127.0.0.1:{listener.getsockname()[1]}", 60))
         transport.close()
     # A client that has never reached a node gives up early.
     assert caught.value.reached
+    assert isinstance(caught.value.error, DeadlineExceededError)
+
+
+class SlowRelay(Relay):
+    """Delays each handshake beyond the first connect timeout."""
+
+    def _serve(self, client):
+        time.sleep(CONNECT_TIMEOUT_S)
+        super()._serve(client)
+
+
+def test_connect_timeout_grows_until_the_handshake_completes(connect, fake):
+    with SlowRelay(fake.nodes[0].address) as relay, connect(relay.address) as client:
+        assert client.put("a", "k", 1) == 1
+
+
+def test_check_before_a_stream_gets_more_time_after_a_timeout(fake, monkeypatch):
+    timeouts_s = []
+    status = ChannelPool._status
+
+    def record_timeout(pool, channel, timeout_s):
+        timeouts_s.append(timeout_s)
+        return status(pool, channel, timeout_s)
+
+    monkeypatch.setattr(ChannelPool, "_status", record_timeout)
+    fake.nodes[0].script("Status", Stall())
+    with Statehouse(fake.nodes[0].address) as client:
+        assert list(client.replay("a")) == []
+    assert timeouts_s[:2] == [CONNECT_TIMEOUT_S, 2 * CONNECT_TIMEOUT_S]
+
+
+def test_busy_node_is_not_reported_as_unreachable(fake):
+    """It is the client's first call to this node, and another call waits for the same check."""
+    fake.nodes[1].script("Status", Stall())
+
+    async def scenario():
+        transport = AsyncTransport(None)
+        await transport.connect(fake.nodes[0].address, 20)
+        checks = [transport.reconnect(fake.nodes[1].address, 0.2, limit_s) for limit_s in (20, 0.1)]
+        failures = await asyncio.gather(*checks, return_exceptions=True)
+        await transport.close()
+        return failures
+
+    for failure in asyncio.run(scenario()):
+        assert isinstance(failure.error, DeadlineExceededError)
+        assert failure.certainty is Certainty.NOT_APPLIED
 
 
 class Pool(ChannelPool):
