@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
-from contextlib import ExitStack, aclosing, nullcontext
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterator
+from contextlib import ExitStack, aclosing, contextmanager, nullcontext
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
@@ -196,7 +196,7 @@ class Handlers:
                 is_watch = getattr(request, "follow", False)
                 watch_quota = caller.watching() if is_watch else nullcontext()
                 async with deadline, aclosing(respond(request, *extra_args)) as messages:
-                    with watch_quota:
+                    with watch_quota, _rechecking_errors(caller):
                         async for message in messages:
                             caller.recheck()
                             encoded = _encoded(method, message)
@@ -295,6 +295,19 @@ def failure_of(
     if isinstance(error, TimeoutError):
         return _timeout_error(method, timeout_reason)
     return _internal_error(method, error)
+
+
+@contextmanager
+def _rechecking_errors(caller: Caller) -> Iterator[None]:
+    """Authorize the call again before it fails, because an error may reveal data such as labels.
+
+    A follower may apply a revocation only during the call's read barrier.
+    """
+    try:
+        yield
+    except RequestError:
+        caller.recheck()
+        raise
 
 
 def _encoded(method: Method, message: Message | bytes) -> bytes:

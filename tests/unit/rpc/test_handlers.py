@@ -44,6 +44,28 @@ def test_quota_error_of_a_stream_is_delayed_too():
     asyncio.run(scenario())
 
 
+def test_user_revoked_during_the_read_barrier_does_not_see_the_error_of_the_read():
+    async def scenario():
+        caller = MagicMock()
+        caller.recheck.side_effect = RequestError(Reason.NOT_AUTHENTICATED, "revoked")
+        handlers = Handlers(
+            Mock(),
+            Mock(wait_for_capacity=AsyncMock()),
+            Counts(),
+            Mock(caller=AsyncMock(return_value=caller)),
+        )
+        respond = AsyncMock(side_effect=RequestError(Reason.LABEL_NOT_FOUND, "it has 'secret'"))
+        abort = AsyncMock(side_effect=ConnectionAbortedError)
+        context = Mock(abort=abort, read=AsyncMock(return_value=b""))
+        context.time_remaining.return_value = None
+        with pytest.raises(ConnectionAbortedError):
+            await handlers.read(methods(STATE_SERVICE)["Get"], respond).stream_stream(None, context)
+        respond.assert_awaited_once()
+        assert abort.call_args.args[1] == "revoked"
+
+    asyncio.run(scenario())
+
+
 def test_expanding_requests_are_processed_one_at_a_time():
     """These are requests that take many times their size in memory once decoded."""
 
