@@ -8,6 +8,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse_proto.varints import varint
 
 from statehouse._session.ids import Op
+from statehouse._session.retry import RetryState
 from statehouse._session.session import Session
 from statehouse._transport.failure import FailedAttempt
 from statehouse._wire.commits import OP_ID, field
@@ -22,6 +23,8 @@ class PendingCommit:
 
     _op: Op | None = None
     _response: state.CommitResponse | None = None
+    _retry: RetryState | None = None
+    """The retry state of a `send` in progress."""
 
     def __init__(self, session: Session, fields: list[bytes]) -> None:
         self._session = session
@@ -29,10 +32,15 @@ class PendingCommit:
         self.uncertain = False
         """Whether an earlier attempt may have committed it."""
 
-    async def send(self) -> state.CommitResponse:
+    async def send(self, *, skips_queue: bool = False) -> state.CommitResponse:
         """Send the commit and return the response, or raise a TransactionError."""
         session = self._session
         retry = session.retry_state("Commit", uncertain=self.uncertain)
+        retry.skips_queue = skips_queue
+        if (concurrent := self._retry) is not None:
+            # Either call may commit the transaction while the other one fails without being sent.
+            concurrent.uncertain = retry.uncertain = True
+        self._retry = retry
         renewals = 0
         try:
             while True:
@@ -65,6 +73,9 @@ class PendingCommit:
         except StatehouseError:
             self.uncertain = retry.uncertain
             raise
+        finally:
+            if self._retry is retry:
+                self._retry = None
 
     def finish(self) -> None:
         """Release the op id, so that the cluster can drop the result that it keeps for retries."""

@@ -69,7 +69,10 @@ async def _wait_for_end(session: Session, lease: HeldLease, until_s: float) -> N
     while (remaining_s := until_s - time.monotonic()) > 0:
         # Leave half of the timeout for finding a new leader.
         request = _wait_request(lease, min(remaining_s, session.timeout_s / 2))
-        response = await session.unary("WaitForLease", request, attempt=attempt)
+        retry = session.retry_state("WaitForLease")
+        # A long poll adds no load, and would hold its slot while other leases become free.
+        retry.skips_queue = True
+        response = await session.unary("WaitForLease", request, retry=retry, attempt=attempt)
         if response.ended:
             return
 
@@ -98,6 +101,7 @@ async def renew(session: Session, lease: HeldLease) -> float | None:
         return None  # Released in the meantime.
     sent_s = time.monotonic()
     tx = BaseTransaction(lease.namespace, None, None)
+    tx._skips_queue = True
     tx._operations.append(commits.renewal(lease, token))
     try:
         await committed(session, tx, f"renewing {lease}", "renew it again")

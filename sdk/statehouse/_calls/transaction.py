@@ -103,6 +103,8 @@ class BaseTransaction:
     _results: dict[int, OperationResult] | None = None
     """By operation index, for the operations that have a result."""
     _pending: PendingCommit | None = None
+    _skips_queue = False
+    """Whether the commit must not wait behind the client's other commits."""
     _acknowledged: tuple[tuple[int, Subscriber, CursorChange], ...] = ()
 
     def __init__(self, namespace: str, timeout_ms: int | None, metadata: bytes | None) -> None:
@@ -509,7 +511,7 @@ class BaseTransaction:
         if pending is None:
             pending = self._pending = PendingCommit(session, self._fields())
         try:
-            return await pending.send()
+            return await pending.send(skips_queue=self._skips_queue)
         except errors.TransactionError as error:
             if isinstance(error, errors.OutcomeUnknownError):
                 error.transaction = self

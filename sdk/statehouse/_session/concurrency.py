@@ -25,6 +25,10 @@ UNCONGESTED_S: Final = 0.2
 """With less queueing delay than this, the limit doubles with each round trip."""
 CONGESTED_S: Final = 0.5
 """With more queueing delay than this, the limit halves with each round trip."""
+BASELINE_AGE_S_MAX: Final = 10.0
+"""A delay that lasts this long at the lowest limit is not caused by this client's calls, but for
+example by a more distant leader or a slower disk. It then becomes the baseline.
+"""
 
 
 class ConcurrencyLimit:
@@ -43,6 +47,8 @@ class ConcurrencyLimit:
         """Each waiting call, and the time at which half of its timeout has elapsed."""
         self._takes_newest = False
         self._latency_min_s = math.inf
+        self._baseline_confirmed_s = math.inf
+        """When a response last showed no congestion, or the limit was last above its minimum."""
         self._decreased_at_s = -math.inf
 
     def try_acquire(self) -> bool:
@@ -80,8 +86,11 @@ class ConcurrencyLimit:
     def record_response(self, started_s: float, now_s: float) -> None:
         """Adapt the limit to the latency of a successful attempt."""
         latency_s = now_s - started_s
-        if latency_s < self._latency_min_s:
-            self._latency_min_s = latency_s
+        if latency_s <= self._latency_min_s + CONGESTED_S or self.limit > LIMIT_MIN:
+            self._latency_min_s = min(self._latency_min_s, latency_s)
+            self._baseline_confirmed_s = now_s
+        elif now_s > self._baseline_confirmed_s + BASELINE_AGE_S_MAX:
+            self._latency_min_s, self._baseline_confirmed_s = latency_s, now_s
         delay_s = latency_s - self._latency_min_s
         if delay_s > CONGESTED_S:
             self.record_overload(started_s, now_s)

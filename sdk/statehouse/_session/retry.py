@@ -88,6 +88,8 @@ class RetryState:
     _timeout_error: errors.StatehouseError | None = None
     _cluster_replaced = False
     _is_logged = False
+    skips_queue = False
+    """Whether the call is sent at once, however many calls the client has in flight."""
 
     def __init__(
         self,

@@ -70,6 +70,9 @@ _SPECS: Final = {
 _SHORT_CALLS: Final = frozenset({"Commit", "Get"})
 """Their latency reflects the cluster's load, rather than the size of the result."""
 
+_RESOURCE_QUOTAS: Final = frozenset({"watchers", "user_leases_max", "user_expiry_backlog_max"})
+"""These reject only calls that need more of a resource. Other calls must not wait for those."""
+
 LONG_READS_MAX: Final = 10_000
 """How many long reads a session remembers."""
 
@@ -197,21 +200,27 @@ class Session:
         commit needs a new op id, because the request must then change.
         """
         retry = retry or self.retry_state(name)
-        limit = await self._acquire_slot(name, retry)
-        try:
-            return await self._retry_call(
-                name, request, stale, retry, attempt or self._transport.call
-            )
-        finally:
-            if limit is not None:
-                limit.release()
+        while True:
+            limit = await self._acquire_slot(name, retry)
+            try:
+                return await self._retry_call(
+                    name, request, stale, retry, attempt or self._transport.call
+                )
+            except FailedAttempt as failure:
+                if not _lacks_resource(failure):
+                    raise
+                rejection = failure
+            finally:
+                if limit is not None:
+                    limit.release()
+            await self.pause_or_raise(retry, rejection)
 
     async def _acquire_slot(self, name: str, retry: RetryState) -> ConcurrencyLimit | None:
         """Wait until the call may be sent, and return the limit to release afterwards.
 
         Blocking calls need no slot, because their threads already bound them.
         """
-        if self.is_blocking:
+        if self.is_blocking or retry.skips_queue:
             return None
         limit = self._limits[name]
         if limit.try_acquire() or await limit.acquire(retry.queue_time_s(time.monotonic())):
@@ -247,7 +256,7 @@ class Session:
             except FailedAttempt as failure:
                 self.note_failure(address, failure, is_reader=bool(reader))
                 self._note_overload(name, now_s, failure)
-                if failure.needs_new_op_id and name == "Commit":
+                if (failure.needs_new_op_id and name == "Commit") or _lacks_resource(failure):
                     raise
                 await self.pause_or_raise(retry, failure)
                 continue
@@ -363,6 +372,7 @@ class Session:
                             if limit is not None:
                                 limit.record_response(started_s, time.monotonic())
                                 limit.release()
+                                limit = None
                             responded = True
                             self.note_success(address, as_leader=not (stale or reader))
                         checksum = getattr(response, "members_checksum", 0)
@@ -385,24 +395,30 @@ class Session:
                 else:
                     self._note_overload(name, started_s, failure)
                 self.note_failure(address, failure, is_reader=bool(reader))
+                if limit is not None and _lacks_resource(failure):
+                    limit.release()
+                    limit = None
                 await self.pause_or_raise(retry, failure)
             finally:
-                if limit is not None and not responded:
+                if limit is not None:
                     limit.release()
 
     def _note_latency(self, name: str, started_s: float) -> None:
         now_s = time.monotonic()
         if not self.is_blocking:
             self._limits[name].record_response(started_s, now_s)
+        self._adapt_attempt_timeout(name, now_s - started_s)
+
+    def _adapt_attempt_timeout(self, name: str, latency_s: float) -> None:
         if name in _SHORT_CALLS:
-            self._attempt_timeout_s = next_attempt_timeout_s(
-                self._attempt_timeout_s, now_s - started_s
-            )
+            self._attempt_timeout_s = next_attempt_timeout_s(self._attempt_timeout_s, latency_s)
 
     def _note_overload(self, name: str, started_s: float, failure: FailedAttempt) -> None:
-        if not self.is_blocking and (
-            failure.timed_out or isinstance(failure.error, OverloadedError)
-        ):
+        if failure.timed_out:
+            # As in Karn's algorithm: if every attempt times out, no response can raise the timeout.
+            self._adapt_attempt_timeout(name, time.monotonic() - started_s)
+        is_overload = failure.timed_out or isinstance(failure.error, OverloadedError)
+        if is_overload and not (self.is_blocking or _lacks_resource(failure)):
             self._limits[name].record_overload(started_s, time.monotonic())
 
     def _stream_timeouts(
@@ -677,6 +693,10 @@ def is_stale(request: Any) -> bool:
 def _new_limits() -> defaultdict[str, ConcurrencyLimit]:
     """The limit of short calls may drop to 1, because hundreds of clients may share the cluster."""
     return defaultdict(ConcurrencyLimit, {name: ConcurrencyLimit(1) for name in _SHORT_CALLS})
+
+
+def _lacks_resource(failure: FailedAttempt) -> bool:
+    return isinstance(failure.error, OverloadedError) and failure.error.quota in _RESOURCE_QUOTAS
 
 
 def _is_load_balanced(request: Any) -> bool:

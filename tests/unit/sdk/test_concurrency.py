@@ -1,12 +1,28 @@
 """Excess calls wait in the client, and fail with a typed error if their turn does not come."""
 
 import asyncio
+import time
+from unittest.mock import Mock
 
 import pytest
-from statehouse._session.concurrency import LIMIT_FIRST, LIMIT_MIN, ConcurrencyLimit
+from statehouse._calls import leases
+from statehouse._calls.commit import PendingCommit
+from statehouse._session.concurrency import (
+    BASELINE_AGE_S_MAX,
+    LIMIT_FIRST,
+    LIMIT_MIN,
+    ConcurrencyLimit,
+)
+from statehouse._session.retry import ATTEMPT_TIMEOUT_S
 from statehouse._session.session import Session
+from statehouse._transport import status_codes
+from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse.config import ClientConfig
-from statehouse.errors import OverloadedError, TransactionAbortedError
+from statehouse.errors import OutcomeUnknownError, OverloadedError, TransactionAbortedError
+from statehouse.models.leases import HeldLease
+from statehouse_proto.v2 import state_pb2 as state
+
+from tests.fakes.scripted_session import ScriptedSession
 
 
 def full_limit(**options):
@@ -54,6 +70,21 @@ def test_distant_cluster_is_not_mistaken_for_a_congested_one():
         for _ in range(LIMIT_FIRST):
             limit.record_response(0.0, 0.8)
         assert limit.limit == 2 * LIMIT_FIRST
+
+    asyncio.run(scenario())
+
+
+def test_limit_recovers_after_latency_has_risen_for_good():
+    async def scenario():
+        limit = full_limit(minimum=1)
+        await queued(limit, 60)
+        limit.record_response(0.0, 0.01)
+        for started_s in range(int(BASELINE_AGE_S_MAX)):
+            limit.record_response(started_s, started_s + 0.8)
+        assert limit.limit == 1
+        for started_s in range(int(BASELINE_AGE_S_MAX), 100):
+            limit.record_response(started_s, started_s + 0.8)
+        assert limit.limit > LIMIT_FIRST
 
     asyncio.run(scenario())
 
@@ -118,5 +149,71 @@ def test_commit_that_gets_no_slot_is_never_sent():
             await asyncio.wait_for(tasks[-1], 30)
         assert isinstance(caught.value.cause, OverloadedError)
         assert len(sent) == LIMIT_FIRST
+
+    asyncio.run(scenario())
+
+
+def test_timeout_gives_later_calls_more_time():
+    session = ScriptedSession()
+    session.timeout_s = 30
+    started_s = time.monotonic() - ATTEMPT_TIMEOUT_S
+    session._note_overload("Commit", started_s, status_codes.timed_out("node:1"))
+    assert session.retry_state("Commit").timeout_s(time.monotonic()) > 2 * ATTEMPT_TIMEOUT_S
+
+
+def test_lease_is_renewed_while_other_commits_wait():
+    session = ScriptedSession(
+        Commit=[state.CommitResponse(commit_ts=8, versions=[1])],
+    )
+    session._limits["Commit"] = full_limit()
+    lease = HeldLease("n", "a", "lock", "me", 10**6)
+    lease._set_held(7, 0.0)
+    assert session.run(leases.renew(session, lease)) == 0.0
+    assert len(session.requests["Commit"]) == 1
+
+
+def test_wait_for_a_lease_does_not_queue_behind_waits_for_other_leases():
+    session = ScriptedSession(WaitForLease=[state.WaitForLeaseResponse(ended=True)])
+    session._limits["WaitForLease"] = full_limit()
+    lease = HeldLease("n", "a", "lock", "me", 10**6)
+    session.run(leases._wait_for_end(session, lease, float("inf")))
+    assert session.unused() == {}
+
+
+@pytest.mark.parametrize(
+    ("name", "quota", "response"),
+    [
+        ("Commit", "user_leases_max", state.CommitResponse()),
+        ("Commit", "user_expiry_backlog_max", state.CommitResponse()),
+        ("Replay", "watchers", [state.ReplayResponse()]),
+    ],
+)
+def test_call_that_waits_for_a_resource_holds_no_slot(name, quota, response):
+    rejection = FailedAttempt(OverloadedError("", quota), True, Certainty.NOT_APPLIED)
+    session = ScriptedSession(**{name: [rejection, response]})
+    limit, in_flight = session._limits[name], []
+
+    async def sleep(_wait_s):
+        in_flight.append(limit._in_flight)
+
+    session.sleep = sleep
+    if name == "Commit":
+        session.run(session.unary(name, b""))
+    else:
+        position = Mock(next_request=state.ReplayRequest, new_items=lambda _: None)
+        session.collect(session.resume(name, position, stale=False))
+    assert (in_flight, limit._in_flight, limit.limit) == ([0], 0, LIMIT_FIRST)
+
+
+def test_queued_commit_is_not_reported_as_aborted_if_a_concurrent_call_was_sent():
+    async def scenario():
+        session = ScriptedSession(Commit=[state.CommitResponse(commit_ts=8)])
+        session._limits["Commit"], session.timeout_s = full_limit(), 0.05
+        commit = PendingCommit(session, [])
+        first = asyncio.create_task(commit.send())
+        await asyncio.sleep(0)
+        assert (await commit.send(skips_queue=True)).commit_ts == 8
+        with pytest.raises(OutcomeUnknownError):
+            await first
 
     asyncio.run(scenario())
