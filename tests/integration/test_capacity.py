@@ -54,7 +54,7 @@ def test_concurrent_commits_share_one_entry_and_one_fsync(tmp_path):
 def test_benchmark_runs_every_phase_once_with_the_configured_cache(tmp_path):
     """A phase fails if a commit fails or an election occurs during it."""
     command = [sys.executable, "-m", "scripts.bench", "capacity", "--quick", "--store", tmp_path]
-    command += ["--gigabytes", "0.08", "--clients", "10", "--cache-size-mib", "32"]
+    command += ["--gigabytes", "0.08", "--readers", "10", "--cache-size-mib", "32"]
 
     def benchmark():
         return subprocess.check_output(command, cwd=ROOT, text=True)
