@@ -219,6 +219,18 @@ def test_store_items_keep_their_times_and_never_replace_newer_ones(statehouse, t
         assert {item.key: item.value["is"] for item in store.search(ada)} == {"likes": 2, "mood": 3}
 
 
+def test_store_items_dated_in_the_future_keep_their_order(statehouse, tmp_path):
+    file, years = tmp_path / "store.db", ["2998", "2020", "2999", "2997"]
+    with SqliteStore.from_conn_string(str(file)) as official, StatehouseStore() as store:
+        official.setup()
+        for year in years:
+            official.put(("ada",), year, {})
+        official.conn.execute("UPDATE store SET updated_at = key || '-01-01 00:00:00'")
+        assert run(file)[0] == 0
+        for prefix in [("ada",), ()]:
+            assert [item.key for item in store.search(prefix)] == sorted(years, reverse=True)
+
+
 def test_sessions_in_a_renamed_table_are_found_and_corrupt_rows_named(statehouse, tmp_path):
     file, item = tmp_path / "sessions.db", {"role": "user", "content": "hello"}
     official = SQLiteSession("ada", file, messages_table="chat")

@@ -267,11 +267,11 @@ async def _changes(
         for operation in event.operations:
             # A fork's replay has its parent's events too.
             agent_id, change = source.agent_id or operation.agent_id, operation.system_change
-            if not agent_id.startswith(source.agent_prefix):
-                continue
-            # An erasure also reaches forks. Their summaries remain valid as bounds.
+            # An erasure also reaches forks, whatever their ids. Summaries remain valid as bounds.
             if isinstance(change, ErasureChange) and not source.is_summary:
                 return None
+            if not agent_id.startswith(source.agent_prefix):
+                continue
             if isinstance(change, ErasureChange | ForkChange | RemovalChange) or (
                 change is None and operation.deleted and source.is_summary
             ):

@@ -19,6 +19,7 @@ from statehouse import (
     StatehouseError,
 )
 from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 
 AGENTS = ["a", "b", "c"]
@@ -33,6 +34,11 @@ class ByValue(Source):
 @dataclass(frozen=True)
 class Ranges(ByValue):
     is_summary = True
+
+
+@dataclass(frozen=True)
+class OfForks(ByValue):
+    agent_prefix = "fork"
 
 
 def index_entries(client, indexes, source):
@@ -117,7 +123,8 @@ def test_random_changes(statehouse, builds):
 
 
 def test_an_erasure_of_the_parent_and_an_expiry_remove_entries(statehouse):
-    indexes, sources = Indexes(), [ByValue("fork", "item/"), ByValue(None, "item/")]
+    indexes = Indexes()
+    sources = [ByValue("fork", "item/"), ByValue(None, "item/"), OfForks(None, "item/")]
     statehouse.put("parent", "item/erased", 1)
     statehouse.fork("parent", "fork")
     assert all(index_entries(statehouse, indexes, source) for source in sources)
@@ -128,7 +135,7 @@ def test_an_erasure_of_the_parent_and_an_expiry_remove_entries(statehouse):
             entry.key for entry in index_entries(statehouse, indexes, source)
         ]
     eventually(lambda: not statehouse.list_keys("fork"))
-    assert [index_entries(statehouse, indexes, source) for source in sources] == [[], []]
+    assert [index_entries(statehouse, indexes, source) for source in sources] == [[], [], []]
 
 
 @pytest.mark.slow
@@ -143,6 +150,49 @@ def test_a_different_history_is_scanned_again():
                 for write in range(writes):
                     client.put("a", f"item/{number}-{write}", number)
                 assert index_entries(client, indexes, source) == scan_entries(client, ["a"])
+
+
+@pytest.mark.slow
+def test_index_follows_retention_and_a_restore(tmp_path):
+    indexes, sources = Indexes(), [ByValue("a", "item/"), ByValue(None, "item/")]
+
+    def check(client):
+        for source in sources:
+            assert index_entries(client, indexes, source) == scan_entries(
+                client, source.agent_id or AGENTS
+            )
+
+    with ShiftedNode(tmp_path) as node:
+        node.start()
+        with Statehouse(node.url) as client:
+            client.set_retention(versions=1)
+            for agent in "ab":
+                client.put(agent, "item/deleted", 1)
+            node.ctl("backup", "backup")
+            check(client)
+            for value in range(3):
+                client.put("a", "item/rewritten", value)
+            client.delete("a", "item/deleted")
+            client.remove_agent("b")
+        node.kill()
+        node.clock_offset_s = 25 * 3600
+        node.start()
+        with Statehouse(node.url) as client:
+
+            def is_trimmed():
+                client.put("clock", "tick", 1)
+                return all(version.value != 1 for version in client.history("a", "item/rewritten"))
+
+            eventually(is_trimmed, timeout_s=60)
+            check(client)
+            latest = client.head().commit_ts
+        node.kill()
+        node.restore("backup", "restored", "--no-erasures")
+        node.start()
+        with Statehouse(node.url) as client:
+            while client.put("a", "item/restored", 1) <= latest:
+                pass
+            check(client)
 
 
 def test_index_is_rebuilt_only_if_that_is_cheaper_than_a_replay(statehouse, builds, monkeypatch):

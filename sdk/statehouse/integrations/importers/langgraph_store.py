@@ -18,8 +18,10 @@ def item_rows(database: Database) -> Iterator[Any]:
     expiry = ", ".join(
         database.column("store", name, "NULL") for name in ("expires_at", "ttl_minutes")
     )
+    # Items that are dated in the future sort by their commits, so commit the oldest first.
     return database.query(
         f"SELECT prefix, key, value, created_at, updated_at, {expiry}, CURRENT_TIMESTAMP FROM store"
+        " ORDER BY updated_at"
     )
 
 
