@@ -120,6 +120,18 @@ async def test_results_beyond_the_limits_of_a_transaction_are_all_stored(saver, 
     assert len((await saver.aget_tuple(parent)).pending_writes) == 1120
 
 
+async def test_the_first_result_of_a_task_wins(saver, parent):
+    results = [put_writes(saver, parent, writes=[("log", value)]) for value in (1, 2)]
+    await asyncio.gather(*results, put(saver, parent))
+    assert (await saver.aget_tuple(parent)).pending_writes == [("task-a", "log", 1)]
+
+
+async def test_a_run_that_resumes_at_once_sees_the_results_of_a_cancelled_one(saver, parent):
+    """LangGraph does not wait for a result that it submits while the run is being cancelled."""
+    _, saved = await asyncio.gather(put_writes(saver, parent), saver.aget_tuple(THREAD))
+    assert saved.pending_writes == [("task-a", "log", 1)]
+
+
 async def test_a_conflicting_checkpoint_is_retried_with_its_results(client, saver, parent):
     async with StatehouseSaver(client) as other:
         await put(other, parent)

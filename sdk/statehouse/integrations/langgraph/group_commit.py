@@ -53,6 +53,31 @@ class GroupCommit:
         self._checkpoints: dict[Hashable, CheckpointCommit] = {}
         """The latest call of each thread."""
         self._results: dict[Hashable, list[TaskResult]] = {}
+        self._writes: dict[Hashable, set[asyncio.Event]] = {}
+        """The calls of `aput_writes` of each graph. Each event is set when its call ends."""
+
+    @contextmanager
+    def writing(self, graph: GraphKeys) -> Iterator[None]:
+        """Track a call of `aput_writes`."""
+        key, ended = (asyncio.get_running_loop(), graph), asyncio.Event()
+        calls = self._writes.setdefault(key, set())
+        calls.add(ended)
+        try:
+            yield
+        finally:
+            ended.set()
+            calls.remove(ended)
+            if not calls:
+                del self._writes[key]
+
+    async def wait_for_writes(self, graph: GraphKeys) -> None:
+        """Wait for the calls of `aput_writes` that have started, as the PostgreSQL saver does.
+
+        A cancelled run may leave some behind. A run that resumes without them repeats their nodes.
+        """
+        self.flush(graph.thread)
+        for ended in list(self._writes.get((asyncio.get_running_loop(), graph), ())):
+            await ended.wait()
 
     async def offer(self, graph: GraphKeys, step: Hashable, result: TaskResult | None) -> bool:
         """Wait for the next checkpoint, and return whether it has committed the result.

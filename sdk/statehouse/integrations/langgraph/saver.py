@@ -187,7 +187,8 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
                 return begin(), {}
             results = self._group_commit.take(commit, (graph, parent_id, self._claim))
             tx = begin([result.reason for result in results])
-            return tx, {result.key: result.record for result in results}
+            # The first result of a task wins.
+            return tx, {result.key: result.record for result in reversed(results)}
 
         while True:
             # Only a child of the latest checkpoint may skip unchanged channels.
@@ -356,7 +357,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
 
     async def aget_tuple(self, config: Config) -> CheckpointTuple | None:
         """The asyncio version of `get_tuple`."""
-        self._group_commit.flush(GraphKeys.of(config).thread)
+        await self._group_commit.wait_for_writes(GraphKeys.of(config))
         return await self._get_tuple(self._client, config)
 
     def list(
@@ -442,7 +443,8 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         self, config: Config, writes: Any, task_id: str, task_path: str = ""
     ) -> None:
         """The asyncio version of `put_writes`. May share the commit of a concurrent `aput`."""
-        await self._put_writes(self._client, config, writes, task_id, task_path, is_async=True)
+        with self._group_commit.writing(GraphKeys.of(config)):
+            await self._put_writes(self._client, config, writes, task_id, task_path, is_async=True)
 
     def delete_thread(self, thread_id: str) -> None:
         """Delete a thread, and remove its agent unless that has other keys.
