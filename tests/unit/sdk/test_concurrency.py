@@ -74,6 +74,14 @@ def test_distant_cluster_is_not_mistaken_for_a_congested_one():
     asyncio.run(scenario())
 
 
+def test_long_scan_on_an_idle_client_is_not_mistaken_for_congestion():
+    limit = ConcurrencyLimit()
+    assert limit.try_acquire()
+    limit.record_response(0.0, 0.01)
+    limit.record_response(1.0, 5.0)
+    assert limit.limit == LIMIT_FIRST
+
+
 def test_limit_recovers_after_latency_has_risen_for_good():
     async def scenario():
         limit = full_limit(minimum=1)
