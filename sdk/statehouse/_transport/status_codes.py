@@ -111,6 +111,8 @@ _STATUS_ERRORS = grpc.Call | grpc.aio.AioRpcError
 
 _CONNECTION_ERRORS = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED}
 
+_DROPPED: Final = "CANCELLED"
+"""gRPC's message when a node's queue of new calls, which all users share, is full."""
 
 _HANDSHAKE_TIMEOUTS: Final = (
     "before receiving SETTINGS frame",
@@ -232,6 +234,12 @@ def details_of(error: grpc.RpcError) -> str:
 
 
 def _failure_from_code(code: grpc.StatusCode, details: str, address: str) -> FailedAttempt:
+    if code is grpc.StatusCode.CANCELLED and details == _DROPPED:
+        error = errors.OverloadedError(
+            f"{address} dropped the call: it has too many new calls waiting, or is stopping"
+        )
+        # The status does not prove that the call never started.
+        return FailedAttempt(error, True, Certainty.MAYBE_APPLIED)
     mapping = CODES[code]
     # gRPC's message is mostly useful for debugging gRPC, so keep one line.
     text = " ".join(details.split())

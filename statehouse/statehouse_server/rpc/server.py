@@ -50,7 +50,10 @@ _log = Log("rpc")
 SERVICES = (STATE_SERVICE, HISTORY_SERVICE, CLUSTER_SERVICE, ACCESS_SERVICE, V1_SERVICE)
 
 _PENDING_CALLS_MAX = 4096
-"""Calls that have arrived but are not being handled yet. Each may buffer a stream window."""
+"""Calls that have arrived but are not being handled yet. Each may buffer a stream window.
+
+gRPC fails further calls with CANCELLED before their user is known. The SDK treats that as overload.
+"""
 
 _OPTIONS = (
     ("grpc.max_receive_message_length", limits.MESSAGE_BYTES_MAX),

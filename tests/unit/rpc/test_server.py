@@ -10,8 +10,11 @@ import grpc
 import pytest
 from statehouse_server import process
 from statehouse_server.core import limits
+from statehouse_server.rpc import server
 
+from statehouse import OverloadedError, Statehouse, UnavailableError
 from tests.helpers.served_node import run, serving
+from tests.helpers.waiting import eventually
 
 
 def test_burst_of_pending_calls_is_served(tmp_path):
@@ -21,6 +24,27 @@ def test_burst_of_pending_calls_is_served(tmp_path):
             calls = [node.call("cluster", "Status", timeout=50) for _ in range(2000)]
             responses = await asyncio.gather(*calls, return_exceptions=True)
             assert [response for response in responses if isinstance(response, Exception)] == []
+
+    run(scenario)
+
+
+def test_call_dropped_from_a_full_pending_queue_is_reported_as_overload(tmp_path, monkeypatch):
+    options = [(name, 1 if "max_pending" in name else value) for name, value in server._OPTIONS]
+    monkeypatch.setattr(server, "_OPTIONS", options)
+
+    def is_overloaded(address):
+        with Statehouse(address, timeout=0.3) as client, pytest.raises(UnavailableError) as raised:
+            client.get("a", "k")
+        return isinstance(raised.value, OverloadedError)
+
+    async def scenario():
+        async with serving(tmp_path) as node:
+            # Nothing here awaits, so the node accepts no calls.
+            with grpc.insecure_channel(node.address) as channel:
+                check = channel.unary_unary("/grpc.health.v1.Health/Check")
+                calls = [check.future(b"") for _ in range(4)]
+                eventually(lambda: any(call.done() for call in calls))
+                eventually(lambda: is_overloaded(node.address), timeout_s=20)
 
     run(scenario)
 
