@@ -3,6 +3,7 @@
 import os
 import signal
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 from statehouse_proto.services import V1_SERVICE
@@ -14,6 +15,9 @@ from tests.helpers.tenant import Tenant, acquire, put, rejection
 from tests.helpers.waiting import eventually
 
 pytestmark = pytest.mark.slow
+
+LEASE_BATCH = 1000
+LEASE_BATCHES = limits.USER_LEASES_MAX // LEASE_BATCH
 
 
 @pytest.fixture(scope="module")
@@ -97,32 +101,63 @@ def test_unread_responses_fail_only_their_user(cluster, connect, leads):
         call.cancel()
 
 
-def test_leases_are_limited_even_if_pipelined_and_after_a_leader_change(cluster, connect):
-    eve, batches = connect("eve"), limits.USER_LEASES_MAX // 1000
-    calls = [
-        eve.commit(*[acquire("eve", f"{batch}-{number}") for number in range(1000)])
-        for batch in range(batches)
-    ]
-    surplus = [eve.commit(*[acquire("eve", f"x{number}") for number in range(1000)])]
-    errors = [call.exception() for call in calls + surplus]
-    assert {rejection(error) for error in errors if error} == {"user_leases_max"}
-    with cluster.client() as admin:
-        # A lease may count twice for a moment, while its commit completes.
-        for batch in range(batches - errors.count(None)):
-            eve.commit(*[acquire("eve", f"y{batch}-{number}") for number in range(1000)]).result()
-        assert len(admin.list_leases(namespace="eve")) == limits.USER_LEASES_MAX
+def lease_batch(name):
+    return [acquire("eve", f"{name}-{number}") for number in range(LEASE_BATCH)]
+
+
+def test_leases_are_limited_even_if_pipelined(tmp_path):
+    # One node, because on a busy machine this burst delays heartbeats enough to cause an election.
+    with SecureCluster(tmp_path, nodes=1) as cluster:
+        cluster.create_user("eve", Grant.on("eve/a*", "read", "write"))
+        with (
+            Tenant(cluster.nodes[0].client_address, cluster.credentials("eve")) as eve,
+            cluster.client() as admin,
+        ):
+            calls = [eve.commit(*lease_batch(batch)) for batch in range(LEASE_BATCHES + 1)]
+            errors = [call.exception() for call in calls]
+            assert {rejection(error) for error in errors if error} == {"user_leases_max"}
+            # A lease may count twice for a moment, while its commit completes.
+            for batch in range(LEASE_BATCHES - errors.count(None)):
+                eve.commit(*lease_batch(f"again-{batch}")).result()
+            assert len(admin.list_leases(namespace="eve")) == limits.USER_LEASES_MAX
+            # The limit is checked before the names, which is much slower.
+            assert rejection(eve.commit(acquire("eve", "\n")).exception()) == "user_leases_max"
+
+
+def test_leases_are_limited_after_a_leader_change(cluster, connect):
+    eve = connect("eve")
+
+    def is_acquired(batch):
+        """An election may interrupt the commit. Repeating it cannot acquire more leases."""
+        if eve.commit(*lease_batch(batch)).exception() is None:
+            return True
+        with cluster.client() as admin:
+            return len(admin.list_leases(namespace="eve")) == (batch + 1) * LEASE_BATCH
+
+    def exceeded_limit():
+        """None until an attempt gets an answer from a leader that has counted the leases."""
+        with (
+            cluster.client("eve", namespace="eve", timeout=3) as client,
+            pytest.raises(StatehouseError) as raised,
+            client.lease("a", "one-more"),
+        ):
+            pytest.fail("one lease too many")
+        error = getattr(raised.value, "cause", raised.value)
+        return error.quota if isinstance(error, OverloadedError) else None
+
+    def forwarded_rejection():
+        error = eve.commit(acquire("eve", "one-more")).exception()
+        if error is None:
+            pytest.fail("one lease too many")
+        return rejection(error)
+
+    for batch in range(LEASE_BATCHES):
+        eventually(partial(is_acquired, batch))
+    eventually(lambda: forwarded_rejection() == "user_leases_max")
     leader = node_of(cluster, leads=True)
     leader.signal(signal.SIGKILL)
     assert leader.wait_for_exit(20)
     with cluster.client("ada", namespace="ada") as ada, ada.lease("a", "lock"):
         pass
-    with (
-        cluster.client("eve", namespace="eve", timeout=3) as client,
-        pytest.raises(StatehouseError) as raised,
-        client.lease("a", "one-more"),
-    ):
-        pytest.fail("one lease too many")
-    error = getattr(raised.value, "cause", raised.value)
-    assert isinstance(error, OverloadedError)
-    assert error.quota == "user_leases_max"
+    assert eventually(exceeded_limit) == "user_leases_max"
     cluster.start(leader)

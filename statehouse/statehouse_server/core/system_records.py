@@ -48,6 +48,7 @@ NEVER_TRIMMED: Final = (FORK, REMOVED, ERASED)
 """The system records needed to interpret all other records."""
 
 _FIRST_CLIENT_NAME = "\x01"
+_SUBJECT_CHARS_MAX = 60
 _JSON, _TOMBSTONE = Kind.JSON.value, Kind.TOMBSTONE.value
 _encode = msgspec.json.encode
 _OWN_COMMIT = _encode(OWN_COMMIT)
@@ -308,7 +309,8 @@ def rule_of(key: str, kind: int, value: bytes) -> Rule:
 def _lease_of(name: str, kind: int, value: bytes) -> Lease:
     if kind == _TOMBSTONE:
         return Lease(name)
-    subject = f"lease {name!r}"
+    # Shortened, because this runs several times for each lease, and names may be long.
+    subject = f"lease {name[:_SUBJECT_CHARS_MAX]!r}"
     holder, ttl_us = _decoded(_decode_lease, kind, value, subject)
     if not limits.LEASE_TTL_US_MIN <= ttl_us <= limits.LEASE_TTL_US_MAX:
         raise ValueError(

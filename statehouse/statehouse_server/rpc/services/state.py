@@ -14,7 +14,7 @@ from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import feature_levels, system_records, validation
 from statehouse_server.core.keys import latest_key
-from statehouse_server.core.model import Action, Kind, Provenance, Submission, Transaction
+from statehouse_server.core.model import Provenance, Submission, Transaction
 from statehouse_server.core.query_results import AgentRow, HeldLease
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.filtering import readable_provenance
@@ -167,9 +167,11 @@ def submission(
 
     Rejects a transaction that is invalid, needs a higher feature level, or is not permitted.
     """
+    leases = 0
     if caller.is_restricted:
-        # Charge the quota first: rejecting costs nearly as much as committing.
+        # These come first, because validating costs nearly as much as committing.
         caller.charge_commit(request)
+        leases = _check_lease_limit(request, backend, caller)
     transaction, system_indexes = commits.transaction_from_wire(request)
     encoded, op_id = validation.check_transaction(transaction, system_indexes), request.op_id
     if system_indexes or _ACTIONS_NEED_LEVELS:
@@ -178,7 +180,9 @@ def submission(
             backend.require_level(level)
     if caller.is_restricted:
         caller.authorize(transaction)
-        _admit_timers(transaction, backend, caller)
+        _check_expiry_backlog(transaction, backend, caller)
+    if leases:
+        backend.reserve_leases(caller.user, leases)
     has_provenance = request.observations or request.links
     return Submission(
         op_id.born_at,
@@ -190,19 +194,20 @@ def submission(
     )
 
 
-def _admit_timers(transaction: Transaction, backend: Backend, caller: Caller) -> None:
-    """Enforce the user's limits on leases and TTLs. Renewals and releases are always admitted."""
-    leases, has_ttl = 0, False
-    for operation in transaction.operations:
-        if operation.ttl_us:
-            has_ttl = True
-        elif operation.key.startswith(system_records.LEASE):
-            leases += operation.kind != Kind.TOMBSTONE and operation.action != Action.RENEW
-    if has_ttl:
-        caller.require_within(UserLimit.EXPIRY_BACKLOG, backend.expiry_backlog_of(caller.user))
-    if leases and caller.tenant:
+def _check_lease_limit(request: state_pb2.CommitRequest, backend: Backend, caller: Caller) -> int:
+    """Enforce the user's lease limit, and return the number of leases to reserve.
+
+    Renewals and releases are always admitted.
+    """
+    leases = commits.count_lease_acquisitions(request) if caller.tenant else 0
+    if leases:
         caller.require_within(UserLimit.LEASES, backend.leases_of(caller.user) + leases)
-        backend.reserve_leases(caller.user, leases)
+    return leases
+
+
+def _check_expiry_backlog(transaction: Transaction, backend: Backend, caller: Caller) -> None:
+    if any(operation.ttl_us for operation in transaction.operations):
+        caller.require_within(UserLimit.EXPIRY_BACKLOG, backend.expiry_backlog_of(caller.user))
 
 
 def _provenance(

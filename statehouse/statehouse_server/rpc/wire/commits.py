@@ -63,6 +63,17 @@ def transaction_from_wire(
     return transaction, frozenset(system_indexes) if system_indexes else _NO_INDEXES
 
 
+def count_lease_acquisitions(request: state_pb2.CommitRequest) -> int:
+    """Count the operations that acquire a lease. The request need not be valid."""
+    operations, count = request.operations, 0
+    for index in range(min(len(operations), limits.TRANSACTION_OPERATIONS_MAX)):
+        operation = operations[index]
+        if operation.HasField("mark"):
+            lease = operation.mark.lease
+            count += lease.ttl_us != 0 and not lease.renew
+    return count
+
+
 def provenance_from_wire(request: state_pb2.CommitRequest) -> Provenance:
     count, maximum = len(request.observations) + len(request.links), limits.PROVENANCE_ENTRIES_MAX
     if count > maximum:

@@ -83,3 +83,11 @@ def test_response_includes_results_where_present():
     response = committed_to_wire(Committed(7, 1, (1, 1, 1, 1), results))
     kinds = [(action.operation, action.WhichOneof("result")) for action in response.results]
     assert kinds == [(0, "key"), (1, "sum"), (2, "skipped")]
+
+
+def test_only_acquisitions_count_as_new_leases():
+    acquisition = {"name": "l", "holder": "h", "ttl_us": 10**6}
+    leases = [acquisition, acquisition | {"name": ""}, acquisition | {"renew": 7}, {"name": "l"}]
+    operations = [{"mark": {"lease": lease}} for lease in leases]
+    request = state_pb2.CommitRequest(operations=[*operations, {"mark": LABEL}, {"ttl_us": 10**6}])
+    assert commits.count_lease_acquisitions(request) == 2
