@@ -6,7 +6,8 @@ with the abuser but the machine's CPUs and disk.
 
 A victim starts 100 calls per second (puts, gets and scans) on a fixed schedule, without waiting for
 earlier calls, so a stall counts for every call that it delays. The usual p99 comes from both
-victims before the abuse, and from the control after it.
+victims before the abuse, and from the control after it. The abuse ends when the abuser closes its
+connections, which cancels all its calls at once. The p99 is reported with and without that.
 
 The abuser runs in another process, and has a quota of 50 commits per second: user limits cap the
 resources that it holds, and quotas cap its rate. With --forwarded, each cluster has three nodes and
@@ -15,6 +16,7 @@ the abuser calls a follower.
 
 import argparse
 import gc
+import itertools
 import multiprocessing
 import os
 import statistics
@@ -117,11 +119,15 @@ ABUSES: Final[dict[str, Abuse]] = {
 }
 
 
-def _abuse(name: str, address: str, credentials: dict[str, str]) -> Counter[str]:
-    """Run an abuse for ABUSE_S, and count the errors that it received."""
+def _abuse(name: str, address: str, credentials: dict[str, str], running: Path) -> Counter[str]:
+    """Run an abuse for at least ABUSE_S, and count the errors that it received.
+
+    Deletes the file `running` once its connections are closed.
+    """
     time.sleep(WARM_UP_S)
     end_s = time.monotonic() + ABUSE_S
     with ExitStack() as stack:
+        stack.callback(running.unlink)
         calls = list(ABUSES[name](lambda: stack.enter_context(Tenant(address, credentials))))
         time.sleep(max(0, end_s - time.monotonic()))
         errors = [call.exception() for call in calls if call.done()]
@@ -173,8 +179,19 @@ def _timed(call: Callable[[], object], due_s: float) -> tuple[float, bool]:
     return time.monotonic() - due_s, False
 
 
-def _measure(victim: Victim, duration_s: float) -> Sample:
-    """Warm up for WARM_UP_S, then measure for `duration_s`."""
+def _schedule(duration_s: float, running: Path | None) -> Iterator[int]:
+    """Number the calls of `duration_s`, and until DISCONNECT_S after `running` is deleted."""
+    numbers = itertools.count()
+    yield from itertools.islice(numbers, int(duration_s * VICTIM_CALLS_PER_S))
+    if running is not None:
+        # The abuser may be behind its schedule, and its disconnect must still be measured.
+        while running.exists():
+            yield next(numbers)
+        yield from itertools.islice(numbers, int(DISCONNECT_S * VICTIM_CALLS_PER_S))
+
+
+def _measure(victim: Victim, duration_s: float, running: Path | None = None) -> Sample:
+    """Warm up for WARM_UP_S, then make the calls of `_schedule`."""
     started_s = time.monotonic() + WARM_UP_S
     gc.freeze()  # A full collection would pause the victim itself for 100 ms.
     nodes = [psutil.Process(pid) for pid in victim.pids]
@@ -193,7 +210,7 @@ def _measure(victim: Victim, duration_s: float) -> Sample:
         for call in calls * 5:
             call()
         started_s = max(started_s, time.monotonic())
-        for number in range(int(duration_s * VICTIM_CALLS_PER_S)):
+        for number in _schedule(duration_s, running):
             due_s = started_s + number / VICTIM_CALLS_PER_S
             if number % 10 == 0:
                 memory_bytes = max(memory_bytes, *[node.memory_info().rss for node in nodes])
@@ -223,7 +240,7 @@ def _prepare(cluster: SecureCluster, name: str) -> str:
 
 
 @contextmanager
-def _cluster(run: Run, name: str) -> Iterator[tuple[Victim, Callable[[], Counter[str]]]]:
+def _cluster(run: Run, name: str) -> Iterator[tuple[Victim, Callable[[Path], Counter[str]]]]:
     """Start a cluster. Yields its victim, and a function that abuses it."""
     directory = Path(tempfile.mkdtemp(dir=run.directory))
     with SecureCluster(directory, nodes=3 if run.options.forwarded else 1) as cluster:
@@ -250,9 +267,11 @@ def _round(run: Run, name: str, pool: ProcessPoolExecutor) -> Round:
         with _cluster(run, name) as (victim, abuse):
             victims = victim, bystander
             baseline_samples = list(pool.map(baseline, victims))
-            errors = pool.submit(abuse)
+            running = victim.credentials.with_name("abuse-running")
+            running.touch()
+            errors = pool.submit(abuse, running)
             abused, control = pool.map(
-                partial(_measure, duration_s=ABUSE_S + DISCONNECT_S), victims
+                partial(_measure, duration_s=ABUSE_S, running=running), victims
             )
             log(f"{name}: the abuser's errors were {dict(errors.result())}")
         # Not on the abused cluster, whose remaining work would raise the baseline.
@@ -268,10 +287,14 @@ def _rows(name: str, rounds: list[Round]) -> Iterator[Row]:
             "Control": [metric(result.control) for result in rounds],
         }
 
+    usual_ms = {"Usual": [result.usual_p99_ms for result in rounds]}
     end = int(ABUSE_S * VICTIM_CALLS_PER_S)
-    p99s_ms = columns(lambda sample: _p99_ms(sample.latencies_s[:end]))
-    p99s_ms["Usual"] = [result.usual_p99_ms for result in rounds]
-    yield Row(f"{name}: p99", "ms", p99s_ms, Target(3, "Usual"))
+    for window, p99s_ms in (
+        ("before", columns(lambda sample: _p99_ms(sample.latencies_s[:end]))),
+        ("including", columns(lambda sample: _p99_ms(sample.latencies_s))),
+    ):
+        label = f"{name}: p99 {window} the disconnect"
+        yield Row(label, "ms", p99s_ms | usual_ms, Target(3, "Usual"))
     for metric_name, unit, metric, target in (
         ("errors", "", attrgetter("errors"), Target(0)),
         ("node memory", "MiB", attrgetter("memory_mib"), Target(400)),
@@ -279,7 +302,7 @@ def _rows(name: str, rounds: list[Round]) -> Iterator[Row]:
     ):
         yield Row(f"{name}: {metric_name}", unit, columns(metric), target)
     slowest_ms = columns(lambda sample: max(sample.latencies_s) * 1000)
-    yield Row(f"{name}: slowest call, including the disconnect", "ms", slowest_ms)
+    yield Row(f"{name}: slowest call", "ms", slowest_ms)
 
 
 def _idle(duration_s: float) -> None:
