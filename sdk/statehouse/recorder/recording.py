@@ -247,7 +247,7 @@ class Recorder:
             outcome["state"] = FAILED
             outcome["error"] = self._redaction.of(described(error))[:ERROR_MAX]
         if skipped_calls := self._calls_not_replayed():
-            outcome["skipped_calls"] = skipped_calls
+            outcome["left_out"] = skipped_calls
         with self._lock:
             self._writer.write({"": self._info | outcome}, f"run {outcome['state']}")
         self._writer.close()
