@@ -1,8 +1,10 @@
 """Scans of events and keys: filters, proofs, and yielding to other calls."""
 
 from hashlib import sha256
+from unittest.mock import Mock
 
 import pytest
+from statehouse_server.core import codec
 from statehouse_server.core.codec import event_hash
 from statehouse_server.core.model import Metadata
 from statehouse_server.core.system_records import Fork
@@ -145,9 +147,20 @@ class TestYields:
     def test_over_events_out_of_scope(self, sparse_view):
         # Every prefix includes the fork record.
         assert self.yields(sparse_view.events("default", None, prefix="none")) == (6, 1)
-        assert self.yields(sparse_view.events("default", "a", prefix="none")) == (6, 0)
         assert self.yields(sparse_view.events("other")) == (6, 0)
         assert self.yields(sparse_view.events("default", "a", prefix="z")) == (3, self.ROWS)
+        deletions = sparse_view.events("default", "a", start_ts=self.ROWS + 1, prefix="z")
+        assert self.yields(deletions) == (3, 0)
+
+    def test_prefix_with_few_versions_skips_events_without_reading_them(
+        self, sparse_view, monkeypatch
+    ):
+        decode_event = Mock(wraps=codec.decode_event)
+        monkeypatch.setattr(codec, "decode_event", decode_event)
+        assert self.yields(sparse_view.events("default", "a", prefix="none")) == (0, 0)
+        assert decode_event.call_count == 0
+        assert self.yields(sparse_view.events("default", "a", prefix="k0001")) == (0, 2)
+        assert decode_event.call_count == 2
 
     def test_over_keys_that_do_not_differ(self, sparse_view):
         last = sparse_view.commit_ts
