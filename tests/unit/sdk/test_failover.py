@@ -8,7 +8,7 @@ import time
 import grpc
 import pytest
 from statehouse._session import retry, session
-from statehouse._session.endpoints import AVOID_FIRST_S
+from statehouse._session.endpoints import AVOID_AFTER_TIMEOUT_S
 from statehouse._transport.blocking_exchange import Exchange
 from statehouse.errors import ConnectionError as NoConnection
 from statehouse.errors import (
@@ -31,7 +31,6 @@ from tests.fakes.fake_cluster import (
     Reject,
     Stall,
 )
-from tests.helpers.waiting import eventually
 
 
 def put(client, key="k", value=1):
@@ -149,20 +148,15 @@ class TestFindingTheLeader:
 
     def test_hints_to_an_unresponsive_leader_are_not_followed(self, client, fake):
         put(client)
-        silent, elected, other = fake.nodes
-        silent.script("Get", Stall(), Stall(), Stall())
-        received = []
-        reader = threading.Thread(target=lambda: received.append(client.get_state("a", "k").value))
-        reader.start()
-        # Followers detect the failure later than the client, and keep redirecting to the silent
-        # leader for longer than the backoff after a broken connection.
-        eventually(lambda: elected.count("Get") and other.count("Get"), description="both asked")
-        noticed_s = time.monotonic() + 4 * AVOID_FIRST_S
-        eventually(lambda: time.monotonic() > noticed_s)
-        fake.elect(elected)
-        reader.join()
-        assert received == [1]
-        assert silent.count("Get") == 1
+        silent, *followers = fake.nodes
+        silent.script("Get", Stall())
+        started_s = time.monotonic()
+        assert client.get_state("a", "k").value == 1
+        elapsed_s = time.monotonic() - started_s
+        # Followers keep redirecting to the leader, which would respond to a second attempt at once.
+        # This is a lower bound, so it also holds on a slow machine.
+        assert elapsed_s >= retry.ATTEMPT_TIMEOUT_S + AVOID_AFTER_TIMEOUT_S
+        assert all(follower.count("Get") for follower in followers)
 
 
 class TestNoReachableNode:
