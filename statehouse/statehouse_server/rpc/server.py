@@ -52,7 +52,8 @@ SERVICES = (STATE_SERVICE, HISTORY_SERVICE, CLUSTER_SERVICE, ACCESS_SERVICE, V1_
 _PENDING_CALLS_MAX = 4096
 """Calls that have arrived but are not being handled yet. Each may buffer a stream window.
 
-gRPC fails further calls with CANCELLED before their user is known. The SDK treats that as overload.
+gRPC fails further calls, and those that have waited for 30 s, with CANCELLED before their user is
+known. The SDK treats that as overload.
 """
 
 _OPTIONS = (

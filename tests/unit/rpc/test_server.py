@@ -17,11 +17,15 @@ from tests.helpers.served_node import run, serving
 from tests.helpers.waiting import eventually
 
 
-def test_burst_of_pending_calls_is_served(tmp_path):
+def test_burst_of_pending_calls_is_served(tmp_path, monkeypatch):
+    # This tests the length of the queue. A slow machine would exceed its separate time limit.
+    queue_time_limit = ("grpc.server_max_unrequested_time_in_server", 150)
+    monkeypatch.setattr(server, "_OPTIONS", (*server._OPTIONS, queue_time_limit))
+
     async def scenario():
         async with serving(tmp_path) as node:
             # gRPC itself would cancel some of more than a thousand.
-            calls = [node.call("cluster", "Status", timeout=50) for _ in range(2000)]
+            calls = [node.call("cluster", "Status", timeout=150) for _ in range(2000)]
             responses = await asyncio.gather(*calls, return_exceptions=True)
             assert [response for response in responses if isinstance(response, Exception)] == []
 
