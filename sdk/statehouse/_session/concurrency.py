@@ -18,7 +18,7 @@ from statehouse.limits import EXCHANGE_CALLS_MAX
 
 LIMIT_FIRST: Final = 64
 LIMIT_MIN: Final = 4
-"""The lowest limit while no calls wait, so that one slow call does not block others."""
+"""The lowest limit after a prompt response, so that one slow call does not block others."""
 LIMIT_MAX: Final = EXCHANGE_CALLS_MAX
 
 UNCONGESTED_S: Final = 0.2
@@ -34,7 +34,7 @@ example by a more distant leader or a slower disk. It then becomes the baseline.
 class ConcurrencyLimit:
     """The slots for the calls of one method. Thread-safe, and usable from several event loops.
 
-    `minimum` is the lowest limit while calls are waiting.
+    `minimum` is the lowest limit under congestion.
     """
 
     def __init__(self, minimum: int = LIMIT_MIN) -> None:
@@ -100,14 +100,15 @@ class ConcurrencyLimit:
             with self._lock:
                 step = 1 if delay_s < UNCONGESTED_S else 1 / self.limit
                 self.limit = min(self.limit + step, LIMIT_MAX)
+        elif delay_s < UNCONGESTED_S and self.limit < LIMIT_MIN:
+            self.limit = LIMIT_MIN
 
     def record_overload(self, started_s: float, now_s: float) -> None:
         """Halve the limit, unless the attempt began before the last decrease."""
         with self._lock:
             if started_s >= self._decreased_at_s:
                 self._decreased_at_s = now_s
-                minimum = self._minimum if self._waiting else LIMIT_MIN
-                self.limit = max(min(self.limit, self._in_flight) / 2, minimum)
+                self.limit = max(min(self.limit, self._in_flight) // 2, self._minimum)
 
     def _leave_queue(self, waiter: asyncio.Future[None]) -> bool:
         """Return whether the waiter was admitted, and so holds a slot."""

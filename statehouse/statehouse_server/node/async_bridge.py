@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import threading
 import time
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -23,6 +23,12 @@ from statehouse_server.node.monitoring.counters import Counts, Histogram
 CommitCallback = Callable[[Committed | Exception], None]
 
 _BUSY_GRACE_S = 0.02
+_RETRY_AFTER_MS = 500
+
+QUEUE_DELAY_S_MAX = 0.25
+"""While the oldest commit has waited longer than this, a long queue accepts no more."""
+SHORT_QUEUE_MAX = 128
+"""A queue of up to this many commits is slow because of a disk or a peer, not because of load."""
 
 
 class BarrierBatch:
@@ -95,15 +101,26 @@ class _Generation:
 
 
 class CommitsInFlight:
-    """The commits waiting for their outcome, bounded by core/limits.py."""
+    """The commits waiting for their outcome, bounded by core/limits.py and by queueing delay.
+
+    A bound on length alone would let a slow node queue more than it can commit before the clients
+    time out, so that it did only useless work. Like CoDel (Nichols and Jacobson, 2012), the queue
+    absorbs bursts but sheds load once its delay is too long.
+    """
 
     def __init__(self, counts: Counts) -> None:
         self._counts = counts
-        self.count = 0
+        self._waiters: OrderedDict[CommitWaiter, None] = OrderedDict()
+        """Oldest first."""
         self.size_bytes = 0
         self._background_count = 0
         self._ended_at_s = float("-inf")
         self._generations = deque([_Generation()])
+
+    @property
+    def count(self) -> int:
+        """The number of commits in flight."""
+        return len(self._waiters)
 
     def add(
         self,
@@ -117,17 +134,23 @@ class CommitsInFlight:
 
         `is_background` marks background work (retention, erasure, expiry) that no client waits for.
         """
-        if self.count and (
-            self.count >= limits.QUEUE_TRANSACTIONS_MAX
+        count = len(self._waiters)
+        if count and (
+            count >= limits.QUEUE_TRANSACTIONS_MAX
             or self.size_bytes + size_bytes > limits.QUEUE_BYTES_MAX
+            or (count >= SHORT_QUEUE_MAX and not is_background and self._is_delayed(started_s))
         ):
             return None
-        self.count += 1
         self.size_bytes += size_bytes
         self._background_count += is_background
         generation = self._generations[-1]
         generation.count += 1
-        return CommitWaiter(callback, size_bytes, started_s, generation, is_background)
+        waiter = CommitWaiter(callback, size_bytes, started_s, generation, is_background)
+        self._waiters[waiter] = None
+        return waiter
+
+    def _is_delayed(self, now_s: float) -> bool:
+        return now_s - next(iter(self._waiters)).started_s > QUEUE_DELAY_S_MAX
 
     def is_busy(self) -> bool:
         """Whether clients are committing."""
@@ -143,6 +166,7 @@ class CommitsInFlight:
             Reason.OVERLOADED,
             f"{self.count} transactions of {self.size_bytes} bytes are waiting already; nothing "
             "was written: try again",
+            retry_after_ms=_RETRY_AFTER_MS,
         )
         self._counts.count_failed_commit(error)
         return error
@@ -153,7 +177,7 @@ class CommitsInFlight:
         self._counts.end_commits([waiter.started_s for waiter, _ in outcomes], errors)
         now_s = time.monotonic()
         for waiter, outcome in outcomes:
-            self.count -= 1
+            del self._waiters[waiter]
             self.size_bytes -= waiter.size_bytes
             waiter.generation.count -= 1
             if waiter.is_background:

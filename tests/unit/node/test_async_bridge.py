@@ -5,6 +5,8 @@ import pytest
 from statehouse_cluster.interfaces import NotLeaderError, Outcome
 from statehouse_server.core import limits
 from statehouse_server.node.async_bridge import (
+    QUEUE_DELAY_S_MAX,
+    SHORT_QUEUE_MAX,
     Barriers,
     CommitsInFlight,
     Notifier,
@@ -203,3 +205,23 @@ def test_a_wait_for_earlier_commits_does_not_wait_for_later_ones():
             await asyncio.gather(*waits)
 
     asyncio.run(scenario())
+
+
+def test_long_queue_absorbs_a_burst_but_sheds_commits_while_it_is_delayed():
+    commits, outcomes = CommitsInFlight(Counts()), []
+    late_s = 2 * QUEUE_DELAY_S_MAX
+    burst = [commits.add(outcomes.append, 1, 0.0) for _ in range(10 * SHORT_QUEUE_MAX)]
+    assert None not in burst
+
+    assert commits.add(outcomes.append, 1, late_s) is None
+    assert commits.overload().retry_after_ms > 0
+    assert commits.add(outcomes.append, 1, late_s, is_background=True) is not None
+
+    commits.end([(waiter, TimeoutError()) for waiter in burst])
+    assert commits.add(outcomes.append, 1, late_s) is not None
+
+
+def test_short_queue_accepts_commits_however_slow_it_is():
+    commits, outcomes = CommitsInFlight(Counts()), []
+    for second in range(SHORT_QUEUE_MAX):
+        assert commits.add(outcomes.append, 1, float(second)) is not None

@@ -49,18 +49,14 @@ def test_limit_halves_once_per_round_trip_down_to_a_minimum():
     assert limit.limit == LIMIT_MIN
 
 
-def test_limit_goes_lower_only_while_calls_wait():
-    async def scenario():
-        limit = full_limit(minimum=1)
-        for started_s in range(10):
-            limit.record_overload(started_s, started_s + 1)
-        assert limit.limit == LIMIT_MIN
-        await queued(limit, 60)
-        for started_s in range(10, 20):
-            limit.record_overload(started_s, started_s + 1)
-        assert limit.limit == 1
-
-    asyncio.run(scenario())
+def test_limit_drops_to_one_before_calls_wait_and_a_prompt_response_restores_it():
+    limit = ConcurrencyLimit(minimum=1)
+    limit.record_response(0.0, 0.01)
+    assert all(limit.try_acquire() for _ in range(3))
+    limit.record_response(1.0, 2.0)
+    assert limit.limit == 1
+    limit.record_response(3.0, 3.01)
+    assert limit.limit == LIMIT_MIN
 
 
 def test_distant_cluster_is_not_mistaken_for_a_congested_one():
