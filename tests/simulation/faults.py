@@ -113,7 +113,7 @@ class Faults:
         self._on_random_node(lambda node: node.disk.files.fail_next_sync(errno.EIO))
 
     def _full_disk(self) -> None:
-        """Fill the disk: client writes are rejected, as with the reserve, and file writes fail."""
+        """Fill the disk: the node rejects client writes, and its file writes fail."""
 
         def fill(node: SimulatedNode) -> None:
             node.disk.files.is_full, node.has_disk_space = True, False

@@ -117,7 +117,9 @@ class Endpoints:
         """Skip the addresses that are probably unreachable: each attempt may take a second."""
         if not self.is_forwarding:
             return self._nodes
-        confirmed = {at: node for at, node in self._nodes.items() if self.is_confirmed(at)}
+        confirmed = {
+            address: node for address, node in self._nodes.items() if self.is_confirmed(address)
+        }
         has_candidate = any(node.failures < REROUTE_AFTER_FAILURES for node in confirmed.values())
         return confirmed if has_candidate else self._nodes
 

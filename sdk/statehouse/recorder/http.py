@@ -273,9 +273,9 @@ class _AsyncStream:
             await self._buffer.recorder.wait_async(self._buffer.abandon())
             raise
         except BaseException as error:
-            written = self._buffer.end(error)
+            write_future = self._buffer.end(error)
             if isinstance(error, Exception):
-                await self._buffer.recorder.wait_async(written)
+                await self._buffer.recorder.wait_async(write_future)
             raise
         await self._buffer.recorder.wait_async(self._buffer.end())
 
@@ -314,11 +314,11 @@ def _begin_call(recorder: Recorder, request: Any, content: bytes) -> Call | Pend
     as_format_1 = partial(format1.model_request, request, content)
     placeholders = PLACEHOLDER.findall(unquote(str(request.url)))
     return recorder.begin_call(
-        call_request, as_format_1, _retry(request), placeholders=placeholders
+        call_request, as_format_1, _retry_count(request), placeholders=placeholders
     )
 
 
-def _retry(request: Any) -> int:
+def _retry_count(request: Any) -> int:
     count = request.headers.get(RETRIES, "")
     return int(count) if count.isdecimal() else 0
 

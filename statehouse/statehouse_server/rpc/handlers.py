@@ -276,7 +276,7 @@ def with_metrics(
         try:
             response = await respond
         except BaseException:
-            # The code is a plain 0 unless the call was aborted, so the client has cancelled.
+            # Only an aborted call has a StatusCode. Otherwise the client has cancelled the call.
             counts.end(getattr(context.code(), "name", "CANCELLED"), started_s)
             raise
         counts.end("OK", started_s)

@@ -107,7 +107,7 @@ def run_rounds(node, channels, rounds=1):
     return outcomes
 
 
-GOOD, BAD, THIRD = b"good", b"bad", b"else"
+GOOD, BAD, OTHER_CLUSTER = b"good", b"bad", b"else"
 
 
 def test_nodes_are_compared_at_their_last_common_commit():
@@ -170,7 +170,7 @@ def test_silent_non_voting_and_foreign_nodes_are_ignored():
     joining = FakeNode(member(2), member(3), member(4, voter=False))
     assert run_rounds(joining, FakeChannels(n2=(10, GOOD), n3=(10, GOOD), n4=(10, BAD))) == [True]
     moved = FakeNode(member(2), member(3, address=""), member(4, address="n2:1"))
-    assert run_rounds(moved, FakeChannels(n2=(10, THIRD), n3=(10, BAD))) == [False]
+    assert run_rounds(moved, FakeChannels(n2=(10, OTHER_CLUSTER), n3=(10, BAD))) == [False]
     for node in (silent, joining, moved):
         assert not node.faults
 

@@ -269,7 +269,7 @@ class _Stream:
         now_s = asyncio.get_running_loop().time
         stop_at_s, is_out_of_time = now_s() + _DECODE_S_MAX, False
         commits: list[tuple[Submission, CommitCallback]] = []
-        shared: dict[tuple[int, bool, bool], list[_Read]] = {}
+        reads_by_view: dict[tuple[int, bool, bool], list[_Read]] = {}
         complete, backend = self._complete, self._reads.backend
         for encoded in calls:
             is_out_of_time = now_s() > stop_at_s
@@ -289,14 +289,14 @@ class _Stream:
                         # It may have to wait until the state at that time is final.
                         self._start_reads([read])
                     else:
-                        shared.setdefault(view_key(read.request), []).append(read)
+                        reads_by_view.setdefault(view_key(read.request), []).append(read)
             except Exception as error:
                 self._fail(call_id or _id_of(encoded), kind, started_s, error)
             if is_out_of_time:
                 break
         if commits:
             backend.submit(commits)
-        for reads in shared.values():
+        for reads in reads_by_view.values():
             self._start_reads(reads)
         return is_out_of_time
 
