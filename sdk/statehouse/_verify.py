@@ -305,53 +305,53 @@ def _system_record(operation: Operation) -> tuple[str, str, bytes]:
     """Return the reserved agent and key, and the value, that store a system record."""
     system_change: Any = operation.system_change
     agent_id, is_absent = operation.agent_id, getattr(system_change, "deleted", False)
-    parts: Any = None
+    value: Any = None
     match system_change.kind:
         case "label":
-            key, parts, is_absent = (
+            key, value, is_absent = (
                 f"\0label\0{system_change.name}",
                 system_change.commit_ts,
                 not system_change.commit_ts,
             )
         case "fork":
-            key, parts = "\0fork", [system_change.parent_id, system_change.commit_ts]
+            key, value = "\0fork", [system_change.parent_id, system_change.commit_ts]
         case "removal":
             key = "\0removed"
         case "erasure":
-            key, parts = "\0erased", [system_change.key, system_change.prefix, system_change.before]
+            key, value = "\0erased", [system_change.key, system_change.prefix, system_change.before]
         case "lease":
             key, is_absent = f"\0lease\0{system_change.name}", not system_change.ttl_us
-            parts = [system_change.holder, system_change.ttl_us]
+            value = [system_change.holder, system_change.ttl_us]
         case "cursor":
             agent_id, key = "\0cursors", system_change.name
-            parts = [system_change.position, system_change.agent_id, system_change.prefix]
+            value = [system_change.position, system_change.agent_id, system_change.prefix]
         case "rule":
             agent_id, key = (
                 "\0rules",
                 bytes_of([system_change.agent_prefix, system_change.key_prefix]).decode(),
             )
-            parts = [system_change.versions, system_change.duration_us]
+            value = [system_change.versions, system_change.duration_us]
         case "user":
             tokens = [
                 [token.token_id, token.digest, token.expires_at_us]
                 for token in system_change.tokens
             ]
-            agent_id, key, parts = (
+            agent_id, key, value = (
                 _ACCESS,
                 f"user/{system_change.name}",
                 [list(system_change.roles), tokens],
             )
         case "role":
             agent_id, key = _ACCESS, f"role/{system_change.name}"
-            parts = [
+            value = [
                 [list(grant.verbs), grant.namespace, grant.agents, grant.exact]
                 for grant in system_change.grants
             ]
             limits = system_change.quota.to_dict()
             limits["followers"] = limits.pop("watchers")  # the name that is hashed
             if quota := {name: limit for name, limit in limits.items() if limit}:
-                parts = {"grants": parts, "quota": quota}
+                value = {"grants": value, "quota": quota}
         case _:
             agent_id, key = _ACCESS, f"ban/{system_change.owner or system_change.serial}"
-            parts = system_change.issued_before_s if system_change.owner else None
-    return agent_id, key, b"" if is_absent else bytes_of(parts)
+            value = system_change.issued_before_s if system_change.owner else None
+    return agent_id, key, b"" if is_absent else bytes_of(value)

@@ -12,7 +12,7 @@ from tests.helpers.prerequisites import skip_if
 from tests.helpers.waiting import eventually
 
 # `code` is Python's interactive console: it prints a prompt and waits for input.
-STARTER = "from tests.chaos import sandbox; sandbox.run_inside('code', ['-q'])"
+PARENT_SCRIPT = "from tests.chaos import sandbox; sandbox.run_inside('code', ['-q'])"
 
 
 def has_exited(process):
@@ -23,16 +23,16 @@ def has_exited(process):
 
 
 @pytest.mark.parametrize("signal_name", ["SIGTERM", "SIGKILL"])
-def test_sandbox_ends_when_its_starter_is_killed(signal_name):
+def test_sandbox_ends_when_its_parent_is_killed(signal_name):
     skip_if(sandbox.missing())
     with subprocess.Popen(
-        [sys.executable, "-c", STARTER],
+        [sys.executable, "-c", PARENT_SCRIPT],
         cwd=sandbox.ROOT,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-    ) as starter:
-        assert starter.stdout.read(3) == b">>>"
-        descendants = psutil.Process(starter.pid).children(recursive=True)
+    ) as parent:
+        assert parent.stdout.read(3) == b">>>"
+        descendants = psutil.Process(parent.pid).children(recursive=True)
         assert descendants
-        starter.send_signal(signal.Signals[signal_name])
+        parent.send_signal(signal.Signals[signal_name])
         eventually(lambda: all(map(has_exited, descendants)), description="the sandbox to end")

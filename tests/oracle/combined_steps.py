@@ -391,18 +391,18 @@ class Steps:
         def merge(**options):
             return self.admin.merge(source, target, prefix=prefix, **options)
 
-        contained = model.contained(source) | model.contained(target)
+        merge_ancestors = model.merge_ancestors(source) | model.merge_ancestors(target)
         # Retention may release a base that the two share only through a removed generation.
         is_reused = any(
             model.generation(model.name_of(generation)) is not generation
-            for generation in contained
+            for generation in merge_ancestors
         )
         allowed = [sdk.TrimmedError] if model.trimmable and is_reused else []
         required = [] if (source, target) in related else [sdk.UnrelatedAgentsError]
         plan = self.attempt(lambda: merge(dry_run=True), required, allowed)
         if plan is REJECTED:
             return
-        is_first = not any(generation in contained for _, generation in model.merges)
+        is_first = not any(generation in merge_ancestors for _, generation in model.merges)
         self._check_merge_plan(plan, source, target, prefix, is_first=is_first)
         applied = [*plan.written, *(plan.conflicts if choice == "source" else ())]
         expected = {change.key: model.state(source).get(change.key) for change in applied}

@@ -34,6 +34,7 @@ class SdkModel(Model):
         self.highest_undone = 0  # a point-in-time restore does not lower the highest version
         self.horizon = 0  # the last commit of the previous day
         self.trimmable = {}  # identity -> the commit_ts that replaced or removed the version
+        # A cell is the state of one key in one agent, with the changes that led to it.
         self.changes = [merge_model.Cell()]
         self.cells = {}  # generation -> [(commit_ts, merge_model.Agent)]
         self.merges = []  # (source generation, target generation)
@@ -245,7 +246,7 @@ class SdkModel(Model):
         older = set().union(*(self.changes[number].seen - {number} for number in common))
         return [self.changes[number].value for number in common - older]
 
-    def contained(self, agent):
+    def merge_ancestors(self, agent):
         """The generations whose changes may have reached the agent, by forks and merges."""
         reached, pending = set(), [self.generation(agent)]
         while pending:

@@ -123,10 +123,10 @@ def application(console: Console, token: str, port: int, public_url: str = "") -
             Mount("/static", StaticFiles(packages=[("statehouse.console", "static")])),
         ],
     )
-    return _with_headers(AuthMiddleware(pages, token, port, public_url, _locked))
+    return _with_headers(AuthMiddleware(pages, token, port, public_url, _login_page))
 
 
-def _locked(query: list[tuple[str, str]]) -> Response:
+def _login_page(query: list[tuple[str, str]]) -> Response:
     """Render the token form, which then continues to the requested page."""
     return HTMLResponse(TEMPLATES.get_template("locked.html").render(query=query), 401)
 

@@ -34,13 +34,13 @@ class AuthMiddleware:
         token: str,
         port: int,
         public_url: str,
-        locked: Callable[[list[tuple[str, str]]], Response],
+        login_page: Callable[[list[tuple[str, str]]], Response],
     ) -> None:
         self._app, self._token = app, token
         self._public = urlsplit(public_url)
         # Cookies are shared by all ports of a host, so the name includes the port.
         self._cookie = f"statehouse-{port}"
-        self._locked = locked
+        self._login_page = login_page
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Respond directly, or pass the request to the application."""
@@ -64,10 +64,12 @@ class AuthMiddleware:
         if scope["path"].startswith("/static/"):
             return None
         query = parse_qsl(scope["query_string"].decode("latin-1"), keep_blank_values=True)
-        rest = [pair for pair in query if pair[0] != "token"]
+        other_params = [pair for pair in query if pair[0] != "token"]
         if any(name == "token" and self._is_valid(token) for name, token in query):
-            return self._log_in(scope["path"], rest)
-        return None if self._is_valid(self._cookie_token(headers)) else self._locked(rest)
+            return self._log_in(scope["path"], other_params)
+        return (
+            None if self._is_valid(self._cookie_token(headers)) else self._login_page(other_params)
+        )
 
     def _is_same_origin(self, origin: str | None, host: str) -> bool:
         public = f"{self._public.scheme}://{self._public.netloc}"

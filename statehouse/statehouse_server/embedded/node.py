@@ -112,8 +112,9 @@ async def _catch_up(node: Node, files: NodeFiles, clock: process.Clock, reporter
     opened_at_us = clock()
     while True:
         with files.store.view() as view:
-            first = next(view.timers.expiries(), None)
-        if first is None or first.number > min(opened_at_us, clock()):
+            next_expiry = next(view.timers.expiries(), None)
+        # `number` is the expiry time in microseconds.
+        if next_expiry is None or next_expiry.number > min(opened_at_us, clock()):
             return
         await asyncio.sleep(_STARTUP_POLL_S)
 

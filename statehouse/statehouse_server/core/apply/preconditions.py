@@ -278,8 +278,8 @@ def _check_fork(operation: Operation, fork: Fork, commits: Commits) -> Rejected 
     ancestry = agents.ancestors(parent, generation)
     if ancestry:
         # A fork point always follows the root ancestor's first write, so check against that.
-        first, point, _ = ancestry[-1]
-        generation = agents.generation_at(first, point) or generation
+        root, point, _ = ancestry[-1]
+        generation = agents.generation_at(root, point) or generation
     if generation.first_commit_ts > fork.commit_ts:
         return _invalid_fork_point(
             namespace,
