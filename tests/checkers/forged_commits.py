@@ -18,7 +18,7 @@ from tests.checkers.forging import (
     uncertain_keys,
 )
 from tests.checkers.history import FAILED, OK, UNKNOWN, Commit, Precondition, Write
-from tests.checkers.rewriting import rewritten_for, sent, swapped
+from tests.checkers.rewriting import log_of, rewritten_for, swapped
 from tests.checkers.traffic import RecordedRun
 
 KINDS = ForgeryRegistry()
@@ -42,7 +42,7 @@ def lost_write(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     )
     if target is None:
         return None
-    log = [op for op in sent(run.events) if op[0] != target.txn_id]
+    log = [op for op in log_of(run.events) if op[0] != target.txn_id]
     return rewritten_for(run, log, lambda old: old - (old >= target.commit_ts))
 
 
@@ -123,7 +123,7 @@ def half_applied(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
         return None
     log = [
         (txn_id, writes[:-1] if txn_id == target.txn_id else writes)
-        for txn_id, writes in sent(run.events)
+        for txn_id, writes in log_of(run.events)
     ]
     return rewritten_for(run, log, lambda old: old)
 
@@ -137,7 +137,7 @@ def other_content(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     wrong_writes = (*target.writes[:-1], Write(target.writes[-1].key, "wrong"))
     log = [
         (txn_id, wrong_writes if txn_id == target.txn_id else writes)
-        for txn_id, writes in sent(run.events)
+        for txn_id, writes in log_of(run.events)
     ]
     return rewritten_for(run, log, lambda old: old)
 
@@ -181,7 +181,7 @@ def reordered(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     )
     if pair is None:
         return None
-    log = sent(run.events)
+    log = log_of(run.events)
     index = pair[0].commit_ts - 1
     log[index], log[index + 1] = log[index + 1], log[index]
     return rewritten_for(run, log, lambda old: old)

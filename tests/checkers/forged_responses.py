@@ -18,7 +18,7 @@ from tests.checkers.forging import (
     uncertain_keys,
 )
 from tests.checkers.history import OK, Commit, Event, Get, Operation, Replay, Row, Scan
-from tests.checkers.rewriting import renumbered, sent, store_of, swapped, with_response
+from tests.checkers.rewriting import log_of, renumbered, store_of, swapped, with_response
 from tests.checkers.traffic import RecordedRun
 
 KINDS = ForgeryRegistry()
@@ -88,7 +88,7 @@ def session_goes_back(rng: random.Random, run: RecordedRun) -> RecordedRun | Non
     if choice is None:
         return None
     served_at, old, earlier = choice
-    response = with_response(store_of(sent(run.events)), replace(earlier, served_at=served_at))
+    response = with_response(store_of(log_of(run.events)), replace(earlier, served_at=served_at))
     return swapped(run, old, response)
 
 
@@ -149,7 +149,7 @@ def wrong_stale_read(rng: random.Random, run: RecordedRun) -> RecordedRun | None
 def _served_at_another_point(
     rng: random.Random, run: RecordedRun, targets: list[Get]
 ) -> RecordedRun | None:
-    store = store_of(sent(run.events))
+    store = store_of(log_of(run.events))
     candidates = []
     for op in targets:
         for point in range(len(run.events) + 1):
@@ -163,7 +163,7 @@ def _served_at_another_point(
 @KINDS.seen_by(ORDER)
 def torn_transaction(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read of two keys sees one write of a commit and not the other."""
-    store = store_of(sent(run.events))
+    store = store_of(log_of(run.events))
     candidates = []
     for op in gets_of(run):
         for row in op.rows:
@@ -212,7 +212,7 @@ def future_point_served(rng: random.Random, run: RecordedRun) -> RecordedRun | N
     if target is None:
         return None
     future_read = replace(target, at=target.served_at + 1)
-    return swapped(run, target, with_response(store_of(sent(run.events)), future_read))
+    return swapped(run, target, with_response(store_of(log_of(run.events)), future_read))
 
 
 # -- The log

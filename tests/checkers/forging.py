@@ -12,7 +12,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from tests.checkers.history import OK, UNKNOWN, Commit, Get, Operation, Read, Write
-from tests.checkers.rewriting import rewritten_for, sent, store_of, swapped, with_response
+from tests.checkers.rewriting import log_of, rewritten_for, store_of, swapped, with_response
 from tests.checkers.traffic import RecordedRun
 
 T = TypeVar("T")
@@ -91,12 +91,12 @@ def inserted(
     run: RecordedRun, position: int, txn_id: str, writes: tuple[Write, ...]
 ) -> RecordedRun:
     """Return the run with an extra commit in the log after commit_ts `position`."""
-    log = sent(run.events)
+    log = log_of(run.events)
     log.insert(position, (txn_id, writes))
     return rewritten_for(run, log, lambda old: old + 1 if old > position else old)
 
 
 def served(run: RecordedRun, op: Read, served_at: int) -> RecordedRun:
     return swapped(
-        run, op, with_response(store_of(sent(run.events)), replace(op, served_at=served_at))
+        run, op, with_response(store_of(log_of(run.events)), replace(op, served_at=served_at))
     )

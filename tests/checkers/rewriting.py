@@ -11,18 +11,18 @@ from msgspec.structs import replace
 from tests.checkers.history import OK, Commit, Event, Get, Operation, Read, Replay, Scan, Write
 from tests.checkers.traffic import RecordedRun, Store
 
-Sent = tuple[str, tuple[Write, ...]]
+LoggedCommit = tuple[str, tuple[Write, ...]]
 """The txn_id and writes of a logged commit."""
 
 
-def sent(events: Sequence[Event]) -> list[Sent]:
+def log_of(events: Sequence[Event]) -> list[LoggedCommit]:
     return [
         (event.txn_id, tuple(Write(write.key, write.value) for write in event.writes))
         for event in events
     ]
 
 
-def store_of(log: Sequence[Sent]) -> Store:
+def store_of(log: Sequence[LoggedCommit]) -> Store:
     store = Store()
     for txn_id, writes in log:
         store.commit(txn_id, writes)
@@ -40,7 +40,7 @@ def with_response(store: Store, op: Read) -> Read:
 
 
 def rewritten_for(
-    run: RecordedRun, log: Sequence[Sent], map_ts: Callable[[int], int]
+    run: RecordedRun, log: Sequence[LoggedCommit], map_ts: Callable[[int], int]
 ) -> RecordedRun:
     """Replay the same calls against another log; `map_ts` maps each old commit_ts to its new one.
 

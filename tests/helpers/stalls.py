@@ -1,4 +1,4 @@
-"""Detects stalls of the machine or a node, which alone can cost a leader its leadership."""
+"""Detects stalls of the machine or a node, which can cause an election without any fault."""
 
 import os
 import tempfile

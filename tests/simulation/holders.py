@@ -36,7 +36,7 @@ _AGENTS = ("held", "claimed")
 _LEASES = {"held": "lock", "claimed": ""}
 
 
-class Holders:
+class LeaseHolders:
     """All lease holders of one cluster."""
 
     def __init__(self, world: World) -> None:

@@ -11,7 +11,7 @@ from tests.simulation.clients import Clients
 from tests.simulation.convergence import Convergence
 from tests.simulation.erasers import Erasers
 from tests.simulation.faults import Faults
-from tests.simulation.holders import Holders
+from tests.simulation.holders import LeaseHolders
 from tests.simulation.options import Options
 from tests.simulation.users import Users, virtual_sdk
 from tests.simulation.world import Report, World
@@ -25,7 +25,7 @@ class Simulation:
         self._clients = Clients(world)
         with virtual_sdk(world):
             self._users = Users(world)
-        self._holders = Holders(world)
+        self._lease_holders = LeaseHolders(world)
         self._bookings = Bookings(world)
         self._erasers = Erasers(world)
         self._faults = Faults(world, self._clients)
@@ -54,7 +54,7 @@ class Simulation:
         self._faults.begin()
         self._run_clients()
         self._users.begin()
-        self._holders.begin()
+        self._lease_holders.begin()
         self._bookings.begin()
         self._erasers.begin()
         world.run_until(heals_at)

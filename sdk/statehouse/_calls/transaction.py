@@ -666,7 +666,10 @@ class BaseTransaction:
         if_version: int | None = None,
         namespace: str | None = None,
     ) -> None:
-        """Buffer a system record. Cursors and rules have no agent; auth records no namespace."""
+        """Buffer a system record.
+
+        Cursors and rules have no agent. Users, roles and revocations have no namespace.
+        """
         self._check_operation_limit()
         fields: dict[str, Any] = {"agent_id": agent_id} if agent_id else {}
         encoded = requests.system_change(change, if_version)

@@ -52,7 +52,7 @@ ERROR_MAX: Final = 2000
 """The maximum length of an error message in the summary rows of calls and runs."""
 
 
-within: ContextVar[int] = ContextVar("statehouse recorder: within", default=0)
+current_tool_call: ContextVar[int] = ContextVar("statehouse recorder: within", default=0)
 """The number of the enclosing tool call, or 0."""
 
 
@@ -338,7 +338,7 @@ class Recorder:
             "state": ASKED,
         }
         info |= {"asked_at": started_at, "line": index, "format": FORMAT}
-        return info | ({"within": tool} if (tool := within.get()) else {})
+        return info | ({"within": tool} if (tool := current_tool_call.get()) else {})
 
 
 class PendingCall:
@@ -379,11 +379,11 @@ class PendingCall:
     @contextmanager
     def inside(self) -> Iterator[None]:
         """Attribute the calls in this block to this call."""
-        token = within.set(self._number)
+        token = current_tool_call.set(self._number)
         try:
             yield
         finally:
-            within.reset(token)
+            current_tool_call.reset(token)
 
 
 def _withheld_error(call_request: CallRequest) -> DivergenceError:

@@ -29,9 +29,9 @@ from statehouse.recorder.prices import Prices, check, totals_with
 from statehouse.recorder.providers import error_text
 from statehouse.recorder.recording import (
     Recorder,
+    current_tool_call,
     libraries,
     wall_clock,
-    within,
 )
 from statehouse.recorder.redaction import Redact
 from statehouse.recorder.runs import Run, key_of_run, new_run_id, row_names
@@ -68,14 +68,14 @@ def current() -> Recorder | None:
 
 def _bind_to_run(function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
     """Bind a function to the current run and tool call."""
-    recorder, call = _current_recorder.get(), within.get()
+    recorder, call = _current_recorder.get(), current_tool_call.get()
 
     def run(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
-        recorder_token, call_token = _current_recorder.set(recorder), within.set(call)
+        recorder_token, call_token = _current_recorder.set(recorder), current_tool_call.set(call)
         try:
             return function(*args, **kwargs)
         finally:
-            within.reset(call_token)
+            current_tool_call.reset(call_token)
             _current_recorder.reset(recorder_token)
 
     return run

@@ -116,10 +116,10 @@ class Tape:
         """Skip the calls that a tool made, because a served tool does not run."""
         if call.number not in self._callers:
             return
-        within = {call.number}
+        nested = {call.number}
         for other in self.remaining:
-            if other.info.get("within") in within:
-                within.add(other.number)
+            if other.info.get("within") in nested:
+                nested.add(other.number)
                 del self._remaining[other.number]
 
     def divergence(

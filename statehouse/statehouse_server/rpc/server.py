@@ -113,7 +113,7 @@ class RpcServer:
             owner_of: Maps certificate names to an owner, if they are not the default names.
         """
         self._owner_of = owner_of
-        self._clients = clients
+        self._client_auth = clients
         self._credentials = certificates and server_credentials(
             certificates, require_client_cert=clients == CERTIFICATES
         )
@@ -187,7 +187,7 @@ class RpcServer:
         route, controller = LeaderRoute(backend, api.state, self._channels), None
         if self._credentials is not None:
             options = now_us, route.last_commit_ts, max_stale_read_time_s, self._owner_of
-            controller = self._controller = AccessController(backend, self._clients, *options)
+            controller = self._controller = AccessController(backend, self._client_auth, *options)
             self._channels.token = controller.node_token
             self._start_job(
                 "revocations", partial(_enforce_revocations, controller, set_revocations)
@@ -223,7 +223,7 @@ class RpcServer:
         self._start_job("sweep", partial(every, SWEEP_INTERVAL_S, gateway.sweep))
         sweep_requests = partial(every, request_budget.SWEEP_INTERVAL_S, self._request_budget.sweep)
         self._start_job("request budget", sweep_requests)
-        if certs_dir is not None and self._clients == TOKENS:
+        if certs_dir is not None and self._client_auth == TOKENS:
             bootstrap = BootstrapAdmin(backend, certs_dir / FILE, lambda: os.urandom(16))
             self._start_job("bootstrap admin", bootstrap.run)
         if consistency_check_interval_s:

@@ -20,7 +20,7 @@ from statehouse_server.rpc.backpressure.response_budget import Account, Response
 
 TURN_S: Final = 0.002
 """The length of a turn: how long a read runs before it yields to other calls."""
-_SHARE_S: Final = 0.05
+_QUANTUM_S: Final = 0.05
 """How long a read runs, over several turns, before it goes to the back of the queue. Shorter
 reads thus finish one after another, rather than all finishing late."""
 THROTTLE_AFTER_S: Final = 0.2
@@ -29,7 +29,7 @@ THROTTLE_FACTOR: Final = 9.0
 THROTTLE_S_MAX: Final = 1.0
 KEEPALIVE_INTERVAL_S: Final = 0.5
 """The longest interval between messages to a client, which times out after 5 s."""
-_COMMITS_SHARE: Final = 0.5
+_COMMIT_CREDIT_RATIO: Final = 0.5
 _COMMIT_WAIT_S: Final = 0.001
 _COMMIT_CREDIT_S_MAX: Final = 0.01
 _UNSCHEDULED_S_MAX: Final = 0.01
@@ -148,7 +148,7 @@ class Pacer:
     def record_turn(self, cpu_used_s: float) -> None:
         """Count the CPU time of a turn."""
         self._commit_credit_s = min(
-            self._commit_credit_s + cpu_used_s * _COMMITS_SHARE, _COMMIT_CREDIT_S_MAX
+            self._commit_credit_s + cpu_used_s * _COMMIT_CREDIT_RATIO, _COMMIT_CREDIT_S_MAX
         )
 
     def release(self) -> None:
@@ -182,7 +182,7 @@ class LongRead:
         self._position = pacer.position()
         self._started_s: float | None = None
         self._cpu_used_s = cpu_used_s
-        self._share_s = 0.0
+        self._quantum_used_s = 0.0
         self._throttle_until_s = 0.0
         self.pause_at_s = 0.0
         """The deadline of the current turn, on the clock `pacer.now_s`."""
@@ -217,7 +217,7 @@ class LongRead:
         self._pacer.record_turn(cpu_used_s)
         if self._cpu_used_s > THROTTLE_AFTER_S:
             self._throttle_until_s = self._pacer.throttle_until_s(cpu_used_s)
-        self._share_s += cpu_used_s
-        if self._share_s > _SHARE_S:
-            self._share_s, self._position = 0.0, self._pacer.position()
+        self._quantum_used_s += cpu_used_s
+        if self._quantum_used_s > _QUANTUM_S:
+            self._quantum_used_s, self._position = 0.0, self._pacer.position()
         self._pacer.release()
