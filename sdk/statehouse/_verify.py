@@ -199,7 +199,7 @@ def check_event(event: ReplayEvent, *, complete: bool = False) -> str | None:
     reported_at_us = us_of_datetime(event.committed_at) if event.committed_at else 0
     if (body.commit_ts, body.committed_at_us) != (event.commit_ts, reported_at_us):
         return f"its body belongs to commit_ts {body.commit_ts} at {body.committed_at_us} us"
-    if (body.txn_id, body.metadata) != (event.txn_id, _as_written(event.metadata)):
+    if (body.txn_id, body.metadata) != (event.txn_id, _body_metadata(event.metadata)):
         return "its transaction id or metadata is not what was committed"
     if complete and len(event.operations) != len(body.operations):
         return (
@@ -221,7 +221,7 @@ def omits_operations(event: ReplayEvent) -> bool:
     changes = [operation.system_change for operation in event.operations]
     if len(changes) == 1 and isinstance(changes[0], ErasureChange) and changes[0].through:
         return False  # A fork's replay omits the removal of its ancestor in the same commit.
-    reported = Counter(_as_recorded(operation, None, b"")[:2] for operation in event.operations)
+    reported = Counter(_body_operation(operation, None, b"")[:2] for operation in event.operations)
     committed = Counter(operation[:2] for operation in body.operations)
     return bool(committed and not reported) or any(
         count != committed[scope] for scope, count in reported.items()
@@ -260,10 +260,10 @@ def _check_operations(event: ReplayEvent, proof: Proof, body: Body) -> str | Non
         return "its proof belongs to other operations"
     salts = proof.salts or (b"",) * len(event.operations)
     for operation, stored, salt in zip(event.operations, proof.stored, salts, strict=True):
-        written = _as_recorded(operation, stored, salt)
-        recorded, action = committed.get(written[:4], (None, ""))
+        reported = _body_operation(operation, stored, salt)
+        recorded, action = committed.get(reported[:4], (None, ""))
         is_absent = operation.erased or operation.trimmed
-        is_same = recorded == written or (recorded is not None and is_absent)
+        is_same = recorded == reported or (recorded is not None and is_absent)
         if not is_same or action != operation.action:
             subject = (
                 operation.system_change or f"version {operation.version} of key {operation.key!r}"
@@ -272,7 +272,7 @@ def _check_operations(event: ReplayEvent, proof: Proof, body: Body) -> str | Non
     return None
 
 
-def _as_written(metadata: Metadata) -> tuple[Any, ...]:
+def _body_metadata(metadata: Metadata) -> tuple[Any, ...]:
     return (
         metadata.actor,
         metadata.reason,
@@ -283,7 +283,7 @@ def _as_written(metadata: Metadata) -> tuple[Any, ...]:
     )
 
 
-def _as_recorded(operation: Operation, stored: bytes | None, salt: bytes) -> BodyOperation:
+def _body_operation(operation: Operation, stored: bytes | None, salt: bytes) -> BodyOperation:
     """Return the operation as it appears in the event's body."""
     agent_id, key, kind, value = operation.agent_id, operation.key, 0, b""
     if operation.system_change is not None:

@@ -75,7 +75,7 @@ class Transport(ChannelPool[_NodeChannel]):
 
     def close(self) -> None:
         """Close every channel. Calls in flight fail, and later calls are rejected."""
-        if forked_process.is_lost():
+        if forked_process.is_grpc_unusable():
             return
         for channel in self.take_all():
             channel.close()

@@ -81,7 +81,7 @@ class Exchange:
         self._owner = weakref.ref(owner, self._on_owner_collected)
 
     def _on_owner_collected(self, _owner: object) -> None:
-        if not (self.ended or forked_process.is_lost() or sys.is_finalizing()):
+        if not (self.ended or forked_process.is_grpc_unusable() or sys.is_finalizing()):
             self.close()
 
     # -- On gRPC's sending thread

@@ -309,7 +309,7 @@ class ChannelPool(Generic[C]):
                 self.failure(channel, error) if isinstance(error, grpc.RpcError) else error
             ) from None
         finally:
-            if not forked_process.is_lost():
+            if not forked_process.is_grpc_unusable():
                 if timer is not None:
                     timer.stop()
                 call.cancel()

@@ -41,7 +41,7 @@ def _record_close() -> None:
     _last_closed_s = time.monotonic()
 
 
-def is_lost() -> bool:
+def is_grpc_unusable() -> bool:
     """Return whether gRPC is unusable because its threads and locks did not survive a fork."""
     return _lost
 

@@ -24,9 +24,12 @@ class CountedRows:
         self.count = dict.fromkeys(Table, 0)
         for name in ("get", "first", "last"):
             setattr(self, name, self._count_lookup(getattr(rows, name)))
-        self.forward, self.backward = self._many(rows.forward), self._many(rows.backward)
-        self.get_many = self._many(rows.get_many)
-        self.batches = self._in_batches
+        self.forward, self.backward = (
+            self._count_rows(rows.forward),
+            self._count_rows(rows.backward),
+        )
+        self.get_many = self._count_rows(rows.get_many)
+        self.batches = self._count_batches
 
     def _count_lookup(self, lookup):
         def counting(table, key):
@@ -35,15 +38,15 @@ class CountedRows:
 
         return counting
 
-    def _many(self, walk):
+    def _count_rows(self, read_rows):
         def counting(table, *bounds):
-            for row in walk(table, *bounds):
+            for row in read_rows(table, *bounds):
                 self.count[table] += 1
                 yield row
 
         return counting
 
-    def _in_batches(self, table, *bounds):
+    def _count_batches(self, table, *bounds):
         for batch in self._rows.batches(table, *bounds):
             self.count[table] += len(batch)
             yield batch

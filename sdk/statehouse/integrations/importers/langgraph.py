@@ -31,7 +31,10 @@ async def copy_thread(
 ) -> None:
     """Copy the missing checkpoints of a thread, unless it was continued in Statehouse."""
     await check_thread_id(client, fit(thread))
-    ids = [(GraphKeys(thread, ns), name) for ns, name in source.checkpoint_ids(thread)]
+    ids = [
+        (GraphKeys(thread, ns), checkpoint_id)
+        for ns, checkpoint_id in source.checkpoint_ids(thread)
+    ]
     copier = _ThreadCopier(client, source, (await _was_continued(client, source, thread, ids)))
     skipped = 0
     for graph, checkpoint_id in ids:
