@@ -173,8 +173,8 @@ def check_erasable(agent_id: str, key_or_prefix: str) -> None:
         if not part or not _is_agent_of(layout, agent_id):
             continue
         # A prefix that extends into the last segment of `part` would erase only that part.
-        siblings = part.rstrip("/").rpartition("/")[0] + "/"
-        is_narrow = part.startswith(key_or_prefix) and len(key_or_prefix) > len(siblings)
+        parent_prefix = part.rstrip("/").rpartition("/")[0] + "/"
+        is_narrow = part.startswith(key_or_prefix) and len(key_or_prefix) > len(parent_prefix)
         if is_narrow or key_or_prefix.startswith(part):
             raise ManagedKeyError(
                 f"{key_or_prefix!r} of agent {agent_id!r} is part of {layout.owner}, which would"

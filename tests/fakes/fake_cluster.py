@@ -76,7 +76,8 @@ class FakeNode:
         self.name = name
         self.calls = []
         self.messages = []
-        self.exchanges = True
+        """The number of calls in each Exchange message received."""
+        self.supports_exchange = True
         self.lag = 0
         """How many commits this node is behind."""
         self.lifecycle = "serving"
@@ -147,7 +148,7 @@ class FakeNode:
 
     def handle_exchange(self, requests, context):
         """Handle calls in order. A transport failure ends the stream; a stall skips one reply."""
-        if not self.exchanges:
+        if not self.supports_exchange:
             context.abort(grpc.StatusCode.UNIMPLEMENTED, "no such method")
         for request in requests:
             self.messages.append(len(request.calls))

@@ -46,7 +46,7 @@ class BootstrapStoppedError(Exception):
 def bootstrap_cluster(
     directory: DataDirectory,
     identity: Identity,
-    listed: Mapping[str, str],
+    peers: Mapping[str, str],
     listener: socket.socket | None,
     *,
     client_address: str,
@@ -60,7 +60,7 @@ def bootstrap_cluster(
     Args:
         directory: This node's data directory.
         identity: From `DataDirectory.identify`. Returned unchanged if it has a cluster ID.
-        listed: Peer addresses of the initial members by name, including this node.
+        peers: Peer addresses of the initial members by name, including this node.
         listener: From `open_listener`; it stays open. May be None for a single node.
         client_address: This node's address for clients.
         stop: Aborts the bootstrap when set.
@@ -78,13 +78,13 @@ def bootstrap_cluster(
     """
     if identity.cluster_id:
         return identity
-    if identity.name not in listed:
+    if identity.name not in peers:
         raise BootstrapError(
-            f"{identity.name} is not in its own list of peers, {', '.join(sorted(listed))}; add it"
+            f"{identity.name} is not in its own list of peers, {', '.join(sorted(peers))}; add it"
         )
-    me = Member(identity.name, identity.uuid, listed[identity.name], client_address)
-    node = _BootstrapNode(directory, identity, me, listed)
-    if len(listed) == 1:
+    me = Member(identity.name, identity.uuid, peers[identity.name], client_address)
+    node = _BootstrapNode(directory, identity, me, peers)
+    if len(peers) == 1:
         node.advance()
         if listener is not None:
             report(
@@ -104,11 +104,11 @@ class _BootstrapNode:
     """A node's bootstrap state. Implements `LinkCallbacks`, accepting only probes."""
 
     def __init__(
-        self, directory: DataDirectory, identity: Identity, me: Member, listed: Mapping[str, str]
+        self, directory: DataDirectory, identity: Identity, me: Member, peers: Mapping[str, str]
     ) -> None:
         self._directory = directory
         self._me = me
-        self.listed = listed
+        self.peers = peers
         self.identity = identity
         self.replies: dict[str, HelloReply] = {}
         """The latest reply of each reachable peer."""
@@ -117,7 +117,7 @@ class _BootstrapNode:
     def advance(self) -> str:
         """Take every possible step durably. Return the reason to wait, or "" when done."""
         while not self.identity.cluster_id:
-            decision = decide(self._me, self.identity.initial_members, self.listed, self.replies)
+            decision = decide(self._me, self.identity.initial_members, self.peers, self.replies)
             match decision:
                 case Wait(reason):
                     return reason
@@ -130,9 +130,9 @@ class _BootstrapNode:
     def admit(self, hello: Hello) -> HelloReply:
         prepared = self.identity.initial_members
         me = msgspec.structs.replace(self.hello, cluster_id=cluster_id_of(prepared))
-        listed = tuple(Member(name, "", address, "") for name, address in self.listed.items())
+        configured = tuple(Member(name, "", address, "") for name, address in self.peers.items())
         reply = accepted(
-            me, "member" if self.identity.cluster_id else "forming", prepared or listed
+            me, "member" if self.identity.cluster_id else "forming", prepared or configured
         )
         return check_hello(hello, reply)
 
@@ -157,18 +157,18 @@ class _BootstrapNode:
 class _Prober:
     """Probes each listed node repeatedly, with at most one probe per node in flight."""
 
-    def __init__(self, links: PeerLinks, listed: Mapping[str, str]) -> None:
+    def __init__(self, links: PeerLinks, peers: Mapping[str, str]) -> None:
         self.results: deque[tuple[str, HelloReply | str]] = deque()
         """Pairs of a node's name and its reply or error message."""
         self._links = links
-        self._listed = listed
-        self._due_at = {name: -math.inf for name in listed if name != links.me.name}
+        self._peers = peers
+        self._due_at = {name: -math.inf for name in peers if name != links.me.name}
 
     def tick(self, now: float) -> None:
         for name in [name for name, due_at in self._due_at.items() if due_at <= now]:
             del self._due_at[name]
             hello = msgspec.structs.replace(self._links.me, target_name=name)
-            self._links.send_probe(self._listed[name], hello, partial(self._on_result, name))
+            self._links.send_probe(self._peers[name], hello, partial(self._on_result, name))
 
     def _on_result(self, name: str, result: HelloReply | str) -> None:
         self.results.append((name, result))
@@ -184,10 +184,10 @@ def _exchange_probes(
     timeout_s: float | None,
 ) -> None:
     """Send and respond to probes until the node is a member."""
-    activity = f"bootstrapping a cluster of {', '.join(sorted(node.listed))}"
+    activity = f"bootstrapping a cluster of {', '.join(sorted(node.peers))}"
     poller = Poller()
     links = PeerLinks(node.hello, poller, time.monotonic, Random(), node, report, certificates)
-    prober = _Prober(links, node.listed)
+    prober = _Prober(links, node.peers)
     deadline = None if timeout_s is None else time.monotonic() + timeout_s
     report_at = time.monotonic() + REPORT_INTERVAL_S
     try:

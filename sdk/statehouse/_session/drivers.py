@@ -164,11 +164,11 @@ class AsyncSession(Session):
         self._repeating, self._watchdog = set(), None
 
     @staticmethod
-    def result_of(running: Awaitable[Result]) -> Awaitable[Result]:
+    def result_of(awaitable: Awaitable[Result]) -> Awaitable[Result]:
         """Check that a user's function returned an awaitable, and return that."""
-        if not inspect.isawaitable(running):
+        if not inspect.isawaitable(awaitable):
             raise InvalidRequestError("transact awaits fn(tx): define fn with async def")
-        return running
+        return awaitable
 
     @staticmethod
     async def pause(wait_s: float) -> None:

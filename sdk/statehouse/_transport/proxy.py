@@ -18,7 +18,7 @@ from statehouse._transport.failure import FailedAttempt
 from statehouse.config import ClientConfig
 from statehouse.errors import StatehouseError
 
-_PRIVATE: Final = 0o177
+_OWNER_ONLY_UMASK: Final = 0o177
 _CONNECT_WAIT_S: Final = 10.0
 """How long a call waits for a reachable node, because these clients do not retry."""
 _PAUSE_S: Final = 0.2
@@ -39,7 +39,7 @@ class Proxy(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stubs
         """Serve on a socket that only this process's user can open, until cancelled."""
         server = grpc.aio.server(options=OPTIONS)
         server.add_generic_rpc_handlers((self,))
-        mask = os.umask(_PRIVATE)
+        mask = os.umask(_OWNER_ONLY_UMASK)
         try:
             server.add_insecure_port(f"unix:{path}")
         except RuntimeError as error:
@@ -64,7 +64,7 @@ class Proxy(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stubs
         self, method: str, requests: AsyncIterator[bytes], context: Any
     ) -> AsyncGenerator[bytes, None]:
         try:
-            channel = await self._connected()
+            channel = await self._connected_channel()
         except FailedAttempt as failure:
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(failure))
         start = channel.grpc_channel.stream_stream(method)
@@ -79,7 +79,7 @@ class Proxy(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stubs
             trailing: Any = error.trailing_metadata()
             await context.abort(error.code(), error.details(), tuple(trailing))
 
-    async def _connected(self) -> AsyncNodeChannel:
+    async def _connected_channel(self) -> AsyncNodeChannel:
         """Return the channel to the current node or the next reachable one; else FailedAttempt."""
         give_up_at_s = time.monotonic() + _CONNECT_WAIT_S
         while True:

@@ -51,6 +51,7 @@ class LabelRow(Struct, frozen=True, gc=False):
     """The commit that the label points to."""
     version: int
     set_at: int
+    """The commit_ts of the commit that last set it."""
     set_at_us: int
 
 
@@ -59,10 +60,12 @@ class CursorRow(Struct, frozen=True, gc=False):
 
     name: str
     through: int
+    """The position: the last acknowledged commit_ts."""
     agent_id: str
     prefix: str
     version: int
     set_at: int
+    """The commit_ts of the commit that last set it."""
     exists: bool
 
 
@@ -133,6 +136,7 @@ class ScanEnd(Struct, frozen=True, gc=False):
     """Where a bounded scan of commits stopped."""
 
     through: int
+    """The last commit_ts that was scanned."""
     trimmed: bool
     """Whether retention had removed some of the commits in its range."""
 

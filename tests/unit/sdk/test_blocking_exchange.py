@@ -337,7 +337,7 @@ class TestNodeWithoutExchange:
     @pytest.fixture(autouse=True)
     def without_exchange(self, fake):
         for node in fake.nodes:
-            node.exchanges = False
+            node.supports_exchange = False
 
     def test_falls_back_to_unary_calls(self, client, fake):
         assert put(client) == 1
@@ -358,7 +358,7 @@ class TestNodeWithoutExchange:
 
     def test_exchange_is_tried_again_after_the_node_is_upgraded(self, client, fake):
         put(client)
-        fake.nodes[0].exchanges = True
+        fake.nodes[0].supports_exchange = True
         put(client)
         assert fake.nodes[0].messages == []
         fake.nodes[0].script("Commit", Break())

@@ -11,7 +11,7 @@ from statehouse import KeyVersion, StatehouseError
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
 
-VERSIONS: Final = 60
+VERSIONS_MAX: Final = 60
 CARDS_MAX: Final = 24
 LINES_MAX: Final = 4
 PREVIEW_BYTES: Final = 1000
@@ -42,7 +42,7 @@ async def show(context: RequestContext) -> Response:
 
 async def _card(view: NamespaceView, agent_id: str, key: str) -> Card:
     try:
-        versions = await view.versions(agent_id, key, view.head, None, VERSIONS, PREVIEW_BYTES)
+        versions = await view.versions(agent_id, key, view.head, None, VERSIONS_MAX, PREVIEW_BYTES)
     except StatehouseError as error:
         return Card(agent_id, key, None, [], str(error))  # The other cards are still shown.
     return Card(agent_id, key, versions[0] if versions else None, lines(versions))

@@ -12,7 +12,7 @@ from statehouse.console.memory import read_origin
 from statehouse.console.provenance import reasons
 from statehouse.console.request_context import RequestContext
 
-VERSIONS: Final = 30
+VERSIONS_MAX: Final = 30
 COMMITS_EXPLAINED: Final = 200
 
 
@@ -23,7 +23,7 @@ async def show(context: RequestContext) -> Response:
     at = min(context.number("at") or view.head, view.head)
     before = context.number("before")
     versions, explanation = await asyncio.gather(
-        view.versions(agent_id, key, at, before, VERSIONS, TEXT_LENGTH_MAX),
+        view.versions(agent_id, key, at, before, VERSIONS_MAX, TEXT_LENGTH_MAX),
         view.explain(agent_id, key, at, COMMITS_EXPLAINED),
     )
     entries = reasons(explanation)
@@ -34,7 +34,7 @@ async def show(context: RequestContext) -> Response:
         at=context.number("at"),
         blame=blame(versions),
         key=key,
-        more=versions[-1].version if len(versions) == VERSIONS else None,
+        more=versions[-1].version if len(versions) == VERSIONS_MAX else None,
         origin=origin if origin and origin.commit.agent_id != agent_id else None,
         paged=before is not None,
         reasons=entries,

@@ -183,12 +183,12 @@ def test_concurrent_range_reads_let_other_calls_run(tmp_path, monkeypatch):
     async def scenario():
         async with open_exchange(tmp_path) as (_, stream):
             committed = (await stream.round_trip(commit(1)))[1].commit
-            # Each read at a time gets its own task.
+            # Each read at a timestamp gets its own task.
             at = {"time_us": committed.committed_at_us}
             scan = {"namespace": "ns", "agent_id": "a", "at": at}
             replies = await stream.round_trip(*({"id": n, "scan": scan} for n in range(1, 21)))
             assert all(reply.scan.records or reply.needs_stream for reply in replies.values())
-            # One read without a turn, and one with.
+            # One read bypasses the scheduler, and one is scheduled.
             assert max(running_counts) <= 2
 
     run(scenario)
