@@ -48,7 +48,7 @@ class Run:
         self.events = events
         self.last_ts = max(map(attrgetter("commit_ts"), events), default=0)
         self.commits: dict[str, Commit] = {}
-        self.states: list[Get | Scan] = []
+        self.state_reads: list[Get | Scan] = []
         self.replays: list[Replay] = []
         self.positioned: list[Positioned] = []
         for op in history:
@@ -60,7 +60,7 @@ class Run:
                 if isinstance(op, Replay):
                     self.replays.append(op)
                 else:
-                    self.states.append(op)
+                    self.state_reads.append(op)
                 position = op.served_at
                 ceiling = NEVER if op.stale else position
                 returned_at_ns = op.returned_at_ns or 0
@@ -202,17 +202,17 @@ def _differs(op: Commit, event: Event) -> str:
 
 def reads_within_the_log(run: Run) -> Iterator[str]:
     """No read is served beyond the end of the log or at a future point."""
-    for op in chain(run.states, run.replays):
+    for op in chain(run.state_reads, run.replays):
         if op.served_at > run.last_ts:
             yield f"the log ends at {run.last_ts}: {show(op)}"
-    for op in run.states:
+    for op in run.state_reads:
         if op.at is not None and op.at > op.served_at:
             yield f"a point in the future was served: {show(op)}"
 
 
 def reads_are_the_state(run: Run) -> Iterator[str]:
     """Each get and scan returns the model's state at its point."""
-    reads = [(op.served_at if op.at is None else op.at, op) for op in run.states]
+    reads = [(op.served_at if op.at is None else op.at, op) for op in run.state_reads]
     reads.sort(key=itemgetter(0))
     oracle = Oracle()
     index = 0
@@ -314,16 +314,16 @@ class _Span:
     def __init__(self, run: Run) -> None:
         self._last_ts = run.last_ts
         self._returned_at = [op[1] for op in run.returned]
-        self._reached = list(accumulate((op[2] for op in run.returned), max))
+        self._max_returned_position = list(accumulate((op[2] for op in run.returned), max))
         called = [op for op in reversed(run.called) if isinstance(op[-1], Commit)]
         self._called_at = [-op[0] for op in called]
-        self._next = list(accumulate((op[2] for op in called), min))
+        self._min_later_position = list(accumulate((op[2] for op in called), min))
 
     def of(self, op: Operation) -> tuple[int, int]:
         before = bisect_left(self._returned_at, op.called_at_ns)
         after = bisect_left(self._called_at, -(op.returned_at_ns or 0))
-        first = self._reached[before - 1] if before else 0
-        last = self._next[after - 1] - 1 if after else self._last_ts
+        first = self._max_returned_position[before - 1] if before else 0
+        last = self._min_later_position[after - 1] - 1 if after else self._last_ts
         return first, last
 
 
@@ -346,9 +346,9 @@ class _KeyHistories:
     def broken(self, precondition: Precondition, first: int, last: int) -> bool:
         """Whether the precondition fails after any of the commits `first` to `last`."""
         rows = self._rows[precondition.key]
-        number = attrgetter("commit_ts")
-        low = bisect_right(rows, first, key=number) - 1
-        high = bisect_right(rows, last, key=number)
+        commit_ts_of = attrgetter("commit_ts")
+        low = bisect_right(rows, first, key=commit_ts_of) - 1
+        high = bisect_right(rows, last, key=commit_ts_of)
         return any(not holds(precondition, row) for row in islice(rows, low, high))
 
 

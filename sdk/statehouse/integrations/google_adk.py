@@ -128,7 +128,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         # The count applies after the timestamp filter.
         limit = None if config.after_timestamp is not None else count
         events = Scan(agent_id, "event/", limit=limit, reverse=True)
-        head, session_scope, users, apps, *rows = await self._client.read(
+        head, session_rows, user_rows, app_rows, *rows = await self._client.read(
             Get(agent_id, "session"),
             Scan(agent_id, "state/"),
             Scan(_agent_id(app_name, user_id), "state/"),
@@ -140,11 +140,15 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         stored = await load_items(self._client, agent_id, rows[0] if rows else [])
         newest_first = list(map(Event.model_validate, stored))
         since = config.after_timestamp or 0.0
-        shared = await self._state(apps, app_name) | await self._state(users, app_name, user_id)
-        state = await self._state(session_scope, app_name, user_id, session_id)
+        shared = await self._state(app_rows, app_name) | await self._state(
+            user_rows, app_name, user_id
+        )
+        state = await self._state(session_rows, app_name, user_id, session_id)
         session = _session((app_name, user_id, session_id), head, state | shared)
         session.events = [event for event in newest_first if event.timestamp >= since][:count][::-1]
-        self._track_reads(session, {_agent_id(app_name): apps, _agent_id(app_name, user_id): users})
+        self._track_reads(
+            session, {_agent_id(app_name): app_rows, _agent_id(app_name, user_id): user_rows}
+        )
         return session
 
     def _track_reads(self, session: Session, shared: dict[str, list[StateResult]]) -> None:
@@ -187,16 +191,16 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         for name in names:
             agent_id = _agent_id(app_name, *name)
             queries += [Get(agent_id, "session"), Scan(agent_id, "state/")]
-        apps, *rows = await self._client.read(*queries)
-        app_state = await self._state(apps, app_name)
+        app_rows, *rows = await self._client.read(*queries)
+        app_state = await self._state(app_rows, app_name)
         user_states = {
             user_id: await self._state(user_rows, app_name, user_id)
             for user_id, user_rows in zip(users, rows, strict=False)
         }
         rows, sessions = rows[len(users) :], []
-        for name, head, session_scope in zip(names, rows[::2], rows[1::2], strict=True):
+        for name, head, session_rows in zip(names, rows[::2], rows[1::2], strict=True):
             if head.exists:
-                state = await self._state(session_scope, app_name, *name)
+                state = await self._state(session_rows, app_name, *name)
                 state |= deepcopy(app_state | user_states[name[0]])
                 sessions.append(_session((app_name, *name), head, state))
         return sessions
@@ -356,16 +360,19 @@ def _as_json(event: Event) -> dict[str, Any]:
 
 async def _write_state(writer: ValueWriter, session: Session, state: dict[str, Any]) -> None:
     """Write each value to the agent of its scope."""
-    app, user = _agent_id(session.app_name), _agent_id(session.app_name, session.user_id)
-    session_scope = _agent_id(session.app_name, session.user_id, session.id)
+    app_agent, user_agent = (
+        _agent_id(session.app_name),
+        _agent_id(session.app_name, session.user_id),
+    )
+    session_agent = _agent_id(session.app_name, session.user_id, session.id)
     written_keys = []
     for key, value in state.items():
         if key.startswith(State.APP_PREFIX):
-            agent_id, name = app, key.removeprefix(State.APP_PREFIX)
+            agent_id, name = app_agent, key.removeprefix(State.APP_PREFIX)
         elif key.startswith(State.USER_PREFIX):
-            agent_id, name = user, key.removeprefix(State.USER_PREFIX)
+            agent_id, name = user_agent, key.removeprefix(State.USER_PREFIX)
         else:
-            agent_id, name = session_scope, key
+            agent_id, name = session_agent, key
         stored_key, stored = adk_state_entry(name, value)
         writer.put(agent_id, stored_key, encoded(stored)[0])
         written_keys.append((agent_id, stored_key))

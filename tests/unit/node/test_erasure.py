@@ -53,14 +53,14 @@ def test_erasure_is_not_confirmed_while_readers_pin_old_files(tmp_path, monkeypa
     store.copy(tmp_path / "copy")
     store.install(tmp_path / "copy")
     late = store.view()
-    walk = late.verify()
-    next(walk)
+    verification = late.verify()
+    next(verification)
     apply(2, system_operation(Erasure("k")))
     apply(3, write("l"))
 
     async def scenario():
         worker, faults = _start_erasure_worker(store, tmp_path, lambda _index: None)
-        for end in (early.close, walk.close):
+        for end in (early.close, verification.close):
             await asyncio.sleep(0.5)
             assert any(secret in file.read_bytes() for file in tmp_path.rglob("*.sst"))
             assert not store.erased_through
@@ -260,14 +260,14 @@ def _settings(node_dir):
 
 async def _purge_during_snapshot_install(store, copy):
     """Return the databases that were purged before the node confirmed the erasure."""
-    purged, responses = [], [TimeoutError, store.install]
+    purged, actions = [], [TimeoutError, store.install]
 
     def erase_log(_index):
         # The raft thread is busy with its disk at first, then it installs a snapshot.
-        if responses and (response := responses.pop(0)) is TimeoutError:
+        if actions and (action := actions.pop(0)) is TimeoutError:
             raise TimeoutError
         if copy.exists():
-            response(copy)
+            action(copy)
 
     def compact_erased(after, compact=store.compact_erased):
         purged.append(store.database_path.name)

@@ -25,6 +25,7 @@ class StoredTimers:
         self, after: Expiration | None = None
     ) -> Iterator[tuple[Expiration, str]]:
         """Like `expiries`, with the user who set each TTL; empty if unknown."""
+        # The `number` of an expiration is its due time in microseconds.
         start = b"" if after is None else expiry_key(after.number, after.key) + b"\x00"
         for key, row in self._rows.forward(Table.EXPIRIES, start, b""):
             yield Expiration(key[8:], int.from_bytes(key[:8], "big")), decode_expiry(row)[1]
