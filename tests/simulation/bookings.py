@@ -94,7 +94,7 @@ class _Booker:
             self._client_id, self._sequence, txn_id, (operation,), ranges=(read,)
         )
         command = codec.encode_submission(
-            Submission(self._world.checker.frontier, 0, codec.encode_transaction(transaction))
+            Submission(self._world.checker.max_seen_ts, 0, codec.encode_transaction(transaction))
         )
         waiter = _Waiter(self, slot)
         leader.requests.append(lambda raft: raft.propose_all([(command, waiter)]))

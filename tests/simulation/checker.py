@@ -30,7 +30,7 @@ class Checker:
     """
 
     def __init__(self, commands_of: Callable[[bytes], Sequence[bytes]] = submissions_of) -> None:
-        self.frontier = 0
+        self.max_seen_ts = 0
         """The highest commit_ts that any client has seen."""
         self.terms: dict[int, str] = {}
         """The leader of each term."""
@@ -175,7 +175,7 @@ class Checker:
 
     def acknowledged(self, commit_ts: int) -> None:
         """Record that a client has seen this commit_ts."""
-        self.frontier = max(self.frontier, commit_ts)
+        self.max_seen_ts = max(self.max_seen_ts, commit_ts)
 
     def read(self, name: str, needed: int, served_at: int) -> None:
         """Check that a linearizable read includes commit `needed`, acknowledged before it."""

@@ -113,7 +113,7 @@ class Clients:
             operation = Get(client=client, called_at_ns=now_ns, keys=(key,))
         else:
             operation = Scan(client=client, called_at_ns=now_ns, prefix="")
-        request = Request(self, "read", operation=operation, needed=self._world.checker.frontier)
+        request = Request(self, "read", operation=operation, needed=self._world.checker.max_seen_ts)
         self._track(node, request)
         node.reads.append(lambda raft: raft.read([request]))
         return request
@@ -205,7 +205,7 @@ class Clients:
 
     def _renew(self) -> None:
         self._client_id = b"plain%011d" % self._number
-        self._started_at = self._world.checker.frontier
+        self._started_at = self._world.checker.max_seen_ts
         self._sequence = 0
 
     def _next_client(self, kind: str) -> str:

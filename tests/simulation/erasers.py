@@ -99,7 +99,7 @@ class _Eraser:
             self._client_id, self._sequence, f"{self._agent}-{self._sequence}", (operation,)
         )
         command = codec.encode_submission(
-            Submission(self._world.checker.frontier, 0, codec.encode_transaction(transaction))
+            Submission(self._world.checker.max_seen_ts, 0, codec.encode_transaction(transaction))
         )
         self._propose(leader, command, _Waiter(self, kind, secret))
 

@@ -105,7 +105,7 @@ class Holder:
             required,
         )
         command = codec.encode_submission(
-            Submission(self._world.checker.frontier, 0, codec.encode_transaction(transaction))
+            Submission(self._world.checker.max_seen_ts, 0, codec.encode_transaction(transaction))
         )
         node.requests.append(lambda raft: raft.propose_all([(command, self)]))
         node.wake(self._world.now)

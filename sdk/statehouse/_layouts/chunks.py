@@ -8,7 +8,7 @@ from hashlib import blake2b
 from itertools import groupby
 from typing import Any, Final, NamedTuple
 
-from statehouse._layouts.names import SUFFIX_BYTES, fit
+from statehouse._layouts.names import SUFFIX_BYTES, fit_name
 from statehouse.limits import NAME_BYTES_MAX
 
 CHUNK_BYTES_MAX: Final = 960_000
@@ -116,7 +116,7 @@ def _chunk_key(channel: str, index: int, suffix: str) -> str:
 
 def _shortened(channel: str) -> str:
     graph, _, name = channel.rpartition("/")
-    return f"{graph}/{fit(name, SUFFIX_BYTES)}"
+    return f"{graph}/{fit_name(name, SUFFIX_BYTES)}"
 
 
 def join(descriptor: list[Any], keys: list[str], parts: list[bytes]) -> tuple[Layout, bytes]:

@@ -11,7 +11,13 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from statehouse._layouts.names import SUFFIX_BYTES, fit, fit_segment, is_shortened, name_or_segment
+from statehouse._layouts.names import (
+    SUFFIX_BYTES,
+    fit_name,
+    fit_segment,
+    is_shortened,
+    name_or_segment,
+)
 from statehouse.errors import LostValueError
 from statehouse.limits import NAME_BYTES_MAX
 
@@ -74,7 +80,7 @@ class GraphKeys:
     def __post_init__(self) -> None:
         is_segment = is_shortened(self.ns) and "/" not in self.ns
         segment = self.ns if is_segment else fit_segment(quoted(self.ns), _NS_BYTES_MAX)
-        object.__setattr__(self, "thread", fit(self.thread_id))
+        object.__setattr__(self, "thread", fit_name(self.thread_id))
         object.__setattr__(self, "segment", segment)
 
     @property
@@ -89,7 +95,7 @@ class GraphKeys:
         A copied thread keeps its own id, although its records name the original.
         """
         thread_id, ns = names or (self.thread_id, self.ns)
-        return type(self)(thread_id if fit(thread_id) == self.thread else self.thread_id, ns)
+        return type(self)(thread_id if fit_name(thread_id) == self.thread else self.thread_id, ns)
 
     @classmethod
     def of(cls, config: dict[str, Any]) -> Self:
@@ -128,7 +134,7 @@ class GraphKeys:
         prefix = f"{self.channels}{quoted(name)}"
         if len(prefix) <= _CHANNEL_BYTES_MAX:
             return prefix
-        return self.channels + fit(quoted(name), SUFFIX_BYTES)
+        return self.channels + fit_name(quoted(name), SUFFIX_BYTES)
 
     def checkpoint(self, checkpoint_id: str) -> str:
         """Return the key of a checkpoint."""

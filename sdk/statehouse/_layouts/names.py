@@ -20,14 +20,14 @@ NAMES: Final = f"{RESERVED}names"
 """The key that stores the names which are shortened in its agent's id."""
 
 SUFFIX_BYTES: Final = 34
-"""What `fit` appends to a truncated name: `%%` and 128 bits in hexadecimal."""
+"""What `fit_name` appends to a truncated name: `%%` and 128 bits in hexadecimal."""
 
 _SEGMENT_BYTES: Final = 200
 _SUFFIX: Final = re.compile(r"%%[0-9a-f]{32}\Z")
 _REJECTED: Final = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")
 
 
-def fit(name: str, bytes_max: int = NAME_BYTES_MAX) -> str:
+def fit_name(name: str, bytes_max: int = NAME_BYTES_MAX) -> str:
     """Return the name if it is valid and at most this long, and otherwise a shortened form."""
     data = name.encode(errors="surrogatepass")
     if len(data) <= bytes_max and not _REJECTED.search(name):
@@ -36,19 +36,19 @@ def fit(name: str, bytes_max: int = NAME_BYTES_MAX) -> str:
 
 
 def fit_prefix(prefix: str, bytes_max: int = NAME_BYTES_MAX) -> str:
-    """Return a prefix of `fit(name)` for every name with this prefix. Others may have it too."""
+    """Return a prefix of `fit_name(name)` for each name with this prefix. Others may share it."""
     data = _REJECTED.sub("_", prefix[:bytes_max]).encode()
     return data[: bytes_max - SUFFIX_BYTES].decode(errors="ignore")
 
 
 def is_shortened(name: str) -> bool:
-    """Return whether a name has the suffix that `fit` appends."""
+    """Return whether a name has the suffix that `fit_name` appends."""
     return _SUFFIX.search(name) is not None
 
 
 def fit_segment(quoted: str, bytes_max: int) -> str:
-    """Like `fit`, for a quoted key segment. It is shortened enough for the rest of the key."""
-    return quoted if len(quoted) <= bytes_max else fit(quoted, min(bytes_max, _SEGMENT_BYTES))
+    """Like `fit_name`, for a quoted key segment. It is shortened enough for the rest of the key."""
+    return quoted if len(quoted) <= bytes_max else fit_name(quoted, min(bytes_max, _SEGMENT_BYTES))
 
 
 def name_or_segment(segment: str) -> str:

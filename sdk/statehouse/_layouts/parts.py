@@ -12,7 +12,7 @@ import json
 from collections.abc import Sequence
 from typing import Any, Final
 
-from statehouse._layouts.names import RESERVED, fit, fit_prefix
+from statehouse._layouts.names import RESERVED, fit_name, fit_prefix
 from statehouse.errors import LostValueError
 from statehouse.models.state import StateResult
 
@@ -30,7 +30,7 @@ def is_reference(value: Any) -> bool:
 
 def parts_of_key(key: str) -> str:
     """Return the key prefix of the parts of all versions of a key."""
-    return f"{PARTS}{fit(key, _OWNER_BYTES_MAX)}%%/"
+    return f"{PARTS}{fit_name(key, _OWNER_BYTES_MAX)}%%/"
 
 
 def parts_of_prefix(prefix: str) -> str | None:

@@ -3,7 +3,7 @@
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
-from statehouse._layouts.names import fit, fit_segment, is_shortened
+from statehouse._layouts.names import fit_name, fit_segment, is_shortened
 
 ADK_STATE: Final = "state/"
 PYDANTIC_RECORDS: Final = "record/"
@@ -26,7 +26,7 @@ def claude_subpath_of(row: Any) -> str:
 
 def adk_state_entry(name: str, value: Any) -> tuple[str, Any]:
     """Return the key and the stored value of a state entry. A shortened key stores its name too."""
-    key = fit(ADK_STATE + quote(name, safe=""))
+    key = fit_name(ADK_STATE + quote(name, safe=""))
     return key, {name: value} if is_shortened(key) else value
 
 
@@ -39,4 +39,4 @@ def adk_state_of(key: str, stored: Any) -> dict[str, Any]:
 
 def pydantic_record_key(conversation_id: str) -> str:
     """Return the key of a conversation's record."""
-    return fit(PYDANTIC_RECORDS + quote(conversation_id, safe=""))
+    return fit_name(PYDANTIC_RECORDS + quote(conversation_id, safe=""))

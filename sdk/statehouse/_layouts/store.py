@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
-from statehouse._layouts.names import RESERVED, fit, fit_prefix, is_shortened
+from statehouse._layouts.names import RESERVED, fit_name, fit_prefix, is_shortened
 
 Namespace = tuple[str, ...]
 
@@ -19,7 +19,7 @@ AGENTS: Final = "store/"
 
 def agent_of(namespace: Namespace) -> str:
     """Return the agent of all namespaces with the same first label."""
-    return fit(AGENTS + "".join(namespace[:1]))
+    return fit_name(AGENTS + "".join(namespace[:1]))
 
 
 def key_prefix(namespace: Namespace) -> str:
@@ -29,7 +29,7 @@ def key_prefix(namespace: Namespace) -> str:
 
 def item_address(namespace: Namespace, key: str) -> tuple[str, str]:
     """Return an item's agent id and key."""
-    return agent_of(namespace), fit(f"{_path(namespace)}:{_quoted(key)}")
+    return agent_of(namespace), fit_name(f"{_path(namespace)}:{_quoted(key)}")
 
 
 def is_item(key: str) -> bool:

@@ -20,7 +20,7 @@ from urllib.parse import quote
 
 from statehouse import AsyncTransaction, Get, InvalidRequestError, StateResult
 from statehouse._extras import requires_extra
-from statehouse._layouts.names import agent_path, fit, is_shortened
+from statehouse._layouts.names import agent_path, fit_name, is_shortened
 from statehouse._layouts.parts import parts_of_prefix
 from statehouse._layouts.sessions import claude_subpath, claude_subpath_of
 from statehouse.integrations.agent_names import list_names, store_names
@@ -210,16 +210,16 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
     ) -> list[SessionStoreEntry]:
         """Return the entries that are not stored yet, and write their markers."""
         rows = await tx.get_many(
-            agent_id, [fit(prefix + item.marker) for item in batch if item.marker]
+            agent_id, [fit_name(prefix + item.marker) for item in batch if item.marker]
         )
         digests: dict[str, Any] = {key: row.value or [] for key, row in rows.items() if row.exists}
         # Earlier releases put the hash in the key. Read those keys outside the transaction, whose
         # stored read set would keep the hashes where they cannot be erased.
-        old_keys = [fit(f"{prefix}+{item.digest}") for item in batch if item.digest]
+        old_keys = [fit_name(f"{prefix}+{item.digest}") for item in batch if item.digest]
         old_markers = await self._client.get_many(agent_id, old_keys)
         new = []
         for item in batch:
-            key, old_key = fit(prefix + item.marker), fit(f"{prefix}+{item.digest}")
+            key, old_key = fit_name(prefix + item.marker), fit_name(f"{prefix}+{item.digest}")
             if item.digest:
                 if item.digest in digests.get(key, []) or old_markers[old_key]:
                     continue

@@ -22,7 +22,7 @@ from statehouse import (
     values,
 )
 from statehouse._extras import requires_extra
-from statehouse._layouts.names import agent_path, fit
+from statehouse._layouts.names import agent_path, fit_name
 from statehouse.integrations.batching import batches
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import erase_values
@@ -210,7 +210,7 @@ def _tombstone_key(memory_id: str) -> str:
 
 
 def _segment(name: str) -> str:
-    return fit(quote(name, safe="", errors="surrogatepass"), _SEGMENT_BYTES_MAX)
+    return fit_name(quote(name, safe="", errors="surrogatepass"), _SEGMENT_BYTES_MAX)
 
 
 def _in_effect(events: Sequence[Event]) -> list[Event]:

@@ -23,7 +23,7 @@ from statehouse import (
     TooLargeError,
 )
 from statehouse._extras import requires_extra
-from statehouse._layouts.names import RESERVED, fit
+from statehouse._layouts.names import RESERVED, fit_name
 from statehouse.integrations.batching import OPERATIONS_MAX, batches
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import delete_agent, erase_values
@@ -262,7 +262,7 @@ class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
         at, preview_bytes = stored.served_at, _PREVIEW_BYTES
         secret = await self._keys.secret(client, stored, at=at)
         rows = await client.scan_prefix(self._agent_id, ENTRIES, at=at, preview_bytes=preview_bytes)
-        plain_keys = await client.list_keys(self._agent_id, prefix=fit(prefix), at=at)
+        plain_keys = await client.list_keys(self._agent_id, prefix=fit_name(prefix), at=at)
         keys = set(_legacy_keys(plain_keys))
         for row in rows:
             start = start_of(row.value.start if isinstance(row.value, Preview) else row.value)
@@ -342,7 +342,7 @@ def _cache_key(prompt: str, llm_string: str) -> str:
 
 def _legacy_keys(keys: Sequence[str]) -> list[str]:
     """Return the store keys that an earlier release may have stored unhashed."""
-    return [key for key in keys if key and fit(key) == key and not key.startswith(RESERVED)]
+    return [key for key in keys if key and fit_name(key) == key and not key.startswith(RESERVED)]
 
 
 def _entry_start(secret: bytes, key: str) -> bytes:

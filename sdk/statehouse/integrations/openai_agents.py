@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 from statehouse import StateResult
 from statehouse._extras import requires_extra
 from statehouse._layouts.items import is_large, parts_prefix
-from statehouse._layouts.names import fit
+from statehouse._layouts.names import fit_name
 from statehouse.integrations.batching import OPERATIONS_MAX, encoded
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import delete_agent, finish_erasures, schedule_erasure
@@ -76,7 +76,7 @@ class StatehouseSession(ClientOwner):
         self.session_id = session_id
         self.session_settings = coerce_session_settings(session_settings or {})
         self._clients = Clients(client, **options)
-        self._agent_id = fit(f"openai-agents/{session_id}")
+        self._agent_id = fit_name(f"openai-agents/{session_id}")
         self._erase_on_delete = erase_on_delete
 
     async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:

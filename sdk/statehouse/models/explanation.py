@@ -173,7 +173,7 @@ def _branches(commit: ExplainedCommit, child_indent: str) -> list[_Branch]:
         ("caused by ", cause) for cause in commit.metadata.caused_by
     ]
     edges += [(one_line(f"scanned {scan} at {scan.commit_ts}"), None) for scan in commit.ranges]
-    # Reads recorded by `observe` come first: a step's other edges span its conversation.
+    # Reads recorded by `observe` come first, or the earlier steps of a conversation bury them.
     edges += _read_edges([read for read in commit.reads if read.observed])
     edges += [("caused by ", cause) for cause in commit.linked]
     edges += _read_edges([read for read in commit.reads if not read.observed])

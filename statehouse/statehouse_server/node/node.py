@@ -66,7 +66,7 @@ _FOLLOWER_BARRIER_S = 1.0
 
 
 def bounds(disk_reserve_bytes: int, **others: int) -> Bounds:
-    """The consensus limits that fit the state machine's. `others` are more fields of Bounds."""
+    """Consensus limits that match those in core/limits.py. `others` sets other Bounds fields."""
     return Bounds(
         disk_reserve_bytes=disk_reserve_bytes,
         entry_commands_max=limits.ENTRY_TRANSACTIONS_MAX,

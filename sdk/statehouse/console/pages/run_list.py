@@ -89,15 +89,15 @@ async def _of_thread(context: RequestContext, view: NamespaceView) -> Listing:
 
 async def _of_namespace(context: RequestContext, view: NamespaceView) -> Listing:
     prefix, before = context.text("prefix"), context.number("before")
-    tagged, recent = await asyncio.gather(
+    recent_runs, recent_agents = await asyncio.gather(
         view.recent_runs(prefix, before), view.recent_agents(prefix, before, AGENTS)
     )
     # Both lists are ordered by their last commit. The page ends where the shorter one does.
-    end = max(tagged.next or 0, recent.next or 0)
-    agents = [agent for agent in recent.agents if agent.last.commit_ts >= end]
-    runs = [run for run in tagged.runs if run.last.commit_ts >= end]
+    end = max(recent_runs.next or 0, recent_agents.next or 0)
+    agents = [agent for agent in recent_agents.agents if agent.last.commit_ts >= end]
+    runs = [run for run in recent_runs.runs if run.last.commit_ts >= end]
     per_agent = await asyncio.gather(*(_conversations(view, agent) for agent in agents))
-    pages = [page for read, _ in per_agent for page in read]
+    pages = [page for agent_pages, _ in per_agent for page in agent_pages]
     rows = [_conversation_row(context, page, run) for page in pages for run in page.runs]
     # The runs that a fork inherited are listed once, with the conversation that ran them.
     forks = [agent.agent_id for agent in agents if agent.parent_id]
@@ -107,10 +107,10 @@ async def _of_namespace(context: RequestContext, view: NamespaceView) -> Listing
     }
     rows = [row for row in rows if row.commit_ts > forked_at.get(row.agents[0], 0)]
     listed_ids = {run.id for page in pages for run in page.runs}
-    others = await asyncio.gather(*(_tagged_row(context, view, run) for run in runs))
+    others = await asyncio.gather(*(_run_id_row(context, view, run) for run in runs))
     rows += [row for row in others if row.status or row.title not in listed_ids]
     truncated = [(page.agent_id, page.path) for page in pages if page.earlier]
-    truncated += [address for _, unread in per_agent for address in unread]
+    truncated += [address for _, omitted in per_agent for address in omitted]
     return Listing(rows, {"before": end} if end else {}, truncated)
 
 
@@ -150,7 +150,7 @@ def _conversation_row(context: RequestContext, page: Conversation, run: Conversa
     )
 
 
-async def _tagged_row(context: RequestContext, view: NamespaceView, run: RecentRun) -> Row:
+async def _run_id_row(context: RequestContext, view: NamespaceView, run: RecentRun) -> Row:
     recorded = await asyncio.gather(
         *(recorded_run(view, agent_id, run.run_id, view.head) for agent_id in run.agents)
     )

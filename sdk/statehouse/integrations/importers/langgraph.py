@@ -14,7 +14,7 @@ from statehouse._layouts.langgraph import (
     stored_writes,
     unpack_records,
 )
-from statehouse._layouts.names import fit
+from statehouse._layouts.names import fit_name
 from statehouse.errors import LostValueError
 from statehouse.integrations.importers.counts import Counts
 from statehouse.integrations.importers.langgraph_tables import SaverTables
@@ -30,7 +30,7 @@ async def copy_thread(
     client: AsyncStatehouse, source: SaverTables, thread: str, counts: Counts
 ) -> None:
     """Copy the missing checkpoints of a thread, unless it was continued in Statehouse."""
-    await check_thread_id(client, fit(thread))
+    await check_thread_id(client, fit_name(thread))
     ids = [
         (GraphKeys(thread, ns), checkpoint_id)
         for ns, checkpoint_id in source.checkpoint_ids(thread)
@@ -53,7 +53,7 @@ async def _was_continued(
     client: AsyncStatehouse, source: SaverTables, thread: str, ids: list[tuple[GraphKeys, str]]
 ) -> bool:
     """Whether the thread in Statehouse has checkpoints or newer writes that the source lacks."""
-    keys = await client.list_keys(fit(thread), prefix=CHECKPOINTS)
+    keys = await client.list_keys(fit_name(thread), prefix=CHECKPOINTS)
     stored = [GraphKeys.of_checkpoint(thread, key) for key in keys]
     if not set(ids).issuperset(stored):
         return True

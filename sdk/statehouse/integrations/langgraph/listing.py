@@ -12,7 +12,7 @@ from langgraph.checkpoint.base import get_checkpoint_id
 
 from statehouse import AsyncStatehouse, Scan
 from statehouse._layouts.langgraph import CHECKPOINTS, LARGE_METADATA, GraphKeys, quoted
-from statehouse._layouts.names import fit
+from statehouse._layouts.names import fit_name
 from statehouse.errors import LostValueError
 from statehouse.integrations.batching import batches
 from statehouse.integrations.langgraph.reader import Match, load_channel
@@ -185,7 +185,7 @@ async def find(
     if (thread_id := names.get("thread_id")) is None:
         await listing.search_all_threads(client, indexes)
     else:
-        await listing.search(client, [fit(str(thread_id))])
+        await listing.search(client, [fit_name(str(thread_id))])
     return listing.matches
 
 

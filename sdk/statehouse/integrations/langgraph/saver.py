@@ -36,7 +36,7 @@ from statehouse import (
 from statehouse._bridge import location_of
 from statehouse._layouts.chunks import chunk_prefixes
 from statehouse._layouts.langgraph import CHECKPOINTS, GraphKeys, Packed, delta_channels
-from statehouse._layouts.names import fit
+from statehouse._layouts.names import fit_name
 from statehouse.errors import LostValueError
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients, HeadFile
 from statehouse.integrations.langgraph import deletion, group_commit, reasons, transcripts, writer
@@ -566,7 +566,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
 
 
 def _agent_id(thread_id: Any) -> str:
-    return fit(str(thread_id))
+    return fit_name(str(thread_id))
 
 
 def _task_result(reason: str, packed: Sequence[Packed]) -> TaskResult | None:

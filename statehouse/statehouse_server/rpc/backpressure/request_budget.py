@@ -81,7 +81,7 @@ class RequestBudget:
     def record_delivery(self, client: str, payload: bytes, *, is_call: bool = True) -> None:
         """Count a delivered message. `is_call` is false for later messages of a stream."""
         overhead_bytes = _CALL_BYTES if is_call else _MESSAGE_BYTES
-        # TLS adds 22 bytes to 16 KiB, and HTTP/2 nine.
+        # Each 16 KiB of payload has 22 bytes of TLS overhead and a 9-byte HTTP/2 frame header.
         self._delivered[client] += len(payload) + len(payload) // 400 + overhead_bytes
 
     def sweep(self) -> None:
