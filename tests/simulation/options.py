@@ -395,7 +395,7 @@ _EXPIRATION_BYTES_MAX = 1024
 
 
 def _bounds(random: Random, payload_bytes: int, operations_max: int) -> Bounds:
-    # As in production, the library must never need to split an entry.
+    # As in production, pysyncobj must never need to split an entry.
     transaction_bytes = (payload_bytes + OPERATION_BYTES) * operations_max
     return Bounds(
         entry_commands_max=random.choice((1, 3, 64)),

@@ -68,7 +68,8 @@ class EventFormatter:
         lines = step_lines(
             self._without_repeats(step), None if self._verbose else SUMMARY_WIDTH_MAX
         )
-        # LangGraph commits a step twice. In a session, a later commit may remove the same item.
+        # A LangGraph step appears in two commits, so it is identified by its id alone. A session
+        # item also needs the commit_ts: its later removal has the same id, and must be shown.
         identity = step.id, "" if step.resume else str(step.commit_ts)
         if identity in self._shown:
             return []
