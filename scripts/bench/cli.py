@@ -29,17 +29,17 @@ SECTIONS: Final = {
     "pause": "the latency of a commit after a pause",
     "shared": "commits of 64 callers that share one client",
     "turn": "the leader's CPU time per LangGraph turn, compared with an older commit",
-    "pages": "a page of 10 among 10,000 items, namespaces or threads",
+    "pages": "listing a page of 10 out of 10,000 items, namespaces or threads",
     "burst": "10,000 concurrent reads after a pause",
     "watches": "the CPU time of 5,000 idle watches",
     "history": "current reads, historical reads and replay",
-    "chat": "the storage and console page of a long chat",
-    "provenance": "what recording store reads adds to a LangGraph step",
-    "failover": "the time without commits after the leader fails",
+    "chat": "storage size and console load time of a long chat",
+    "provenance": "the overhead of recording store reads in a LangGraph step",
+    "failover": "how long writes are unavailable after the leader fails",
     "interference": "how much long reads and watchers slow other clients",
     "capacity": "one node with a large store: memory, restart, backup and more",
     "overload": "goodput and recovery under several times the capacity",
-    "tenants": "the effect of one user's abuse on another user",
+    "tenants": "tenant isolation: the effect of an abusive user on another user",
     "search": "recall and cost of search; needs the LoCoMo data set",
 }
 OPTIONAL: Final = ("capacity", "interference", "overload", "tenants", "search")
@@ -61,8 +61,15 @@ def _parser() -> argparse.ArgumentParser:
     option("--rounds", type=int, help="samples of each system (default: 3)")
     option("--seconds", type=float, help="duration of a sample (default: depends on the section)")
     option("--peers", nargs="*", choices=PEERS, default=PEERS, help="systems to compare with")
-    option("--etcd-newer", type=os.path.abspath, metavar="PROGRAM", help="a second version of etcd")
-    option("--directory", type=Path, default=Path("/var/tmp"), help="for data (default: /var/tmp)")
+    option(
+        "--etcd-newer", type=os.path.abspath, metavar="PATH", help="binary of a second etcd version"
+    )
+    option(
+        "--directory",
+        type=Path,
+        default=Path("/var/tmp"),
+        help="data directory (default: /var/tmp)",
+    )
     option("--save", action="store_true", help="save each section's results and update the docs")
     option("--render", action="store_true", help="only update the docs from the saved results")
     return parser

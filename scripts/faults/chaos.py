@@ -46,9 +46,11 @@ def _parser() -> argparse.ArgumentParser:
         "--faults-min",
         type=int,
         default=1,
-        help="fail with fewer faults; a slow machine gets up to twice the time to reach this",
+        help="fail if fewer faults are injected; a slow run may take up to twice as long",
     )
-    parser.add_argument("--operations-min", type=int, default=100, help="likewise for operations")
+    parser.add_argument(
+        "--operations-min", type=int, default=100, help="fail if fewer operations complete"
+    )
     parser.add_argument(
         "--mutant",
         default="",
@@ -56,9 +58,7 @@ def _parser() -> argparse.ArgumentParser:
         metavar="NAME",
         help="disable a safety check in the nodes; see scripts/simulate.py --list-mutants",
     )
-    parser.add_argument(
-        "--balancer", action="store_true", help="let the clients reach only HAProxy, not the nodes"
-    )
+    parser.add_argument("--balancer", action="store_true", help="route all clients through HAProxy")
     parser.add_argument("--directory", type=Path, help="keep all artifacts here, even on success")
     return parser
 

@@ -35,7 +35,9 @@ def _parser() -> argparse.ArgumentParser:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--points", type=int, default=30, help="number of crash points to try")
-    parser.add_argument("--all", action="store_true", help="every point of every role (hours)")
+    parser.add_argument(
+        "--all", action="store_true", help="try every point in every role (takes hours)"
+    )
     parser.add_argument("--seed", type=int, help="default: random")
     parser.add_argument("--points-min", type=int, default=1, help="fail if fewer points are hit")
     parser.add_argument("--directory", type=Path, help="keep all artifacts here, even on success")

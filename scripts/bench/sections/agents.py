@@ -14,7 +14,7 @@ from scripts.bench.workers import PROCESSES, Load
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--rate", type=int, default=30, help="agents: turns per second")
-    parser.add_argument("--no-tls", action="store_true", help="agents: skip the column with TLS")
+    parser.add_argument("--no-tls", action="store_true", help="agents: skip the TLS measurement")
 
 
 def measure(run: Run) -> Iterator[Row]:

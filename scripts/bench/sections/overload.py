@@ -62,8 +62,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     option = parser.add_argument
     option("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     option("--factor", type=float, default=3, help="offered load, as a multiple of capacity")
-    option("--clients", type=int, default=64, help="independent clients")
-    option("--client-timeout", type=float, default=5, help="in seconds")
+    option("--clients", type=int, default=64, help="number of independent clients")
+    option("--client-timeout", type=float, default=5, help="client timeout, in seconds")
 
 
 def measure(run: Run) -> Iterator[Row]:

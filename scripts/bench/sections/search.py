@@ -173,9 +173,19 @@ def cost_rows(run: Run, url: str, conversations: list[Conversation]) -> Iterator
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     option = parser.add_argument
-    option("--locomo", type=Path, required=True, help="the data set")
-    option("--embeddings", type=Path, help="a cache of vectors; without it, only keyword recall")
-    option("--memories", type=int, nargs="*", default=[10_000, 100_000], help="sizes to time")
+    option("--locomo", type=Path, required=True, help="path of the LoCoMo data set")
+    option(
+        "--embeddings",
+        type=Path,
+        help="embedding cache; without it, only keyword search is measured",
+    )
+    option(
+        "--memories",
+        type=int,
+        nargs="*",
+        default=[10_000, 100_000],
+        help="numbers of memories to benchmark",
+    )
 
 
 def measure(run: Run) -> Iterator[Row]:

@@ -312,7 +312,9 @@ def _idle(duration_s: float) -> None:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--abuses", nargs="+", choices=ABUSES, default=list(ABUSES))
-    parser.add_argument("--forwarded", action="store_true", help="the abuser calls a follower")
+    parser.add_argument(
+        "--forwarded", action="store_true", help="connect the abusive client to a follower"
+    )
 
 
 def measure(run: Run) -> Iterator[Row]:

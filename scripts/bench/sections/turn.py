@@ -20,7 +20,9 @@ CONCURRENCY: Final = 64
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--baseline", default=TARGET_BASELINE, help="turn: the older commit")
+    parser.add_argument(
+        "--baseline", default=TARGET_BASELINE, help="turn: git commit to compare with"
+    )
 
 
 def _sample_busy(load: Load, server: Server, turns: int) -> dict[str, float]:

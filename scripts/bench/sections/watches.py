@@ -19,7 +19,7 @@ COMMITS_PER_S: Final = 10
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--watches", type=int, help="default: 5,000")
+    parser.add_argument("--watches", type=int, help="number of idle watches (default: 5,000)")
 
 
 def _sample(writer: Statehouse, pids: list[int], duration_s: float) -> dict[str, float]:

@@ -30,10 +30,17 @@ _SMALL_FRACTION: Final = 1000
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     option = parser.add_argument_group("capacity").add_argument
     option("--gigabytes", type=float, help="size of the store (default: 20; with --quick, 0.2)")
-    option("--store", type=Path, metavar="DIRECTORY", help="keep the store here, or reuse it")
-    option("--phases", nargs="+", choices=PHASES, help="default: those without saved results")
+    option(
+        "--store", type=Path, metavar="DIRECTORY", help="directory to keep or reuse the store in"
+    )
+    option(
+        "--phases",
+        nargs="+",
+        choices=PHASES,
+        help="phases to run (default: those without saved results)",
+    )
     option("--readers", type=int, help="concurrent readers (default: 1000; with --quick, 100)")
-    option("--cache-size-mib", type=int, help="the node's setting (default: the node's default)")
+    option("--cache-size-mib", type=int, help="block cache size (default: the node's default)")
 
 
 def measure(run: Run) -> Iterator[Row]:
