@@ -158,16 +158,16 @@ class Model:
         return self.writer.submit(renewal), None
 
     def _expire(self, selection):
-        preconditions = [
+        expirations = [
             self.expirations,
             self.expirations[-1:],
             self.expirations[::2],
             self.expirations[-2:] * 2,
         ][selection]
-        if not preconditions:
+        if not expirations:
             return self._committed()
         before = len(self.values) + len(self.held)
-        for expiration in preconditions:
+        for expiration in expirations:
             (_, agent, name), number = names(expiration.key), expiration.number
             if name.startswith(system_records.LEASE):
                 held = self.held.get((agent, name.removeprefix(system_records.LEASE)))
@@ -178,7 +178,7 @@ class Model:
                 if value is not None and value.due_us == number <= self.time_us:
                     del self.values[agent, name]
         self.commit_ts += len(self.values) + len(self.held) < before
-        return codec.encode_submission(Submission(0, 0, b"", "", tuple(preconditions))), None
+        return codec.encode_submission(Submission(0, 0, b"", "", tuple(expirations))), None
 
     def _fork(self, parent):
         name = AGENTS[parent == AGENTS[0]]

@@ -212,7 +212,7 @@ class Events:
 
     def select(
         self,
-        walk: Iterable[bytes],
+        event_rows: Iterable[bytes],
         scope: Scope,
         *,
         with_proof: bool,
@@ -225,7 +225,7 @@ class Events:
         buffered. If `complete` is a commit_ts range, trimmed history in it raises RequestError;
         otherwise trimmed events are skipped.
         """
-        matches = self._matches(walk, scope)
+        matches = self._matches(event_rows, scope)
         for batch in with_values(self._rows, matches, read_ahead):
             if batch is None:
                 yield None
@@ -254,11 +254,11 @@ class Events:
         if any(value is TRIMMED_VALUE for event in events for value in event.values):
             raise trimmed_events(watermark + 1)
 
-    def _matches(self, walk: Iterable[bytes], scope: Scope) -> Iterator[Match | None]:
+    def _matches(self, event_rows: Iterable[bytes], scope: Scope) -> Iterator[Match | None]:
         yield_point = YieldPoint()
         decode, operations_of = codec.decode_event, scope.operation_filter()
         is_unrestricted = scope.is_unrestricted
-        for row in walk:
+        for row in event_rows:
             body = decode(row)
             operations = operations_of(body)
             if operations or is_unrestricted:
@@ -269,8 +269,8 @@ class Events:
 
     def scan_all(self, first: int, last: int, newest_first: bool = False) -> Iterator[bytes]:
         """Yields the event rows from first to last, inclusive, skipping trimmed events."""
-        walk = self._backward(first, last) if newest_first else self.chain_rows(first, last)
-        for _, row in walk:
+        event_rows = self._backward(first, last) if newest_first else self.chain_rows(first, last)
+        for _, row in event_rows:
             if not is_compacted_range(row):
                 yield row
 
@@ -320,14 +320,14 @@ class Events:
         In ascending order, where nearly all events are the agent's, it also yields the few others
         between them: a scan is cheaper there than individual lookups.
         """
-        numbers = self.of_agent(segments, first, last, newest_first)
+        commits = self.of_agent(segments, first, last, newest_first)
         if newest_first:
-            yield from rows_of(self._rows, numbers, newest_first=True)
+            yield from rows_of(self._rows, commits, newest_first=True)
             return
         window, after = _SAMPLE, 0
-        while sample := list(islice(numbers, _SAMPLE)):
+        while sample := list(islice(commits, _SAMPLE)):
             if len(sample) < _SAMPLE or sample[-1] - sample[0] >= _DENSE_COMMITS:
-                sparse = chain(sample, islice(numbers, _WINDOW_MAX - _SAMPLE))
+                sparse = chain(sample, islice(commits, _WINDOW_MAX - _SAMPLE))
                 yield from rows_of(self._rows, sparse, newest_first=False)
                 continue
             # The end of a dense run is unknown, so double the window while it continues.
@@ -336,7 +336,7 @@ class Events:
             window = min(2 * window, _WINDOW_MAX)
             after = min(sample[0] + window - 1, last)
             yield from self.scan_all(sample[0], after)
-            numbers = self.of_agent(segments, after + 1, last)
+            commits = self.of_agent(segments, after + 1, last)
 
     def walk_prefix(
         self,
@@ -350,15 +350,15 @@ class Events:
 
         If such keys have fewer versions than the agent has events, it finds events by the versions.
         """
-        numbers = None
+        commits = None
         if last - first >= _FEW_COMMITS:
             events = islice(self.of_agent(segments, first, last), _PREFIX_VERSIONS_MAX)
-            numbers = self._commits_under(segments, prefix, events)
+            commits = self._commits_under(segments, prefix, events)
         # Check after reading, because trimming runs concurrently.
-        if numbers is None or self._has_trimmed(segments, first):
+        if commits is None or self._has_trimmed(segments, first):
             yield from self.walk_agent(segments, first, last, newest_first)
             return
-        in_range = sorted((n for n in numbers if first <= n <= last), reverse=newest_first)
+        in_range = sorted((n for n in commits if first <= n <= last), reverse=newest_first)
         yield from rows_of(self._rows, in_range, newest_first=newest_first)
 
     def _has_trimmed(self, segments: Sequence[LineageSegment], first: int) -> bool:
@@ -370,7 +370,7 @@ class Events:
     ) -> set[int] | None:
         """Returns the commits of the keys with a prefix; None if versions outnumber `events`."""
         prefixes = [escaped(prefix), *map(terminated, system_records.NEVER_TRIMMED)]
-        numbers, size_bytes = set(), 0
+        commits, size_bytes = set(), 0
         for segment, name in product(segments, prefixes):
             start = segment.agent + name
             for key, row in self._rows.forward(Table.RECORDS, start, start):
@@ -379,8 +379,8 @@ class Events:
                     return None
                 commit_ts = decode_record_suffix(key)[0]
                 if segment.since < commit_ts <= segment.through:
-                    numbers.add(commit_ts)
-        return numbers
+                    commits.add(commit_ts)
+        return commits
 
     def walk_fork(
         self,
@@ -414,15 +414,15 @@ class Events:
     ) -> Iterator[bytes]:
         """Yields the rows of a run's events that write to the namespace."""
         run = run_key(namespace, run_id)
-        numbers = self._indexed(Table.RUNS, run, first, last, newest_first)
-        return rows_of(self._rows, numbers, newest_first=newest_first)
+        commits = self._indexed(Table.RUNS, run, first, last, newest_first)
+        return rows_of(self._rows, commits, newest_first=newest_first)
 
     def walk_caused(
         self, cause: int, first: int, last: int, newest_first: bool = False
     ) -> Iterator[bytes]:
         """Yields the rows of the events that name the cause."""
-        numbers = self._indexed(Table.CAUSES, u64(cause), first, last, newest_first)
-        return rows_of(self._rows, numbers, newest_first=newest_first)
+        commits = self._indexed(Table.CAUSES, u64(cause), first, last, newest_first)
+        return rows_of(self._rows, commits, newest_first=newest_first)
 
     def _indexed(
         self, table: Table, prefix: bytes, first: int, last: int, newest_first: bool
@@ -442,7 +442,7 @@ class Events:
     def _events(
         self, matches: Sequence[Match], prefetched: Sequence[bytes | None], with_proof: bool
     ) -> Iterator[Event]:
-        end, before, previous = 0, 0, GENESIS
+        end, previous_ts, previous_hash = 0, 0, GENESIS
         read_all = None not in prefetched
         for row, body, operations in matches:
             begin, end = end, end + len(operations)
@@ -457,15 +457,17 @@ class Events:
                 yield Event(body, operations, values, chain_hash)
                 continue
             gap = _NO_GAP
-            if before != commit_ts - 1:
+            if previous_ts != commit_ts - 1:
                 compacted = compacted_range_at(self._rows, commit_ts)
-                previous = compacted.previous_hash if compacted else self.hash_at(commit_ts - 1)
+                previous_hash = (
+                    compacted.previous_hash if compacted else self.hash_at(commit_ts - 1)
+                )
                 compacted = compacted_range_at(self._rows, commit_ts - 1) if commit_ts > 1 else None
                 gap = (compacted.first, compacted.previous_hash) if compacted else _NO_GAP
             salts = [salt_of(self._rows, operation, commit_ts) for operation in operations]
-            proof = previous, row[HASH_BYTES:], salts
+            proof = previous_hash, row[HASH_BYTES:], salts
             yield Event(body, operations, values, chain_hash, *proof, trimmed_before=gap)
-            before, previous = commit_ts, chain_hash
+            previous_ts, previous_hash = commit_ts, chain_hash
 
 
 def _next_after(key: bytes, row: bytes, expected: int) -> int:

@@ -78,7 +78,7 @@ class StateStore:
         self._now_us = now_us
         self._closed = False
         self._prepared = False
-        self._swap = Lock()
+        self._swap_lock = Lock()
         self._on_failure: Callable[[StoreFailedError], None] = lambda failure: None
         self._clock_lead_us: Callable[[], int] = lambda: 0
         self._on_leases: Callable[[list[LeaseChange]], None] = lambda changes: None
@@ -126,7 +126,7 @@ class StateStore:
 
     def view(self) -> StateView:
         """Returns a view of the applied state; close it."""
-        with self._swap:
+        with self._swap_lock:
             database, head = self._database, self._state.head
             caches = self._tombstone_cache, self._verified
             database.retain()
@@ -156,7 +156,7 @@ class StateStore:
     @contextmanager
     def _retained(self) -> Iterator[Database]:
         """The database in use; it stays open even if a snapshot replaces it."""
-        with self._swap:
+        with self._swap_lock:
             database = self._database
             database.retain()
         try:
@@ -355,7 +355,7 @@ class StateStore:
         database.sync()
         self._directory.switch(state.index)
         database.on_failure(self._on_failure)
-        with self._swap:
+        with self._swap_lock:
             old, self._database = self._database, database
             self._engine_view = EngineView(database, state.head)
             self._tombstone_cache = TombstoneRangeCache(state.head.commit_ts)

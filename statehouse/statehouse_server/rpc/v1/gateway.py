@@ -317,12 +317,12 @@ def _commit_request(staged: Staged) -> state_pb2.CommitRequest:
 
 
 def _operation(operation: Operation) -> state_pb2.Operation:
-    write = operation.kind == Kind.JSON
+    is_write = operation.kind == Kind.JSON
     return state_pb2.Operation(
         namespace=operation.namespace,
         agent_id=operation.agent_id,
         key=operation.key,
-        value=common_pb2.Value(json=operation.value) if write else None,
+        value=common_pb2.Value(json=operation.value) if is_write else None,
     )
 
 
