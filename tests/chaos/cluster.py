@@ -80,7 +80,7 @@ class Node:
         return self.directory / "clock"
 
     @property
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         return self.process is not None and self.process.poll() is None
 
 
@@ -197,7 +197,7 @@ class Cluster:
     def restart_crashed_nodes(self) -> None:
         """Record unexpected exits as violations and restart those nodes."""
         for node in self.nodes.values():
-            if node.process is not None and not node.runs and not node.may_exit:
+            if node.process is not None and not node.is_running and not node.may_exit:
                 code = node.process.returncode
                 self._record_exit(node)
                 self.violations.append(f"{node.name} exited unexpectedly with code {code}")
@@ -243,7 +243,7 @@ class Cluster:
 
     def status(self, node: Node) -> NodeStatus | None:
         """Return the node's status, or None if it does not respond."""
-        if not node.runs or node.paused or not is_listening(node.client_address):
+        if not node.is_running or node.paused or not is_listening(node.client_address):
             return None
         with Statehouse(node.client_address, timeout=STATUS_TIMEOUT_S) as client:
             try:

@@ -45,13 +45,13 @@ class CorruptFile(Fault):
 
         def serves_or_exited() -> bool:
             status = cluster.status(node)
-            return not node.runs or (status is not None and status.lifecycle == "serving")
+            return not node.is_running or (status is not None and status.lifecycle == "serving")
 
         cluster.wait_until(
             serves_or_exited, f"{node.name} neither serves nor exits", START_OR_EXIT_TIMEOUT_S
         )
         time.sleep(SERVE_CORRUPT_S)
-        if node.runs:
+        if node.is_running:
             cluster.kill(node)
         else:
             cluster.wait_exited(node, (EXIT_STARTUP_ERROR, EXIT_FAULT), 0)

@@ -42,12 +42,12 @@ class FullDisk(Fault):
         (node.data / "filler").unlink()
         # The node may have just hit the full disk and be about to exit.
         cluster.wait_until(
-            lambda: not node.runs or cluster.status(node) is not None,
+            lambda: not node.is_running or cluster.status(node) is not None,
             f"{node.name} neither responds nor exits",
             START_TIMEOUT_S,
         )
         node.may_exit = False
-        if not node.runs:
+        if not node.is_running:
             cluster.wait_exited(node, (EXIT_FAULT,), 0)
             cluster.start(node)
 

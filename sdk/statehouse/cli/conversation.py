@@ -68,8 +68,8 @@ class EventFormatter:
         lines = step_lines(
             self._without_repeats(step), None if self._verbose else SUMMARY_WIDTH_MAX
         )
-        # A LangGraph step appears in two commits, so it is identified by its id alone. A session
-        # item also needs the commit_ts: its later removal has the same id, and must be shown.
+        # A LangGraph step appears in two commits, so it is identified by its id alone. A step
+        # without a resume point may be the removal of a session item, which has that item's id.
         identity = step.id, "" if step.resume else str(step.commit_ts)
         if identity in self._shown:
             return []

@@ -57,6 +57,7 @@ class Checkpoint:
     versions_seen: dict[str, Any] = field(default_factory=dict)
     metadata: dict[str, Any] = field(default_factory=dict)
     loss: Placeholder | None = None
+    """Why the checkpoint cannot be read: it is erased, trimmed or malformed."""
     whole: dict[str, Any] | Placeholder | None = None
     """The values of an imported checkpoint that is stored as one value, once they are read."""
 

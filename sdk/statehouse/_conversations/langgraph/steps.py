@@ -94,13 +94,13 @@ async def _read_tasks(reader: GraphReader, checkpoint: Checkpoint) -> Transition
 
 
 async def _changed_state(
-    reader: GraphReader, parent: Checkpoint | None, child: Checkpoint, messages: str
+    reader: GraphReader, parent: Checkpoint | None, child: Checkpoint, messages_channel: str
 ) -> dict[str, Any]:
     before = parent.versions if parent else {}
     names = [
         name
         for name, version in child.versions.items()
-        if version != before.get(name) and name != messages and is_state(name, child)
+        if version != before.get(name) and name != messages_channel and is_state(name, child)
     ]
     values = await reader.values([(child, name) for name in names])
     return {name: value for name, value in zip(names, values, strict=True) if value is not None}
