@@ -53,7 +53,7 @@ class Run:
         self.counts = Counter()
         self.weights = {
             self.write: 40,
-            self.act: 4,
+            self.append_create_increment: 4,
             self.fork: 4,
             self.merge: 8,
             self.roll_back: 2,
@@ -92,7 +92,7 @@ class Run:
                     ttl = 3600 if self.random.random() < 0.2 else None
                     tx.put(agent, key, embedder.embed(value) if embedder else value, ttl=ttl)
 
-    def act(self, agent):
+    def append_create_increment(self, agent):
         with self.writer.begin_transaction() as tx:
             tx.append(agent, "m/log/", EMBEDDER.embed(self.text()), ttl=3600)
             tx.create(agent, self.random.choice(KEYS), EMBEDDER.embed(self.text()))

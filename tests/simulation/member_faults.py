@@ -36,7 +36,7 @@ class MemberFaults:
         self._random = world.random
         self._targets = targets
         self._learner_name: str | None = None
-        self._copied: tuple[SimulatedNode, SimulatedDisk, Configuration] | None = None
+        self._disk_copy: tuple[SimulatedNode, SimulatedDisk, Configuration] | None = None
         self._copies = 0
         self._moves = 0
         self._former: dict[str, tuple[str, SimulatedDisk]] = {}
@@ -58,6 +58,7 @@ class MemberFaults:
         }
 
     def _add(self, *, seeded: bool) -> None:
+        """Add a member. If `seeded`, it first catches up as a learner."""
         leader = self._targets.leader()
         if leader is None or leader.raft is None or self._learner_name is not None:
             return
@@ -230,22 +231,22 @@ class MemberFaults:
         leader = self._targets.leader()
         if leader is None or leader.raft is None or self._world.options.rocksdb:
             return
-        if self._copied is None:
+        if self._disk_copy is None:
             node = self._world.node_of(self._random.choice(leader.raft.configuration().members))
             if node is not None and node.is_up:
                 node.kill()
                 copied_configuration = node.components.raft.configuration()
-                self._copied = node, node.disk.copy_to(node), copied_configuration
+                self._disk_copy = node, node.disk.copy_to(node), copied_configuration
                 self._world.restart_later(node)
             return
-        node, copy, copied_configuration = self._copied
+        node, copy, copied_configuration = self._disk_copy
         members = leader.raft.configuration().members
         if node.uuid != copy.uuid:
-            self._copied = None
+            self._disk_copy = None
         elif _needs_current_member(
             copied_configuration, members, node
         ) and self._all_can_detect_rollback(leader.raft, node, copy):
-            self._copied = None
+            self._disk_copy = None
             self._world.cover("disk rolled back")
             self._world.lost_uuids.add(node.uuid)
             copy.detected_by = {member.uuid for member in members}

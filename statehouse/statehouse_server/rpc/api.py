@@ -79,7 +79,7 @@ async def every(interval_s: float, sweep: Callable[[], None]) -> None:
     """Call `sweep` periodically, until cancelled."""
     while True:
         await asyncio.sleep(interval_s)
-        # Listing the file descriptors needs a free one. Try again next time.
+        # A sweep that lists sockets fails if no file descriptor is free. Retry next time.
         with contextlib.suppress(OSError):
             sweep()
 

@@ -46,11 +46,11 @@ from statehouse_server.storage.table_rows import (
 )
 
 # An event may take megabytes, so batches are small. After a large row, the batch size is 1.
-_BATCH_ROWS = 6
-_SMALL_ROWS = 64
+_LARGE_TABLE_BATCH_ROWS = 6
+_BATCH_ROWS_MAX = 64
 _LARGE_TABLES = (Table.EVENTS, Table.RECORDS)
 _LARGE_ROW_BYTES = 16 * 1024
-_PURGE_BYTES = 1024 * 1024  # Even a tiny flush stops the node if it does not fit.
+_PURGE_FREE_BYTES_MIN = 1024 * 1024  # Even a tiny flush stops the node if it does not fit.
 _FLUSHING = "rocksdb.num-immutable-mem-table"
 # Line formats of the property rocksdb.sstables. `live_files` does not report a file's table.
 _LEVEL_LINE = re.compile(r"--- level (\d+) ---.*")
@@ -246,7 +246,7 @@ class Database:
         """
         if self._property(self._db, "obsolete-sst-files-size") == "0":
             return
-        if shutil.disk_usage(self.path).free < _PURGE_BYTES:
+        if shutil.disk_usage(self.path).free < _PURGE_FREE_BYTES_MIN:
             return
         with self._failing_to("write"):
             self._db.delete(b"")
@@ -310,7 +310,7 @@ class Database:
             raw_iterator = self._tables[table].iter()
             rows: Any = self._tables[table].items(from_key=start)
             count = 1
-            batch_rows = _BATCH_ROWS if table in _LARGE_TABLES else _SMALL_ROWS
+            batch_rows = _LARGE_TABLE_BATCH_ROWS if table in _LARGE_TABLES else _BATCH_ROWS_MAX
             while batch := list(islice(rows, count)):
                 if not batch[-1][0].startswith(prefix):
                     if batch := [row for row in batch if row[0].startswith(prefix)]:

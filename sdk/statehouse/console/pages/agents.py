@@ -13,7 +13,7 @@ from statehouse._conversations.decoders import is_framework_key
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
 
-ROWS: Final = 40
+ROWS_PER_PAGE: Final = 40
 HOURS: Final = 12
 COLUMNS: Final = 72
 PREVIEW_STEPS: Final = 8
@@ -41,7 +41,7 @@ async def show(context: RequestContext) -> Response:
     """Render one page of agents."""
     view = await context.view()
     prefix = context.text("prefix")
-    page = await view.recent_agents(prefix, context.number("before"), ROWS, "/")
+    page = await view.recent_agents(prefix, context.number("before"), ROWS_PER_PAGE, "/")
     rows = await asyncio.gather(*(_row(view, context, agent) for agent in page.agents))
     namespaces = await context.console.client.list_namespaces(stale=True)
     return context.page(

@@ -19,7 +19,7 @@ from statehouse.console.transcript import (
     read_transcript,
 )
 
-MEMORIES: Final = 8
+MEMORIES_SHOWN: Final = 8
 """Maximum number of reads, and of writes, that are shown with their values."""
 OTHER_KEYS: Final = 12
 
@@ -128,7 +128,7 @@ def _parallel_steps(steps: Sequence[Step], selected: Step) -> set[str]:
 
 
 async def _memories(view: NamespaceView, entries: list[Access]) -> list[tuple[Access, Memory]]:
-    page = entries[:MEMORIES]
+    page = entries[:MEMORIES_SHOWN]
     memories = await asyncio.gather(
         *(read_memory(view, access.target, with_origin=not access.is_write) for access in page)
     )

@@ -8,14 +8,14 @@ from statehouse import AgentCommit, Read
 from statehouse.console.memory import read_memory
 from statehouse.console.request_context import RequestContext
 
-READERS: Final = 100
+READERS_PER_PAGE: Final = 100
 
 
 async def show(context: RequestContext) -> Response:
     """Render one page of readers, grouped by thread, in the order of their first read."""
     agent_id, key, view = context.text("id"), context.text("key"), await context.view()
     after = context.number("after") or 0
-    impact = await view.impact(agent_id, key, context.number("version"), after, READERS)
+    impact = await view.impact(agent_id, key, context.number("version"), after, READERS_PER_PAGE)
     memory = await read_memory(
         view, Read(view.namespace, agent_id, key, impact.version, impact.commit_ts)
     )

@@ -6,7 +6,7 @@ from starlette.responses import Response
 
 from statehouse.console.request_context import RequestContext
 
-ROWS: Final = 100
+ROWS_PER_PAGE: Final = 100
 
 
 async def show(context: RequestContext) -> Response:
@@ -16,8 +16,10 @@ async def show(context: RequestContext) -> Response:
         namespace=context.namespace,
         prefix=prefix,
         after=context.text("after"),
-        limit=ROWS + 1,
+        limit=ROWS_PER_PAGE + 1,
         removed=True,
         stale=True,
     )
-    return context.page("removed.html", names=names[:ROWS], more=len(names) > ROWS, prefix=prefix)
+    return context.page(
+        "removed.html", names=names[:ROWS_PER_PAGE], more=len(names) > ROWS_PER_PAGE, prefix=prefix
+    )

@@ -23,9 +23,9 @@ from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
 from statehouse.console.transcript import last_text
 
-AGENTS: Final = 20
+AGENTS_PER_PAGE: Final = 20
 """The number of agents whose conversations one page reads."""
-PATHS: Final = 10
+CONVERSATIONS_MAX: Final = 10
 """The number of conversations that are read from an agent that has no main one."""
 RECENT_STEPS: Final = 40
 THREAD_STEPS: Final = 400
@@ -90,7 +90,7 @@ async def _of_thread(context: RequestContext, view: NamespaceView) -> Listing:
 async def _of_namespace(context: RequestContext, view: NamespaceView) -> Listing:
     prefix, before = context.text("prefix"), context.number("before")
     recent_runs, recent_agents = await asyncio.gather(
-        view.recent_runs(prefix, before), view.recent_agents(prefix, before, AGENTS)
+        view.recent_runs(prefix, before), view.recent_agents(prefix, before, AGENTS_PER_PAGE)
     )
     # Both lists are ordered by their last commit. The page ends where the shorter one does.
     end = max(recent_runs.next or 0, recent_agents.next or 0)
@@ -121,10 +121,10 @@ async def _conversations(
     paths = await view.list_conversations(agent.agent_id)
     paths = [""] if "" in paths else paths
     pages = []
-    for path in paths[:PATHS]:
+    for path in paths[:CONVERSATIONS_MAX]:
         with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
             pages.append(await view.conversation(agent.agent_id, None, path, RECENT_STEPS))
-    return pages, [(agent.agent_id, path) for path in paths[PATHS:]]
+    return pages, [(agent.agent_id, path) for path in paths[CONVERSATIONS_MAX:]]
 
 
 def _conversation_row(context: RequestContext, page: Conversation, run: ConversationRun) -> Row:

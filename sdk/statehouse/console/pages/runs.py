@@ -21,7 +21,7 @@ from statehouse._conversations.content import as_time
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
 
-EVENTS: Final = 200
+EVENTS_MAX: Final = 200
 LANES_MAX: Final = 12
 LOG_RUNS_MAX: Final = 8
 """Maximum number of runs whose calls are drawn on an agent's timeline."""
@@ -102,7 +102,7 @@ async def show(context: RequestContext) -> Response:
         others = [event for event in events if set(_lanes([event])).isdisjoint(forks)]
         unforked = [] if is_fork else others
         events = unforked or await view.events(
-            agents[0], run_id=run_id, last=EVENTS, preview_bytes=0
+            agents[0], run_id=run_id, last=EVENTS_MAX, preview_bytes=0
         )
     per_agent = await asyncio.gather(*(_calls(view, agent_id, run_id) for agent_id in agents))
     calls = [call for agent_calls in per_agent for call in agent_calls]
@@ -112,7 +112,7 @@ async def show(context: RequestContext) -> Response:
         calls=calls,
         events=events[::-1],
         forks=[agent_id for agent_id in forks if agent_id not in agents],
-        is_truncated=len(events) == EVENTS,
+        is_truncated=len(events) == EVENTS_MAX,
         lanes=list(_lanes(events).items())[:LANES_MAX],
         origin=runs[agents[0]]["forked_from"] if is_fork else None,
         run_id=run_id,
@@ -169,7 +169,7 @@ def _run_key(run_id: str) -> str:
 
 async def _events(view: NamespaceView, run_id: str) -> list[ReplayEvent]:
     """Return the run's last commits in the agents that the user may read."""
-    options: dict[str, Any] = {"run_id": run_id, "last": EVENTS, "preview_bytes": 0}
+    options: dict[str, Any] = {"run_id": run_id, "last": EVENTS_MAX, "preview_bytes": 0}
     try:
         return await view.events("", **options)
     except PermissionDeniedError:

@@ -15,7 +15,7 @@ from statehouse import FieldChange, NotFoundError, Operation, ReplayEvent, json_
 from statehouse.console.queries import Input, key_group_of
 from statehouse.console.request_context import RequestContext
 
-ROWS: Final = 14
+ROWS_PER_PAGE: Final = 14
 EVENTS_SEARCHED: Final = 100
 COLUMNS_MAX: Final = 8
 SKIPPED_COMMITS_MAX: Final = 10
@@ -44,7 +44,7 @@ async def show(context: RequestContext) -> Response:
         and (
             outcomes := [operation for operation in _written(event) if _is_in(operation.key, name)]
         )
-    ][-ROWS:]
+    ][-ROWS_PER_PAGE:]
     inputs = await asyncio.gather(*(view.inputs(event) for event, _ in similar))
     table = rows([(*pair, reads) for pair, reads in zip(similar, inputs, strict=True)])
     return context.page(
@@ -53,7 +53,7 @@ async def show(context: RequestContext) -> Response:
         at=at,
         columns=columns(table)[:COLUMNS_MAX],
         name=name,
-        older=similar[0][0].commit_ts - 1 if len(similar) == ROWS else None,
+        older=similar[0][0].commit_ts - 1 if len(similar) == ROWS_PER_PAGE else None,
         rows=table[::-1],
     )
 

@@ -1,4 +1,4 @@
-"""Finds the checkpoints of `list`, in one thread or in all of them."""
+"""Finds the checkpoints that the saver's `list` method returns, in one thread or in all of them."""
 
 import heapq
 from collections.abc import Iterator, Mapping
@@ -32,7 +32,7 @@ Position = tuple[str, str]
 
 @dataclass(frozen=True)
 class _Threads(Source):
-    """The range of each thread's checkpoint ids, for each combination of some metadata fields."""
+    """Indexes each thread's oldest and newest checkpoint id, grouped by the metadata `fields`."""
 
     fields: tuple[str, ...]
     codec: Codec = field(compare=False)
@@ -74,11 +74,16 @@ class _Listing:
     """Collects the newest matching checkpoints of one or more threads."""
 
     def __init__(
-        self, codec: Codec, names: Mapping[str, Any], filter: Any, before: Any, limit: int | None
+        self,
+        codec: Codec,
+        configurable: Mapping[str, Any],
+        filter: Any,
+        before: Any,
+        limit: int | None,
     ) -> None:
         self._codec = codec
-        self._ns = names.get("checkpoint_ns")
-        self._requested_id = names.get("checkpoint_id")
+        self._ns = configurable.get("checkpoint_ns")
+        self._requested_id = configurable.get("checkpoint_id")
         self._filter = filter or {}
         self._until = get_checkpoint_id(before) if before else None
         self._limit = limit
@@ -179,10 +184,10 @@ async def find(
     limit: int | None,
 ) -> list[Match]:
     """Find the matching checkpoints, newest first."""
-    names = config["configurable"] if config else {}
-    listing = _Listing(codec, names, filter, before, limit)
+    configurable = config["configurable"] if config else {}
+    listing = _Listing(codec, configurable, filter, before, limit)
     # A missing thread id means all threads. An empty one does not.
-    if (thread_id := names.get("thread_id")) is None:
+    if (thread_id := configurable.get("thread_id")) is None:
         await listing.search_all_threads(client, indexes)
     else:
         await listing.search(client, [fit_name(str(thread_id))])

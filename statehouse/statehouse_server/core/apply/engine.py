@@ -73,12 +73,12 @@ class Engine:
         head = view.head()
         self._view = view
         self._level = head.level
-        self._claims = head.claims
-        self._erasures = head.erasures
-        self._erased = head.erased
+        self._claim_count = head.claims
+        self._erasure_count = head.erasures
+        self._last_erasure = head.erased
         self._erasing: set[bytes] = set()
         """Agents whose erasure started in this batch."""
-        self._trimmed = head.trimmed
+        self._trimmed_through = head.trimmed
         self.trimmed_bytes = 0
         """Estimated uncompressed size of the rows trimmed in this batch."""
         self._sweep: Sweep | None = None
@@ -105,14 +105,14 @@ class Engine:
         self._level = max(self._level, body.level)
         time_us = commits.begin_entry(body, self._level)
         before = commits.commit_ts
-        is_trimming = body.trims and not self._erasures
+        is_trimming = body.trims and not self._erasure_count
         entries_max = limits.TRIM_RESULT_EXPIRY_ENTRIES_MAX if is_trimming else _EXPIRY_ENTRIES_MAX
         sessions.expire(time_us, before, entries_max)
         results = [self._submit(encoded, time_us, index) for encoded in body.submissions]
         commits.end_entry(before)
-        if body.erases and self._erasures:
+        if body.erases and self._erasure_count:
             self._erase(index)
-        elif is_trimming and not self._erasures:
+        elif is_trimming and not self._erasure_count:
             self._trim(time_us)
         sessions.end_entry(index, time_us, commits.commit_ts)
         return results
@@ -136,13 +136,13 @@ class Engine:
             sessions_floor=sessions.floor,
             results_from=sessions.results_from,
             level=self._level,
-            claims=self._claims,
+            claims=self._claim_count,
             removals=commits.removals,
-            erasures=self._erasures,
-            erased=self._erased,
+            erasures=self._erasure_count,
+            erased=self._last_erasure,
             version=commits.version,
             rules=commits.rules,
-            trimmed=self._trimmed,
+            trimmed=self._trimmed_through,
             access=commits.access,
         )
         return Effects(puts, deletes, head, commits.written, live, leases)
@@ -181,7 +181,7 @@ class Engine:
             return stored_result
         if stored_result is not None:
             return self._repeat_result(stored_result, submission, transaction)
-        if self._erasures:
+        if self._erasure_count:
             erasing_agent = self._erased_agent(transaction)
             if erasing_agent:
                 # No result is stored, so the client can retry with the same op id.
@@ -222,14 +222,14 @@ class Engine:
             )
         if transaction.ranges and rejected is None:
             rejected = self._ranges.check(transaction.ranges, index)
-        if self._claims and rejected is None:
+        if self._claim_count and rejected is None:
             rejected = preconditions.check_owner(transaction, commits)
         causes = transaction.metadata.caused_by
         if causes and rejected is None:
             rejected = preconditions.check_causes(causes, commits.commit_ts)
         if has_system and rejected is None:
             rejected = check_system_records(transaction, commits, self._pins)
-        if has_system and rejected is None and self._erased[0]:
+        if has_system and rejected is None and self._last_erasure[0]:
             rejected = self._ranges.check_merge(transaction)
         return rejected
 
@@ -304,7 +304,7 @@ class Engine:
             elif isinstance(system_record, system_records.Lease):
                 lease = agent + terminated(key)
                 if not system_record.name:
-                    self._claims += 1 if system_record.ttl_us else -1
+                    self._claim_count += 1 if system_record.ttl_us else -1
                 if system_record.ttl_us:
                     self._timers.renew_lease(lease, index, system_record.ttl_us, owner)
                 else:
@@ -322,7 +322,9 @@ class Engine:
         """Removes an agent with all its keys and leases, in constant time."""
         commits = self._commits
         agent = agent_key(operation.namespace, operation.agent_id)
-        self._claims -= self._commits.holds_value(agent, agent + terminated(system_records.LEASE))
+        self._claim_count -= self._commits.holds_value(
+            agent, agent + terminated(system_records.LEASE)
+        )
         commits.end_agent(agent)
 
     # -- Erasures
@@ -334,7 +336,7 @@ class Engine:
             job = new_job(agent, system_record, result.commit_ts, result.committed_at_us)
             self._commits.puts.append(job)
             self._erasing.add(agent)
-            self._erasures += 1
+            self._erasure_count += 1
 
     def _erased_agent(self, transaction: Transaction) -> str:
         """Returns the first agent of a transaction that is being erased or has such an ancestor."""
@@ -363,8 +365,8 @@ class Engine:
         completed_ts = step.run()
         self._step_changes = step.puts, step.deletes
         if completed_ts:
-            self._erasures -= 1
-            self._erased = max(self._erased[0], completed_ts), index
+            self._erasure_count -= 1
+            self._last_erasure = max(self._last_erasure[0], completed_ts), index
 
     # -- Retention
 
@@ -379,7 +381,7 @@ class Engine:
             [(*row_key, row) for row_key, row in step.puts.items()],
             list(step.deletes),
         )
-        self._sweep, self._trimmed = step.sweep, max(self._trimmed, step.through)
+        self._sweep, self._trimmed_through = step.sweep, max(self._trimmed_through, step.through)
         self.trimmed_bytes += step.trimmed.size_bytes + step.trimmed.events * _EVENT_BYTES
 
     # -- Leases and expiry
@@ -417,7 +419,7 @@ class Engine:
             timers.end_lease(key)
             # The agent may have been removed meanwhile.
             is_held = self._commits.holds_value(agent, key)
-            self._claims -= is_held and name == system_records.LEASE
+            self._claim_count -= is_held and name == system_records.LEASE
             return is_held
         commit_ts = timers.expire(key, expiration.number, time_us)
         latest = self._commits.latest_of(agent, key)

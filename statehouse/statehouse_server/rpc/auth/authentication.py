@@ -69,7 +69,7 @@ class AccessController:
 
         Args:
             clients: How clients authenticate: CERTIFICATES or TOKENS.
-            last_commit_ts: Asks the leader for the last commit, or a later one.
+            last_commit_ts: Returns a commit_ts no older than the leader's latest at the call.
             max_stale_read_time_s: How long to serve stale reads without a leader. 0: no limit.
             owner_of: Maps certificate names to an owner, if they are not the default names.
         """

@@ -61,7 +61,7 @@ _CALL_TIME_S_MAX = limits.CALL_TIME_MS_MAX / 1000
 
 
 @dataclass(slots=True)
-class _Share:
+class _Usage:
     """What one client connection, or one user, has staged."""
 
     transactions: int = 0
@@ -74,8 +74,8 @@ class Staged:
 
     txn_id: str
     expires_at_s: float
-    share: _Share
-    user_share: _Share
+    usage: _Usage
+    user_usage: _Usage
     operations: list[Operation] = field(default_factory=list)
     bytes_staged: int = 0
     op_id: OpId | None = None
@@ -93,8 +93,8 @@ class Staging:
         self._finished: OrderedDict[str, int | None] = OrderedDict()
         """The commit_ts of each; None if it expired."""
         self.bytes_staged = 0
-        self._shares: dict[str, _Share] = {}
-        self._user_shares: dict[str, _Share] = {}
+        self._usage_by_connection: dict[str, _Usage] = {}
+        self._usage_by_user: dict[str, _Usage] = {}
 
     def __len__(self) -> int:
         return len(self._open)
@@ -105,28 +105,28 @@ class Staging:
         """Start a transaction that expires after `timeout_ms`; returns its id."""
         if timeout_ms > limits.STAGED_TIME_MS_MAX:
             raise _too_large("staged_time_ms_max", timeout_ms)
-        user_share = self._user_shares.setdefault(caller.user, _Share())
-        caller.require_within(UserLimit.OPEN_TRANSACTIONS, user_share.transactions + 1)
-        share = self._shares.get(connection) or _Share()
-        if self._is_full(share):
+        user_usage = self._usage_by_user.setdefault(caller.user, _Usage())
+        caller.require_within(UserLimit.OPEN_TRANSACTIONS, user_usage.transactions + 1)
+        usage = self._usage_by_connection.get(connection) or _Usage()
+        if self._is_full(usage):
             self.sweep(now_s)
-        if self._is_full(share):
+        if self._is_full(usage):
             raise RequestError(
                 Reason.OVERLOADED,
-                f"{len(self._open)} transactions are open on this node, {share.transactions} of "
+                f"{len(self._open)} transactions are open on this node, {usage.transactions} of "
                 "this connection; commit or abort some, or try again later",
             )
         txn_id = str(uuid.uuid4())
-        self._open[txn_id] = Staged(txn_id, now_s + timeout_ms / 1000, share, user_share)
-        user_share.transactions += 1
-        share.transactions += 1
-        self._shares[connection] = share
+        self._open[txn_id] = Staged(txn_id, now_s + timeout_ms / 1000, usage, user_usage)
+        user_usage.transactions += 1
+        usage.transactions += 1
+        self._usage_by_connection[connection] = usage
         return txn_id
 
-    def _is_full(self, share: _Share) -> bool:
+    def _is_full(self, usage: _Usage) -> bool:
         return (
             len(self._open) >= limits.OPEN_TRANSACTIONS_MAX
-            or share.transactions >= limits.CONNECTION_TRANSACTIONS_MAX
+            or usage.transactions >= limits.CONNECTION_TRANSACTIONS_MAX
         )
 
     def find(self, txn_id: str, now_s: float) -> Staged:
@@ -155,25 +155,25 @@ class Staging:
         size = _bytes_of(operation)
         if staged.bytes_staged + size > limits.TRANSACTION_BYTES_MAX:
             raise _too_large("transaction_bytes_max", staged.bytes_staged + size)
-        caller.require_within(UserLimit.STAGED_BYTES, staged.user_share.size_bytes + size)
-        if not self._has_capacity(staged.share, size):
+        caller.require_within(UserLimit.STAGED_BYTES, staged.user_usage.size_bytes + size)
+        if not self._has_capacity(staged.usage, size):
             self.sweep(now_s)
-        if not self._has_capacity(staged.share, size):
+        if not self._has_capacity(staged.usage, size):
             raise RequestError(
                 Reason.OVERLOADED,
                 f"the open transactions of this node hold {self.bytes_staged} bytes, those of this "
-                f"connection {staged.share.size_bytes}; commit or abort some, or try again later",
+                f"connection {staged.usage.size_bytes}; commit or abort some, or try again later",
             )
         staged.operations.append(operation)
         staged.bytes_staged += size
-        staged.share.size_bytes += size
-        staged.user_share.size_bytes += size
+        staged.usage.size_bytes += size
+        staged.user_usage.size_bytes += size
         self.bytes_staged += size
 
-    def _has_capacity(self, share: _Share, size_bytes: int) -> bool:
+    def _has_capacity(self, usage: _Usage, size_bytes: int) -> bool:
         return (
             self.bytes_staged + size_bytes <= limits.STAGED_BYTES_MAX
-            and share.size_bytes + size_bytes <= limits.CONNECTION_STAGED_BYTES_MAX
+            and usage.size_bytes + size_bytes <= limits.CONNECTION_STAGED_BYTES_MAX
         )
 
     def committed(self, staged: Staged, commit_ts: int) -> None:
@@ -203,7 +203,9 @@ class Staging:
         for staged in expired:
             self._end(staged, None)
             self._on_swept(staged)
-        self._shares = {name: share for name, share in self._shares.items() if share.transactions}
+        self._usage_by_connection = {
+            name: usage for name, usage in self._usage_by_connection.items() if usage.transactions
+        }
 
     def _end(self, staged: Staged, commit_ts: int | None) -> None:
         self._remove(staged)
@@ -215,9 +217,9 @@ class Staging:
         if self._open.pop(staged.txn_id, None) is None:
             return
         self.bytes_staged -= staged.bytes_staged
-        for share in (staged.share, staged.user_share):
-            share.size_bytes -= staged.bytes_staged
-            share.transactions -= 1
+        for usage in (staged.usage, staged.user_usage):
+            usage.size_bytes -= staged.bytes_staged
+            usage.transactions -= 1
 
     def _not_open(self, txn_id: str) -> RequestError:
         short_id = txn_id[:64]

@@ -39,7 +39,7 @@ VersionRef = tuple[bytes, "Latest", bytes | None]
 """The prefix of the record's key, its version, and its row if it was read."""
 
 _TOMBSTONE = Kind.TOMBSTONE.value
-# A seek costs about as much as reading this many rows.
+# Consecutive deleted keys to read before seeking past the rest, which costs about as much.
 _DELETED_MAX = 8
 
 _Candidate = tuple[bytes, int, bytes, "Latest", "LineageSegment"]
@@ -352,8 +352,8 @@ class Records:
         )
         lowest, highest = scan.bounds(own)
         first, last = (highest, lowest) if scan.reverse else (lowest, highest)
-        # No key between `live` and the current key has a value.
-        live = own + terminated(scan.after) if scan.after else first
+        # No key between `last_live_key` and the current key has a value.
+        last_live_key = own + terminated(scan.after) if scan.after else first
         start: bytes | None = b""
         deleted = 0
         while start is not None:
@@ -362,8 +362,8 @@ class Records:
                 yield name, ref
                 if ref is not None and ref[1][2] != _TOMBSTONE:
                     if deleted >= _DELETED_MAX:
-                        skipper.remember(live, own + name)
-                    deleted, since_skip, live = 0, 0, own + name
+                        skipper.remember(last_live_key, own + name)
+                    deleted, since_skip, last_live_key = 0, 0, own + name
                     continue
                 deleted += 1
                 since_skip += 1
@@ -373,7 +373,7 @@ class Records:
                         start = end[len(own) :]
                         break
         if deleted >= _DELETED_MAX:
-            skipper.remember(live, last)
+            skipper.remember(last_live_key, last)
 
     def _merged(
         self, segments: list[LineageSegment], scan: PrefixScan, start: bytes
