@@ -94,7 +94,7 @@ class _Transport:
     async def call(self, address, spec, request, timeout_s, deadline_s=0.0):
         return self._session._respond(spec.method, request)
 
-    async def stream(self, address, spec, request, timeout_s, silence=None):
+    async def stream(self, address, spec, request, timeout_s, idle_timeouts=None):
         messages = self._session._respond(spec.method, request)
         self._session._open_streams += 1
         try:

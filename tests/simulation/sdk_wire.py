@@ -42,7 +42,7 @@ class SimulatedWire:
     async def call(self, address, spec, request, timeout_s, deadline_s=0.0):
         return await Call(spec.method.name, address, request, timeout_s)
 
-    async def stream(self, address, spec, request, timeout_s, silence=None):
+    async def stream(self, address, spec, request, timeout_s, idle_timeouts=None):
         stream = await Call(spec.method.name, address, request, timeout_s)
         while (message := await Next(stream)) is not None:
             yield message

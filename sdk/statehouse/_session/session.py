@@ -43,9 +43,9 @@ from statehouse._transport.channel import (
 )
 from statehouse._transport.failure import FailedAttempt
 from statehouse._transport.framing import FIELDS
+from statehouse._transport.idle_timeouts import IdleTimeouts
 from statehouse._transport.local.transport import LocalTransport
 from statehouse._transport.shared_loop import SharedTransport
-from statehouse._transport.silence import SilenceLimits
 from statehouse.config import ClientConfig
 from statehouse.errors import (
     HistoryReplacedError,
@@ -105,7 +105,7 @@ gRPC's keepalive detects a node that is gone, but not one that has stopped respo
 WATCH_S_MAX: Final = 300.0
 """A watch is reopened within this time, so that watches spread out again after a failover."""
 
-READER_SILENCE_S: Final = 5.0
+READER_IDLE_TIMEOUT_S: Final = 5.0
 """How long a stream waits for a node that was chosen to share the load, before it tries another."""
 
 
@@ -292,10 +292,10 @@ class Session:
                 # A retry would spend the user's read quota here, and leave none for the stream.
                 may_be_short = False
             timeout_s = retry.time_left_s(time.monotonic())
-            silence = None
+            idle_timeouts = None
             if _is_load_balanced(request) and len(self._endpoints.addresses) > 1:
-                silence = SilenceLimits(_reader_timeout_s(retry), _reader_timeout_s(retry))
-            stream = self.stream(name, address, request, timeout_s, silence)
+                idle_timeouts = IdleTimeouts(_reader_timeout_s(retry), _reader_timeout_s(retry))
+            stream = self.stream(name, address, request, timeout_s, idle_timeouts)
             return [message async for message in stream]
 
         messages: list[Any] = await self.unary(
@@ -326,13 +326,13 @@ class Session:
         address: str,
         request: Any,
         timeout_s: float | None = None,
-        silence: SilenceLimits | None = None,
+        idle_timeouts: IdleTimeouts | None = None,
     ) -> AsyncGenerator[Any, None]:
         """Yield the messages of one attempt of a streaming call, which fails after `timeout_s`."""
         stale = is_stale(request)
         if stale:
             request = self._with_minimum_ts(request)
-        messages = self._transport.stream(address, _SPECS[name], request, timeout_s, silence)
+        messages = self._transport.stream(address, _SPECS[name], request, timeout_s, idle_timeouts)
         return self._track_seen(messages) if stale else messages
 
     def resume(
@@ -423,14 +423,14 @@ class Session:
 
     def _stream_timeouts(
         self, retry: RetryState, *, is_reader: bool, follow: bool
-    ) -> tuple[float, SilenceLimits | None]:
-        """Return the timeout and the silence limits for one attempt of a resumable stream."""
+    ) -> tuple[float, IdleTimeouts | None]:
+        """Return the timeout and the idle timeouts for one attempt of a resumable stream."""
         timeout_s = min(retry.time_left_s(time.monotonic()), STREAM_S_MAX)
         first_s = min(timeout_s, _reader_timeout_s(retry)) if is_reader else timeout_s
         if follow:
             later_s = min(self.timeout_s, STREAM_S_MAX)
-            return WATCH_S_MAX * self.jitter(), SilenceLimits(first_s, later_s)
-        return timeout_s, SilenceLimits(first_s, first_s) if is_reader else None
+            return WATCH_S_MAX * self.jitter(), IdleTimeouts(first_s, later_s)
+        return timeout_s, IdleTimeouts(first_s, first_s) if is_reader else None
 
     def sleep(self, wait_s: float) -> Awaitable[None]:
         return self._transport.sleep(wait_s)
@@ -715,7 +715,7 @@ def _for_leader(request: Any) -> Any:
 
 def _reader_timeout_s(retry: RetryState) -> float:
     """Return how long to wait for a node, so that there is still time to try another."""
-    return min(retry.time_left_s(time.monotonic()) / 2, READER_SILENCE_S)
+    return min(retry.time_left_s(time.monotonic()) / 2, READER_IDLE_TIMEOUT_S)
 
 
 def method_of(request: Any) -> str:

@@ -15,7 +15,7 @@ from statehouse import _certificate_expiry
 from statehouse._transport import forked_process, framing, grpc_setup, routes, status_codes
 from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse._transport.framing import ExchangeClosed, ReplyLost, TooLargeForExchange
-from statehouse._transport.silence import SilenceLimits, SilenceTimer, Timer
+from statehouse._transport.idle_timeouts import IdleTimeouts, IdleTimer, Timer
 from statehouse.config import Credentials
 from statehouse.errors import NotAuthenticatedError, StatehouseError
 from statehouse.limits import MESSAGE_BYTES_MAX
@@ -276,24 +276,30 @@ class ChannelPool(Generic[C]):
         spec: CallSpec,
         request: Any,
         timeout_s: float | None,
-        silence: SilenceLimits | None = None,
+        idle_timeouts: IdleTimeouts | None = None,
     ) -> AsyncGenerator[Any, None]:
         """Yield the messages of one attempt of a streaming call.
 
-        It times out after `timeout_s`, or if the wait for a message exceeds `silence`.
+        It times out after `timeout_s`, or if the wait for a message exceeds `idle_timeouts`.
         """
         channel = self.channel(address)
         try:
             if spec.probe or not channel.is_connected(time.monotonic()):
                 # Otherwise a connection failure would look like an unanswered stream.
-                limit_s = silence.first_s if silence else timeout_s or CONNECT_TIMEOUT_MAX_S
+                limit_s = (
+                    idle_timeouts.first_s if idle_timeouts else timeout_s or CONNECT_TIMEOUT_MAX_S
+                )
                 connect = self.connect if spec.probe else partial(self.reconnect, limit_s=limit_s)
                 channel = await connect(address, min(limit_s, self.connect_timeout_s(address)))
             start = channel.callable_of(spec.method)
             call = start(request, timeout=timeout_s, metadata=channel.metadata)
         except (ValueError, grpc.aio.UsageError) as error:
             raise self.closed_during_call(error) from None
-        timer = None if silence is None else SilenceTimer(silence, self.call_later, call.cancel)
+        timer = (
+            None
+            if idle_timeouts is None
+            else IdleTimer(idle_timeouts, self.call_later, call.cancel)
+        )
         try:
             while (message := await self.read(call)) is not None:
                 channel.used_s = time.monotonic()

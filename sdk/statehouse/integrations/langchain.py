@@ -227,7 +227,7 @@ class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
             writer: ValueWriter, secret: bytes, batch: list[Any], replaced: list[str]
         ) -> None:
             for key, value in dict(batch).items():
-                start = _entry_start(secret, key)
+                start = _entry_prefix(secret, key)
                 header = {"start": start.hex()}
                 writer.put(self._agent_id, key_of(secret, key), start + bytes(value), header=header)
             for key in replaced:
@@ -345,7 +345,8 @@ def _legacy_keys(keys: Sequence[str]) -> list[str]:
     return [key for key in keys if key and fit_name(key) == key and not key.startswith(RESERVED)]
 
 
-def _entry_start(secret: bytes, key: str) -> bytes:
+def _entry_prefix(secret: bytes, key: str) -> bytes:
+    """Return the part of an entry before its value: the secret, the key length and the key."""
     name = key.encode()
     if len(name) > _KEY_BYTES_MAX:
         raise InvalidRequestError(f"a key has {len(name)} bytes; the limit is {_KEY_BYTES_MAX}")

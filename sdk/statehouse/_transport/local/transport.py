@@ -25,8 +25,8 @@ from statehouse import _version, errors
 from statehouse._transport import after_fork, status_codes
 from statehouse._transport.channel import CallSpec
 from statehouse._transport.failure import Certainty, FailedAttempt
+from statehouse._transport.idle_timeouts import IdleTimeouts
 from statehouse._transport.local import launcher
-from statehouse._transport.silence import SilenceLimits
 from statehouse.config import ClientConfig
 from statehouse.limits import MESSAGE_BYTES_MAX
 
@@ -153,14 +153,14 @@ class LocalTransport:
         spec: CallSpec,
         request: Any,
         timeout_s: float | None,
-        silence: SilenceLimits | None = None,
+        idle_timeouts: IdleTimeouts | None = None,
     ) -> AsyncGenerator[Any, None]:
         """Yield the messages of one attempt of a streaming call, which fails after `timeout_s`.
 
-        `silence` limits the whole call here, because a local stream is cheap to reopen.
+        `idle_timeouts` limits the whole call here, because a local stream is cheap to reopen.
         """
-        if silence is not None:
-            timeout_s = silence.first_s
+        if idle_timeouts is not None:
+            timeout_s = idle_timeouts.first_s
         call = await self.start(self._encode(address, spec.method, request), timeout_s)
         consumed_bytes = 0
         try:

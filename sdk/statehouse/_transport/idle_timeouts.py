@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 
-class SilenceLimits(NamedTuple):
+class IdleTimeouts(NamedTuple):
     """How long a stream's reader waits for a message, in seconds."""
 
     first_s: float
@@ -19,7 +19,7 @@ class Timer(Protocol):
     def cancel(self) -> None: ...
 
 
-class SilenceTimer:
+class IdleTimer:
     """Cancels a call if a read takes too long. The time between reads does not count.
 
     Reads only move the deadline, so a busy stream does not start a timer for each message.
@@ -27,7 +27,7 @@ class SilenceTimer:
 
     def __init__(
         self,
-        limits: SilenceLimits,
+        limits: IdleTimeouts,
         call_later: Callable[[float, Callable[[], None]], Timer],
         cancel_call: Callable[[], object],
     ) -> None:
