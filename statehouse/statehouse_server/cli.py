@@ -75,7 +75,7 @@ def settings(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
-def load(file: Path | None, flags: Mapping[str, object]) -> config.Effective:
+def load(file: Path | None, flags: Mapping[str, object]) -> config.EffectiveConfig:
     """Load the effective settings. An invalid setting exits with code 1."""
     explicit_flags = {name: value for name, value in flags.items() if value is not None}
     try:
@@ -84,7 +84,7 @@ def load(file: Path | None, flags: Mapping[str, object]) -> config.Effective:
         raise click.ClickException(str(error)) from None
 
 
-def format_config(effective: config.Effective) -> str:
+def format_config(effective: config.EffectiveConfig) -> str:
     """Format settings as TOML, each with its source as a comment."""
     lines = []
     for setting in dataclasses.fields(config.NodeConfig):

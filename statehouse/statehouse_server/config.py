@@ -346,7 +346,7 @@ class NodeConfig:
 
 
 @dataclass(frozen=True, slots=True)
-class Effective:
+class EffectiveConfig:
     """A validated configuration, and the source of each value."""
 
     config: NodeConfig
@@ -355,7 +355,7 @@ class Effective:
 
 def load(
     flags: Mapping[str, object], environment: Mapping[str, str], file: Path | None
-) -> Effective:
+) -> EffectiveConfig:
     """Merge and validate all sources. `flags` holds only the flags that were passed.
 
     Raises:
@@ -384,7 +384,7 @@ def load(
         except (click.BadParameter, ValueError) as error:
             raise ConfigError(f"{setting.name} ({source}): {error}") from None
         sources[setting.name] = source
-    effective = Effective(NodeConfig(**values), sources)
+    effective = EffectiveConfig(NodeConfig(**values), sources)
     _validate(effective)
     return effective
 
@@ -418,7 +418,7 @@ def _convert(setting: dataclasses.Field[Any], raw: object) -> object:
     return setting.metadata["type"](str(raw).strip())
 
 
-def _validate(effective: Effective) -> None:
+def _validate(effective: EffectiveConfig) -> None:
     config, sources = effective.config, effective.sources
     if config.use_memory and not config.is_single_node:
         raise ConfigError(
@@ -453,7 +453,7 @@ def _validate(effective: Effective) -> None:
     _check_exposure(effective)
 
 
-def _check_exposure(effective: Effective) -> None:
+def _check_exposure(effective: EffectiveConfig) -> None:
     """Reject non-loopback addresses unless TLS is enabled or `insecure` is set."""
     config = effective.config
     if config.certs_dir and config.insecure:

@@ -60,7 +60,7 @@ class SnapshotNode:
     def __init__(self, name: str, files: dict[str, bytes] | None = None) -> None:
         self.name = name
         self.now = 1000.0
-        self.lines: list[str] = []
+        self.log_lines: list[str] = []
         self.fetches: list[Fetch] = []
         self.sent_bytes = 0
         """Total over all followers and connections."""
@@ -79,7 +79,7 @@ class SnapshotNode:
             connections=self,
             clock=lambda: self.now,
             randomness=Random(name),
-            report=self.lines.append,
+            report=self.log_lines.append,
             reserve_bytes=RESERVE_BYTES,
         )
 

@@ -9,9 +9,8 @@ a log that acknowledged an entry in some term keeps that entry for the rest of t
 that is too old to be presented is ignored.
 
 Detection: a copy that predates a restart has either fewer boot IDs or a different ID for that
-    restart.
-A copy taken from a running node has all boot IDs, but its log ends before the last entry that the
-node acknowledged. Both checks need one reachable member that saw the newer state; see
+restart. A copy taken from a running node has all boot IDs, but its log ends before the last entry
+that the node acknowledged. Both checks need one reachable member that saw the newer state; see
 docs/decisions/0023 for the remaining risk.
 """
 

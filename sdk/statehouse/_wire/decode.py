@@ -66,7 +66,7 @@ def _uncommon_value_of(message: common_pb2.Value) -> values.StateValue:
     preview = message.preview
     text = preview.start.rstrip()
     if preview.json and text != preview.start:
-        # If the text is complete, only whitespace was cut off, such as vectors.
+        # The JSON may be complete, with only the whitespace that encodes its embedding cut off.
         with suppress(ProtocolError):
             return values.decode(text, True)
     return values.Preview(

@@ -123,8 +123,8 @@ def diff_lines(settings: Settings, changes: Diff) -> list[str]:
     sides = [(changes.agent_id, changes.a), (changes.other, changes.b)]
     paths = [set(settings.client.list_conversations(*side)) for side in sides]
     every_path = paths[0] | paths[1]
-    # Subgraphs and subagents pass their results on to the main conversation. In a store without
-    # one, each conversation has a key that is named after it and changes with it.
+    # Compare only the main conversation, which includes the results of subgraphs and subagents. If
+    # the agent has none, compare each conversation whose path ends the name of a changed key.
     changed = {unquote(change.key.rpartition("/")[2]) for change in changes.keys}
     lines, others = [], changes.keys
     for path in [""] if "" in every_path else sorted(every_path & changed):

@@ -11,16 +11,16 @@ from statehouse.recorder.usage import Usage, tokens_of, usages_of
 Prices = Mapping[str, Mapping[str, float]]
 """Per model, the price of a million `input`, `output`, `cache_read` and `cache_write` tokens."""
 
-NAMES: Final = ("input", "output", "cache_read", "cache_write")
+TOKEN_TYPES: Final = ("input", "output", "cache_read", "cache_write")
 
 
 def check(prices: Prices | None) -> Prices | None:
     """Validate and return a price list. Raises InvalidRequestError for an unknown token type."""
     for model, price in (prices or {}).items():
-        if unknown := set(price) - set(NAMES):
+        if unknown := set(price) - set(TOKEN_TYPES):
             raise InvalidRequestError(
                 f"unknown token type {', '.join(sorted(unknown))} in the price of {model}; use "
-                f"{', '.join(NAMES)}, each per million tokens"
+                f"{', '.join(TOKEN_TYPES)}, each per million tokens"
             )
     return prices
 
@@ -61,8 +61,10 @@ def cost_of(prices: Prices, model: str, tokens: Mapping[str, int] | None) -> flo
     price = prices.get(model)
     if price is None or tokens is None:
         return None
-    cached = sum(tokens.get(name, 0) for name in NAMES[2:])
-    counts = {name: tokens.get(name, 0) for name in NAMES} | {"input": tokens["input"] - cached}
+    cached = sum(tokens.get(name, 0) for name in TOKEN_TYPES[2:])
+    counts = {name: tokens.get(name, 0) for name in TOKEN_TYPES} | {
+        "input": tokens["input"] - cached
+    }
     if any(count and name not in price for name, count in counts.items()):
         return None
     return round(sum(count * price.get(name, 0) for name, count in counts.items()) / 1e6, 9)

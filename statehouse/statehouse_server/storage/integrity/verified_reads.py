@@ -36,8 +36,8 @@ _TOMBSTONE = Kind.TOMBSTONE.value
 VERIFIED_CACHE_MAX: Final = 16 * 1024
 _KEYS_MAX: Final = 100_000
 """For an agent with more keys all records are scanned, which is slower but needs no memory."""
-_RECENT_MAX: Final = 16
-_COMMITS_MAX: Final = 256
+_RECENT_EVENTS_MAX: Final = 16
+_CACHED_COMMITS_MAX: Final = 256
 
 Names = tuple[str, str]
 """An agent's namespace and id."""
@@ -126,7 +126,7 @@ class ReadVerifier:
             indexed_versions[key] = codec.decode_latest(row)
         first = min((latest[1] for latest in indexed_versions.values()), default=0)
         events = self._events.of_agent(segments, first, self._last)
-        if not first or len(list(islice(events, _RECENT_MAX + 1))) > _RECENT_MAX:
+        if not first or len(list(islice(events, _RECENT_EVENTS_MAX + 1))) > _RECENT_EVENTS_MAX:
             return False
         newest: dict[bytes, Latest] = {}
         if not all(self._newest(agent, segments, first - 1, newest)):
@@ -245,7 +245,7 @@ class ReadVerifier:
         """Returns the header and digest of each record of a commit; empty if it is forged."""
         digests = self._digests.get(commit_ts)
         if digests is None:
-            if len(self._digests) == _COMMITS_MAX:
+            if len(self._digests) == _CACHED_COMMITS_MAX:
                 self._digests.clear()
             digests = self._digests[commit_ts] = self._read_digests(commit_ts)
         return digests

@@ -33,7 +33,7 @@ class Pair:
     """A leader n1 and a follower n2, connected by socket pairs."""
 
     def __init__(self, directory: Path) -> None:
-        self.lines: list[str] = []
+        self.log_lines: list[str] = []
         self.connections: list[socket.socket] = []
         self.leader = self._node(directory / "n1")
         self.follower = self._node(directory / "n2")
@@ -46,10 +46,10 @@ class Pair:
             incoming=directory / "incoming",
             files=RealFiles(),
             machine=Machine(),
-            connections=SnapshotConnections(self._connect, lambda: None, self.lines.append),
+            connections=SnapshotConnections(self._connect, lambda: None, self.log_lines.append),
             clock=time.monotonic,
             randomness=random.Random(1),
-            report=self.lines.append,
+            report=self.log_lines.append,
         )
 
     def _connect(self, leader: str, snapshot_id: str) -> socket.socket:
@@ -105,7 +105,7 @@ def test_unexpected_error_is_logged_and_retried(pair: Pair) -> None:
 
     pair.leader.respond = fail_once
     assert pair.fetched() == CONTENT
-    assert any("a bug" in line for line in pair.lines)
+    assert any("a bug" in line for line in pair.log_lines)
 
 
 def test_garbage_closes_connection_without_logging(pair: Pair) -> None:
@@ -119,4 +119,4 @@ def test_garbage_closes_connection_without_logging(pair: Pair) -> None:
             ours.settimeout(10)
             assert ours.recv(1) == b""
     assert pair.fetched() == CONTENT
-    assert [line for line in pair.lines if "failed to send" in line] == []
+    assert [line for line in pair.log_lines if "failed to send" in line] == []

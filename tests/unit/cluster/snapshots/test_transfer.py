@@ -54,7 +54,7 @@ def download(leader: SnapshotNode, follower: SnapshotNode) -> DownloadedSnapshot
             return fetched
         leader.wait(transfer.RETRY_S)
         follower.wait(transfer.RETRY_S)
-    raise AssertionError(f"no snapshot arrived; {leader.lines}, {follower.lines}")
+    raise AssertionError(f"no snapshot arrived; {leader.log_lines}, {follower.log_lines}")
 
 
 def test_all_files_arrive_unchanged(leader, follower):
@@ -80,7 +80,10 @@ def test_data_corrupted_in_transit_never_reaches_a_file(leader, follower):
         leader.corrupt_at = offset
         leader.offer(follower)
         leader.transfer(follower, 3)
-        assert "wrong checksum" in follower.lines[-1] or "exceeds the limit" in follower.lines[-1]
+        assert (
+            "wrong checksum" in follower.log_lines[-1]
+            or "exceeds the limit" in follower.log_lines[-1]
+        )
         follower.wait(transfer.RETRY_S)
         leader.corrupt_at = None
     assert stored(follower, download(leader, follower).directory) == FILES
