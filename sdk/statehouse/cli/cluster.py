@@ -185,7 +185,11 @@ def _voters(node: NodeStatus) -> set[str]:
 def _foreign_nodes(settings: Settings, first: NodeStatus) -> list[NodeStatus]:
     """Return configured endpoints of other clusters, such as an old node after a recovery."""
     addresses = {first.address, *(member.client_address for member in first.members)}
-    nodes = [_status_at(settings, at, {}) for at in settings.endpoints if at not in addresses]
+    nodes = [
+        _status_at(settings, endpoint, {})
+        for endpoint in settings.endpoints
+        if endpoint not in addresses
+    ]
     return [node for node in nodes if node and node.cluster_id not in ("", first.cluster_id)]
 
 

@@ -57,7 +57,7 @@ class Flag:
 class Timeline:
     """A complete timeline that is `columns` wide."""
 
-    hours: tuple[tuple[int, datetime], ...]
+    time_labels: tuple[tuple[int, datetime], ...]
     """The column and start time of each bucket that has space for a label."""
     end: datetime | None
     gaps: tuple[tuple[int, int, float], ...]
@@ -68,7 +68,7 @@ class Timeline:
     @property
     def is_short(self) -> bool:
         """Whether the time labels need to show seconds."""
-        return bool(self.end and self.end - self.hours[0][1] < timedelta(minutes=10))
+        return bool(self.end and self.end - self.time_labels[0][1] < timedelta(minutes=10))
 
     def flags(self, markers: Sequence[tuple[str, str, int]]) -> list[Flag]:
         """Group sorted (kind, name, commit_ts) markers into flags, dropping overlapping text."""
@@ -158,7 +158,7 @@ def _busy(counts: Sequence[int], min_gap: float) -> list[tuple[int, int]]:
 def timeline(buckets: Sequence[TimeBucket], activities: Sequence[Activity]) -> Timeline:
     """Build the timeline from each bucket's histogram, which has one count per column."""
     bars: list[Bar] = []
-    hours: list[tuple[int, datetime]] = []
+    time_labels: list[tuple[int, datetime]] = []
     gaps: list[tuple[int, int, float]] = []
     previous: tuple[int, datetime] | None = None
     for bucket, activity in zip(buckets, activities, strict=True):
@@ -169,12 +169,14 @@ def timeline(buckets: Sequence[TimeBucket], activities: Sequence[Activity]) -> T
             for column, count in enumerate(activity.counts)
             if count
         ]
-        if not hours or bucket.left - hours[-1][0] >= LABEL_COLUMNS:
-            hours.append((bucket.left, activity.start))
+        if not time_labels or bucket.left - time_labels[-1][0] >= LABEL_COLUMNS:
+            time_labels.append((bucket.left, activity.start))
         if previous is not None:
             gaps.append((previous[0], bucket.left, (activity.start - previous[1]).total_seconds()))
         previous = bucket.right, activity.end
     columns = buckets[-1].right if buckets else 0
-    hours = [hour for hour in hours if not hour[0] or columns - hour[0] >= 2 * LABEL_COLUMNS]
+    time_labels = [
+        label for label in time_labels if not label[0] or columns - label[0] >= 2 * LABEL_COLUMNS
+    ]
     end = previous[1] if previous else None
-    return Timeline(tuple(hours), end, tuple(gaps), tuple(bars), columns)
+    return Timeline(tuple(time_labels), end, tuple(gaps), tuple(bars), columns)

@@ -153,8 +153,8 @@ def test_unreadable_response_does_not_count_as_quorum_loss(monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as n2, socket.create_server(("127.0.0.1", 0)) as n3:
         addresses = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in (n2, n3)]
         members = [
-            Member(name, name, at, "")
-            for name, at in zip("abc", (UNREACHABLE, *addresses), strict=True)
+            Member(name, name, address, "")
+            for name, address in zip("abc", (UNREACHABLE, *addresses), strict=True)
         ]
         with pytest.raises(
             RecoveryError, match=r"may be alive: a process is listening for b at .*--certs-dir"
