@@ -44,7 +44,7 @@ class Store(StateMachine, Protocol):
     def lose_power(self, random: Random) -> None: ...
 
 
-_Step = tuple[Position, Head, bytes]
+_AppliedState = tuple[Position, Head, bytes]
 """Position, head and configuration after one batch."""
 
 
@@ -55,21 +55,21 @@ class MemoryStore:
         self.rows = MemoryRows()
         self._files = files
         self._now_us = now_us
-        self._steps: list[_Step] = [(Position(0, 0), Head(), b"")]
-        """The last durable step, followed by one for each later batch."""
+        self._states: list[_AppliedState] = [(Position(0, 0), Head(), b"")]
+        """The last durable state, followed by one for each later batch."""
 
     @property
     def head(self) -> Head:
-        return self._steps[-1][1]
+        return self._states[-1][1]
 
     def view(self) -> StateView:
         return StateView(self.rows, self.head, lambda: None)
 
     def position(self) -> Position:
-        return self._steps[-1][0]
+        return self._states[-1][0]
 
     def configuration(self) -> bytes:
-        return self._steps[-1][2]
+        return self._states[-1][2]
 
     def now_us(self) -> int:
         return self._now_us()
@@ -107,29 +107,29 @@ class MemoryStore:
         self.rows.write(puts, deletes)
         if configuration is None:
             configuration = self.configuration()
-        self._steps.append((position, head, configuration))
+        self._states.append((position, head, configuration))
         return results
 
     def sync(self) -> None:
         self.rows.sync()
-        del self._steps[:-1]
+        del self._states[:-1]
 
     def prepare_checkpoint(self) -> bool:
         return True
 
     def checkpoint(self, directory: Path) -> None:
-        copy = _Checkpoint(*self._steps[-1], self.rows.copy())
+        copy = _Checkpoint(*self._states[-1], self.rows.copy())
         _pack(self._files, directory, msgspec.msgpack.encode(copy))
 
     def install(self, directory: Path) -> None:
         copy = msgspec.msgpack.decode(_unpack(self._files, directory), type=_Checkpoint)
         self.rows.replace(copy.tables)
-        self._steps = [(copy.position, copy.head, copy.configuration)]
+        self._states = [(copy.position, copy.head, copy.configuration)]
 
     def take_over(self, other: MemoryStore) -> None:
         """Replace the state with a durable copy of another store's."""
         self.rows.replace(other.rows.copy())
-        self._steps = [other._steps[-1]]
+        self._states = [other._states[-1]]
 
     def start(self) -> None:
         """Nothing to open."""
@@ -139,7 +139,7 @@ class MemoryStore:
 
     def lose_power(self, random: Random) -> None:
         self.rows.roll_back(random.randint(0, self.rows.unsynced))
-        del self._steps[self.rows.unsynced + 1 :]
+        del self._states[self.rows.unsynced + 1 :]
 
 
 class _Checkpoint(msgspec.Struct, array_like=True):
@@ -171,7 +171,7 @@ class RocksStore(StateStore):
 
     def __init__(self, directory: Path, files: SimulatedFiles, now_us: Callable[[], int]) -> None:
         self._files = files
-        self._home = directory
+        self._path = directory
         self._is_open = True
         self._wal_synced: tuple[Path | None, int] = (None, 0)
         super().__init__(directory, now_us=now_us, random_bytes=bytes)
@@ -189,7 +189,7 @@ class RocksStore(StateStore):
 
     def checkpoint(self, directory: Path) -> None:
         """Pack the checkpoint into one simulated file, however many files RocksDB creates."""
-        real_directory = self._home.with_suffix(".copy")
+        real_directory = self._path.with_suffix(".copy")
         super().checkpoint(real_directory)
         content = {path.name: path.read_bytes() for path in sorted(real_directory.iterdir())}
         shutil.rmtree(real_directory)
@@ -197,7 +197,7 @@ class RocksStore(StateStore):
 
     def install(self, directory: Path) -> None:
         content = msgspec.msgpack.decode(_unpack(self._files, directory), type=dict[str, bytes])
-        real_directory = self._home.with_suffix(".fetched")
+        real_directory = self._path.with_suffix(".fetched")
         real_directory.mkdir()
         for name, data in content.items():
             (real_directory / name).write_bytes(data)
@@ -205,7 +205,7 @@ class RocksStore(StateStore):
 
     def start(self) -> None:
         if not self._is_open:
-            self.__init__(self._home, self._files, self._now_us)
+            self.__init__(self._path, self._files, self._now_us)
 
     def kill(self) -> None:
         if self._is_open:

@@ -9,7 +9,7 @@ DEPTH_MAX: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Reason:
+class Cause:
     """A commit that contributed to a value, and how."""
 
     commit: ExplainedCommit
@@ -19,13 +19,13 @@ class Reason:
     """Whether the commit was already expanded earlier in the list."""
 
 
-def reasons(explanation: Explanation) -> list[Reason]:
+def list_causes(explanation: Explanation) -> list[Cause]:
     """List the commit that set the value and, depth first, those it read or was caused by."""
-    entries: list[Reason] = []
+    entries: list[Cause] = []
     expanded: set[int] = set()
 
     def add(commit: ExplainedCommit, depth: int, relation: str) -> None:
-        entries.append(Reason(commit, depth, relation, commit.commit_ts in expanded))
+        entries.append(Cause(commit, depth, relation, commit.commit_ts in expanded))
         if commit.commit_ts in expanded or depth == DEPTH_MAX:
             return
         expanded.add(commit.commit_ts)

@@ -32,7 +32,7 @@ from statehouse import AsyncStatehouse, StateResult
 _ACTOR: Final = "anthropic-memory"
 _ROOT: Final = "/memories"
 _CLEAR: Final = SimpleNamespace(command="clear")
-_DELETING: Final = ("delete", "clear")
+_DELETE_COMMANDS: Final = ("delete", "clear")
 
 Files = dict[str, str]
 """The text of each file, by path. A directory exists as long as it contains a file."""
@@ -153,7 +153,7 @@ async def _execute(
     client: AsyncStatehouse, agent_id: str, command: Any, erase_on_delete: bool
 ) -> str:
     """Commit a command and return its result for the model."""
-    erase = erase_on_delete and command.command in _DELETING
+    erase = erase_on_delete and command.command in _DELETE_COMMANDS
     metadata: dict[str, Any] = {"actor": _ACTOR, "reason": command.command}
 
     async def apply(writer: ValueWriter) -> str | None:
@@ -283,9 +283,9 @@ def _str_replace(files: Files, command: Any) -> str:
             f" {lines}. Please ensure it is unique"
         )
     files[path] = text.replace(old, command.new_str)
-    changed = text.count("\n", 0, starts[0])
-    first = max(0, changed - 2)
-    snippet = _numbered(files[path].split("\n")[first : changed + 3], first + 1)
+    changed_line = text.count("\n", 0, starts[0])
+    first = max(0, changed_line - 2)
+    snippet = _numbered(files[path].split("\n")[first : changed_line + 3], first + 1)
     return (
         "The memory file has been edited. Here is the snippet showing the change (with line"
         f" numbers):\n{snippet}"

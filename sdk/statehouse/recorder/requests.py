@@ -5,9 +5,9 @@ from collections import deque
 from hashlib import blake2b
 from typing import Any, Final
 
-RECENT: Final = 8
+RECENT_REQUESTS_MAX: Final = 8
 """The number of earlier requests to compare with: conversations may be interleaved."""
-TEXT_MIN: Final = 100
+TEXT_LENGTH_MIN: Final = 100
 """Shorter strings are not deduplicated."""
 
 
@@ -15,29 +15,36 @@ class DeltaEncoder:
     """Keeps hashes of recent requests, so that the next ones can be stored as deltas."""
 
     def __init__(self) -> None:
-        self._recent: deque[tuple[int, dict[str, Any]]] = deque(maxlen=RECENT)
+        self._recent: deque[tuple[int, dict[str, Any]]] = deque(maxlen=RECENT_REQUESTS_MAX)
 
     def encode(self, number: int, request: dict[str, Any]) -> dict[str, Any]:
-        """Return the row to store for a request. `restore` reverses this."""
+        """Return the row to store for a request. `restore` reverses this.
+
+        Its "keep" holds, for each field, the length of the prefix shared with the base request.
+        """
         body = request.get("body")
         if not isinstance(body, dict):
             return request
-        base, keep = 0, dict[str, int]()
+        base, prefix_lengths = 0, dict[str, int]()
         hashes = {name: _hashes(value) for name, value in body.items()}
         for earlier, other_hashes in self._recent:
             shared_fields = {
                 name: _common_length(value, hashes[name], other_hashes.get(name))
                 for name, value in body.items()
             }
-            if sum(shared_fields.values()) >= max(sum(keep.values()), 1):
-                base, keep = earlier, {name: size for name, size in shared_fields.items() if size}
+            if sum(shared_fields.values()) >= max(sum(prefix_lengths.values()), 1):
+                base, prefix_lengths = (
+                    earlier,
+                    {name: size for name, size in shared_fields.items() if size},
+                )
         self._recent.append((number, hashes))
-        if not keep:
+        if not prefix_lengths:
             return request
         own_fields = {
-            name: value[keep[name] :] if name in keep else value for name, value in body.items()
+            name: value[prefix_lengths[name] :] if name in prefix_lengths else value
+            for name, value in body.items()
         }
-        return request | {"body": own_fields, "base": {"call": base, "keep": keep}}
+        return request | {"body": own_fields, "base": {"call": base, "keep": prefix_lengths}}
 
 
 def restore(row: dict[str, Any], requests: dict[int, dict[str, Any]]) -> dict[str, Any]:
@@ -45,9 +52,9 @@ def restore(row: dict[str, Any], requests: dict[int, dict[str, Any]]) -> dict[st
     if "base" not in row:
         return row
     base = requests[row["base"]["call"]]["body"]
-    keep = row["base"]["keep"]
+    prefix_lengths = row["base"]["keep"]
     body = {
-        name: base[name][: keep[name]] + value if name in keep else value
+        name: base[name][: prefix_lengths[name]] + value if name in prefix_lengths else value
         for name, value in row["body"].items()
     }
     return {name: value for name, value in row.items() if name != "base"} | {"body": body}
@@ -57,7 +64,7 @@ def _hashes(value: Any) -> bytes | list[bytes] | None:
     """Hash a field for comparison: requests are long, and each is compared with several."""
     if isinstance(value, list):
         return list(map(_hash, value))
-    return _hash(value) if isinstance(value, str) and len(value) >= TEXT_MIN else None
+    return _hash(value) if isinstance(value, str) and len(value) >= TEXT_LENGTH_MIN else None
 
 
 def _hash(item: Any) -> bytes:

@@ -1,6 +1,6 @@
 from datetime import UTC, datetime
 
-from statehouse.console.provenance import reasons
+from statehouse.console.provenance import list_causes
 
 from statehouse import ExplainedCommit, Explanation, Metadata, Read
 
@@ -20,7 +20,7 @@ def explanation(*commits):
 
 
 def test_lists_every_relation_to_a_commit():
-    entries = reasons(explanation(commit(5, 4, 3, caused_by=(4,)), commit(4, 3), commit(3)))
+    entries = list_causes(explanation(commit(5, 4, 3, caused_by=(4,)), commit(4, 3), commit(3)))
     rows = [
         (entry.commit.commit_ts, entry.depth, entry.relation, entry.is_repeated)
         for entry in entries
@@ -34,18 +34,18 @@ def test_lists_every_relation_to_a_commit():
 
 
 def test_depth_is_limited_to_two():
-    entries = reasons(explanation(commit(5, 4), commit(4, 3), commit(3, 2), commit(2)))
+    entries = list_causes(explanation(commit(5, 4), commit(4, 3), commit(3, 2), commit(2)))
     assert [entry.commit.commit_ts for entry in entries] == [5, 4, 3]
 
 
 def test_missing_key_has_no_entries():
-    assert reasons(explanation()) == []
+    assert list_causes(explanation()) == []
 
 
 def test_redacted_read_is_labelled():
     hidden = Read("default", "hidden", "hidden", 0, 4)
     root = ExplainedCommit(5, NOON, "t", Metadata(), (), (hidden,), distance=0)
-    assert [entry.relation for entry in reasons(explanation(root, commit(4)))] == [
+    assert [entry.relation for entry in list_causes(explanation(root, commit(4)))] == [
         "",
         "read a redacted key",
     ]

@@ -9,7 +9,7 @@ from starlette.responses import Response
 from statehouse import KeyVersion, NotFoundError, json_diff
 from statehouse.console.formatting import TEXT_LENGTH_MAX, text
 from statehouse.console.memory import read_origin
-from statehouse.console.provenance import reasons
+from statehouse.console.provenance import list_causes
 from statehouse.console.request_context import RequestContext
 
 VERSIONS_MAX: Final = 30
@@ -26,7 +26,7 @@ async def show(context: RequestContext) -> Response:
         view.versions(agent_id, key, at, before, VERSIONS_MAX, TEXT_LENGTH_MAX),
         view.explain(agent_id, key, at, COMMITS_EXPLAINED),
     )
-    entries = reasons(explanation)
+    entries = list_causes(explanation)
     origin = await read_origin(view, agent_id, key, versions[0].version) if versions else None
     return context.page(
         "key.html",
