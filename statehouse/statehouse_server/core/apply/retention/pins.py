@@ -142,9 +142,9 @@ class Pins:
         """Returns 0 if none of these points is trimmed, else the earliest untrimmed commit_ts."""
         earliest = 0
         for agent, point in points:
-            state = watermark_of(self._rows, agent).state
-            if point < state and not self.has_within(agent, point, point + 1):
-                earliest = max(earliest, state)
+            watermark = watermark_of(self._rows, agent).state
+            if point < watermark and not self.has_within(agent, point, point + 1):
+                earliest = max(earliest, watermark)
         return earliest
 
     def _within(self, agent: bytes, first: int, end: int) -> Iterator[tuple[bytes, bytes]]:
