@@ -1,4 +1,4 @@
-"""What the frameworks write today decodes to what they themselves read."""
+"""Conversations written by the current frameworks decode to the messages that those report."""
 
 import sqlite3
 from contextlib import closing, suppress

@@ -101,10 +101,12 @@ class Recorder:
         self._number = last_number
         self._prices = prices
         self._redaction = Redaction(redact)
-        self._served = served
-        self._earlier = earlier
+        self._served_kinds = served
+        self._earlier_calls = earlier
         incomplete = [call for call in (*tape.remaining, *earlier) if "incomplete" in call.info]
-        self._withheld = set(PLACEHOLDER.findall(str([call.response for call in incomplete])))
+        self._secret_placeholders = set(
+            PLACEHOLDER.findall(str([call.response for call in incomplete]))
+        )
         self._delta_encoder = DeltaEncoder()
         self._thread_indexes: dict[tuple[int, int], int] = {}
         self._lock = threading.Lock()
@@ -146,8 +148,8 @@ class Recorder:
         with self._lock:
             if call := self._recorded(call_request, retry, format_1):
                 return call
-            if not self._withheld.isdisjoint(placeholders):
-                self._divergence = _withheld_error(call_request)
+            if not self._secret_placeholders.isdisjoint(placeholders):
+                self._divergence = _unrecorded_secret_error(call_request)
                 raise Stop
             if call_request.kind == MODEL and self.models:
                 target, body = call_request.request["target"], call_request.request.get("body")
@@ -266,7 +268,7 @@ class Recorder:
     def _calls_not_replayed(self) -> list[int]:
         """Return the calls of earlier attempts that this one did not repeat, even within a tool."""
         repeated, skipped_calls = set(self._tape.served), []
-        for call in self._earlier:
+        for call in self._earlier_calls:
             if call.number in repeated or call.info.get("within") in repeated:
                 repeated.add(call.number)
             else:
@@ -306,7 +308,9 @@ class Recorder:
             divergence.args = (f"{divergence}{_call_site()}{notes}",)
             self._divergence = divergence
             raise Stop from None
-        if call is None or (self._served is not None and call_request.kind not in self._served):
+        if call is None or (
+            self._served_kinds is not None and call_request.kind not in self._served_kinds
+        ):
             return None
         self._tape.skip_within(call)
         return call
@@ -386,7 +390,7 @@ class PendingCall:
             current_tool_call.reset(token)
 
 
-def _withheld_error(call_request: CallRequest) -> DivergenceError:
+def _unrecorded_secret_error(call_request: CallRequest) -> DivergenceError:
     if call_request.kind == MODEL:
         cause = "its upload session is not recorded. Fork at the call that starts the upload"
     else:

@@ -226,12 +226,12 @@ class _Retries:
         self._clock = asyncio.get_running_loop().time
         self._give_up_at_s = self._clock() + _GIVE_UP_S
         self._attempts = 0
-        self._commits = commits
-        self._unknown = False
+        self._is_commit = commits
+        self._is_outcome_unknown = False
 
     async def after(self, failure: RequestError) -> None:
         """Return when the next attempt may start; raises the final failure if there is none."""
-        self._unknown = self._unknown or failure.reason in _AMBIGUOUS
+        self._is_outcome_unknown = self._is_outcome_unknown or failure.reason in _AMBIGUOUS
         pause_s = _PAUSES_S[min(self._attempts, len(_PAUSES_S) - 1)]
         if failure.reason not in _RETRYABLE or self._clock() + pause_s >= self._give_up_at_s:
             raise self._final(failure) from None
@@ -239,7 +239,7 @@ class _Retries:
         await asyncio.sleep(pause_s)
 
     def _final(self, failure: RequestError) -> RequestError:
-        if self._commits and self._unknown:
+        if self._is_commit and self._is_outcome_unknown:
             return RequestError(
                 Reason.OUTCOME_UNKNOWN,
                 "no response came; it may or may not be committed: commit it again to learn "
