@@ -62,14 +62,14 @@ class ClaudeDecoder(SessionDecoder):
             entry.row.commit_ts, agent_prefix=prefix, code_parts=code, requires_uuid=True
         )
 
-    def step(self, item: dict[str, Any], blank: Step) -> Step | None:
+    def step(self, item: dict[str, Any], base_step: Step) -> Step | None:
         if item.get("type") not in ("user", "assistant"):
             return None
-        messages, time = _messages_of(item), as_time(item.get("timestamp")) or blank.ended_at
+        messages, time = _messages_of(item), as_time(item.get("timestamp")) or base_step.ended_at
         error = text_of(as_dict(item.get("message")).get("content"))
         has_failed = bool(item.get("isApiErrorMessage"))
         return replace(
-            blank,
+            base_step,
             name="input" if any(message.role == "user" for message in messages) else "",
             status="failed" if has_failed else "completed",
             started_at=time,

@@ -54,7 +54,7 @@ class GoogleAdkDecoder(SessionDecoder):
             entry.row.commit_ts, agent_prefix=f"{prefix}/", code_parts=code, escapes_name=True
         )
 
-    def step(self, item: dict[str, Any], blank: Step) -> Step:
+    def step(self, item: dict[str, Any], base_step: Step) -> Step:
         author, messages = as_text(item.get("author")), _messages_of(item)
         pending = as_list(item.get("long_running_tool_ids"))
         calls = [call for message in messages for call in message.tool_calls if call.id in pending]
@@ -62,10 +62,10 @@ class GoogleAdkDecoder(SessionDecoder):
             filter(None, map(as_text, map(item.get, ("error_code", "error_message"))))
         )
         return replace(
-            blank,
+            base_step,
             name="input" if author == "user" else author,
             status="failed" if error else "interrupted" if calls else "completed",
-            started_at=as_time(item.get("timestamp")) or blank.started_at,
+            started_at=as_time(item.get("timestamp")) or base_step.started_at,
             messages=tuple(messages),
             updates=as_dict(as_dict(item.get("actions")).get("state_delta")),
             error=error,

@@ -39,10 +39,10 @@ class OpenAIAgentsDecoder(SessionDecoder):
         code = "await Runner.run(agent, new_input, session=StatehouseSession(", ", client))"
         return ResumePoint(entry.row.commit_ts, agent_prefix=_AGENTS, code_parts=code)
 
-    def step(self, item: dict[str, Any], blank: Step) -> Step:
+    def step(self, item: dict[str, Any], base_step: Step) -> Step:
         message = replace(message_of(item), id=as_text(item.get("id")))
         is_input = message.role in ("user", "system") or item.get("type") == "mcp_approval_response"
-        step = replace(blank, name="input" if is_input else "", messages=(message,))
+        step = replace(base_step, name="input" if is_input else "", messages=(message,))
         if item.get("type") != "mcp_approval_request":
             return step
         interrupt = Interrupt(message.id, message.tool_calls[0].to_dict())

@@ -73,17 +73,17 @@ class PydanticAIDecoder(SessionDecoder):
         code = "store = StatehouseConversationStore(client, ", load + (branch if entry_id else "")
         return ResumePoint(entry.row.commit_ts, code_parts=code)
 
-    def step(self, item: dict[str, Any], blank: Step) -> Step:
+    def step(self, item: dict[str, Any], base_step: Step) -> Step:
         body = as_dict(item.get("message"))
         parts = [as_dict(part) for part in as_list(body.get("parts"))]
         if body.get("kind") == "response":
             messages = [_response(body, parts)]
         else:
             messages = [_request_part(part) for part in parts]
-        time = as_time(body.get("timestamp")) or blank.ended_at
+        time = as_time(body.get("timestamp")) or base_step.ended_at
         has_failed = body.get("finish_reason") == "error"
         return replace(
-            blank,
+            base_step,
             name="input" if any(message.role == "user" for message in messages) else "",
             status="failed" if has_failed else "completed",
             started_at=time,

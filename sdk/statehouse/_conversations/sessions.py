@@ -39,7 +39,7 @@ class SessionDecoder(ABC):
         """Return the key prefix of a conversation's items."""
 
     @abstractmethod
-    def step(self, item: dict[str, Any], blank: Step) -> Step | None:
+    def step(self, item: dict[str, Any], base_step: Step) -> Step | None:
         """Fill in the step for an item, or return None if it is bookkeeping."""
 
     @abstractmethod
@@ -162,7 +162,7 @@ class SessionDecoder(ABC):
         resume = (
             None if resume_path is None else self.resume_point(source.agent_id, resume_path, entry)
         )
-        blank = Step(
+        base_step = Step(
             row.key,
             row.commit_ts,
             started_at=row.committed_at,
@@ -171,10 +171,10 @@ class SessionDecoder(ABC):
             resume=resume,
         )
         if isinstance(item, dict):
-            step = self.step(item, blank)
+            step = self.step(item, base_step)
         else:
             placeholder = item if isinstance(item, Placeholder) else Placeholder.of("malformed")
-            step = replace(blank, messages=(unreadable(placeholder),))
+            step = replace(base_step, messages=(unreadable(placeholder),))
         if step is None:
             return None
         origin: dict[str, Any] = {"commit_ts": row.commit_ts, "step_id": step.id}

@@ -129,12 +129,12 @@ class _Ttls:
         """The TTL in microseconds, or 0 for none."""
         if record.commit_ts <= self._removed_at:
             return 0  # Inherited, perhaps from an earlier generation with the same name.
-        written = self._by_commit.get(record.commit_ts)
-        if written is None:
-            written = self._by_commit[record.commit_ts] = self._written_by(record.commit_ts)
-        return written.get((record.key, record.version), 0)
+        ttls_us = self._by_commit.get(record.commit_ts)
+        if ttls_us is None:
+            ttls_us = self._by_commit[record.commit_ts] = self._ttls_in_commit(record.commit_ts)
+        return ttls_us.get((record.key, record.version), 0)
 
-    def _written_by(self, commit_ts: int) -> dict[tuple[str, int], int]:
+    def _ttls_in_commit(self, commit_ts: int) -> dict[tuple[str, int], int]:
         event = self._view.event(commit_ts)
         if event is None or not event.body.actions:
             return {}
