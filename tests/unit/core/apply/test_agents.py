@@ -19,8 +19,8 @@ FIRST = agent_key("default", "a")
 
 def splits(length):
     """Every way to split a list of this length into batches."""
-    for chosen in itertools.product([False, True], repeat=length - 1):
-        boundaries = [0, *[at for at, cut in enumerate(chosen, 1) if cut], length]
+    for cuts in itertools.product([False, True], repeat=length - 1):
+        boundaries = [0, *[index for index, cut in enumerate(cuts, 1) if cut], length]
         yield list(itertools.pairwise(boundaries))
 
 
@@ -42,9 +42,9 @@ def log():
 
 def test_batching_does_not_affect_the_rows():
     expected = None
-    for steps in splits(8):
+    for batches in splits(8):
         store = MemoryStore()
-        results = [result for start, end in steps for (result,) in store.apply(*log()[start:end])]
+        results = [result for start, end in batches for (result,) in store.apply(*log()[start:end])]
         versions = [result.versions for result in results]
         assert versions == [(1, 2), (3, 1), (1,), (4,), (3,), (2,), (3, 1, 4), (2,)]
         expected = expected or (results, store.head, store.rows.tables)
