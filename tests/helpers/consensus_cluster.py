@@ -21,7 +21,9 @@ from statehouse_cluster.settings import Bounds, ClusterSettings, Timing
 
 from tests.helpers.waiting import eventually
 
-QUICK = Timing(heartbeat_s=0.05, election_min_s=0.8, election_max_s=1.2, leader_fallback_s=1.4)
+FAST_TIMING = Timing(
+    heartbeat_s=0.05, election_min_s=0.8, election_max_s=1.2, leader_fallback_s=1.4
+)
 SLOW_TIMING = Timing(heartbeat_s=0.05, election_min_s=4, election_max_s=5, leader_fallback_s=5)
 
 
@@ -110,7 +112,7 @@ class Node:
         self.name = name
         self.peer_address = peers[name]
         self.faults: list[BaseException] = []
-        self.lines: list[str] = []
+        self.log_lines: list[str] = []
         self.directory = DataDirectory.open(directory / name)
         self.machine = WordList(directory / name / "state" / "words.json")
         self.consensus = Consensus(
@@ -122,14 +124,14 @@ class Node:
                 peers={} if join else peers,
                 join=join,
                 level=level,
-                timing=QUICK,
+                timing=FAST_TIMING,
                 bounds=Bounds(**bounds),
             ),
             self.machine,
             deliver=_deliver,
             on_status=lambda status: None,
             on_fatal=self.faults.append,
-            report=self.lines.append,
+            report=self.log_lines.append,
         )
         self.consensus.start()
 

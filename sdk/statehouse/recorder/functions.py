@@ -153,21 +153,25 @@ class _Tool:
             pending = self.begin_call(recorder, args, kwargs)
             if isinstance(pending, Call):
                 is_awaited = "awaited" in pending.info or inspect.iscoroutinefunction(self.function)
-                return self.served(recorder, pending) if is_awaited else self.recorded(pending)
+                return (
+                    self.replay_result_async(recorder, pending)
+                    if is_awaited
+                    else self.replay_result(pending)
+                )
             try:
                 with pending.inside():
                     result = self.function(*args, **kwargs)
             except BaseException as error:
-                recorder.wait(_failed(pending, error))
+                recorder.wait(_record_failure(pending, error))
                 raise
             if inspect.iscoroutine(result):
-                return self.awaited(pending, result)
+                return self.await_and_record(pending, result)
             recorder.wait(pending.end(self.response(pending, result)))
             return result
 
         return run
 
-    async def awaited(self, pending: PendingCall, result: Coroutine[Any, Any, Any]) -> Any:
+    async def await_and_record(self, pending: PendingCall, result: Coroutine[Any, Any, Any]) -> Any:
         """Await the coroutine, record its result, and return it."""
         recorder = pending.recorder
         pending.note(awaited=True)
@@ -175,18 +179,18 @@ class _Tool:
             with pending.inside():
                 value = await result
         except Exception as error:
-            await recorder.wait_async(_failed(pending, error))
+            await recorder.wait_async(_record_failure(pending, error))
             raise
         except BaseException as error:
-            _failed(pending, error)
+            _record_failure(pending, error)
             raise
         await recorder.wait_async(pending.end(self.response(pending, value)))
         return value
 
-    async def served(self, recorder: Recorder, call: Call) -> Any:
-        """The async version of `recorded`."""
+    async def replay_result_async(self, recorder: Recorder, call: Call) -> Any:
+        """The async version of `replay_result`."""
         await recorder.await_cancellation(call)
-        return self.recorded(call)
+        return self.replay_result(call)
 
     @property
     def inner(self) -> Any:
@@ -204,7 +208,7 @@ class _Tool:
         call_request, placeholders = self.call_request(args, kwargs, recorder.digests)
 
         def as_format_1() -> CallRequest:
-            return format1.tool_request(self.name, _bound(self.function, args, kwargs))
+            return format1.tool_request(self.name, _bind_arguments(self.function, args, kwargs))
 
         return recorder.begin_call(call_request, as_format_1, placeholders=placeholders)
 
@@ -219,7 +223,7 @@ class _Tool:
         encoder = Encoder(digests)
         arguments = {
             name: encoder.encode_argument(value, f"arguments.{name}")
-            for name, value in _bound(function, args, kwargs).items()
+            for name, value in _bind_arguments(function, args, kwargs).items()
             if name not in self.ignore
         }
         request = {"arguments": without_credentials(arguments, digests.placeholder)}
@@ -263,7 +267,7 @@ class _Tool:
         namespace = getattr(function, "__globals__", {})
         return get_type_hints(holder, namespace, include_extras=True)["return"]
 
-    def recorded(self, call: Call) -> Any:
+    def replay_result(self, call: Call) -> Any:
         """Return the recorded result, or raise the recorded exception."""
         response = call.response or {}
         if "error" in response:
@@ -274,7 +278,7 @@ class _Tool:
         return self.load(response["result"]) if self.load else response["result"]
 
 
-def _bound(function: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, Any]:
+def _bind_arguments(function: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, Any]:
     """Bind the arguments by name, replacing a framework's context object with its type."""
     arguments = inspect.signature(function).bind(*args, **kwargs).arguments
     return {
@@ -299,7 +303,7 @@ def _is_equal(stored: Any, result: Any) -> bool:
         return False
 
 
-def _failed(pending: PendingCall, error: BaseException) -> Future[None] | None:
+def _record_failure(pending: PendingCall, error: BaseException) -> Future[None] | None:
     kind = type(error)
     encode = partial(Encoder(pending.recorder.digests).encode, path="")
     args = [without_keys(arg) if isinstance(arg, str) else encode(arg) for arg in error.args]

@@ -22,7 +22,7 @@ from statehouse_cluster.interfaces import (
 from statehouse_cluster.snapshots import transfer
 from statehouse_cluster.startup import StartupError
 
-from tests.helpers.consensus_cluster import QUICK, Cluster
+from tests.helpers.consensus_cluster import FAST_TIMING, Cluster
 from tests.helpers.waiting import eventually
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def test_idle_node_ticks_once_per_heartbeat(tmp_path: Path) -> None:
     step, ticks = raft.step, []
     raft.step = lambda timeout_s: (ticks.append(1), step(timeout_s))  # type: ignore[method-assign]  # counts ticks
     time.sleep(1.0)
-    assert 0 < len(ticks) <= 1.0 / QUICK.heartbeat_s + 3
+    assert 0 < len(ticks) <= 1.0 / FAST_TIMING.heartbeat_s + 3
     cluster.close()
 
 
@@ -134,7 +134,7 @@ def test_reads_are_served_while_every_disk_is_busy(
 
 def _suppress_elections(cluster: Cluster) -> None:
     """Raise every node's election timeout to at least 30 seconds."""
-    timing = replace(QUICK, election_min_s=30, election_max_s=40, leader_fallback_s=60)
+    timing = replace(FAST_TIMING, election_min_s=30, election_max_s=40, leader_fallback_s=60)
     for node in cluster.nodes.values():
         node.consensus.call(lambda raft: setattr(raft, "_timing", timing))
     cluster.commit("patience")

@@ -21,8 +21,8 @@ from statehouse._layouts.names import is_shortened, name_or_segment
 from statehouse.models.conversation import Conversation, Framework, Message, Placeholder, Step
 
 _MESSAGES: Final = "messages"
-_PREFETCHED: Final = 200
-_PREFETCHED_NESTED: Final = 10
+_PREFETCH_CHECKPOINTS: Final = 200
+_PREFETCH_SUBGRAPH_CHECKPOINTS: Final = 10
 _NESTING_MAX: Final = 16
 
 _Subgraphs = dict[tuple[str, str], list[str]]
@@ -87,7 +87,7 @@ class _ThreadReader:
         source, reader = self._source, GraphReader(self._source, path)
         conversation = Conversation("langgraph", source.agent_id, path, source.commit_ts)
         count = None if limit is None else limit + 1
-        prefetch_count = _PREFETCHED_NESTED if since else count or _PREFETCHED
+        prefetch_count = _PREFETCH_SUBGRAPH_CHECKPOINTS if since else count or _PREFETCH_CHECKPOINTS
         head = await reader.latest(1 if before else prefetch_count)
         if before:
             (head,) = await reader.checkpoints([(before, source.commit_ts)])

@@ -77,7 +77,7 @@ class LeaderRoute:
         return await self._unary("Get", self._local.get, request, caller)
 
     async def last_commit_ts(self) -> int:
-        """The cluster's last commit_ts, or a later one."""
+        """A commit_ts that is at least that of every commit acknowledged before this call."""
         # Reading no keys is the cheapest linearizable read, and needs no permission.
         request = state_pb2.GetManyRequest(namespace="default", agent_id="default")
         response = await self._unary("GetMany", self._local.get_many, request, UNRESTRICTED)

@@ -120,14 +120,16 @@ def test_second_process_is_rejected_and_logged_on_both_sides(
     second = Node(tmp_path / "elsewhere", name, {**cluster.peers, name: free_addresses(1)[0]})
     message = "two processes are using copies of one data directory"
     others = [node for node in cluster.nodes.values() if node.name != name]
-    eventually(lambda: message in "".join(second.lines), description="the second process logs it")
-    eventually(lambda: message in "".join(others[0].lines), description="a member logs it")
+    eventually(
+        lambda: message in "".join(second.log_lines), description="the second process logs it"
+    )
+    eventually(lambda: message in "".join(others[0].log_lines), description="a member logs it")
     cluster.commit("on")
     original = cluster.nodes[name]
     eventually(
         lambda: original.machine.words[-1] == "on", description="the member keeps replicating"
     )
-    assert not any("lost the connection" in line for line in original.lines)
+    assert not any("lost the connection" in line for line in original.log_lines)
     second.stop()
 
 
