@@ -120,9 +120,9 @@ class RollbackDetector:
             self._probing.discard(member.uuid)
             if isinstance(reply, HelloReply) and reply.ok:
                 is_owner = reply.uuid == member.uuid and reply.owns_boot
-                _, is_known = self._probe_results.get(member.uuid, ("", False))
+                _, has_verified_owner = self._probe_results.get(member.uuid, ("", False))
                 # An impostor that keeps sending hellos must not lock out the real member.
-                if is_owner or not is_known:
+                if is_owner or not has_verified_owner:
                     self._probe_results[member.uuid] = (boot, is_owner)
 
         request = msgspec.structs.replace(

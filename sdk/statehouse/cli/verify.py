@@ -183,13 +183,15 @@ def _find_divergence(
     hash_at: HashAt, result: NodeResult, reference: NodeResult, through: int
 ) -> NodeResult:
     # Bisect: each hash covers all earlier events, so chains that have diverged never match again.
-    same, other = 0, through
-    while other - same > 1:
-        middle = (same + other) // 2
+    last_equal, first_different = 0, through
+    while first_different - last_equal > 1:
+        middle = (last_equal + first_different) // 2
         hashes = {hash_at(node.address, middle) for node in (result, reference)}
-        same, other = (middle, other) if len(hashes) == 1 else (same, middle)
-    fault = f"commit_ts {other} differs from the event on {reference.name}"
-    return result._replace(fault=fault, bad_commit_ts=other)
+        last_equal, first_different = (
+            (middle, first_different) if len(hashes) == 1 else (last_equal, middle)
+        )
+    fault = f"commit_ts {first_different} differs from the event on {reference.name}"
+    return result._replace(fault=fault, bad_commit_ts=first_different)
 
 
 def _row(result: NodeResult) -> tuple[object, ...]:

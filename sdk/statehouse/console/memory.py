@@ -86,8 +86,10 @@ async def accesses(view: NamespaceView, agent_id: str, steps: Sequence[Step]) ->
         events = await view.events(agent_id, start_ts=min(by_commit), **options)
     except TrimmedError:
         events = await view.events(agent_id, **options)
-    recorded = {event.commit_ts: event for event in events}
-    step_events = [(step, recorded[at]) for at, step in by_commit.items() if at in recorded]
+    events_by_commit = {event.commit_ts: event for event in events}
+    step_events = [
+        (step, events_by_commit[at]) for at, step in by_commit.items() if at in events_by_commit
+    ]
     writes = await asyncio.gather(*(_writes(view, event) for _, event in step_events))
     results: list[Access] = []
     for (step, event), written in zip(step_events, writes, strict=True):
@@ -98,9 +100,9 @@ async def accesses(view: NamespaceView, agent_id: str, steps: Sequence[Step]) ->
     return results
 
 
-async def _writes(view: NamespaceView, step: ReplayEvent) -> list[Read]:
+async def _writes(view: NamespaceView, step_event: ReplayEvent) -> list[Read]:
     """Return the store items that a step wrote, if the store is in the same namespace."""
-    numbers = step.metadata.extra.get(STORE_WRITES, "").split()[-WRITES_MAX:]
+    numbers = step_event.metadata.extra.get(STORE_WRITES, "").split()[-WRITES_MAX:]
     written: list[Read] = []
     for commit_ts in filter(None, map(formatting.number_in, numbers)):
         with suppress(PermissionDeniedError, PointOutOfRangeError, TrimmedError):
@@ -110,18 +112,18 @@ async def _writes(view: NamespaceView, step: ReplayEvent) -> list[Read]:
                 for item in (event.operations if event else ())
                 if _is_store_item(item.agent_id, item.key)
             ]
-            if items and await _is_written_by(view, items[0], step):
+            if items and await _is_written_by(view, items[0], step_event):
                 written += items
     return written
 
 
-async def _is_written_by(view: NamespaceView, item: Read, step: ReplayEvent) -> bool:
+async def _is_written_by(view: NamespaceView, item: Read, step_event: ReplayEvent) -> bool:
     """Confirm a write, because commits get other numbers when they move to another cluster."""
     writer = await view.written_by(item.agent_id, item.key, item.version)
     if writer is None or writer.steps:
-        return writer is not None and writer.commit_ts == step.commit_ts
+        return writer is not None and writer.commit_ts == step_event.commit_ts
     # With LangGraph's `durability="exit"`, a write names only its thread.
-    return writer.metadata.extra.get("thread_id") == step.agent_id
+    return writer.metadata.extra.get("thread_id") == step_event.agent_id
 
 
 async def read_memory(view: NamespaceView, target: Read, *, with_origin: bool = True) -> Memory:
