@@ -51,12 +51,12 @@ def part_name(row_name: str, part: int) -> str:
 
 def rows_of(call: Call) -> Rows:
     """Return the rows that store a call."""
-    call_row, request, response = row_names(call.number)
+    call_row, request_row, response_row = row_names(call.number)
     rows: Rows = {call_row: call.info}
     if call.request:
-        rows[request] = call.request
+        rows[request_row] = call.request
     if call.response is not None:
-        rows[response] = call.response
+        rows[response_row] = call.response
     return rows
 
 
@@ -121,19 +121,19 @@ class Run(Printable):
             with connect(client) as own_client:
                 return cls.find(agent_id, run_id, own_client)
         run_key = key_of_run(run_id)
-        head, rest = client.read(
+        record, scanned = client.read(
             Get(agent_id, run_key), Scan(agent_id, f"{run_key}/"), verified=True
         )
-        rows = {row.key.removeprefix(run_key): row.value for row in rest if not row.erased}
-        if not head.exists:
+        rows = {row.key.removeprefix(run_key): row.value for row in scanned if not row.erased}
+        if not record.exists:
             if any(key.startswith("/calls/") for key in rows):
                 raise NotFoundError(
                     f"key {run_key!r} of agent {agent_id!r} was deleted or erased, but not the "
                     f"run's calls: erase the prefix {run_key + '/'!r} too, or use another run id"
                 )
             return None
-        _check_format(head.value, f"run {run_id!r}")
-        return cls(agent_id, run_id, head.value, _calls(rows), head.commit_ts)
+        _check_format(record.value, f"run {run_id!r}")
+        return cls(agent_id, run_id, record.value, _calls(rows), record.commit_ts)
 
     @classmethod
     def read(cls, path: Path | str) -> Self:
@@ -264,11 +264,11 @@ def _calls(rows: Rows) -> tuple[Call, ...]:
         if not key.startswith("/calls/"):
             continue
         number = int(key.rpartition("/")[2])
-        call_row, request, response = row_names(number)
+        call_row, request_row, response_row = row_names(number)
         try:
-            if request in rows:
-                requests[number] = restore(_reassemble(rows, request), requests)
-            stored_response = _reassemble(rows, response) if response in rows else None
+            if request_row in rows:
+                requests[number] = restore(_reassemble(rows, request_row), requests)
+            stored_response = _reassemble(rows, response_row) if response_row in rows else None
         except KeyError as error:
             raise NotFoundError(f"{key[1:]}: a part was erased or trimmed: {error}") from None
         calls.append(Call(number, rows[call_row], requests.get(number, {}), stored_response))

@@ -73,10 +73,12 @@ class SaverTables:
                 fields = self._with_blobs(graph, content, parent_id)
             else:
                 fields = _split(_serialized(kind, content), checkpoint_id)
-            plain = json.loads(metadata) if isinstance(metadata, bytes | str) else metadata or {}
-            if fields.get("id") != checkpoint_id or not isinstance(plain, dict):
+            decoded_metadata = (
+                json.loads(metadata) if isinstance(metadata, bytes | str) else metadata or {}
+            )
+            if fields.get("id") != checkpoint_id or not isinstance(decoded_metadata, dict):
                 raise ValueError("its row is corrupt")
-            return Checkpoint(fields, plain, parent_id or None, fields["channel_values"])
+            return Checkpoint(fields, decoded_metadata, parent_id or None, fields["channel_values"])
         return None
 
     def _select_writes(self, graph: GraphKeys, condition: str, parameter: str) -> list[StoredWrite]:

@@ -37,7 +37,7 @@ class _Current(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     checksum: int
     erased_through: int = 0
 
-    def sum(self) -> int:
+    def computed_checksum(self) -> int:
         fields = [self.format, self.generation, self.ready, self.durable_index]
         if self.erased_through:
             fields.append(self.erased_through)
@@ -132,7 +132,7 @@ class StoreDirectory:
             self._replace(msgspec.structs.replace(self._current, **changes))
 
     def _replace(self, current: _Current) -> None:
-        current = msgspec.structs.replace(current, checksum=current.sum())
+        current = msgspec.structs.replace(current, checksum=current.computed_checksum())
         file = self.path / _FILE
         temporary = file.with_suffix(".new")
         try:
@@ -162,7 +162,7 @@ def _read(file: Path) -> _Current:
         current = msgspec.json.decode(file.read_bytes(), type=_Current)
     except (OSError, msgspec.MsgspecError, UnicodeError) as error:
         raise StoreOpenError(f"{file} cannot be read: {error}; {REPLACE_MEMBER}") from error
-    if current.checksum != current.sum():
+    if current.checksum != current.computed_checksum():
         raise StoreOpenError(f"{file} is corrupt: checksum mismatch; {REPLACE_MEMBER}")
     if current.format < _FORMAT:
         raise StoreOpenError(f"{file} has format {current.format}: {TOO_OLD}")

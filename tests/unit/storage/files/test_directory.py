@@ -81,7 +81,7 @@ def test_unknown_format_is_rejected(existing, path):
     current = existing._current
     newer_format = structs.replace(current, format=3)
     fields = json.loads((path / "current.json").read_bytes())
-    fields |= {"format": 3, "checksum": newer_format.sum()}
+    fields |= {"format": 3, "checksum": newer_format.computed_checksum()}
     (path / "current.json").write_text(json.dumps(fields))
     with pytest.raises(StoreOpenError, match="format 3, and this release supports only 2"):
         StoreDirectory(path)
