@@ -146,7 +146,7 @@ def nested(saver, thread):
     compiled.invoke(Command(resume="yes"), config(thread), durability="sync")
 
 
-class Reversing:
+class ReversingCipher:
     def encrypt(self, plaintext):
         return "reversed", plaintext[::-1]
 
@@ -161,7 +161,7 @@ def write_langgraph(client):
         chat(saver, f"chat-{channel}", 12, channel, durability="sync")
     chat(saver, "exit", 2, durability="exit")
     nested(saver, "nested")
-    chat(StatehouseSaver(client, serde=EncryptedSerializer(Reversing())), "encrypted", 1)
+    chat(StatehouseSaver(client, serde=EncryptedSerializer(ReversingCipher())), "encrypted", 1)
 
 
 def pay(amount: int) -> str:

@@ -48,8 +48,8 @@ async def _default_path(view: NamespaceView, agent_id: str, at: int, paths: list
         return ""
     events = await view.events(agent_id, end_ts=at, last=1, preview_bytes=0)
     decoded = await view.decode_commits(agent_id, events)
-    written = (step.path for commit in decoded.values() for step in commit.steps)
-    return next((path for path in written if path in paths), paths[0])
+    written_paths = (step.path for commit in decoded.values() for step in commit.steps)
+    return next((path for path in written_paths if path in paths), paths[0])
 
 
 async def variables(

@@ -54,10 +54,10 @@ async def _was_continued(
 ) -> bool:
     """Whether the thread in Statehouse has checkpoints or newer writes that the source lacks."""
     keys = await client.list_keys(fit_name(thread), prefix=CHECKPOINTS)
-    stored = [GraphKeys.of_checkpoint(thread, key) for key in keys]
-    if not set(ids).issuperset(stored):
+    stored_ids = [GraphKeys.of_checkpoint(thread, key) for key in keys]
+    if not set(ids).issuperset(stored_ids):
         return True
-    for graph, newest_id in dict(stored).items():
+    for graph, newest_id in dict(stored_ids).items():
         writes = await _stored_writes(client, graph, newest_id)
         if _positions(writes) - _positions(source.writes(graph, newest_id)):
             return True
@@ -82,19 +82,19 @@ class _ThreadCopier:
         checkpoint = self._source.checkpoint(graph, checkpoint_id)
         writes = self._source.writes(graph, checkpoint_id)
         is_missing = checkpoint is not None and not (await self._is_stored(graph, checkpoint))
-        stored = await _stored_writes(self._client, graph, checkpoint_id)
+        existing_writes = await _stored_writes(self._client, graph, checkpoint_id)
         if self._is_continued:
             # Resuming a thread replaces its interrupts and errors, so only positions are compared.
-            is_complete = not is_missing and _positions(writes) <= _positions(stored)
+            is_complete = not is_missing and _positions(writes) <= _positions(existing_writes)
             counts.present += is_complete and checkpoint is not None
             return is_complete
         if checkpoint is not None and is_missing:
             await self._put(graph, checkpoint)
-        if stored != writes:
+        if existing_writes != writes:
             await self._put_writes(graph, checkpoint_id, writes)
         if checkpoint is not None:
-            counts.new += is_missing or stored != writes
-            counts.present += not is_missing and stored == writes
+            counts.new += is_missing or existing_writes != writes
+            counts.present += not is_missing and existing_writes == writes
         return True
 
     async def _is_stored(self, graph: GraphKeys, checkpoint: writer.Checkpoint) -> bool:

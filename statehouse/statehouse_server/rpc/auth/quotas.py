@@ -95,14 +95,16 @@ class _TokenBucket:
 
     def __init__(self) -> None:
         self.tokens = math.inf
-        self._at_s = 0.0
+        self._refilled_at_s = 0.0
 
     def exceeded(self, name: str, per_second: int, now_s: float) -> QuotaExceeded | None:
         if not per_second:
             self.tokens = math.inf
             return None
-        tokens = self.tokens = min(per_second, self.tokens + (now_s - self._at_s) * per_second)
-        self._at_s = now_s
+        tokens = self.tokens = min(
+            per_second, self.tokens + (now_s - self._refilled_at_s) * per_second
+        )
+        self._refilled_at_s = now_s
         if tokens > 0:
             return None
         return QuotaExceeded(
