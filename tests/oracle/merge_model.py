@@ -10,7 +10,7 @@ DELETED = None
 
 
 @dataclass(frozen=True)
-class Cell:
+class KeyState:
     """The state of one key in one agent."""
 
     value: int | None = DELETED
@@ -24,23 +24,27 @@ class Cell:
 
 @dataclass
 class Agent:
-    cells: dict[str, Cell] = field(default_factory=dict)
+    key_states: dict[str, KeyState] = field(default_factory=dict)
 
-    def cell(self, key):
-        return self.cells.get(key, Cell())
+    def key_state(self, key):
+        return self.key_states.get(key, KeyState())
 
     def write(self, key, number, value):
-        self.cells[key] = Cell(value, number, number, self.cell(key).seen | {number})
+        self.key_states[key] = KeyState(value, number, number, self.key_state(key).seen | {number})
 
     def copy(self):
-        return Agent(dict(self.cells))
+        return Agent(dict(self.key_states))
 
     def values(self):
-        return {key: cell.value for key, cell in self.cells.items() if cell.value is not DELETED}
+        return {
+            key: key_state.value
+            for key, key_state in self.key_states.items()
+            if key_state.value is not DELETED
+        }
 
 
 def newer(source, target):
-    """Returns the cell whose history includes the other, or None if they are concurrent."""
+    """Returns the key state whose history includes the other, or None if they are concurrent."""
     if source.change in target.seen:
         return target
     if target.change in source.seen:
@@ -57,9 +61,9 @@ def is_conflict(source, target):
 
 
 def merge(source, target, decision, number):
-    """The target's cell after a merge; decision: "source" or "target"; None if none is needed."""
+    """The target's key state after a merge. `decision` is "source", "target" or None."""
     seen = source.seen | target.seen
     winner = newer(source, target) if decision is None else source
     if decision == "target" or winner is None:
-        return Cell(target.value, target.write, number, seen | {number})
-    return Cell(winner.value, winner.write, winner.change, seen)
+        return KeyState(target.value, target.write, number, seen | {number})
+    return KeyState(winner.value, winner.write, winner.change, seen)

@@ -34,9 +34,9 @@ class SdkModel(Model):
         self.highest_undone = 0  # a point-in-time restore does not lower the highest version
         self.horizon = 0  # the last commit of the previous day
         self.trimmable = {}  # identity -> the commit_ts that replaced or removed the version
-        # A cell is the state of one key in one agent, with the changes that led to it.
-        self.changes = [merge_model.Cell()]
-        self.cells = {}  # generation -> [(commit_ts, merge_model.Agent)]
+        # The state of one key in one agent, with the changes that led to it.
+        self.changes = [merge_model.KeyState()]
+        self.key_states = {}  # generation -> [(commit_ts, merge_model.Agent)]
         self.merges = []  # (source generation, target generation)
 
     def highest_version(self):
@@ -75,13 +75,13 @@ class SdkModel(Model):
             return
         generation = self.generation(agent)
         if key == system_records.FORK:
-            cells = self._cells_at(self.generation(*generation.fork), generation.fork[1])
+            key_states = self._key_states_at(self.generation(*generation.fork), generation.fork[1])
         else:
-            cells = self._cells_at(generation, self.commit_ts)
+            key_states = self._key_states_at(generation, self.commit_ts)
             self.written[identity(version)] = value_of(version)
-            cells.write(key, len(self.changes), value_of(version))
-            self.changes.append(cells.cell(key))
-        self.cells.setdefault(generation, []).append((self.commit_ts, cells))
+            key_states.write(key, len(self.changes), value_of(version))
+            self.changes.append(key_states.key_state(key))
+        self.key_states.setdefault(generation, []).append((self.commit_ts, key_states))
 
     # -- Reading
 
@@ -233,16 +233,24 @@ class SdkModel(Model):
 
     # -- Merges
 
-    def _cells_at(self, generation, at):
+    def _key_states_at(self, generation, at):
         if at < generation.first_commit_ts and generation.fork:
-            return self._cells_at(self.generation(*generation.fork), min(at, generation.fork[1]))
-        states = [cells for commit_ts, cells in self.cells.get(generation, []) if commit_ts <= at]
+            return self._key_states_at(
+                self.generation(*generation.fork), min(at, generation.fork[1])
+            )
+        states = [
+            key_states
+            for commit_ts, key_states in self.key_states.get(generation, [])
+            if commit_ts <= at
+        ]
         return states[-1].copy() if states else merge_model.Agent()
 
     def merge_bases(self, source, target, key):
         """The values of the latest changes to a key that both agents have seen."""
-        sides = [self._cells_at(self.generation(name), self.commit_ts) for name in (source, target)]
-        common = sides[0].cell(key).seen & sides[1].cell(key).seen
+        sides = [
+            self._key_states_at(self.generation(name), self.commit_ts) for name in (source, target)
+        ]
+        common = sides[0].key_state(key).seen & sides[1].key_state(key).seen
         older = set().union(*(self.changes[number].seen - {number} for number in common))
         return [self.changes[number].value for number in common - older]
 
@@ -260,16 +268,18 @@ class SdkModel(Model):
         """The last commit was a merge: the target has now seen what the source had."""
         source_generation, target_generation = self.generation(source), self.generation(target)
         self.merges.append((source_generation, target_generation))
-        theirs = self._cells_at(source_generation, self.commit_ts)
-        before = self._cells_at(target_generation, self.commit_ts - 1)
-        after = self._cells_at(target_generation, self.commit_ts)
-        for key, incoming in theirs.cells.items():
-            old, new = before.cell(key), after.cell(key)
+        theirs = self._key_states_at(source_generation, self.commit_ts)
+        before = self._key_states_at(target_generation, self.commit_ts - 1)
+        after = self._key_states_at(target_generation, self.commit_ts)
+        for key, incoming in theirs.key_states.items():
+            old, new = before.key_state(key), after.key_state(key)
             if not key.startswith(prefix) or incoming.change in old.seen:
                 continue
             if old.change in incoming.seen and new.value == incoming.value:
-                after.cells[key] = incoming
+                after.key_states[key] = incoming
             else:
-                after.cells[key] = merge_model.merge(incoming, new, "target", len(self.changes))
-                self.changes.append(after.cell(key))
-        self.cells[target_generation].append((self.commit_ts, after))
+                after.key_states[key] = merge_model.merge(
+                    incoming, new, "target", len(self.changes)
+                )
+                self.changes.append(after.key_state(key))
+        self.key_states[target_generation].append((self.commit_ts, after))

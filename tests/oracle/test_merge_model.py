@@ -87,29 +87,29 @@ class History:
         preview = await self.client.merge(*names, dry_run=True, **options)
         conflict_keys = {conflict.key for conflict in preview.conflicts}
         for key in keys:
-            cell, other = source.cell(key), target.cell(key)
-            if is_conflict(cell, other) and key not in conflict_keys:
-                assert self.was_created_then_deleted(cell, other), (
+            key_state, other = source.key_state(key), target.key_state(key)
+            if is_conflict(key_state, other) and key not in conflict_keys:
+                assert self.was_created_then_deleted(key_state, other), (
                     f"{key} of {names}: no conflict was raised"
                 )
         decision = self.random.choice(["source", "target"])
         await self.client.merge(*names, strategy=decision, **options)
         for key in keys:
             self.changes += 1
-            cell, other = source.cell(key), target.cell(key)
+            key_state, other = source.key_state(key), target.key_state(key)
             resolution = decision if key in conflict_keys else None
-            if resolution is None and is_conflict(cell, other):
+            if resolution is None and is_conflict(key_state, other):
                 resolution = "source" if other.value is DELETED else "target"
-            target.cells[key] = merge(cell, other, resolution, self.changes)
-            if target.cell(key).value is DELETED:
+            target.key_states[key] = merge(key_state, other, resolution, self.changes)
+            if target.key_state(key).value is DELETED:
                 self.deletions.add(self.changes)
         self.merges += 1
         self.conflicts += bool(conflict_keys)
 
-    def was_created_then_deleted(self, cell, other):
+    def was_created_then_deleted(self, key_state, other):
         """Whether a side created a key and deleted it again, which is no change."""
-        common = max(cell.seen & other.seen)
-        return common in self.deletions and DELETED in (cell.value, other.value)
+        common = max(key_state.seen & other.seen)
+        return common in self.deletions and DELETED in (key_state.value, other.value)
 
     async def check(self):
         for name, agent in self.agents.items():

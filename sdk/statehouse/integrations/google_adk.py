@@ -128,14 +128,14 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         # The count applies after the timestamp filter.
         limit = None if config.after_timestamp is not None else count
         events = Scan(agent_id, "event/", limit=limit, reverse=True)
-        head, session_rows, user_rows, app_rows, *rows = await self._client.read(
+        session_record, session_rows, user_rows, app_rows, *rows = await self._client.read(
             Get(agent_id, "session"),
             Scan(agent_id, "state/"),
             Scan(_agent_id(app_name, user_id), "state/"),
             Scan(_agent_id(app_name), "state/"),
             *([] if count == 0 else [events]),
         )
-        if not head.exists:
+        if not session_record.exists:
             return None
         stored = await load_items(self._client, agent_id, rows[0] if rows else [])
         newest_first = list(map(Event.model_validate, stored))
@@ -144,7 +144,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
             user_rows, app_name, user_id
         )
         state = await self._state(session_rows, app_name, user_id, session_id)
-        session = _session((app_name, user_id, session_id), head, state | shared)
+        session = _session((app_name, user_id, session_id), session_record, state | shared)
         session.events = [event for event in newest_first if event.timestamp >= since][:count][::-1]
         self._track_reads(
             session, {_agent_id(app_name): app_rows, _agent_id(app_name, user_id): user_rows}
@@ -198,11 +198,11 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
             for user_id, user_rows in zip(users, rows, strict=False)
         }
         rows, sessions = rows[len(users) :], []
-        for name, head, session_rows in zip(names, rows[::2], rows[1::2], strict=True):
-            if head.exists:
+        for name, session_record, session_rows in zip(names, rows[::2], rows[1::2], strict=True):
+            if session_record.exists:
                 state = await self._state(session_rows, app_name, *name)
                 state |= deepcopy(app_state | user_states[name[0]])
-                sessions.append(_session((app_name, *name), head, state))
+                sessions.append(_session((app_name, *name), session_record, state))
         return sessions
 
     async def _state(self, rows: list[StateResult], *names: str) -> dict[str, Any]:
@@ -285,19 +285,21 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         """Store the event. Return the transaction, and the marker if it was already stored."""
         tx, agent_id = writer.tx, _agent_id(session.app_name, session.user_id, session.id)
         marker_key, digest = f"stored/{_digest([event['id'], event['timestamp']])}", _digest(event)
-        head, marker = await tx.read(Get(agent_id, "session"), Get(agent_id, marker_key))
-        if not head.exists:
+        session_record, marker = await tx.read(Get(agent_id, "session"), Get(agent_id, marker_key))
+        if not session_record.exists:
             raise SessionNotFoundError(f"Session {session.id} not found.")
         if marker.exists and marker.value["digest"] == digest:
             tx.abort()
             return tx, marker
-        if await self._is_stale(tx, agent_id, session, head):
+        if await self._is_stale(tx, agent_id, session, session_record):
             raise StaleSessionError(
                 f"Session {session.id} was modified in storage after it was loaded, so the event"
                 " was not appended. Reload the session before appending more events."
             )
         await writer.append(agent_id, "event/", [encoded(event)[0]])
-        tx.write(agent_id, marker_key, {"digest": digest, "revision": str(head.commit_ts)})
+        tx.write(
+            agent_id, marker_key, {"digest": digest, "revision": str(session_record.commit_ts)}
+        )
         tx.write(agent_id, "session", event["timestamp"])
         for shared_id, row in self._loaded.get(id(session), ()):
             tx.observe(shared_id, row)
@@ -305,28 +307,28 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         return tx, None
 
     async def _is_stale(
-        self, tx: AsyncTransaction, agent_id: str, session: Session, head: Any
+        self, tx: AsyncTransaction, agent_id: str, session: Session, session_record: Any
     ) -> bool:
         revision = getattr(session, "_storage_update_marker", None)
         if revision is not None:
-            return bool(revision != str(head.commit_ts))
+            return bool(revision != str(session_record.commit_ts))
         # The object was built by hand or deserialized: it is current if it has the last event.
         rows = await tx.scan_prefix(agent_id, "event/", limit=1, reverse=True)
         last = await load_items(self._client, agent_id, rows)
         if session.events:
             return not last or last[0]["id"] != session.events[-1].id
-        return bool(last) and head.value != session.last_update_time
+        return bool(last) and session_record.value != session.last_update_time
 
 
 async def _create(writer: ValueWriter, session: Session) -> None:
     names = session.app_name, session.user_id, session.id
     agent_id = _agent_id(*names)
-    head, *leftovers = await writer.tx.read(
+    session_record, *leftovers = await writer.tx.read(
         Get(agent_id, "session"),
         Scan(agent_id, "event/", limit=1),
         Scan(agent_id, "state/", limit=1),
     )
-    if head.exists:
+    if session_record.exists:
         raise AlreadyExistsError(f"Session with id {session.id} already exists.")
     # A new session must not adopt what a partial erasure left of an earlier one.
     if any(leftovers):
@@ -379,7 +381,7 @@ async def _write_state(writer: ValueWriter, session: Session, state: dict[str, A
     await writer.release_keys(written_keys)
 
 
-def _session(names: tuple[str, ...], head: Any, state: dict[str, Any]) -> Session:
+def _session(names: tuple[str, ...], session_record: Any, state: dict[str, Any]) -> Session:
     """Build a session without events from its `session` row."""
     app_name, user_id, session_id = names
     session = Session(
@@ -387,9 +389,9 @@ def _session(names: tuple[str, ...], head: Any, state: dict[str, Any]) -> Sessio
         user_id=user_id,
         id=session_id,
         state=state,
-        last_update_time=head.value or head.committed_at.timestamp(),
+        last_update_time=session_record.value or session_record.committed_at.timestamp(),
     )
-    session._storage_update_marker = str(head.commit_ts)
+    session._storage_update_marker = str(session_record.commit_ts)
     return session
 
 

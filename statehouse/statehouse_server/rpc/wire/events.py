@@ -49,17 +49,19 @@ def event_field(event: Event) -> bytes:
     txn_id = body.txn_id.encode()
     # Most events have one operation: checking for it is cheaper than joining a list.
     is_single = len(rows) == 1
-    rest = _operation(rows[0], values[0]) if is_single else b"".join(map(_operation, rows, values))
+    middle_fields = (
+        _operation(rows[0], values[0]) if is_single else b"".join(map(_operation, rows, values))
+    )
     if body.metadata != _NO_METADATA:
-        rest = _sized(b"\x22", _metadata(body.metadata)) + rest
+        middle_fields = _sized(b"\x22", _metadata(body.metadata)) + middle_fields
     if body.user:
-        rest += _sized(b"\x4a", body.user.encode())
+        middle_fields += _sized(b"\x4a", body.user.encode())
     encoded = b"\x08%b\x10%b\x1a%b%b%b%b%b" % (
         _cached_varint(body.commit_ts),
         _timestamp(body.committed_at_us),
         varint(len(txn_id)),
         txn_id,
-        rest,
+        middle_fields,
         _HASH_TAGS,
         event.hash,
     )

@@ -153,13 +153,13 @@ def failure_from_wire(
 def _conflict_from_wire(message: common_pb2.Conflict) -> Conflict:
     expected = message.WhichOneof("expected")
     if expected == "version":
-        expectation, number = Expectation.VERSION, message.version
+        expectation, expected_value = Expectation.VERSION, message.version
     elif expected == "unchanged_since":
-        expectation, number = Expectation.UNCHANGED_SINCE, message.unchanged_since
+        expectation, expected_value = Expectation.UNCHANGED_SINCE, message.unchanged_since
     else:
-        expectation, number = Expectation.ABSENT, 0
+        expectation, expected_value = Expectation.ABSENT, 0
     return Conflict(
-        Precondition(message.namespace, message.agent_id, message.key, expectation, number),
+        Precondition(message.namespace, message.agent_id, message.key, expectation, expected_value),
         message.actual_version,
         message.actual_commit_ts,
         message.actual_exists,
