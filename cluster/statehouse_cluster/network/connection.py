@@ -19,7 +19,7 @@ from statehouse_cluster.network.wire import FrameReader, WireError, frame
 RECEIVE_BYTES_MAX: Final = 256 * 1024
 """Maximum read per readiness event, so that one peer cannot monopolize the thread."""
 
-WINDOW_BYTES_MAX: Final = 32 * 1024 * 1024
+SEND_QUEUE_BYTES_MAX: Final = 32 * 1024 * 1024
 """Capacity of a connection's send queue."""
 
 _BUFFERS_MAX: Final = 64
@@ -67,7 +67,7 @@ class Connection:
     @property
     def is_full(self) -> bool:
         """Whether the send queue is at its limit."""
-        return self.queued_bytes >= WINDOW_BYTES_MAX
+        return self.queued_bytes >= SEND_QUEUE_BYTES_MAX
 
     @property
     def is_between_frames(self) -> bool:
@@ -88,7 +88,7 @@ class Connection:
         if self.closed or self._failure:
             return False
         data = frame(payload)
-        if self.queued_bytes + len(data) > WINDOW_BYTES_MAX:
+        if self.queued_bytes + len(data) > SEND_QUEUE_BYTES_MAX:
             return False
         try:
             data = data if self._tls is None else self._tls.encrypt(data)

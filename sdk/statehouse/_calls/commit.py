@@ -99,10 +99,10 @@ class PendingCommit:
 def commit_request(op: Op, acknowledged_through: int, fields: Sequence[bytes]) -> bytes:
     """Encode a CommitRequest from the op id and the already encoded fields."""
     identity = op.identity
-    begin, end = _identity_fields(identity.client_id, identity.born_at)
+    prefix, suffix = _identity_fields(identity.client_id, identity.born_at)
     sequence, acknowledged = varint(op.sequence), varint(acknowledged_through)
-    length = varint(len(begin) + len(sequence) + 1 + len(acknowledged) + len(end))
-    return b"".join((OP_ID, length, begin, sequence, b"\x18", acknowledged, end, *fields))
+    length = varint(len(prefix) + len(sequence) + 1 + len(acknowledged) + len(suffix))
+    return b"".join((OP_ID, length, prefix, sequence, b"\x18", acknowledged, suffix, *fields))
 
 
 @lru_cache(maxsize=64)

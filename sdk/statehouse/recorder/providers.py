@@ -21,7 +21,7 @@ BOUNDARY: Final = re.compile(r"boundary=\"?([^;\"]+)")
 """The boundary of a multipart form, which is random."""
 CLIENT_PARAMETER: Final = re.compile(rb"(key|api[-_]?key|api-version|beta)=", re.I)
 """Query parameters that configure the provider's client, and are not part of the request."""
-NAMED_IN_PATH: Final = re.compile(r"(?<=models/)[^/:]+(?=:)")
+MODEL_IN_PATH: Final = re.compile(r"(?<=models/)[^/:]+(?=:)")
 """Google puts the model name in the path."""
 LAST_EVENTS: Final = {
     "message_start": ("message_stop",),
@@ -75,7 +75,7 @@ def model_of(target: str, body: Any) -> str:
     """Return the model of a request, or "" if it has none."""
     if isinstance(body, dict) and isinstance(body.get("model"), str):
         return str(body["model"])
-    match = NAMED_IN_PATH.search(target)
+    match = MODEL_IN_PATH.search(target)
     return match[0] if match else ""
 
 
@@ -86,7 +86,7 @@ def with_models(target: str, body: Any, models: Mapping[str, str]) -> tuple[str,
         return target, body
     if isinstance(body, dict) and "model" in body:
         return target, body | {"model": new}
-    return NAMED_IN_PATH.sub(lambda _: new, target), body
+    return MODEL_IN_PATH.sub(lambda _: new, target), body
 
 
 def request_preview(request: dict[str, Any]) -> str:

@@ -241,7 +241,9 @@ async def _steps_by_commit(
 ) -> dict[int, list[Step]]:
     """Decode the commits of one graph, given the checkpoint or task results that each wrote."""
     now = reader.source.commit_ts
-    children = await reader.checkpoints([(name, at) for at, name in checkpoints.items()])
+    children = await reader.checkpoints(
+        [(checkpoint_id, at) for at, checkpoint_id in checkpoints.items()]
+    )
     # A commit that deleted a checkpoint has no steps.
     by_commit = {
         at: replace(child, commit_ts=at)
@@ -251,18 +253,25 @@ async def _steps_by_commit(
     references = [(child.parent_id, at) for at, child in by_commit.items() if child.parent_id]
     parents = {parent.id: parent for parent in await reader.checkpoints(references)}
     # A task's result can be committed before its checkpoint, or after the next one.
-    task_checkpoints = await reader.checkpoints([(name, now) for name in writes.values()])
-    references += [(name, at) for at, name in writes.items()]
-    await reader.load_tasks([*references, *{name: (name, now) for name, _ in references}.values()])
+    task_checkpoints = await reader.checkpoints(
+        [(checkpoint_id, now) for checkpoint_id in writes.values()]
+    )
+    references += [(checkpoint_id, at) for at, checkpoint_id in writes.items()]
+    await reader.load_tasks(
+        [
+            *references,
+            *{checkpoint_id: (checkpoint_id, now) for checkpoint_id, _ in references}.values(),
+        ]
+    )
     candidates = [item for item in (*by_commit.values(), *task_checkpoints) if not item.loss]
-    name = (await _state(reader, candidates[-1]))[0] if candidates else _MESSAGES
+    channel_name = (await _state(reader, candidates[-1]))[0] if candidates else _MESSAGES
     edges = [(parents.get(child.parent_id or ""), child) for child in by_commit.values()]
-    channel = MessageChannel(reader, name)
+    channel = MessageChannel(reader, channel_name)
     transitions = await read_transitions(reader, channel, edges)
     steps = {
         at: [
             step
-            for step in StepBuilder(reader.keys.ns, name).steps(transition)
+            for step in StepBuilder(reader.keys.ns, channel_name).steps(transition)
             if step.status == "completed"
         ]
         for at, transition in zip(by_commit, transitions, strict=True)
@@ -277,7 +286,7 @@ async def _steps_by_commit(
             # Writes outside any node, as by `update_state`, are shown with the next checkpoint.
             steps[at] = [
                 step
-                for step in StepBuilder(reader.keys.ns, name).steps(pending)
+                for step in StepBuilder(reader.keys.ns, channel_name).steps(pending)
                 if step.commit_ts == at
                 and step.status != "pending"
                 and (step.name or step.status != "completed")

@@ -11,7 +11,7 @@ import weakref
 
 import pytest
 from statehouse_cluster.interfaces import Member
-from statehouse_cluster.network.connection import WINDOW_BYTES_MAX, is_connected_to_itself
+from statehouse_cluster.network.connection import SEND_QUEUE_BYTES_MAX, is_connected_to_itself
 from statehouse_cluster.network.handshake import encode_hello
 from statehouse_cluster.network.incoming import PENDING_MAX
 from statehouse_cluster.network.links import REPEAT_S, REPORTS_MAX, RateLimitedReport
@@ -146,7 +146,11 @@ def test_full_send_queue_rejects_messages_and_loses_none(pair):
         first.turn(0)
         assert accepted < 200, "the send queue is unbounded"
     link = first.links._outgoing["b"]
-    assert WINDOW_BYTES_MAX - 1024 * 1024 - 1024 < link._connection.queued_bytes <= WINDOW_BYTES_MAX
+    assert (
+        SEND_QUEUE_BYTES_MAX - 1024 * 1024 - 1024
+        < link._connection.queued_bytes
+        <= SEND_QUEUE_BYTES_MAX
+    )
     while first.links.send("b", append(100)):
         accepted += 1
     assert not first.links.send("b", append(FRAME_BYTES_MAX - 100))
@@ -158,7 +162,7 @@ def test_full_send_queue_rejects_messages_and_loses_none(pair):
 def test_is_full_reports_full_send_queue(pair):
     first, _ = pair
     link = first.links._outgoing["b"]
-    link._connection.queued_bytes = WINDOW_BYTES_MAX
+    link._connection.queued_bytes = SEND_QUEUE_BYTES_MAX
     assert first.links.is_full("b")
     assert not first.links.send("b", vote(1))
     link._connection.queued_bytes = 0
