@@ -160,9 +160,9 @@ def test_retention_trims_only_old_checkpoints(tmp_path, monkeypatch):
 
     async def scenario():
         nonlocal ahead_us
-        now = {"now_us": lambda: time.time_ns() // 1000 + ahead_us}
+        clock_option = {"now_us": lambda: time.time_ns() // 1000 + ahead_us}
         async with (
-            serving(tmp_path, **now) as node,
+            serving(tmp_path, **clock_option) as node,
             StatehouseSaver(node.address) as saver,
             AsyncStatehouse(node.address) as client,
         ):

@@ -65,7 +65,7 @@ def _record_row(rows: Rows, operation: EventOperationRow, commit_ts: int) -> byt
 
 
 def with_values(
-    rows: Rows, walk: Iterable[Match | None], read_ahead: int
+    rows: Rows, scanned: Iterable[Match | None], read_ahead: int
 ) -> Iterator[Batch | None]:
     """Yields the events of a scan in batches of at most `read_ahead`, with their values.
 
@@ -75,7 +75,7 @@ def with_values(
     matches: list[Match] = []
     size_bytes, values_count, yield_at = 0, 0, YIELD_AFTER_ROWS
     capacity, value_bytes = reader.capacity, reader.value_bytes
-    for match in walk:
+    for match in scanned:
         if match is not None:
             matches.append(match)
             count = len(match[2])

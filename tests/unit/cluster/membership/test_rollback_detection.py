@@ -13,7 +13,7 @@ from statehouse_cluster.network.handshake import Hello, HelloReply
 
 ME = Hello("raft", "n2", "u2", "c1", "n2:1", "n2:2", boots=BootHistory(1, ("secret",)))
 N1 = Member("n1", "u1", "n1:1", "n1:2")
-NOTHING = (0, 0)
+NOTHING_ACKNOWLEDGED = (0, 0)
 
 
 def hello(*boots, member=N1, term=1, last_index=9):
@@ -38,7 +38,7 @@ class Node:
     def remember(self, peers):
         self.stored = peers
 
-    def code(self, presented, member=N1, acknowledged=NOTHING):
+    def code(self, presented, member=N1, acknowledged=NOTHING_ACKNOWLEDGED):
         return self.detector.check(presented, member, ME, acknowledged)[0]
 
     def reply(self, reply):
@@ -112,7 +112,7 @@ def test_older_copy_at_registered_address_is_rejected():
     copy = hello("a", "c")
     node.code(copy)
     node.reply(reply(owns_boot=True))
-    code, text = node.detector.check(copy, N1, ME, NOTHING)
+    code, text = node.detector.check(copy, N1, ME, NOTHING_ACKNOWLEDGED)
     assert code == "old-copy"
     assert "different boot ID for start 2" in text
     assert "remove n1 from the cluster, empty its data directory" in text
@@ -128,7 +128,9 @@ def test_copy_of_running_node_is_detected_by_missing_entries(is_stored):
     copy = hello("a", "b")
     node.code(copy)
     node.reply(reply(owns_boot=True))
-    assert node.code(copy, acknowledged=NOTHING if is_stored else (1, 10)) == "old-copy"
+    assert (
+        node.code(copy, acknowledged=NOTHING_ACKNOWLEDGED if is_stored else (1, 10)) == "old-copy"
+    )
     intact = msgspec.structs.replace(copy, boots=BootHistory(2, ("a", "b"), 1, 10))
     assert node.code(intact) == ""
 

@@ -38,7 +38,7 @@ class History:
         record = self.store.view().get("default", agent, key)
         return None if record is None or not record.kind else record.value
 
-    def names(self, prefix=""):
+    def list_keys(self, prefix=""):
         return list(self.store.view().keys("default", "a", prefix))
 
 
@@ -60,8 +60,8 @@ class TestAppends:
         second = history.commit(append("log/", b"3"))
         assert results(first) == ["log/0000000000000001-0000", "log/0000000000000001-0001"]
         assert results(second) == ["log/0000000000000002-0000"]
-        assert history.names() == results(first) + results(second)
-        assert [history.value(key) for key in history.names()] == [b"1", b"2", b"3"]
+        assert history.list_keys() == results(first) + results(second)
+        assert [history.value(key) for key in history.list_keys()] == [b"1", b"2", b"3"]
         assert first.versions == (1, 1)
 
     def test_occupied_key_is_skipped_and_order_is_preserved(self, history):
@@ -134,7 +134,7 @@ class TestSums:
         assert (conflict.precondition.key, conflict.holds) == ("n", holds)
         assert "secret" not in rejected.message
         assert history.store.head == before
-        assert history.names() == ["n"]
+        assert history.list_keys() == ["n"]
 
     def test_fork_continues_from_the_inherited_value(self, history):
         history.commit(add("n", 5))
