@@ -374,7 +374,7 @@ async def test_adk_sessions_record_the_shared_state_that_they_loaded(app):
         await turn(service, "bob", {"refunded": 800})
         await service.get_session(app_name="shop", user_id="ada", session_id="bob")
         gc.collect()
-        assert service._loaded == {}
+        assert service._shared_reads == {}
     for agent, key in (("google-adk/shop", "state/limit"), ("google-adk/shop/ada", "state/tier")):
         (reader,) = app.client.impact(agent, key).readers
         writer = app.client.written_by(agent, key)

@@ -34,7 +34,7 @@ class Checker:
         """The highest commit_ts that any client has seen."""
         self.terms: dict[int, str] = {}
         """The leader of each term."""
-        self.furthest = (0, 0, 0)
+        self.last_committed = (0, 0, 0)
         """Index and term of the last entry applied anywhere, and a term in which it was committed.
         """
         self.head_at: dict[int, object] = {}
@@ -66,8 +66,8 @@ class Checker:
 
     def _check_completeness(self, name: str, term: int, log: RaftLog) -> None:
         """Check Leader Completeness: a leader has the entries committed in earlier terms."""
-        index, entry_term, committed_by = self.furthest
-        if committed_by < term and log.first_index <= index and not log.contains(index, entry_term):
+        index, entry_term, commit_term = self.last_committed
+        if commit_term < term and log.first_index <= index and not log.contains(index, entry_term):
             raise Violation(
                 f"{name} is the leader in term {term} but lacks committed entry {index} of term "
                 f"{entry_term}"

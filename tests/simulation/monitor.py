@@ -78,8 +78,8 @@ class NodeMonitor:
         """Check leadership, configuration, feature level and removal."""
         checker, label = self._world.checker, self._node.label
         applied = raft.applied_index()
-        if applied > checker.furthest[0]:
-            checker.furthest = applied, raft.log.term_at(applied), raft.term()
+        if applied > checker.last_committed[0]:
+            checker.last_committed = applied, raft.log.term_at(applied), raft.term()
         if raft.is_leader() and checker.elected(label, raft.term(), raft.log):
             self._world.elected(self._node)
         configuration = raft.applied_configuration()

@@ -81,10 +81,13 @@ def channel_credentials(credentials: Credentials | None) -> grpc.ChannelCredenti
 
 
 def open_channel(
-    kind: Any, route: str, credentials: grpc.ChannelCredentials | None, connect_timeout_s: float
+    grpc_module: Any,
+    route: str,
+    credentials: grpc.ChannelCredentials | None,
+    connect_timeout_s: float,
 ) -> Any:
-    """Open a channel. `kind` is the module `grpc` or `grpc.aio`."""
-    if kind is grpc.aio and grpc_setup.has_gevent():
+    """Open a channel. `grpc_module` is the module `grpc` or `grpc.aio`."""
+    if grpc_module is grpc.aio and grpc_setup.has_gevent():
         raise StatehouseError("gRPC cannot use asyncio under gevent; use Statehouse() instead")
     address = routes.address_of(route)
     # Despite its name, this option is the timeout of a connection attempt.
@@ -92,8 +95,8 @@ def open_channel(
     options = (*OPTIONS, ("grpc.min_reconnect_backoff_ms", handshake_ms))
     with grpc_setup.opening_channel():
         if credentials is None:
-            return kind.insecure_channel(address, options=options)
-        return kind.secure_channel(address, credentials, options=options)
+            return grpc_module.insecure_channel(address, options=options)
+        return grpc_module.secure_channel(address, credentials, options=options)
 
 
 Metadata = tuple[tuple[str, str], ...] | None

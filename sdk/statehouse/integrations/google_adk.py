@@ -69,7 +69,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         self._clients = Clients(client, **options)
         self._erase_on_delete = erase_on_delete
         self._locks: WeakValueDictionary[tuple[object, str], asyncio.Lock] = WeakValueDictionary()
-        self._loaded: dict[int, list[tuple[str, StateResult]]] = {}
+        self._shared_reads: dict[int, list[tuple[str, StateResult]]] = {}
         """The shared state that each `Session` was read with, by `id()`, until its next event."""
 
     async def create_session(
@@ -154,12 +154,12 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
     def _track_reads(self, session: Session, shared: dict[str, list[StateResult]]) -> None:
         """Remember the versions of shared state, by agent. ADK does not report which are used."""
         # Not in an attribute, because sessions are compared and serialized.
-        self._loaded[id(session)] = [
+        self._shared_reads[id(session)] = [
             (agent_id, replace(row, value=None))
             for agent_id, rows in shared.items()
             for row in rows
         ]
-        finalize(session, self._loaded.pop, id(session), None)
+        finalize(session, self._shared_reads.pop, id(session), None)
 
     async def list_sessions(
         self, *, app_name: str, user_id: str | None = None
@@ -269,7 +269,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
             )
             if marker is None:
                 session._storage_update_marker = str(tx.commit_ts)
-                self._loaded.pop(id(session), None)
+                self._shared_reads.pop(id(session), None)
             elif event in session.events:
                 return event
             elif marker.value["revision"] == getattr(session, "_storage_update_marker", None):
@@ -301,7 +301,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
             agent_id, marker_key, {"digest": digest, "revision": str(session_record.commit_ts)}
         )
         tx.write(agent_id, "session", event["timestamp"])
-        for shared_id, row in self._loaded.get(id(session), ()):
+        for shared_id, row in self._shared_reads.get(id(session), ()):
             tx.observe(shared_id, row)
         await _write_state(writer, session, delta)
         return tx, None

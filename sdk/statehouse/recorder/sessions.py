@@ -42,10 +42,10 @@ Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
 
 _current_recorder: ContextVar[Recorder | None] = ContextVar("statehouse recorder", default=None)
-_open: list[Recorder] = []
+_active_recorders: list[Recorder] = []
 if hasattr(os, "register_at_fork"):
     # A forked child does not inherit the writer threads.
-    os.register_at_fork(after_in_child=_open.clear)
+    os.register_at_fork(after_in_child=_active_recorders.clear)
 
 
 def current() -> Recorder | None:
@@ -55,9 +55,9 @@ def current() -> Recorder | None:
     """
     recorder = _current_recorder.get()
     # Code that outlives a recording runs normally, but a replay never makes real calls.
-    if recorder is not None and (recorder.is_replay or recorder in _open):
+    if recorder is not None and (recorder.is_replay or recorder in _active_recorders):
         return recorder
-    replays = [other for other in _open if other.is_replay]
+    replays = [other for other in _active_recorders if other.is_replay]
     if len(replays) > 1:
         raise InvalidRequestError(
             "several replays are active, and this code belongs to none of them: start it with "
@@ -170,14 +170,14 @@ class Session:
 
     def _outer(self) -> Recorder | None:
         outer = _current_recorder.get() if self._joins else None
-        if outer not in _open:
+        if outer not in _active_recorders:
             return None
         self._entered.append(None)
         return outer
 
     def _enter(self, recorder: Recorder) -> Recorder:
         _patch_threads()
-        _open.append(recorder)
+        _active_recorders.append(recorder)
         self._entered.append((recorder, _current_recorder.set(recorder)))
         return recorder
 
@@ -186,12 +186,12 @@ class Session:
         if entered is None:
             return None
         recorder, token = entered
-        if recorder not in _open:  # Inherited from the parent process.
+        if recorder not in _active_recorders:  # Inherited from the parent process.
             return None
         # Some test frameworks tear down a fixture in a different context than they set it up in.
         with suppress(ValueError):
             _current_recorder.reset(token)
-        _open.remove(recorder)
+        _active_recorders.remove(recorder)
         return recorder
 
 
