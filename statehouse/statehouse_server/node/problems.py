@@ -52,5 +52,9 @@ class ProblemLog:
         if full_members := [peer.name for peer in voters if not peer.has_disk_space]:
             yield f"Low disk space on {', '.join(full_members)}", {}
         clocks = self._clocks_ahead_s().items()
-        if skewed := {name: f"{s:+.0f} s" for name, s in clocks if abs(s) > CLOCK_DIFFERENCE_S_MAX}:
+        if skewed := {
+            name: f"{ahead_s:+.0f} s"
+            for name, ahead_s in clocks
+            if abs(ahead_s) > CLOCK_DIFFERENCE_S_MAX
+        }:
             yield "Clock skew between members and this leader", skewed

@@ -9,7 +9,7 @@ from statehouse import AsyncStatehouse, ConflictError
 from statehouse._layouts.store import item_address
 from statehouse.integrations.importers.counts import Counts
 from statehouse.integrations.importers.database import Database
-from statehouse.integrations.langgraph.store_items import StoredItem, engine_ttl, put_record
+from statehouse.integrations.langgraph.store_items import StoredItem, put_record, server_ttl
 from statehouse.integrations.large_values import ValueWriter, transact
 
 
@@ -58,7 +58,7 @@ async def copy_item(client: AsyncStatehouse, row: Any, counts: Counts) -> None:
         raise ValueError("Statehouse has a different value for it")
 
     async def write(writer: ValueWriter) -> Any:
-        ttl = None if remaining is None else engine_ttl(remaining.total_seconds() / 60)
+        ttl = None if remaining is None else server_ttl(remaining.total_seconds() / 60)
         writer.release(agent_id, [stored])
         put_record(writer, namespace, name, record, ttl=ttl, if_version=stored.version)
         return writer.tx

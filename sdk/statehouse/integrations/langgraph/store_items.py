@@ -95,7 +95,7 @@ def put_record(
     writer.put(*address, encoded(record)[0], header=header, **options)
 
 
-def engine_ttl(ttl_minutes: float | None) -> timedelta | None:
+def server_ttl(ttl_minutes: float | None) -> timedelta | None:
     """Convert LangGraph's TTL to the nearest one that the server accepts."""
     if ttl_minutes is None:
         return None

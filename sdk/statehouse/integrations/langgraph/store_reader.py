@@ -164,7 +164,7 @@ async def _recent(
 ) -> tuple[list[StoredItem], bool]:
     """Return the first items of a source without an index, and whether those are all of them.
 
-    The engine orders keys by their last write. That is later than `updated_at` if an item was
+    The server orders keys by their last write. That is later than `updated_at` if an item was
     imported or its TTL was renewed, so items that sort after the last key read are dropped.
     """
     agent_id, limit = agent_of(source.namespace), max(limit, 1)

@@ -21,8 +21,8 @@ from statehouse.integrations.deletion import erase_values
 from statehouse.integrations.langgraph.provenance import CallingStep
 from statehouse.integrations.langgraph.store_items import (
     StoredItem,
-    engine_ttl,
     put_record,
+    server_ttl,
     to_json,
 )
 from statehouse.integrations.large_values import ValueWriter, transact
@@ -82,7 +82,7 @@ async def _apply(changes: list[Change], step: CallingStep, writer: ValueWriter) 
         if record is None:
             writer.tx.delete(*item_address(op.namespace, op.key))
         else:
-            ttl = engine_ttl(op.ttl)
+            ttl = server_ttl(op.ttl)
             put_record(writer, op.namespace, op.key, record, ttl=ttl, embedding=embedding)
     return writer.tx
 
@@ -117,7 +117,7 @@ async def _rewrite_batch(client: AsyncStatehouse, items: dict[tuple[str, str], S
                 name: time.isoformat() for name, time in times.items()
             }
             options = {"if_version": item.row.version, "embedding": item.row.embedding}
-            ttl = engine_ttl(item.record.get("ttl_minutes"))
+            ttl = server_ttl(item.record.get("ttl_minutes"))
             put_record(writer, *item.names, record, ttl=ttl, **options)
 
     while items:
