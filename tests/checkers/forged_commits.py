@@ -27,7 +27,7 @@ KINDS = ForgeryRegistry()
 # -- Writes
 
 
-@KINDS.seen_by(ORDER, LINEARIZABILITY)
+@KINDS.detected_by(ORDER, LINEARIZABILITY)
 def lost_write(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """An acknowledged commit disappears from the log and from all later responses."""
     gets = gets_of(run)
@@ -46,13 +46,13 @@ def lost_write(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     return rewritten_for(run, log, lambda old: old - (old >= target.commit_ts))
 
 
-@KINDS.seen_by(ORDER, LINEARIZABILITY)
+@KINDS.detected_by(ORDER, LINEARIZABILITY)
 def applied_twice(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """An acknowledged commit is applied again later, as by a non-idempotent retry."""
     return _apply_twice(rng, run, commits_of(run))
 
 
-@KINDS.seen_by(ORDER, LINEARIZABILITY)
+@KINDS.detected_by(ORDER, LINEARIZABILITY)
 def unknown_applied_twice(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit with an unknown outcome takes effect twice."""
     return _apply_twice(rng, run, commits_of(run, UNKNOWN))
@@ -73,7 +73,7 @@ def _apply_twice(rng: random.Random, run: RecordedRun, targets: list[Commit]) ->
     return choice and inserted(run, choice[1], choice[0].txn_id, choice[0].writes)
 
 
-@KINDS.seen_by(ORDER, LINEARIZABILITY)
+@KINDS.detected_by(ORDER, LINEARIZABILITY)
 def failed_took_effect(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit that definitely failed is in the log and is observed."""
     candidates = []
@@ -88,14 +88,14 @@ def failed_took_effect(rng: random.Random, run: RecordedRun) -> RecordedRun | No
     return choice and inserted(run, choice[1], choice[0].txn_id, choice[0].writes)
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def phantom_commit(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """The log has a commit that no client made."""
     index = rng.randint(0, len(run.events))
     return inserted(run, index, "phantom", (Write("a/0", "phantom"),))
 
 
-@KINDS.seen_by(ORDER, LINEARIZABILITY)
+@KINDS.detected_by(ORDER, LINEARIZABILITY)
 def split_brain(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """Two leaders assign the same commit_ts and version."""
     target = pick(rng, commits_of(run))
@@ -115,7 +115,7 @@ def split_brain(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     return RecordedRun([*run.history, other], run.events)
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def half_applied(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """Only some of a commit's writes are in the log."""
     target = pick(rng, (op for op in commits_of(run) if len(op.writes) > 1))
@@ -128,7 +128,7 @@ def half_applied(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     return rewritten_for(run, log, lambda old: old)
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def other_content(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """The log has a different value than the one sent."""
     target = pick(rng, commits_of(run))
@@ -142,7 +142,7 @@ def other_content(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     return rewritten_for(run, log, lambda old: old)
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def reports_wrong_version(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit's response reports the wrong versions."""
     target = pick(rng, commits_of(run))
@@ -152,7 +152,7 @@ def reports_wrong_version(rng: random.Random, run: RecordedRun) -> RecordedRun |
     return swapped(run, target, replace(target, versions=wrong_versions))
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def reports_wrong_commit_ts(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit's response reports the wrong commit_ts."""
     target = pick(rng, commits_of(run))
@@ -165,7 +165,7 @@ def reports_wrong_commit_ts(rng: random.Random, run: RecordedRun) -> RecordedRun
 # -- Order
 
 
-@KINDS.seen_by(ORDER, LINEARIZABILITY)
+@KINDS.detected_by(ORDER, LINEARIZABILITY)
 def reordered(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """Two commits of the same key are logged in violation of real-time order."""
     by_ts = {op.commit_ts: op for op in commits_of(run)}
@@ -190,7 +190,7 @@ def reordered(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
 # -- Preconditions
 
 
-@KINDS.seen_by(ORDER, LINEARIZABILITY)
+@KINDS.detected_by(ORDER, LINEARIZABILITY)
 def precondition_ignored(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit is applied although its precondition failed."""
     target = pick(rng, commits_of(run))
@@ -200,7 +200,7 @@ def precondition_ignored(rng: random.Random, run: RecordedRun) -> RecordedRun | 
     return swapped(run, target, replace(target, preconditions=preconditions))
 
 
-@KINDS.seen_by(ORDER, LINEARIZABILITY)
+@KINDS.detected_by(ORDER, LINEARIZABILITY)
 def spurious_conflict(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A commit is rejected although its precondition held throughout."""
     target = pick(rng, commits_of(run, FAILED))

@@ -27,7 +27,7 @@ KINDS = ForgeryRegistry()
 # -- Reads served at the wrong commit_ts
 
 
-@KINDS.seen_by(ORDER, LINEARIZABILITY)
+@KINDS.detected_by(ORDER, LINEARIZABILITY)
 def stale_read(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A linearizable read misses a commit that returned before the read was called."""
     pair = pick(
@@ -42,7 +42,7 @@ def stale_read(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     return pair and served(run, pair[0], pair[1].commit_ts - 1)
 
 
-@KINDS.seen_by(ORDER, LINEARIZABILITY)
+@KINDS.detected_by(ORDER, LINEARIZABILITY)
 def read_goes_back(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read misses a write that an earlier read has already observed."""
     candidates = []
@@ -59,7 +59,7 @@ def read_goes_back(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     return choice and served(run, *choice)
 
 
-@KINDS.seen_by(ORDER, LINEARIZABILITY)
+@KINDS.detected_by(ORDER, LINEARIZABILITY)
 def read_of_the_future(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read returns a write that was sent only after the read returned."""
     uncertain = uncertain_keys(run)
@@ -75,7 +75,7 @@ def read_of_the_future(rng: random.Random, run: RecordedRun) -> RecordedRun | No
     return pair and served(run, pair[0], pair[1].commit_ts)
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def session_goes_back(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A client misses its own last commit, within a single clock tick."""
     candidates = []
@@ -106,7 +106,7 @@ def _consecutive_pairs(run: RecordedRun) -> list[tuple[Operation, Operation]]:
 # -- Wrong read results
 
 
-@KINDS.seen_by(ORDER, LINEARIZABILITY)
+@KINDS.detected_by(ORDER, LINEARIZABILITY)
 def phantom_value(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read returns a value that was never written."""
     target = pick(rng, gets_of(run))
@@ -115,7 +115,7 @@ def phantom_value(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     return swapped(run, target, _with_row(target, replace(target.rows[0], value="nowhere")))
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def wrong_commit_ts_of_row(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read returns the right value with the wrong commit_ts."""
     target = pick(rng, gets_of(run))
@@ -130,13 +130,13 @@ def _with_row(op: Get, row: Row) -> Get:
     return replace(op, rows=rows)
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def time_travel(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A historical read returns the state at a different point."""
     return _served_at_another_point(rng, run, gets_of(run, historical=True))
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def wrong_stale_read(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A stale read returns a state that differs from the one at its served_at."""
     return _served_at_another_point(
@@ -160,7 +160,7 @@ def _served_at_another_point(
     return choice and swapped(run, choice[0], replace(choice[0], rows=choice[1]))
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def torn_transaction(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read of two keys sees one write of a commit and not the other."""
     store = store_of(log_of(run.events))
@@ -174,7 +174,7 @@ def torn_transaction(rng: random.Random, run: RecordedRun) -> RecordedRun | None
     return choice and swapped(run, choice[0], _with_row(*choice))
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def scan_misses_a_row(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A scan omits a live key."""
     target = pick(rng, (op for op in run.history if isinstance(op, Scan) and op.rows))
@@ -186,7 +186,7 @@ def scan_misses_a_row(rng: random.Random, run: RecordedRun) -> RecordedRun | Non
     )
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def scan_out_of_order(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A scan returns its rows out of key order."""
     target = pick(rng, (op for op in run.history if isinstance(op, Scan) and len(op.rows) > 1))
@@ -195,7 +195,7 @@ def scan_out_of_order(rng: random.Random, run: RecordedRun) -> RecordedRun | Non
     return swapped(run, target, replace(target, rows=target.rows[::-1]))
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def beyond_the_log(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read is served at a commit_ts that does not exist."""
     last = len(run.events)
@@ -205,7 +205,7 @@ def beyond_the_log(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     return swapped(run, target, replace(target, served_at=last + 1))
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def future_point_served(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A read at a future point succeeds instead of being rejected."""
     target = pick(rng, (op for op in gets_of(run) if op.served_at < len(run.events)))
@@ -218,7 +218,7 @@ def future_point_served(rng: random.Random, run: RecordedRun) -> RecordedRun | N
 # -- The log
 
 
-@KINDS.seen_by(ORDER, LINEARIZABILITY)
+@KINDS.detected_by(ORDER, LINEARIZABILITY)
 def version_gap(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A key skips a version, consistently in the log and in all responses."""
     uncertain = uncertain_keys(run)
@@ -261,14 +261,14 @@ def _shifted_versions(run: RecordedRun, key: str, commit_ts: int) -> RecordedRun
     return RecordedRun(list(map(shift_operation, run.history)), list(map(shift_event, run.events)))
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def log_gap(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """The log skips a commit_ts."""
     index = rng.randint(1, len(run.events))
     return renumbered(run, lambda old: old + (old >= index))
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def log_repeats_a_number(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """Two events have one commit_ts."""
     index = rng.randrange(1, len(run.events))
@@ -277,7 +277,7 @@ def log_repeats_a_number(rng: random.Random, run: RecordedRun) -> RecordedRun | 
     return RecordedRun(run.history, events)
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def clock_goes_back(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """An event's committed_at is earlier than its predecessor's."""
     index = rng.randrange(1, len(run.events))
@@ -296,25 +296,25 @@ def clock_goes_back(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
 # -- Replays
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def replay_gap(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A replay omits an event."""
     return _alter_replay(rng, run, 1, lambda events, index: [*events[:index], *events[index + 1 :]])
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def replay_repeat(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A replay returns an event twice, as after a faulty reconnect."""
     return _alter_replay(rng, run, 1, lambda events, index: [*events[: index + 1], *events[index:]])
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def replay_out_of_order(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A replay returns its events out of order."""
     return _alter_replay(rng, run, 2, lambda events, _: events[::-1])
 
 
-@KINDS.seen_by(ORDER)
+@KINDS.detected_by(ORDER)
 def replay_with_wrong_hash(rng: random.Random, run: RecordedRun) -> RecordedRun | None:
     """A replay returns an event with a different hash."""
 

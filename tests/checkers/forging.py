@@ -28,13 +28,13 @@ class Forgery:
     """A kind of invalid history, and the checkers that must reject it."""
 
     forge: Forger
-    seen_by: tuple[str, ...]
+    detected_by: tuple[str, ...]
 
 
 class ForgeryRegistry(dict[str, Forgery]):
     """A registry of forgeries by function name."""
 
-    def seen_by(self, *checkers: str) -> Callable[[Forger], Forger]:
+    def detected_by(self, *checkers: str) -> Callable[[Forger], Forger]:
         """Return a decorator that registers a forger."""
 
         def register(forger: Forger) -> Forger:

@@ -12,7 +12,7 @@ from tests.checkers.history import validate
 VALID_RUNS = 300
 FORGED_RUNS = 300
 VISIBLE_TO_BOTH = sorted(
-    name for name, forgery in FORGERIES.items() if LINEARIZABILITY in forgery.seen_by
+    name for name, forgery in FORGERIES.items() if LINEARIZABILITY in forgery.detected_by
 )
 
 
@@ -48,7 +48,7 @@ def test_good_histories_are_linearizable_without_consulting_the_log():
 
 @pytest.mark.parametrize("name", sorted(FORGERIES))
 def test_the_order_checker_rejects_every_kind(name):
-    assert ORDER in FORGERIES[name].seen_by
+    assert ORDER in FORGERIES[name].detected_by
     for seed, forged_run in forged(name, -(-FORGED_RUNS // len(FORGERIES))):
         validate(forged_run.history)
         assert order.check(*forged_run), f"{name}, seed {seed}: not detected"

@@ -12,6 +12,7 @@ CLOCK: Final = "clock"
 RANDOM: Final = "random"
 
 ASKED: Final = "asked"
+"""The state of a call that has no response yet, or whose process died."""
 DONE: Final = "done"
 FAILED: Final = "failed"
 
@@ -77,6 +78,7 @@ class Call:
     @property
     def is_reusable(self) -> bool:
         """Whether a resumed run can reuse the response: it succeeded and is fully stored."""
+        # "left" is set if the application did not read the whole response.
         return self.info["state"] != FAILED and not {"left", "incomplete"} & self.info.keys()
 
     def __str__(self) -> str:

@@ -50,7 +50,7 @@ from statehouse_server.storage.files import loader
 from statehouse_server.storage.files.directory import sync_tree
 
 _PROBE_S: Final = 1.0
-_PARTS: Final = ("journal", "state")
+_DATA_SUBDIRECTORIES: Final = ("journal", "state")
 OWN_CA_DIRECTORY: Final = "secure"
 """The subdirectory of the data directory that holds self-generated certificates and their CA."""
 _UNFINISHED: Final = "unfinished"
@@ -176,7 +176,12 @@ def make_cluster(
     _check_target(source, target)
     member = Member(name, uuid.uuid4().hex, peer_address, client_address)
     with _locked(source) as identity:
-        files = [file for part in _PARTS for file in (source / part).rglob("*") if file.is_file()]
+        files = [
+            file
+            for part in _DATA_SUBDIRECTORIES
+            for file in (source / part).rglob("*")
+            if file.is_file()
+        ]
         size_bytes = sum(file.stat().st_size for file in files)
         return create_data_directory(
             target,
