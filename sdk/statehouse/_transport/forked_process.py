@@ -12,7 +12,7 @@ from statehouse.errors import ForkedProcessError
 _users: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 """The objects that keep gRPC's threads running."""
 
-_lost = False
+_grpc_unusable = False
 
 _SHUTDOWN_S_MAX: Final = 1.0
 """How long gRPC may take to stop its threads after its last channel is closed."""
@@ -43,12 +43,12 @@ def _record_close() -> None:
 
 def is_grpc_unusable() -> bool:
     """Return whether gRPC is unusable because its threads and locks did not survive a fork."""
-    return _lost
+    return _grpc_unusable
 
 
 def check() -> None:
     """Raise ForkedProcessError if gRPC is unusable in this process."""
-    if _lost:
+    if _grpc_unusable:
         raise ForkedProcessError(
             "this process was forked while a Statehouse client was open, which gRPC does not"
             " support; close clients before the fork and create new ones in the child, make the"
@@ -71,8 +71,8 @@ def _has_threads() -> bool:
 
 
 def _after_fork() -> None:
-    global _lost
-    _lost = _lost or len(_users) > 0
+    global _grpc_unusable
+    _grpc_unusable = _grpc_unusable or len(_users) > 0
 
 
 if hasattr(os, "register_at_fork"):

@@ -16,7 +16,7 @@ from statehouse_server.storage.mvcc.tombstones import TombstoneRangeCache
 from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import Writer, delete, system_operation, write
 
-MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+TMPFS = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 KEYS = [f"{first}{second}" for first in "ab" for second in "012345678"]
 
 ROW_KEYS = [bytes([number]) for number in range(1, 12)]
@@ -26,7 +26,7 @@ STEPS = st.lists(st.tuples(st.sampled_from(["put", "delete", "seek"]), st.sample
 @pytest.fixture
 def store():
     with (
-        tempfile.TemporaryDirectory(dir=MEMORY) as directory,
+        tempfile.TemporaryDirectory(dir=TMPFS) as directory,
         closing(OnRocksDB(Path(directory))) as store,
     ):
         yield store
