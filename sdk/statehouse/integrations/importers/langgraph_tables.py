@@ -34,20 +34,22 @@ class SaverTables:
     def __init__(self, database: Database) -> None:
         self._database = database
         self._has_blobs = "checkpoint_blobs" in database.tables
-        self._writes = "checkpoint_writes" if self._has_blobs else "writes"
+        self._writes_table = "checkpoint_writes" if self._has_blobs else "writes"
         self._is_shallow = "checkpoint_id" not in database.tables["checkpoints"]
-        self._id = "checkpoint ->> 'id'" if self._is_shallow else "checkpoint_id"
+        self._id_column = "checkpoint ->> 'id'" if self._is_shallow else "checkpoint_id"
 
     def threads(self) -> list[str]:
         """The ids of all threads."""
-        query = f"SELECT thread_id FROM checkpoints UNION SELECT thread_id FROM {self._writes}"
+        query = (
+            f"SELECT thread_id FROM checkpoints UNION SELECT thread_id FROM {self._writes_table}"
+        )
         return sorted(row[0] for row in self._database.query(query))
 
     def checkpoint_ids(self, thread: str) -> list[tuple[str, str]]:
         """The namespace and id of each checkpoint that has a row or writes, oldest first."""
         rows = self._database.query(
-            f"SELECT checkpoint_ns, {self._id} FROM checkpoints WHERE thread_id = ? UNION"
-            f" SELECT checkpoint_ns, checkpoint_id FROM {self._writes} WHERE thread_id = ?",
+            f"SELECT checkpoint_ns, {self._id_column} FROM checkpoints WHERE thread_id = ? UNION"
+            f" SELECT checkpoint_ns, checkpoint_id FROM {self._writes_table} WHERE thread_id = ?",
             *(thread, thread),
         )
         return sorted(rows)
@@ -65,7 +67,7 @@ class SaverTables:
         parent = self._database.column("checkpoints", "parent_checkpoint_id", "NULL")
         rows = self._database.query(
             f"SELECT {parent}, type, checkpoint, metadata FROM checkpoints"
-            f" WHERE {_GRAPH_CONDITION} AND {self._id} = ?",
+            f" WHERE {_GRAPH_CONDITION} AND {self._id_column} = ?",
             *(graph.thread_id, graph.ns, checkpoint_id),
         )
         for parent_id, kind, content, metadata in rows:
@@ -82,10 +84,10 @@ class SaverTables:
         return None
 
     def _select_writes(self, graph: GraphKeys, condition: str, parameter: str) -> list[StoredWrite]:
-        path = self._database.column(self._writes, "task_path", "''")
+        path = self._database.column(self._writes_table, "task_path", "''")
         value = "blob" if self._has_blobs else "value"
         rows = self._database.query(
-            f"SELECT {path}, task_id, idx, channel, type, {value} FROM {self._writes}"
+            f"SELECT {path}, task_id, idx, channel, type, {value} FROM {self._writes_table}"
             f" WHERE {_GRAPH_CONDITION} AND {condition}",
             *(graph.thread_id, graph.ns, parameter),
         )

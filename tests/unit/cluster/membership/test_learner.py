@@ -20,13 +20,13 @@ class FakeSnapshots:
 
     def __init__(self, *values: Progress, problem: str = "") -> None:
         self.values = list(values)
-        self.text = problem
+        self.problem_text = problem
 
     def progress(self, name: str) -> Progress:
         return self.values.pop(0) if len(self.values) > 1 else self.values[0]
 
     def problem(self, name: str) -> str:
-        return self.text
+        return self.problem_text
 
 
 @pytest.fixture

@@ -17,10 +17,10 @@ class Values:
     commit_ts = 7
 
     def __init__(self):
-        self.read = 0
+        self.read_count = 0
 
     def get(self, _namespace, _agent_id, key, _at):
-        self.read += 1
+        self.read_count += 1
         return Record(key, Kind.BYTES, bytes(1000), 1, 1, 1)
 
 
@@ -43,7 +43,7 @@ def test_few_concurrent_large_reads_hold_memory(monkeypatch):
         await asyncio.gather(*[read(reader) for _ in range(20)])
 
     asyncio.run(scenario())
-    assert view.read == 20 * 9
+    assert view.read_count == 20 * 9
     assert peak_bytes < 20_000, "the values total 180,000 bytes"
 
 
