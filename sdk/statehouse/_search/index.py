@@ -85,9 +85,9 @@ class Index:
         self, query: str, vector: bytes, mode: SearchMode
     ) -> Iterator[tuple[StateResult, float]]:
         """Yield the matching records and their scores, best first, and equal ones by key."""
-        words = {} if mode == "semantic" else self._words.scores(query)
+        keyword_scores = {} if mode == "semantic" else self._words.scores(query)
         cosines = self._vectors.scores(vector) if self._vectors and vector else {}
-        scores = _fuse(words, cosines) if mode == "hybrid" else words or cosines
+        scores = _fuse(keyword_scores, cosines) if mode == "hybrid" else keyword_scores or cosines
         heap = [(-score, key) for key, score in scores.items()]
         heapq.heapify(heap)
         while heap:
@@ -117,19 +117,19 @@ def _size_bytes(key: str, value: values.Encoded) -> int:
     return _ENTRY_BYTES + sys.getsizeof(key) + len(value.data)
 
 
-def _fuse(words: dict[str, float], cosines: dict[str, float]) -> dict[str, float]:
+def _fuse(keyword_scores: dict[str, float], cosines: dict[str, float]) -> dict[str, float]:
     """Scale both kinds of scores to 0..1, and take their weighted mean.
 
     See Bruch, Gai and Ingber, "An Analysis of Fusion Functions for Hybrid Retrieval" (2023). A
     record without a vector is scored by its words alone.
     """
-    best = max(words.values(), default=1.0)
+    best = max(keyword_scores.values(), default=1.0)
     lowest, highest = min(cosines.values(), default=0.0), max(cosines.values(), default=0.0)
     if lowest == highest:
         lowest = highest - 1
     scale = SEMANTIC_WEIGHT / (highest - lowest)
     scores = {key: (cosine - lowest) * scale for key, cosine in cosines.items()}
-    for key, score in words.items():
+    for key, score in keyword_scores.items():
         if key in cosines:
             scores[key] += (1 - SEMANTIC_WEIGHT) * score / best
         else:

@@ -396,20 +396,20 @@ class StateView:
         begin = first if segments is lineage else lineage[0].since + 1
         later = later_erasures(self._rows, lineage, begin, last)
         if namespace is not None and run_id:
-            walk = events.walk_run(namespace, run_id, first, last, newest_first)
+            event_rows = events.walk_run(namespace, run_id, first, last, newest_first)
         elif caused_by:
-            walk = events.walk_caused(caused_by, first, last, newest_first)
+            event_rows = events.walk_caused(caused_by, first, last, newest_first)
         elif later:
-            walk = events.walk_fork(segments, later, first, last, newest_first)
+            event_rows = events.walk_fork(segments, later, first, last, newest_first)
         elif segments and prefix and not follows:
-            walk = events.walk_prefix(segments, prefix, first, last, newest_first)
+            event_rows = events.walk_prefix(segments, prefix, first, last, newest_first)
         elif segments:
-            walk = events.walk_agent(segments, first, last, newest_first)
+            event_rows = events.walk_agent(segments, first, last, newest_first)
         else:
-            walk = events.scan_all(first, last, newest_first)
+            event_rows = events.scan_all(first, last, newest_first)
         scope = events.scope(namespace, segments, prefix)
         selected = events.select(
-            walk,
+            event_rows,
             replace(scope, later_erasures=later) if later else scope,
             with_proof=with_proof,
             read_ahead=read_ahead,

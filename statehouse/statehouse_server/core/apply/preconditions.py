@@ -344,22 +344,22 @@ def _check_rule(rule: Rule, commits: Commits) -> Rejected | None:
 
 def access_after(system_record: AccessRecord, commits: Commits) -> tuple[int, int, int]:
     """Returns `Head.access` as it will be once this record is committed."""
-    _, admins, permanent = commits.access
+    _, admins, permanent_admins = commits.access
     if isinstance(system_record, User):
         before = _stored_user(system_record.name, commits)
         admins += system_record.is_admin - before.is_admin
-        permanent += system_record.is_permanent_admin - before.is_permanent_admin
-    return commits.commit_ts + 1, admins, permanent
+        permanent_admins += system_record.is_permanent_admin - before.is_permanent_admin
+    return commits.commit_ts + 1, admins, permanent_admins
 
 
 def _check_access(system_record: AccessRecord, commits: Commits) -> Rejected | None:
     """Rejects unknown roles, and changes that would leave the cluster without an admin."""
-    _, admins, permanent = access_after(system_record, commits)
+    _, admins, permanent_admins = access_after(system_record, commits)
     if not admins and not commits.access[1]:
         return invalid(f"there is no admin yet; first give a user the role {access.ADMIN!r}")
     if not admins:
         return invalid("the last admin cannot be removed; first make another user an admin")
-    if commits.access[2] and not permanent:
+    if commits.access[2] and not permanent_admins:
         return invalid(
             "no admin would be left with a non-expiring token; first create one for this or "
             "another admin"
