@@ -89,9 +89,9 @@ class _Booker:
         txn_id = f"{self.name}-{self._sequence}"
         key = f"{slot}/{self.name}"
         operation = Operation(NAMESPACE, _AGENT, key, Kind.JSON.value, b"1")
-        read = KeyRange(NAMESPACE, _AGENT, f"{slot}/", "", "", False, seen_at)
+        read_range = KeyRange(NAMESPACE, _AGENT, f"{slot}/", "", "", False, seen_at)
         transaction = Transaction(
-            self._client_id, self._sequence, txn_id, (operation,), ranges=(read,)
+            self._client_id, self._sequence, txn_id, (operation,), ranges=(read_range,)
         )
         command = codec.encode_submission(
             Submission(self._world.checker.max_seen_ts, 0, codec.encode_transaction(transaction))

@@ -35,8 +35,7 @@ class Checker:
         self.terms: dict[int, str] = {}
         """The leader of each term."""
         self.last_committed = (0, 0, 0)
-        """Index and term of the last entry applied anywhere, and a term in which it was committed.
-        """
+        """The last entry applied on any node: (index, entry's term, that node's current term)."""
         self.head_at: dict[int, object] = {}
         """The state after applying each index."""
         self.removed_uuids: set[str] = set()
@@ -90,16 +89,16 @@ class Checker:
 
     def applied(self, name: str, entry: Entry) -> None:
         """Check State Machine Safety: all nodes apply the same entry at an index."""
-        first = self._entries.get(entry.index)
-        if first is None:
+        expected = self._entries.get(entry.index)
+        if expected is None:
             self._entries[entry.index] = entry.term, entry.payload
             self.applied_at[entry.index] = self.clock()
             for command in self._commands_of(entry.payload):
                 self._first_applied(name, command)
-        elif first != (entry.term, entry.payload):
+        elif expected != (entry.term, entry.payload):
             raise Violation(
                 f"{name} applies at index {entry.index} an entry of term {entry.term}, another "
-                f"node applied a different one of term {first[0]} there"
+                f"node applied a different one of term {expected[0]} there"
             )
 
     def entries(self) -> Iterator[tuple[int, bytes]]:
@@ -124,20 +123,20 @@ class Checker:
                 f"{name} applied index {position.index} of term {position.term}, another node "
                 f"of term {term}"
             )
-        first = self.head_at.setdefault(position.index, head)
-        if first != head:
+        expected = self.head_at.setdefault(position.index, head)
+        if expected != head:
             raise Violation(
                 f"after index {position.index} the state of {name} is {head}, that of another "
-                f"node {first}"
+                f"node {expected}"
             )
 
     def configured(self, name: str, index: int, configuration: Configuration) -> None:
         """Check that all nodes have the same configuration after applying the same index."""
-        first = self._configurations.setdefault(index, configuration)
-        if first != configuration:
+        expected = self._configurations.setdefault(index, configuration)
+        if expected != configuration:
             raise Violation(
                 f"after index {index} {name} has the members {sorted(configuration.names)}, "
-                f"another node {sorted(first.names)}"
+                f"another node {sorted(expected.names)}"
             )
 
     def supports(self, name: str, supported_level: int, level: int) -> None:

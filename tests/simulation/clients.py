@@ -61,11 +61,11 @@ class Clients:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._number = 0
+        self._request_count = 0
         self._client_id = b""
-        self._started_at = 0
+        self._session_start_ts = 0
         self._sequence = 0
-        self._renew()
+        self._start_session()
         self.open: dict[Request, SimulatedNode] = {}
 
     def send_burst(self) -> None:
@@ -161,7 +161,7 @@ class Clients:
                 raise Violation(f"a write was rejected: {result}")
             self._world.cover("client session expired")
             if request.client_id == self._client_id:
-                self._renew()
+                self._start_session()
         elif isinstance(outcome.error, NotLeaderError | OverloadedError):
             operation.outcome = FAILED
             checker.rejected(request.command)
@@ -200,17 +200,17 @@ class Clients:
         encoded = codec.encode_transaction(transaction)
         # Many requests are in flight at once, so acknowledge only very old ones.
         return codec.encode_submission(
-            Submission(self._started_at, max(self._sequence - 10_000, 0), encoded)
+            Submission(self._session_start_ts, max(self._sequence - 10_000, 0), encoded)
         )
 
-    def _renew(self) -> None:
-        self._client_id = b"plain%011d" % self._number
-        self._started_at = self._world.checker.max_seen_ts
+    def _start_session(self) -> None:
+        self._client_id = b"plain%011d" % self._request_count
+        self._session_start_ts = self._world.checker.max_seen_ts
         self._sequence = 0
 
     def _next_client(self, kind: str) -> str:
-        self._number += 1
-        return f"{kind}{self._number}"
+        self._request_count += 1
+        return f"{kind}{self._request_count}"
 
     def _track(self, node: SimulatedNode, request: Request) -> None:
         self.open[request] = node
@@ -224,9 +224,9 @@ class Clients:
         )
 
     def _pick_node(self) -> SimulatedNode | None:
-        up = [node for node in self._world.nodes.values() if node.is_up]
-        leaders = [node for node in up if node.raft is not None and node.raft.is_leader()]
-        choices = leaders if leaders and self._world.random.random() < 0.95 else up
+        running = [node for node in self._world.nodes.values() if node.is_up]
+        leaders = [node for node in running if node.raft is not None and node.raft.is_leader()]
+        choices = leaders if leaders and self._world.random.random() < 0.95 else running
         # Most clients wait until there is a leader.
         if not choices or (not leaders and self._world.random.random() < 0.8):
             return None

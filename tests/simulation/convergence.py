@@ -28,18 +28,18 @@ from tests.simulation.world import World
 
 _SETTLE_S = 60.0
 """A healed cluster must have converged by then."""
-_ELECTIONS = 10
+_ELECTION_TIMEOUTS_MAX = 10
 """A healed cluster must have a leader within this many election timeouts."""
 _RECONNECT_S = 5.0
 """The time allowed for all nodes to start and reconnect.
 
 A node may still be paused, a dial may fail, or a connection may be half-open.
 """
-_USERS_S = 120.0
+_USER_TIMEOUT_S = 120.0
 """All users of a healed cluster must have succeeded by then."""
-_USER_TRIES = 4
+_USER_ATTEMPTS = 4
 """A pending disk fault or an earlier clock jump may still fail a call, but not its retries."""
-_TRIES_MAX = 10
+_SERVING_ATTEMPTS_MAX = 10
 _LAG_ENTRIES_MAX = 20
 _CLEANUP_S = 60.0
 """By then even a slow download has finished, and no snapshot is needed any more."""
@@ -65,7 +65,7 @@ class Convergence:
         world.network.heal()
         for node in list(world.nodes.values()):
             node.heal()
-        timeout_s = _RECONNECT_S + _ELECTIONS * world.options.timing.election_max_s
+        timeout_s = _RECONNECT_S + _ELECTION_TIMEOUTS_MAX * world.options.timing.election_max_s
         if not world.run_until(world.now + timeout_s, lambda: self._ready_leader() is not None):
             raise Violation(f"no leader after {timeout_s} s: {self._describe_nodes()}")
         self._remove_lost_members()
@@ -73,7 +73,7 @@ class Convergence:
         if not world.run_until(world.now + _SETTLE_S, self._has_converged):
             raise Violation(f"the healed cluster did not converge: {self._describe_nodes()}")
         self._check_serving()
-        world.run_until(world.now + _USERS_S, lambda: not self._users.busy)
+        world.run_until(world.now + _USER_TIMEOUT_S, lambda: not self._users.busy)
         self._check_users_succeed()
         if not world.run_until(world.now + _SETTLE_S, self._has_converged):
             remaining = Counter(request.kind for request in self._clients.open)
@@ -112,10 +112,12 @@ class Convergence:
 
     def _check_cleanup(self) -> None:
         """Check that unused snapshots are deleted and logs are within their size limit."""
-        if not self._world.run_until(self._world.now + _CLEANUP_S, lambda: not self._leftovers()):
-            raise Violation("; ".join(self._leftovers()))
+        if not self._world.run_until(
+            self._world.now + _CLEANUP_S, lambda: not self._excess_disk_usage()
+        ):
+            raise Violation("; ".join(self._excess_disk_usage()))
 
-    def _leftovers(self) -> list[str]:
+    def _excess_disk_usage(self) -> list[str]:
         return [
             f"{node.label} keeps {used_bytes} bytes of {name}, limit {limit_bytes}"
             for node in self._world.nodes.values()
@@ -149,7 +151,7 @@ class Convergence:
     def _check_serving(self) -> None:
         """Check that a write and a read succeed. A pending disk fault may require retries."""
         world = self._world
-        for _ in range(_TRIES_MAX):
+        for _ in range(_SERVING_ATTEMPTS_MAX):
             world.run_until(world.now + _SETTLE_S, lambda: self._ready_leader() is not None)
             leader = self._ready_leader()
             if leader is None:
@@ -169,15 +171,15 @@ class Convergence:
         users = [user for user in self._users.all if self._knows_a_member(user)]
         waiting = {user.name for user in users}
 
-        def committed(user: User, tries: int, operation: Commit) -> None:
+        def on_commit(user: User, tries: int, operation: Commit) -> None:
             if operation.outcome == OK:
-                read(user, _USER_TRIES)
+                read(user, _USER_ATTEMPTS)
             elif tries > 1:
                 commit(user, tries - 1)
             else:
                 raise Violation(f"a commit failed on a healed cluster: {user.last_error}")
 
-        def has_read(user: User, tries: int, operation: Get) -> None:
+        def on_read(user: User, tries: int, operation: Get) -> None:
             if operation.outcome == OK:
                 waiting.discard(user.name)
             elif tries > 1:
@@ -186,14 +188,14 @@ class Convergence:
                 raise Violation(f"a read failed on a healed cluster: {user.last_error}")
 
         def commit(user: User, tries: int) -> None:
-            user.commit(partial(committed, user, tries), unconditional=True)
+            user.commit(partial(on_commit, user, tries), unconditional=True)
 
         def read(user: User, tries: int) -> None:
-            user.get(partial(has_read, user, tries), stale=False)
+            user.get(partial(on_read, user, tries), stale=False)
 
         for user in users:
-            commit(user, _USER_TRIES)
-        if not world.run_until(world.now + _USERS_S, lambda: not waiting):
+            commit(user, _USER_ATTEMPTS)
+        if not world.run_until(world.now + _USER_TIMEOUT_S, lambda: not waiting):
             raise Violation(f"{sorted(waiting)} got no response; {self._describe_nodes()}")
 
     def _knows_a_member(self, user: User) -> bool:
@@ -216,7 +218,7 @@ class Convergence:
         leader = self._ready_leader()
         if leader is None or leader.raft is None:
             return False
-        last = leader.raft.log.last_index
+        last_index = leader.raft.log.last_index
         if leader.machine.head.erasures:
             return False
         if self._world.options.upgrades and leader.raft.configuration().level != LATEST_LEVEL:
@@ -224,7 +226,11 @@ class Convergence:
         for member in leader.raft.configuration().members:
             node = self._world.node_of(member)
             raft = None if node is None else node.raft
-            if raft is None or raft.applied_index() != last or raft.log.last_index != last:
+            if (
+                raft is None
+                or raft.applied_index() != last_index
+                or raft.log.last_index != last_index
+            ):
                 return False
         return not self._clients.open and not self._users.busy
 

@@ -84,10 +84,10 @@ class SimulatedDisk:
     def usage(self) -> list[tuple[str, int, int]]:
         """Return (name, bytes used, bytes allowed) for what an idle node stores."""
         bounds = self._options.bounds
-        largest_bytes = self._options.segment_bytes + bounds.entry_bytes_max
-        # Compaction runs when the log grows, not when a follower stops needing it.
+        segment_bytes_max = self._options.segment_bytes + bounds.entry_bytes_max
+        # Entries kept for a follower remain until the log grows again and triggers a compaction.
         held_bytes = bounds.journal_bytes_held_max + bounds.journal_bytes_retained_max
-        log_bytes = held_bytes + 3 * largest_bytes
+        log_bytes = held_bytes + 3 * segment_bytes_max
         return [
             ("received snapshots", self.files.used_bytes(DATA / "incoming"), 0),
             ("offered snapshots", self.files.used_bytes(DATA / "outgoing"), 0),

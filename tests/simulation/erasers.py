@@ -59,7 +59,7 @@ class _Eraser:
         self._agent = f"f{number}"
         self._client_id = b"forget%010d" % number
         self._sequence = 0
-        self._written: dict[bytes, int] = {}
+        self._commit_ts_by_secret: dict[bytes, int] = {}
         """The commit_ts at which each secret was written."""
 
     def schedule(self) -> None:
@@ -113,9 +113,13 @@ class _Eraser:
     def record_commit(self, kind: str, secret: bytes, commit_ts: int) -> None:
         """Record a successful commit. Responses may arrive out of order."""
         if kind == "write":
-            self._written[secret] = commit_ts
+            self._commit_ts_by_secret[secret] = commit_ts
         elif kind == "erase":
-            self.erased |= {value for value, at in self._written.items() if at < commit_ts}
+            self.erased |= {
+                value
+                for value, written_ts in self._commit_ts_by_secret.items()
+                if written_ts < commit_ts
+            }
 
 
 class _Waiter:

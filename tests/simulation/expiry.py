@@ -20,23 +20,23 @@ class SimulatedExpiry:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._leases: LeaseClock | None = None
-        self._known: dict[bytes, LeaseRow] = {}
-        self._poll_at = 0.0
+        self._lease_rows: dict[bytes, LeaseRow] = {}
+        self._next_poll_at = 0.0
 
     def poll(self, raft: RaftNode, now: float) -> None:
         """Periodically propose the expiration of leases and values that are due."""
         if not raft.is_ready():
             self._leases = None
             return
-        if now < self._poll_at:
+        if now < self._next_poll_at:
             return
-        self._poll_at = now + _POLL_S
+        self._next_poll_at = now + _POLL_S
         if self._leases is None:
-            self._leases, self._known = LeaseClock(), {}
+            self._leases, self._lease_rows = LeaseClock(), {}
         with self._node.machine.view() as view:
             for key, lease in view.timers.leases():
-                if self._known.get(key) != lease:
-                    self._known[key] = lease
+                if self._lease_rows.get(key) != lease:
+                    self._lease_rows[key] = lease
                     self._leases.renew(key, lease, now)
             expirations = self._leases.take_expired(view, now)
             now_us = self._node.now_us()

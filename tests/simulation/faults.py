@@ -78,7 +78,7 @@ class Faults:
             self._stop_and_restart(node, node.lose_power)
 
     def _pause(self) -> None:
-        self._on_random_node(lambda node: node.pause(self._until()))
+        self._on_random_node(lambda node: node.pause(self._random_end_time()))
 
     def _clock_jump(self) -> None:
         """Move a node's wall clock forward or back by up to a few hours."""
@@ -104,8 +104,8 @@ class Faults:
 
     def _disk_error(self) -> None:
         def fail(node: SimulatedNode) -> None:
-            files, number = node.disk.files, self._random.choice((errno.EIO, errno.ENOSPC))
-            files.fail_at(files.operation_count + self._random.randint(1, 60), number)
+            files, error_number = node.disk.files, self._random.choice((errno.EIO, errno.ENOSPC))
+            files.fail_at(files.operation_count + self._random.randint(1, 60), error_number)
 
         self._on_random_node(fail)
 
@@ -117,14 +117,14 @@ class Faults:
 
         def fill(node: SimulatedNode) -> None:
             node.disk.files.is_full, node.has_disk_space = True, False
-            self._world.at(self._until(), node.free_disk)
+            self._world.at(self._random_end_time(), node.free_disk)
 
         self._on_random_node(fill)
 
     def _low_disk_space(self) -> None:
         def reject_writes(node: SimulatedNode) -> None:
             node.has_disk_space = False
-            self._world.at(self._until(), node.free_disk)
+            self._world.at(self._random_end_time(), node.free_disk)
 
         self._on_random_node(reject_writes)
 
@@ -135,7 +135,7 @@ class Faults:
             def recover() -> None:
                 node.sync_s = self._world.options.sync_s
 
-            self._world.at(self._until(), recover)
+            self._world.at(self._random_end_time(), recover)
 
         if self._world.options.maintenance and (leader := self._targets.leader()):
             slow(leader)
@@ -153,5 +153,5 @@ class Faults:
         stop()
         self._world.restart_later(node)
 
-    def _until(self) -> float:
+    def _random_end_time(self) -> float:
         return self._world.now + self._random.uniform(0.1, self._world.options.fault_s)

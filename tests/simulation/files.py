@@ -228,14 +228,14 @@ class SimulatedFiles:
     def sync(self, handle: int) -> None:
         file = self._file(handle)
         try:
-            self._step_of_sync()
+            self._begin_sync()
         except OSError:
             file.fail_sync()
             raise
         file.synced = file.written()
 
     def sync_directory(self, path: Path) -> None:
-        self._step_of_sync()
+        self._begin_sync()
         self._require_directory(path)
         remaining: list[_NameChange] = []
         for change in self._name_changes:
@@ -296,7 +296,7 @@ class SimulatedFiles:
         if fault is not None:
             raise fault
 
-    def _step_of_sync(self) -> None:
+    def _begin_sync(self) -> None:
         self.on_sync()
         self._step()
         fault, self._sync_fault = self._sync_fault, None

@@ -10,7 +10,7 @@ from tests.checkers.history import Commit, Event, Row, Written
 
 NAMESPACE = "simulated"
 AGENT = "a"
-_OTHERS = "others "
+_PLACEHOLDER_TXN_PREFIX = "others "
 KEYS = tuple(f"k{number}" for number in range(6))
 """The whole key space, small enough that requests conflict."""
 
@@ -32,7 +32,7 @@ def events_of(view: StateView) -> list[Event]:
     for event in view.events():
         # `check_chain` detects events that are missing for any other reason.
         events += [
-            Event(commit_ts, f"{_OTHERS}{commit_ts}", (), event.committed_at_us, "")
+            Event(commit_ts, f"{_PLACEHOLDER_TXN_PREFIX}{commit_ts}", (), event.committed_at_us, "")
             for commit_ts in range(len(events) + 1, event.commit_ts)
         ]
         events.append(_event(event))
@@ -56,12 +56,16 @@ def _event(event: model.Event) -> Event:
 def _txn_id(event: Event) -> str:
     """Return the transaction id, made unique where leaders reuse one."""
     agents = {operation.agent_id for operation in event.operations}
-    return f"{_OTHERS}{event.commit_ts}" if agents and AGENT not in agents else event.txn_id
+    return (
+        f"{_PLACEHOLDER_TXN_PREFIX}{event.commit_ts}"
+        if agents and AGENT not in agents
+        else event.txn_id
+    )
 
 
 def commits_of_others(events: list[Event]) -> list[Commit]:
     """Return placeholder commits for the other agents, which are checked separately."""
-    ids = [event.txn_id for event in events if event.txn_id.startswith(_OTHERS)]
+    ids = [event.txn_id for event in events if event.txn_id.startswith(_PLACEHOLDER_TXN_PREFIX)]
     return [Commit(client=name, called_at_ns=0, txn_id=name, writes=()) for name in ids]
 
 

@@ -33,7 +33,8 @@ from tests.simulation.world import World
 TTL_US = 2_000_000
 _HOLDERS = 4
 _AGENTS = ("held", "claimed")
-_LEASES = {"held": "lock", "claimed": ""}
+_LEASE_NAME_BY_AGENT = {"held": "lock", "claimed": ""}
+"""An empty name is a claim: a lease on the whole agent."""
 
 
 class LeaseHolders:
@@ -75,10 +76,10 @@ class Holder:
         self.schedule()
 
     def _submit(self, node: SimulatedNode) -> None:
-        lease = system_records.LEASE + _LEASES[self._agent]
+        lease = system_records.LEASE + _LEASE_NAME_BY_AGENT[self._agent]
         if not self._token:
             self._last_request = "take"
-            record = Lease(_LEASES[self._agent], self._name, TTL_US)
+            record = Lease(_LEASE_NAME_BY_AGENT[self._agent], self._name, TTL_US)
             self._propose(node, system_records.operation_of(NAMESPACE, self._agent, record))
         elif self._random.random() < 0.5:
             self._last_request = "renew"
@@ -111,7 +112,7 @@ class Holder:
         node.wake(self._world.now)
 
     def on_outcome(self, node: SimulatedNode, outcome: Outcome) -> None:
-        """Handle a response, mistaking a late one for the last request's, as a client might."""
+        """Treat every response as that of the last request, as a careless client might."""
         result = outcome.result
         if outcome.error is not None:
             return
@@ -135,9 +136,9 @@ class LeaseChecker:
         self._store = MemoryStore()
         self._held: dict[tuple[str, str], int] = {}
         """The commit_ts that granted each (agent, lease)."""
-        self._renewed_s: dict[tuple[str, str], float] = {}
+        self._renewed_at_s: dict[tuple[str, str], float] = {}
         """When the last renewal was first applied, in simulation time."""
-        self._due_us: dict[tuple[str, str], int] = {}
+        self._expires_at_us: dict[tuple[str, str], int] = {}
 
     def check(self) -> None:
         """Raise Violation for a write without its lease, or for a premature expiration."""
@@ -158,7 +159,7 @@ class LeaseChecker:
             return
         for operation in codec.decode_transaction(submission.transaction).operations:
             if operation.action == Action.RENEW:
-                self._renewed_s[operation.agent_id, operation.key] = now_s
+                self._renewed_at_s[operation.agent_id, operation.key] = now_s
 
     def _check_event(self, event: EventBody, now_s: float) -> None:
         expired_indexes = {
@@ -177,7 +178,7 @@ class LeaseChecker:
                 self._check_lease(name, event, index in expired_indexes, row.kind, now_s)
                 continue
             if index in expired_indexes:
-                if self._due_us.pop(name, 2**63) > event.committed_at_us:
+                if self._expires_at_us.pop(name, 2**63) > event.committed_at_us:
                     raise Violation(f"{name} expired too early")
                 self._world.cover("value expired")
                 continue
@@ -186,9 +187,9 @@ class LeaseChecker:
                 raise Violation(
                     f"{event.txn_id} writes to an agent that another holder has claimed"
                 )
-            self._due_us.pop(name, None)
+            self._expires_at_us.pop(name, None)
             if ttls_us.get(index):
-                self._due_us[name] = event.committed_at_us + ttls_us[index]
+                self._expires_at_us[name] = event.committed_at_us + ttls_us[index]
 
     def _check_lease(
         self, name: tuple[str, str], event: EventBody, is_expired: bool, kind: int, now_s: float
@@ -196,12 +197,12 @@ class LeaseChecker:
         if kind != Kind.TOMBSTONE:
             if name in self._held:
                 raise Violation(f"{event.txn_id} acquires {name}, which is already held")
-            self._held[name], self._renewed_s[name] = event.commit_ts, now_s
+            self._held[name], self._renewed_at_s[name] = event.commit_ts, now_s
             return
         del self._held[name]
         if is_expired:
             self._world.cover("lease expired")
-            if now_s < self._renewed_s[name] + TTL_US / 1e6:
+            if now_s < self._renewed_at_s[name] + TTL_US / 1e6:
                 raise Violation(
-                    f"{name} expired {now_s - self._renewed_s[name]:.3f} s after it was renewed"
+                    f"{name} expired {now_s - self._renewed_at_s[name]:.3f} s after it was renewed"
                 )

@@ -1,6 +1,6 @@
 """The protocols through which disks, links, monitors and the network use their node and world.
 
-A member is `Any` if its class is itself built on these protocols.
+An attribute is typed `Any` where its real type would cause an import cycle.
 """
 
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Membership changes, leadership transfers and disk mix-ups, injected at random times."""
+"""Membership changes, leadership transfers, and lost or swapped disks, injected at random times."""
 
 from collections.abc import Callable
 
@@ -37,9 +37,9 @@ class MemberFaults:
         self._targets = targets
         self._learner_name: str | None = None
         self._disk_copy: tuple[SimulatedNode, SimulatedDisk, Configuration] | None = None
-        self._copies = 0
-        self._moves = 0
-        self._former: dict[str, tuple[str, SimulatedDisk]] = {}
+        self._copy_count = 0
+        self._move_count = 0
+        self._previous_disks: dict[str, tuple[str, SimulatedDisk]] = {}
         """By host: the node name and disk that it had before."""
         self._swapped_hosts: set[str] = set()
         """Hosts that are temporarily running with their former disk."""
@@ -180,19 +180,19 @@ class MemberFaults:
         self._world.at(self._world.now + self._random.uniform(0.5, 5.0), self._remove)
 
     def _replace_disk(self, node: SimulatedNode, name: str) -> None:
-        self._former[node.host] = node.name, node.disk
+        self._previous_disks[node.host] = node.name, node.disk
         node.replace_disk(name)
 
     def _reattach_removed_disk(self) -> None:
         """Restart a host with the disk of a removed member after a power loss.
 
-        The replacement member had the same address, and usually the same name. Meanwhile it is
-        offline, runs as a copy elsewhere, or is lost. Unless it is lost, the disks are later
-        swapped back.
+        Its replacement has the same address, and usually the same name. During the swap, the
+        replacement is offline, runs on another host from a copy of its disk, or is lost. Unless
+        it is lost, the disks are later swapped back.
         """
         leader = self._targets.leader()
         removed = self._world.checker.removed_uuids
-        hosts = {host for host, (_, disk) in self._former.items() if disk.uuid in removed}
+        hosts = {host for host, (_, disk) in self._previous_disks.items() if disk.uuid in removed}
         hosts -= self._swapped_hosts
         if not hosts or leader is None or leader.raft is None:
             return
@@ -210,7 +210,7 @@ class MemberFaults:
         self._exchange_disks(node)
         if is_lost and successor:
             self._swapped_hosts.discard(node.host)
-            del self._former[node.host]
+            del self._previous_disks[node.host]
             self._world.lost_uuids.add(successor)
             self._world.at(self._world.now + self._random.uniform(0.5, 5.0), self._remove)
             return
@@ -220,8 +220,8 @@ class MemberFaults:
     def _exchange_disks(self, node: SimulatedNode) -> None:
         self._swapped_hosts ^= {node.host}
         node.lose_power()
-        former = self._former[node.host]
-        self._former[node.host] = node.name, node.disk
+        former = self._previous_disks[node.host]
+        self._previous_disks[node.host] = node.name, node.disk
         node.name, node.disk = former
         node.free_disk()
         self._world.restart_later(node)
@@ -288,7 +288,7 @@ class MemberFaults:
 
     def _copy_elsewhere(self, raft: RaftNode, node: SimulatedNode) -> None:
         members = raft.configuration().members
-        if not node.is_up or len(members) < 2 or self._copies >= _COPIES_MAX:
+        if not node.is_up or len(members) < 2 or self._copy_count >= _COPIES_MAX:
             return
         if self._world.options.rocksdb:  # Its files are on the real disk.
             return
@@ -297,7 +297,7 @@ class MemberFaults:
             self._has_state(member) for member in (*members, *known_members)
         ):
             return
-        self._copies += 1
+        self._copy_count += 1
         self._world.cover("copy started alongside its member")
         copy = self._world.add_host(node.name)
         copy.disk = node.disk.copy_to(copy)
@@ -357,9 +357,9 @@ class MemberFaults:
         node = self._world.node_of(self._random.choice(leader.raft.configuration().members))
         if node is None or not node.is_up or len(node.peer_addresses) > 1:
             return
-        self._moves += 1
+        self._move_count += 1
         node.kill()
-        node.peer_addresses.append(f"{node.host}:{self._moves + 10}")
+        node.peer_addresses.append(f"{node.host}:{self._move_count + 10}")
         self._world.restart_later(node)
         self._update(node, node.member)
 

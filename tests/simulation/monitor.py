@@ -16,7 +16,7 @@ class NodeMonitor:
     def __init__(self, world: Environment, node: Node) -> None:
         self._world = world
         self._node = node
-        self._checked: tuple[int, object] = (-1, None)
+        self._last_checked_state: tuple[int, object] = (-1, None)
 
     def accepted_by(self, peer: Node) -> None:
         """Check that no peer accepts a copied disk, or a node that was never added."""
@@ -57,9 +57,12 @@ class NodeMonitor:
     ) -> None:
         """Deliver a message and update the coverage counters."""
         self._record_coverage(message)
-        granted = self._world.kinds_sent["x_prevote_ok"]
+        prevotes_granted = self._world.kinds_sent["x_prevote_ok"]
         handler(name, message)
-        if message["type"] == "x_prevote" and granted == self._world.kinds_sent["x_prevote_ok"]:
+        if (
+            message["type"] == "x_prevote"
+            and prevotes_granted == self._world.kinds_sent["x_prevote_ok"]
+        ):
             self._world.cover("prevote denied")
 
     def _record_coverage(self, message: Mapping[str, Any]) -> None:
@@ -83,8 +86,8 @@ class NodeMonitor:
         if raft.is_leader() and checker.elected(label, raft.term(), raft.log):
             self._world.elected(self._node)
         configuration = raft.applied_configuration()
-        if self._checked != (applied, configuration):
-            self._checked = applied, configuration
+        if self._last_checked_state != (applied, configuration):
+            self._last_checked_state = applied, configuration
             if configuration.members:
                 checker.configured(label, applied, configuration)
         checker.supports(label, self._node.level, raft.configuration().level)

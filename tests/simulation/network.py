@@ -66,7 +66,7 @@ class Connection:
     """The receiver's disk. Messages never reach a node with a different one."""
     is_open: bool = True
     is_accepted: bool = False
-    """The receiver accepted the hello, and the sender its reply."""
+    """The receiver accepted the hello, and the sender accepted the reply."""
     may_be_late: bool = False
     """Messages in flight still arrive after the sender has abandoned the connection."""
     arrives_at: float = 0.0
@@ -118,11 +118,11 @@ class Network:
         done: Callable[[HelloReply | str], None],
     ) -> None:
         """Send one hello on a separate connection, which ends with a reply or a timeout."""
-        incarnation, waiting = node.incarnation, [done]
+        incarnation, pending_callbacks = node.incarnation, [done]
 
         def end(reply: HelloReply | str) -> None:
-            if waiting and node.is_up and node.incarnation == incarnation:
-                node.enqueue(partial(waiting.pop(), reply))
+            if pending_callbacks and node.is_up and node.incarnation == incarnation:
+                node.enqueue(partial(pending_callbacks.pop(), reply))
 
         def respond() -> None:
             reply = peer.components.admission.admit(hello)
@@ -207,12 +207,12 @@ class Network:
     def _connections_of(self, node: Node) -> list[Connection]:
         return [c for c in self._connections if node in (c.link.node, c.receiver)]
 
-    def _between(self, pair: Pair) -> list[Connection]:
+    def _connections_between(self, pair: Pair) -> list[Connection]:
         return [connection for connection in self._connections if connection.pair == pair]
 
     def break_connection(self, pair: Pair) -> None:
         """Reset the connection, losing the messages in flight."""
-        for connection in self._between(pair):
+        for connection in self._connections_between(pair):
             notify_receiver = self._random.random() < 0.5
             self.close(connection, notify_sender=True, notify_receiver=notify_receiver)
 
@@ -220,7 +220,7 @@ class Network:
         """Make the sender redial, while the messages in flight arrive after newer ones."""
         if self.adversarial:
             return
-        for connection in self._between(pair):
+        for connection in self._connections_between(pair):
             connection.may_be_late = True
             self.close(connection, notify_sender=True)
             late_s = self._random.uniform(0.1, _DEAD_PEER_TIMEOUT_S)
@@ -238,7 +238,10 @@ class Network:
     def unblock(self, pairs: Iterable[Pair]) -> None:
         self.blocked -= set(pairs)
         for pair in sorted(pairs):
-            if any(c.waiting for c in self._between(pair)) and self._random.random() < 0.5:
+            if (
+                any(c.waiting for c in self._connections_between(pair))
+                and self._random.random() < 0.5
+            ):
                 # The connection timed out during the partition.
                 self.break_connection(pair)
             self._release(pair)
@@ -319,7 +322,7 @@ class Network:
     def _release(self, pair: Pair) -> None:
         if pair in self.blocked or pair in self.clogged:
             return
-        for connection in self._between(pair):
+        for connection in self._connections_between(pair):
             waiting, connection.waiting = connection.waiting, []
             for payload in waiting:
                 self._transmit(connection, payload)
@@ -331,10 +334,10 @@ class Network:
         copies = 2 if chance() < self._options.duplicated else 1
         for _ in range(copies):
             self._in_flight += 1
-            at = self._world.now + after_s + self._adversarial_delay_s()
+            arrives_at = self._world.now + after_s + self._adversarial_delay_s()
             if route.pair in self.slow_s:
-                at += self._random.uniform(0.0, self.slow_s[route.pair])
-            self._world.at(at, lambda: self._arrive_adversarial(route, payload))
+                arrives_at += self._random.uniform(0.0, self.slow_s[route.pair])
+            self._world.at(arrives_at, lambda: self._arrive_adversarial(route, payload))
         return True
 
     def _adversarial_delay_s(self) -> float:
@@ -350,8 +353,8 @@ class Network:
         if pair in self.blocked or pair in self.clogged:
             if self._random.random() < 0.5:
                 self._in_flight += 1
-                at = self._world.now + self._random.uniform(0.1, 3.0)
-                self._world.at(at, lambda: self._arrive_adversarial(route, payload))
+                arrives_at = self._world.now + self._random.uniform(0.1, 3.0)
+                self._world.at(arrives_at, lambda: self._arrive_adversarial(route, payload))
             return
         if receiver.is_up and receiver.disk_id == route.disk:
             receiver.receive(route, payload)

@@ -31,16 +31,16 @@ class NetworkFaults:
     # -- Partitions
 
     def _partition(self) -> None:
-        names = self._targets.hosts
-        one_side = {name for name in names if self._random.random() < 0.5}
-        self._block({(a, b) for a in names for b in names if (a in one_side) != (b in one_side)})
+        hosts = self._targets.hosts
+        one_side = {host for host in hosts if self._random.random() < 0.5}
+        self._block({(a, b) for a in hosts for b in hosts if (a in one_side) != (b in one_side)})
 
     def _one_way(self) -> None:
         """Let one node, often the leader, only send or only receive."""
         node = self._targets.some_node()
         if node is None:
             return
-        others = [name for name in self._targets.hosts if name != node.host]
+        others = [host for host in self._targets.hosts if host != node.host]
         can_send = self._random.random() < 0.5
         self._block_all(
             {(other, node.host) if can_send else (node.host, other) for other in others}
@@ -58,14 +58,14 @@ class NetworkFaults:
         leader = self._targets.leader()
         if leader is None:
             return
-        names = sorted(set(self._world.nodes) - {leader.host})
-        inside = {leader.host, *self._random.sample(names, min(1, len(names)))}
+        hosts = sorted(set(self._world.nodes) - {leader.host})
+        leader_side = {leader.host, *self._random.sample(hosts, min(1, len(hosts)))}
         self._block(
             {
                 (a, b)
-                for a in (leader.host, *names)
-                for b in (leader.host, *names)
-                if (a in inside) != (b in inside)
+                for a in (leader.host, *hosts)
+                for b in (leader.host, *hosts)
+                if (a in leader_side) != (b in leader_side)
             }
         )
 
@@ -78,17 +78,17 @@ class NetworkFaults:
 
     def _block_all(self, pairs: set[Pair]) -> None:
         self._network.block(pairs)
-        self._world.at(self._until(), lambda: self._network.unblock(pairs))
+        self._world.at(self._random_end_time(), lambda: self._network.unblock(pairs))
 
     # -- Delays
 
     def _clog(self) -> None:
-        pairs = self._some_pairs(0.4)
+        pairs = self._random_pairs(0.4)
         self._network.clog(pairs)
-        self._world.at(self._until(), lambda: self._network.unclog(pairs))
+        self._world.at(self._random_end_time(), lambda: self._network.unclog(pairs))
 
     def _slow_links(self) -> None:
-        pairs = self._some_pairs(0.5)
+        pairs = self._random_pairs(0.5)
         max_delay_s = self._random.choice((0.05, 0.2, 0.8))
         self._network.slow_s.update(dict.fromkeys(pairs, max_delay_s))
 
@@ -96,7 +96,7 @@ class NetworkFaults:
             for pair in pairs:
                 self._network.slow_s.pop(pair, None)
 
-        self._world.at(self._until(), recover)
+        self._world.at(self._random_end_time(), recover)
 
     # -- Broken connections
 
@@ -105,9 +105,9 @@ class NetworkFaults:
         node = self._targets.some_node()
         if node is None:
             return
-        others = [name for name in self._targets.hosts if name != node.host]
-        pairs = {(a, b) for o in others for a, b in ((node.host, o), (o, node.host))}
-        self._flap(pairs, self._until())
+        others = [host for host in self._targets.hosts if host != node.host]
+        pairs = {(a, b) for other in others for a, b in ((node.host, other), (other, node.host))}
+        self._flap(pairs, self._random_end_time())
 
     def _flap(self, pairs: set[Pair], until: float) -> None:
         if self._world.is_healed or self._world.now > until:
@@ -120,23 +120,26 @@ class NetworkFaults:
         self._world.at(self._world.now + down_s + up_s, lambda: self._flap(pairs, until))
 
     def _broken_connections(self) -> None:
-        for pair in self._some_pairs(0.3):
+        for pair in self._random_pairs(0.3):
             self._network.break_connection(pair)
 
     def _overtaking_connections(self) -> None:
-        for pair in self._some_pairs(0.5):
+        """Force reconnects, so that messages on old connections arrive after newer ones."""
+        for pair in self._random_pairs(0.5):
             self._network.orphan_connection(pair)
 
     def _users_cut_off(self) -> None:
-        names = {name for name in self._targets.hosts if self._random.random() < 0.5}
-        self._network.hidden |= names
-        self._world.at(self._until(), lambda: self._network.hidden.difference_update(names))
+        hosts = {host for host in self._targets.hosts if self._random.random() < 0.5}
+        self._network.hidden |= hosts
+        self._world.at(
+            self._random_end_time(), lambda: self._network.hidden.difference_update(hosts)
+        )
 
     # -- Targets and durations
 
-    def _some_pairs(self, fraction: float) -> list[Pair]:
-        names = self._targets.hosts
-        return [(a, b) for a in names for b in names if a != b and self._random.random() < fraction]
+    def _random_pairs(self, fraction: float) -> list[Pair]:
+        hosts = self._targets.hosts
+        return [(a, b) for a in hosts for b in hosts if a != b and self._random.random() < fraction]
 
-    def _until(self) -> float:
+    def _random_end_time(self) -> float:
         return self._world.now + self._random.uniform(0.1, self._world.options.fault_s)

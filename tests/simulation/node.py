@@ -46,7 +46,7 @@ _SLEEP_S_MAX = 1.0
 LATEST_LEVEL = LEVEL_MIN + 7
 """The feature level of the newest simulated release. All nodes run it after healing."""
 
-_REPORTS = {
+_COUNTER_BY_LOG_PREFIX = {
     "truncated a torn write left by a crash": "torn write truncated",
     "completing the installation": "interrupted install finished",
     "installed the snapshot": "snapshot installed",
@@ -280,7 +280,7 @@ class SimulatedNode:
         self._world.restart_later(self)
 
     def report(self, line: str) -> None:
-        for prefix, counter in _REPORTS.items():
+        for prefix, counter in _COUNTER_BY_LOG_PREFIX.items():
             if line.startswith(prefix):
                 self._world.cover(counter)
 

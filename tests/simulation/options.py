@@ -12,6 +12,7 @@ from random import Random
 from statehouse_cluster.settings import Bounds, Timing
 
 PRODUCTION = Timing()
+"""The default timeouts. QUICK and FASTEST are shorter, which causes more elections."""
 QUICK = Timing(
     heartbeat_s=0.05,
     election_min_s=0.25,
@@ -59,7 +60,7 @@ COMMON_FAULTS = (
     "transfer",
     "reattach a removed disk",
 )
-"""The faults that any range of seeds draws."""
+"""The faults that can occur in every range of seeds."""
 
 FAULTS = (*COMMON_FAULTS, "move a member")
 """Members move only in seeds from MAINTENANCE_FROM."""
@@ -94,7 +95,7 @@ FOLLOWER_READS_FROM = 7_000_000
 _REATTACH_DIGITS = (3, 6)
 """Seeds that end in these digits reattach the disks of removed members.
 
-Only they do, so that all other seeds still produce the runs that they produced before.
+Limiting the fault to them keeps the runs of all other seeds unchanged.
 """
 
 _FAULTS_PER_SECOND_MAX = 5.0
@@ -219,14 +220,14 @@ def draw(seed: int) -> Options:
 
 def _draw(random: Random, seed: int) -> Options:
     if random.random() < 0.2:
-        return _long(random, seed)
+        return _draw_long_run(random, seed)
     adversarial = random.random() < 0.75
     timing = (
         random.choice((QUICK, QUICK, FASTEST))
         if adversarial or random.random() < 0.3
         else PRODUCTION
     )
-    options = _short(random, seed, adversarial, timing)
+    options = _draw_short_run(random, seed, adversarial, timing)
     if not adversarial:
         return options
     return (
@@ -236,7 +237,7 @@ def _draw(random: Random, seed: int) -> Options:
     )
 
 
-def _short(random: Random, seed: int, adversarial: bool, timing: Timing) -> Options:
+def _draw_short_run(random: Random, seed: int, adversarial: bool, timing: Timing) -> Options:
     frequency = 1.0 if timing is PRODUCTION else random.choice((1.0, 3.0))
     payload_bytes = random.choice((12, 12, 60, 250, 2_000))
     operations_max = random.choice((1, 3))
@@ -282,13 +283,13 @@ def _rates(random: Random, probability: float, frequency: float) -> dict[str, fl
 
 def _capped(rates: dict[str, float], limit: float) -> dict[str, float]:
     """Scale the rates down so that their sum is at most `limit`."""
-    rate = sum(rates.values())
-    return {fault: frequency * min(limit / rate, 1.0) for fault, frequency in rates.items()}
+    total = sum(rates.values())
+    return {fault: rate * min(limit / total, 1.0) for fault, rate in rates.items()}
 
 
-def _long(random: Random, seed: int) -> Options:
+def _draw_long_run(random: Random, seed: int) -> Options:
     """Draw minutes of normal operation with few faults: production timing, TCP mode."""
-    options = _short(random, seed, False, PRODUCTION)
+    options = _draw_short_run(random, seed, False, PRODUCTION)
     client_rate, burst = random.choice(((2.0, 1), (4.0, 2), (1.0, 10)))
     return replace(
         options,

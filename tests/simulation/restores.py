@@ -22,12 +22,14 @@ def check(world: World, leader: SimulatedNode) -> None:
         return
     head = store.head
     # Erased data cannot be restored.
-    at = Random(f"restore {world.options.seed}").randint(max(1, head.erased[0]), head.commit_ts)
+    commit_ts = Random(f"restore {world.options.seed}").randint(
+        max(1, head.erased[0]), head.commit_ts
+    )
     with tempfile.TemporaryDirectory() as directory:
         copy = Path(directory, "copy")
         StateStore.copy(store, copy)
         try:
-            rewind(copy, at)
+            rewind(copy, commit_ts)
         except StoreOpenError:
             world.count("restore: rejected, values were removed")
             return
@@ -35,23 +37,23 @@ def check(world: World, leader: SimulatedNode) -> None:
         try:
             restored.install(copy)
             with restored.view() as restored_view, store.view() as view:
-                _compare(restored_view, view, at)
+                _compare(restored_view, view, commit_ts)
         finally:
             restored.close()
     world.count("restore: done")
 
 
-def _compare(restored: StateView, view: StateView, at: int) -> None:
-    if restored.chain_hash_at(at) != view.chain_hash_at(at):
-        raise Violation(f"restored to commit {at}, the chain hash differs")
+def _compare(restored: StateView, view: StateView, commit_ts: int) -> None:
+    if restored.chain_hash_at(commit_ts) != view.chain_hash_at(commit_ts):
+        raise Violation(f"restored to commit {commit_ts}, the chain hash differs")
     for namespace in restored.namespaces():
         for agent in restored.agents(namespace):
             names = namespace, agent.agent_id
             actual, expected = (
                 [record for record in records if record is not None]
-                for records in (restored.scan(*names), view.scan(*names, "", at))
+                for records in (restored.scan(*names), view.scan(*names, "", commit_ts))
             )
             if actual != expected:
                 raise Violation(
-                    f"restored to commit {at}, {names} has {actual} instead of {expected}"
+                    f"restored to commit {commit_ts}, {names} has {actual} instead of {expected}"
                 )

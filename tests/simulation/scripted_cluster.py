@@ -40,14 +40,14 @@ class ScriptedCluster:
         self.nodes: dict[str, Any] = {}
         self.links: set[tuple[str, str]] = set()
         self.queues: dict[tuple[str, str], deque[Any]] = defaultdict(deque)
-        self._original = library.monotonicTime
+        self._real_clock = library.monotonicTime
         library.monotonicTime = lambda: self.now
         for name in names:
             self.nodes[name] = self.make(name, names)
         self.connect_all(names)
 
     def close(self) -> None:
-        library.monotonicTime = self._original
+        library.monotonicTime = self._real_clock
 
     # -- Script commands
 

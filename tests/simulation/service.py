@@ -149,13 +149,13 @@ def _require_leader(raft: RaftNode) -> None:
 
 
 def _not_leader_error(raft: RaftNode) -> RequestError:
-    hint = _hint(raft)
+    hint = _leader_hint(raft)
     if hint is None or hint.name == raft.name:
         return RequestError(Reason.NO_LEADER, f"{raft.name} knows no leader")
     return RequestError(Reason.NOT_LEADER, f"{raft.name} does not lead", leader=hint)
 
 
-def _hint(raft: RaftNode) -> LeaderHint | None:
+def _leader_hint(raft: RaftNode) -> LeaderHint | None:
     name = raft.leader_name()
     leader = None if name is None else raft.configuration().get(name)
     return translation.hint_of(leader, raft.term())

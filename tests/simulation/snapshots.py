@@ -20,7 +20,7 @@ from tests.simulation.interfaces import Environment, Node
 _TIMEOUT_S = 10.0
 """A connection that is silent for this long times out."""
 _POLL_S = 0.5
-_HEALED_CHUNK_S = 0.02
+_HEALED_CHUNK_DELAY_S_MAX = 0.02
 
 
 class SimulatedConnections:
@@ -73,7 +73,7 @@ class SnapshotConnection:
         self._leader: Node = follower
         self._leader_incarnation = 0
         self._frames: Generator[bytes] = (chunk for chunk in ())
-        self._silent_s = 0.0
+        self._idle_s = 0.0
 
     def after(self, delay_s: float, action: Callable[[], None]) -> None:
         """Schedule an action on a background thread of the follower, unless it stops first."""
@@ -108,7 +108,7 @@ class SnapshotConnection:
             self.after(0.0, partial(self._end, ConnectionError("rejected")))
 
     def accepted(self, respond: Callable[[bytes], Generator[bytes]]) -> None:
-        self.after(self._chunk_s(), partial(self._request, respond))
+        self.after(self._chunk_delay_s(), partial(self._request, respond))
 
     def _request(self, respond: Callable[[bytes], Generator[bytes]]) -> None:
         (payload,) = FrameReader().feed(self._download.open())
@@ -122,17 +122,17 @@ class SnapshotConnection:
         elif self._is_cut(self._leader):
             self._wait()
         else:
-            self._silent_s = 0.0
+            self._idle_s = 0.0
             try:
                 frame = next(self._frames, b"")
             except (OSError, WireError) as error:
                 self._end(ConnectionError(str(error)))
                 return
-            self.after(self._chunk_s(), partial(self._arrive, frame))
+            self.after(self._chunk_delay_s(), partial(self._arrive, frame))
 
     def _wait(self) -> None:
-        self._silent_s += _POLL_S
-        if self._silent_s > _TIMEOUT_S or self._world.random.random() < 0.2:
+        self._idle_s += _POLL_S
+        if self._idle_s > _TIMEOUT_S or self._world.random.random() < 0.2:
             self._world.cover("snapshot connection broken")
             self._end(TimeoutError("timed out"))
         else:
@@ -163,11 +163,11 @@ class SnapshotConnection:
     def _is_cut(self, leader: Node) -> bool:
         return self._world.network.is_cut(leader.host, self._follower.host)
 
-    def _chunk_s(self) -> float:
+    def _chunk_delay_s(self) -> float:
         """Return the time to read, send and write one chunk."""
         max_s = self._world.options.snapshot_chunk_s
         if self._world.is_healed:
-            # A follower can never catch up if the download is slower than writers fill the log that
-            # the leader keeps for it (seed 20178).
-            max_s = min(max_s, _HEALED_CHUNK_S)
+            # If the download is too slow, writes exceed the log that the leader retains for the
+            # follower, and it never catches up (seed 20178).
+            max_s = min(max_s, _HEALED_CHUNK_DELAY_S_MAX)
         return self._world.random.uniform(0.0, max_s)

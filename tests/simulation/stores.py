@@ -118,13 +118,13 @@ class MemoryStore:
         return True
 
     def checkpoint(self, directory: Path) -> None:
-        copy = _Checkpoint(*self._states[-1], self.rows.copy())
-        _pack(self._files, directory, msgspec.msgpack.encode(copy))
+        checkpoint = _Checkpoint(*self._states[-1], self.rows.copy())
+        _pack(self._files, directory, msgspec.msgpack.encode(checkpoint))
 
     def install(self, directory: Path) -> None:
-        copy = msgspec.msgpack.decode(_unpack(self._files, directory), type=_Checkpoint)
-        self.rows.replace(copy.tables)
-        self._states = [(copy.position, copy.head, copy.configuration)]
+        checkpoint = msgspec.msgpack.decode(_unpack(self._files, directory), type=_Checkpoint)
+        self.rows.replace(checkpoint.tables)
+        self._states = [(checkpoint.position, checkpoint.head, checkpoint.configuration)]
 
     def take_over(self, other: MemoryStore) -> None:
         """Replace the state with a durable copy of another store's."""

@@ -8,13 +8,13 @@ from tests.simulation.options import COMMON_FAULTS
 from tests.simulation.world import Report
 
 MUST_REACH = (
-    "leader elected under clog",
+    "leader elected under clog",  # A clogged link holds messages back without losing them.
     "leader elected in a partition",
     "conflicting entries truncated",
     "acknowledgement of an earlier term dropped",
     "append of an earlier term rejected",
     "prevote denied",
-    "overtaken by a newer connection",
+    "overtaken by a newer connection",  # A message arrived after its sender had reconnected.
     "send window full",
     "log compacted",
     "torn write truncated",
@@ -57,15 +57,15 @@ FAULTS_PER_SEED_MIN = 20
 AVERAGE_SEEDS = 20
 """The averages above apply from this many seeds. A single seed may be quiet."""
 
-_READS = ("read", "user get", "user stale get", "user scan")
-_COMPLETED = (
+_READ_KINDS = ("read", "user get", "user stale get", "user scan")
+_COMPLETED_COUNTERS = (
     "write: done",
-    *(f"{read}: done" for read in _READS),
+    *(f"{read}: done" for read in _READ_KINDS),
     "user commit: done",
     "user commit: conflict",
     "transfer: done",
     "add a member: done",
-    "rem a member: done",
+    "rem a member: done",  # "rem" is the value of Change.REMOVE.
 )
 
 
@@ -82,7 +82,7 @@ class Summary:
     @property
     def operations(self) -> int:
         """The number of requests that succeeded or conflicted."""
-        return sum(self.counts[name] for name in _COMPLETED)
+        return sum(self.counts[name] for name in _COMPLETED_COUNTERS)
 
     @property
     def faults(self) -> int:
@@ -92,7 +92,7 @@ class Summary:
         """Return the totals on one line."""
         counts = self.counts
         writes = counts["write: done"] + counts["user commit: done"]
-        reads = sum(counts[f"{read}: done"] for read in _READS)
+        reads = sum(counts[f"{read}: done"] for read in _READ_KINDS)
         return (
             f"{self.seeds} seeds, {self.virtual_s / 3600:.2f} virtual hours "
             f"({self.virtual_s / real_s:.0f} x real time), {self.operations} operations "

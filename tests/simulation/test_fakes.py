@@ -24,8 +24,10 @@ def test_documented_fakes_match_the_simulation():
     rows = [row.split("|")[1:4] for row in rest.partition("\n\n")[0].splitlines()[2:]]
     assert rows
     replaced = {path for row in rows for path in re.findall(r"`([\w/]+\.py)`", row[0])}
-    others = {path for row in rows for path in re.findall(r"`([\w/]+(?:\.py)?)`", row[1] + row[2])}
-    assert [path for path in replaced | others if not (ROOT / path).exists()] == []
+    mentioned_paths = {
+        path for row in rows for path in re.findall(r"`([\w/]+(?:\.py)?)`", row[1] + row[2])
+    }
+    assert [path for path in replaced | mentioned_paths if not (ROOT / path).exists()] == []
     modules = {path for path in CONSENSUS.rglob("*.py") if path.name != "__init__.py"}
     modules -= DECLARATIONS_ONLY
     fakes = {str(path.relative_to(ROOT)) for path in modules - files_that_ran()}

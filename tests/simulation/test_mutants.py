@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 pytestmark = [pytest.mark.cpu_bound, pytest.mark.timeout(900)]
 
-SEEDED = {seed.mutant: seed.number for seed in known_seeds() if seed.mutant}
+SEED_BY_MUTANT = {seed.mutant: seed.number for seed in known_seeds() if seed.mutant}
 
 
 def simulate(*arguments):
@@ -30,7 +30,7 @@ def simulate(*arguments):
 
 
 def test_every_mutant_has_a_scenario_or_a_seed():
-    assert set(MUTANTS) == set(SCENARIOS) | set(SEEDED)
+    assert set(MUTANTS) == set(SCENARIOS) | set(SEED_BY_MUTANT)
 
 
 @pytest.mark.parametrize("mutant", SCENARIOS)
@@ -44,7 +44,7 @@ def test_scenario_passes_without_mutant(mutant):
     assert run_scenario(mutant) == ""
 
 
-@pytest.mark.parametrize("mutant", SEEDED)
+@pytest.mark.parametrize("mutant", SEED_BY_MUTANT)
 def test_seed_catches_mutant(mutant):
     run = simulate("--mutant", mutant, "--seeds", "20")
     assert run.returncode == 1, run.stdout + run.stderr

@@ -19,7 +19,7 @@ from tests.simulation.scripted_cluster import RaftCluster
 from tests.simulation.stock_cluster import StockCluster
 
 # The library leaves open files to the garbage collector.
-LEAKS = pytest.mark.filterwarnings(
+IGNORE_UNCLOSED_FILES = pytest.mark.filterwarnings(
     "ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning"
 )
 
@@ -122,7 +122,7 @@ def test_ours_counts_acknowledgements_of_its_term_only(make_cluster):
 # The process is killed between the two steps of a compaction.
 
 
-@LEAKS
+@IGNORE_UNCLOSED_FILES
 def test_stock_loses_acknowledged_writes_to_a_kill_while_it_compacts(make_cluster, tmp_path):
     cluster = make_cluster(StockCluster, "ABC", directory=tmp_path)
     cluster.campaign("A")
@@ -282,7 +282,7 @@ def interrupted_snapshot(cluster, interrupt):
     return cluster.lost("C")
 
 
-@LEAKS
+@IGNORE_UNCLOSED_FILES
 def test_stock_acknowledges_its_log_after_an_incomplete_snapshot(make_cluster):
     def lose_one_chunk(cluster):
         cluster.deliver("B", "A", 2)

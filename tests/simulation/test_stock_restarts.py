@@ -14,7 +14,7 @@ from tests.simulation.scripted_cluster import RaftCluster
 from tests.simulation.stock_cluster import StockCluster
 
 # The library leaves open files to the garbage collector.
-LEAKS = pytest.mark.filterwarnings(
+IGNORE_UNCLOSED_FILES = pytest.mark.filterwarnings(
     "ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning"
 )
 
@@ -54,7 +54,7 @@ def restart_after_adding_members(cluster):
     return cluster.acked & {"left", "right"}
 
 
-@LEAKS
+@IGNORE_UNCLOSED_FILES
 def test_stock_commits_without_a_quorum(make_cluster, tmp_path):
     cluster = make_cluster(StockCluster, "ABC", directory=tmp_path)
     for node in cluster.nodes.values():
@@ -102,7 +102,7 @@ def test_ours_follower_catches_up(make_cluster):
 # The disk kept the commit index, but lost the entries.
 
 
-@LEAKS
+@IGNORE_UNCLOSED_FILES
 def test_stock_acknowledges_alone_after_its_log_was_lost(make_cluster, tmp_path):
     for name in "ABC":
         metadata = {"raftCommitIndex": 50, "currentTerm": 3, "votedForNodeId": None}

@@ -31,7 +31,7 @@ from tests.simulation.sdk_wire import Call, Next, Pause, SimulatedWire, Stream
 from tests.simulation.service import serve
 from tests.simulation.world import World
 
-_TRIES = 3
+_COMMIT_ATTEMPTS = 3
 """How many times a user calls commit() on a transaction whose outcome is unknown."""
 
 
@@ -85,7 +85,7 @@ class User:
             self._session._next_reader = lambda stale: ""
         self.last_error = ""
         """The most recent error message."""
-        self._seen: dict[str, Row] = {}
+        self._last_read_rows: dict[str, Row] = {}
         self._count = 0
         self._call = 0
         """The number of the current call. Responses to earlier calls are ignored."""
@@ -105,17 +105,19 @@ class User:
     # -- Requests
 
     def begin(self) -> None:
-        self._later(self._next)
+        self._schedule(self._next_request)
 
-    def _later(self, action: Callable[[], None]) -> None:
+    def _schedule(self, action: Callable[[], None]) -> None:
         world = self._world
         world.at(world.now + world.random.expovariate(world.options.user_rate), action)
 
-    def _next(self) -> None:
+    def _next_request(self) -> None:
         if self._world.is_healed:
             return
-        kind = self._world.random.choices((self.commit, self.get, self._scan), (60, 35, 5))[0]
-        kind(lambda operation: self._later(self._next))
+        send_request = self._world.random.choices((self.commit, self.get, self._scan), (60, 35, 5))[
+            0
+        ]
+        send_request(lambda operation: self._schedule(self._next_request))
 
     def commit(self, callback: Callable[[Commit], None], *, unconditional: bool = False) -> None:
         """Commit a few keys, sometimes with a precondition based on an earlier read."""
@@ -136,7 +138,7 @@ class User:
             self._world.atomic_operations.add_to(request, random)
         # Protobuf messages can be concatenated: the SDK adds the idempotency key (`op_id`).
         pending = PendingCommit(self._session, [request.SerializeToString()])
-        self._send(pending, operation, _TRIES, callback)
+        self._send(pending, operation, _COMMIT_ATTEMPTS, callback)
 
     def get(self, callback: Callable[[Get], None], *, stale: bool | None = None) -> None:
         """Read one or two keys, sometimes with stale consistency."""
@@ -176,7 +178,7 @@ class User:
 
     def _preconditions(self, key: str) -> tuple[Precondition, ...]:
         random = self._world.random
-        row = self._seen.get(key)
+        row = self._last_read_rows.get(key)
         if row is None or random.random() < 0.5:
             return ()
         kind = random.choice(("version", "unchanged_since", "absent"))
@@ -245,7 +247,7 @@ class User:
             operation.rows = tuple(map(_row, records))
             operation.served_at = result.served_at
             operation.outcome, operation.returned_at_ns = OK, self._world.now_ns
-            self._seen.update((row.key, row) for row in operation.rows)
+            self._last_read_rows.update((row.key, row) for row in operation.rows)
             self._world.checker.acknowledged(result.served_at)
             self._world.history.append(operation)
         elif not isinstance(result, errors.UnavailableError):
@@ -345,8 +347,8 @@ class User:
             if isinstance(response, list):
                 response = Stream(response, (node, step.address))
             if name not in world.network.hidden:
-                at = world.now + node.lag_s + self._delay_s()
-                world.at(at, lambda: self._resume(call, response))
+                arrives_at = world.now + node.lag_s + self._delay_s()
+                world.at(arrives_at, lambda: self._resume(call, response))
 
         world.at(world.now + self._delay_s(), arrive)
 

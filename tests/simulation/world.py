@@ -34,8 +34,8 @@ from tests.simulation.node import SimulatedNode
 from tests.simulation.options import Options
 from tests.simulation.stores import MemoryStore, RocksStore, Store
 
-_BEGIN = 1000.0
-_BEGIN_US = 1_700_000_000_000_000
+_START_MONOTONIC_S = 1000.0
+_START_WALL_CLOCK_US = 1_700_000_000_000_000
 _EVENTS_MAX = 5_000_000
 
 
@@ -61,8 +61,8 @@ class World:
 
     def __init__(self, options: Options) -> None:
         self.options = options
-        self.now = _BEGIN
-        self.begin_us = _BEGIN_US
+        self.now = _START_MONOTONIC_S
+        self.begin_us = _START_WALL_CLOCK_US
         self.random = Random(f"run {options.seed}")
         self.checker = Checker()
         self.checker.clock = self.clock
@@ -86,7 +86,7 @@ class World:
         self.stop_callbacks: list[Callable[[SimulatedNode], None]] = []
         """Called whenever a node's process stops."""
         self._events: list[tuple[float, int, Callable[[], None]]] = []
-        self._hash = hashlib.blake2b(digest_size=16)
+        self._trace_hash = hashlib.blake2b(digest_size=16)
         self._results: dict[bytes, tuple[str, object]] = {}
 
     # -- Time
@@ -225,11 +225,11 @@ class World:
         self.report.coverage[name] += 1
 
     def trace(self, *fields: object) -> None:
-        self._hash.update(repr((self.now, *fields)).encode())
+        self._trace_hash.update(repr((self.now, *fields)).encode())
 
     def final_report(self) -> Report:
-        self.report.virtual_s = self.now - _BEGIN
-        self.report.trace = self._hash.hexdigest()
+        self.report.virtual_s = self.now - _START_MONOTONIC_S
+        self.report.trace = self._trace_hash.hexdigest()
         return self.report
 
     def elected(self, node: SimulatedNode) -> None:

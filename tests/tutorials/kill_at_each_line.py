@@ -22,14 +22,14 @@ import statehouse._transport.blocking_exchange
 def main(script: str, namespace: str) -> None:
     for number in count(1):
         os.environ["STATEHOUSE_NAMESPACE"] = f"{namespace}-{number}"
-        code = _run_in_child(script, number)
-        if code != -signal.SIGKILL:
+        exit_code = _run_in_child(script, number)
+        if exit_code != -signal.SIGKILL:
             break
-        code = _run_in_child(script, 0)
-        if code:
+        exit_code = _run_in_child(script, 0)
+        if exit_code:
             break
-    if code:
-        sys.exit(f"line {number}: the script exited with {code}")
+    if exit_code:
+        sys.exit(f"line {number}: the script exited with {exit_code}")
     print(number - 1)
 
 

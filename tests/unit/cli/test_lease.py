@@ -20,8 +20,8 @@ def test_list_distinguishes_claims_from_leases(ctl, ts):
     claim, lease = ctl("lease", "list").lines[1:]
     assert claim.startswith("a      (claim)  worker 1  600 s")
     assert lease.startswith("b      map      worker 2  600.5 s")
-    (listed,) = json.loads(ctl("lease", "list", "b", "-o", "json").out)
-    assert (listed["holder"], listed["commit_ts"]) == ("worker 2", ts(2))
+    (lease_json,) = json.loads(ctl("lease", "list", "b", "-o", "json").out)
+    assert (lease_json["holder"], lease_json["commit_ts"]) == ("worker 2", ts(2))
 
 
 def test_revoke(ctl, client):

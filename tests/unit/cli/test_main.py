@@ -280,10 +280,10 @@ def test_control_characters_in_errors_are_escaped(ctl, fail):
 @pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["get", "--help"]])
 def test_startup_uses_little_cpu_time(arguments):
     # One fast run is enough: load on the machine can only add time.
-    assert any(_seconds(arguments) < STARTUP_TIME_MAX_S for _ in range(5))
+    assert any(_cpu_seconds(arguments) < STARTUP_TIME_MAX_S for _ in range(5))
 
 
-def _seconds(arguments: list[str]) -> float:
+def _cpu_seconds(arguments: list[str]) -> float:
     """Return the CPU time of one run, which depends less on load than wall-clock time does."""
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     subprocess.run(

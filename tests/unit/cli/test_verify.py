@@ -13,17 +13,17 @@ from statehouse.models.history import Verification
 from statehouse import Statehouse
 
 
-def passed(name, through=20, trimmed=0):
+def passing_result(name, through=20, trimmed=0):
     verification = Verification(name, through, through, b"hash", finished=True, trimmed=trimmed)
     return NodeResult(name, name, verification, "")
 
 
-def chains(**diverged_at):
+def chain_hashes(**diverged_at):
     """Return a `hash_at` in which the named nodes diverge from the others at the given commit."""
     return lambda name, commit_ts: name if commit_ts >= diverged_at.get(name, 99) else "common"
 
 
-NODES = [passed("n1"), passed("n2"), passed("n3")]
+NODES = [passing_result("n1"), passing_result("n2"), passing_result("n3")]
 
 
 def test_real_node_passes(ctl, ts):
@@ -46,7 +46,7 @@ def test_progress_advances_while_values_are_scanned(client, monkeypatch, capsys)
 
 
 def test_nodes_that_agree_pass(render):
-    result = render(report, Settings(), NODES, chains())
+    result = render(report, Settings(), NODES, chain_hashes())
     rows = [line.split() for line in result.lines[1:4]]
     assert [(row[0], row[2], row[3], row[5]) for row in rows] == [
         (node.name, "20", "20", "ok") for node in NODES
@@ -59,24 +59,24 @@ def test_reports_the_first_corrupt_event_and_its_node(render, client, monkeypatc
     corrupt = Verification("n2", 6, 6, b"hash", 7, "hash mismatch", finished=True)
     monkeypatch.setattr(Statehouse, "verify", lambda *_, **__: [corrupt])
     node_results = [NODES[0], check_node(client, "", "n2", "host:2"), NODES[2]]
-    result = render(report, Settings(), node_results, chains())
+    result = render(report, Settings(), node_results, chain_hashes())
     assert (result.code, result.err) == (1, "n2 at host:2: commit_ts 7: hash mismatch\n")
-    document = json.loads(render(report, Settings(output="json"), node_results, chains()).out)
+    document = json.loads(render(report, Settings(output="json"), node_results, chain_hashes()).out)
     assert [node["bad_commit_ts"] for node in document["nodes"]] == [None, 7, None]
     assert document["compared_at"] == 20, "the other nodes are still compared in full"
 
 
 @pytest.mark.parametrize("first", [1, 2, 13, 20])
 def test_finds_the_commit_at_which_a_node_diverged(render, first):
-    result = render(report, Settings(), NODES, chains(n1=first))
+    result = render(report, Settings(), NODES, chain_hashes(n1=first))
     assert result.code == 1
     assert result.err == f"n1 at n1: commit_ts {first} differs from the event on n2\n"
 
 
 def test_lagging_node_does_not_hide_divergence_of_the_others(render):
-    node_results = [passed("n1", through=1), *NODES[1:]]
-    assert render(report, Settings(), node_results, chains()).code == 0
-    result = render(report, Settings(), node_results, chains(n3=13))
+    node_results = [passing_result("n1", through=1), *NODES[1:]]
+    assert render(report, Settings(), node_results, chain_hashes()).code == 0
+    result = render(report, Settings(), node_results, chain_hashes(n3=13))
     assert (result.code, "commit_ts 13 differs from the event on n2" in result.err) == (1, True)
 
 
@@ -88,10 +88,10 @@ def test_unreachable_node_fails(ctl, fail):
 
 def test_warns_of_a_node_that_trimmed_more_than_the_others(render):
     """Commits that were removed from one node's files can be disguised as trimmed."""
-    node_results = [passed(node.name, trimmed=3) for node in NODES]
-    assert render(report, Settings(), node_results, chains()).err == ""
-    node_results[1] = passed("n2", trimmed=4)
-    result = render(report, Settings(), node_results, chains())
+    node_results = [passing_result(node.name, trimmed=3) for node in NODES]
+    assert render(report, Settings(), node_results, chain_hashes()).err == ""
+    node_results[1] = passing_result("n2", trimmed=4)
+    result = render(report, Settings(), node_results, chain_hashes())
     assert result.code == 0
     assert result.err.startswith("n2 has trimmed more events than other nodes; verify again when")
 

@@ -109,25 +109,25 @@ def test_reads_are_served_while_every_disk_is_busy(
 ) -> None:
     _suppress_elections(cluster)
     leader = cluster.leader()
-    wait_s, may_end, sync_data = 30, threading.Event(), RealFiles.sync_data
-    busy: list[int] = []
+    wait_s, unblock, sync_data = 30, threading.Event(), RealFiles.sync_data
+    blocked_handles: list[int] = []
 
     def sync_slowly(files: RealFiles, handle: int) -> None:
         if files.size(handle) > LONG_BYTES:
-            busy.append(handle)
-            assert may_end.wait(wait_s)
+            blocked_handles.append(handle)
+            assert unblock.wait(wait_s)
         sync_data(files, handle)
 
     monkeypatch.setattr(RealFiles, "sync_data", sync_slowly)
     with ThreadPoolExecutor() as threads:
         commit = threads.submit(leader.commit, "x" * LONG_BYTES)
         try:
-            eventually(lambda: len(busy) == 3, description="three busy disks")
+            eventually(lambda: len(blocked_handles) == 3, description="three busy disks")
             before = leader.barrier()
             assert leader.barrier() == before
             assert not commit.done()
         finally:
-            may_end.set()
+            unblock.set()
         assert commit.result() == 2
     assert leader.barrier() > before
 

@@ -10,7 +10,9 @@ from statehouse_cluster.interfaces import Member, Position
 from statehouse_cluster.raft.configuration import Configuration, decode_configuration
 from statehouse_cluster.recovery import DivergedError, InstallMarker, bootstrap, reconcile
 
-INITIAL = Configuration((Member("n1", "u1", "p1", "c1"), Member("n2", "u2", "p2", "c2")))
+INITIAL_CONFIGURATION = Configuration(
+    (Member("n1", "u1", "p1", "c1"), Member("n2", "u2", "p2", "c2"))
+)
 
 
 class Machine:
@@ -51,10 +53,10 @@ def test_initial_member_starts_at_index_one_with_configuration(
     journal: Journal, marker: InstallMarker
 ) -> None:
     machine = Machine()
-    bootstrap(journal, machine, INITIAL)
+    bootstrap(journal, machine, INITIAL_CONFIGURATION)
     assert (journal.first_index, journal.last_index) == (1, 1)
     assert machine.applied == Position(1, 0)
-    assert decode_configuration(machine.configuration) == INITIAL
+    assert decode_configuration(machine.configuration) == INITIAL_CONFIGURATION
     reconcile(journal, machine.applied, marker, print)
 
 
@@ -65,10 +67,10 @@ def test_joining_node_starts_at_index_zero_without_configuration(journal: Journa
 
 
 def test_interrupted_bootstrap_is_repeated(journal: Journal, marker: InstallMarker) -> None:
-    bootstrap(journal, Machine(), INITIAL)
+    bootstrap(journal, Machine(), INITIAL_CONFIGURATION)
     fill(journal, 5)
     empty = Machine()
-    bootstrap(journal, empty, INITIAL)
+    bootstrap(journal, empty, INITIAL_CONFIGURATION)
     assert empty.applied == Position(1, 0)
     assert journal.last_index == 5
     reconcile(journal, empty.applied, marker, print)
@@ -79,7 +81,7 @@ def test_lost_state_with_compacted_journal_is_rejected(
 ) -> None:
     journal.reset(10, 2)
     lost = Machine()
-    bootstrap(journal, lost, INITIAL)
+    bootstrap(journal, lost, INITIAL_CONFIGURATION)
     with pytest.raises(DivergedError, match="entries 10 to 10"):
         reconcile(journal, lost.applied, marker, print)
 

@@ -12,23 +12,23 @@ from tests.helpers.served_node import rule, run, serving
 def test_trimmed_input_does_not_hide_the_others(tmp_path, monkeypatch):
     monkeypatch.setattr(retention, "_POLL_S", 0.01)
     monkeypatch.setattr(retention, "_PAUSE_AFTER_JUMP_S", 0.0)
-    ahead_us = 0
+    clock_offset_us = 0
 
     async def scenario():
-        nonlocal ahead_us
+        nonlocal clock_offset_us
         async with (
-            serving(tmp_path, now_us=lambda: time.time_ns() // 1000 + ahead_us) as node,
+            serving(tmp_path, now_us=lambda: time.time_ns() // 1000 + clock_offset_us) as node,
             AsyncStatehouse(node.address, namespace="ns") as client,
         ):
             await node.commit(rule("clock", versions=1))
             await node.commit(("clock", "time", "1"), ("notes", "goal", '"water"'))
-            read = [
+            preconditions = [
                 {"namespace": "ns", "agent_id": agent, "key": key, "version": 1}
                 for agent, key in (("clock", "time"), ("notes", "goal"))
             ]
-            plan = await node.commit(("planner", "plan", '"go"'), preconditions=read)
+            plan = await node.commit(("planner", "plan", '"go"'), preconditions=preconditions)
             await node.commit(("clock", "time", "2"))
-            ahead_us = 2 * limits.DEDUP_WINDOW_US
+            clock_offset_us = 2 * limits.DEDUP_WINDOW_US
             await node.commit(("notes", "now", "1"))
             with node.node.applied() as view:
                 sweep = view.sweep

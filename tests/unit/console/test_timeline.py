@@ -53,11 +53,11 @@ def test_commit_is_positioned_at_its_bar():
         activity(0, columns=buckets[0].right - buckets[0].left, minutes=1),
         activity(0, columns=buckets[1].right - buckets[1].left, start=START + timedelta(hours=3)),
     ]
-    line = timeline(buckets, halves)
-    assert [bar.column for bar in line.bars] == [buckets[0].left, buckets[1].left]
-    assert line.position(1) == line.percent(0.4)
-    assert line.position(10**9) == line.percent(buckets[1].left + 0.4)
-    ((left, right, seconds),) = line.gaps
+    chart = timeline(buckets, halves)
+    assert [bar.column for bar in chart.bars] == [buckets[0].left, buckets[1].left]
+    assert chart.position(1) == chart.percent(0.4)
+    assert chart.position(10**9) == chart.percent(buckets[1].left + 0.4)
+    ((left, right, seconds),) = chart.gaps
     assert (left, right, seconds) == (buckets[0].right, buckets[1].left, 179 * 60)
 
 
@@ -68,12 +68,16 @@ def test_bars_grow_by_the_square_root():
 
 def test_flags_of_one_bar_share_a_text_and_none_overlap():
     buckets = time_buckets(activity(*range(0, COLUMNS, 10)))
-    line = timeline(buckets, [activity(*range(0, buckets[0].right, 10), columns=buckets[0].right)])
+    chart = timeline(buckets, [activity(*range(0, buckets[0].right, 10), columns=buckets[0].right)])
     forks = [("fork", "retry", 1), ("fork", "again", 1), ("fork", "near", 2), ("fork", "far", 9)]
-    result = line.flags([("label", "first", 1), *forks])
+    result = chart.flags([("label", "first", 1), *forks])
     assert [flag.text for flag in result] == ["first", "retry and 1 more", "", "far"]
     assert result[1].names == ["retry", "again"]
     # The text of the last flag extends to the left, into that of the one before it.
-    name, middle, last = "x" * (line.columns // 5), line.bars[len(line.bars) // 2], line.bars[-1]
-    result = line.flags([("fork", name, middle.at), ("fork", name, last.at)])
+    name, middle, last = (
+        "x" * (chart.columns // 5),
+        chart.bars[len(chart.bars) // 2],
+        chart.bars[-1],
+    )
+    result = chart.flags([("fork", name, middle.at), ("fork", name, last.at)])
     assert [flag.text for flag in result] == [name, ""]

@@ -177,16 +177,16 @@ def test_assigned_role_can_be_removed_at_an_earlier_level():
     billing, deletion = Role("billing", (Grant(("read",)),)), Role("billing", deleted=True)
     cluster = Cluster()
     changes = ADMIN, billing, User("ada", ("billing",)), deletion
-    early = entry_body(*[cluster.writer.submit(system_operation(record)) for record in changes])
-    (results,) = cluster.store.apply(structs.replace(early, level=4))
+    body = entry_body(*[cluster.writer.submit(system_operation(record)) for record in changes])
+    (results,) = cluster.store.apply(structs.replace(body, level=4))
     assert all(isinstance(outcome, Committed) for outcome in results)
 
 
 def test_users_are_rejected_at_an_earlier_level():
     store, writer = MemoryStore(), Writer()
-    early = entry_body(writer.submit(system_operation(ADMIN)))
-    early = type(early)(early.committed_at_us, early.submissions, 2, early.seed)
-    assert "feature level" in store.apply(early)[0][0].message
+    body = entry_body(writer.submit(system_operation(ADMIN)))
+    body = type(body)(body.committed_at_us, body.submissions, 2, body.seed)
+    assert "feature level" in store.apply(body)[0][0].message
     assert store.head.commit_ts == 0
 
 

@@ -37,8 +37,8 @@ from statehouse_server.core.model import (
 
 texts = st.text(max_size=5)
 numbers = st.integers(0, 2**63 - 1)
-raws = st.binary(max_size=20)
-operations = st.builds(Operation, texts, texts, texts, st.integers(0, 2), raws)
+byte_strings = st.binary(max_size=20)
+operations = st.builds(Operation, texts, texts, texts, st.integers(0, 2), byte_strings)
 preconditions = st.builds(Precondition, texts, texts, texts, st.integers(0, 2), numbers)
 metadata = st.builds(
     Metadata,
@@ -51,7 +51,7 @@ metadata = st.builds(
 )
 transactions = st.builds(
     Transaction,
-    raws,
+    byte_strings,
     numbers,
     texts,
     st.lists(operations, max_size=3).map(tuple),
@@ -84,13 +84,13 @@ def test_transaction_round_trips(original):
     assert codec.decode_transaction(codec.encode_transaction(original)) == original
 
 
-@given(numbers, numbers, raws)
+@given(numbers, numbers, byte_strings)
 def test_submission_round_trips(born_at, acknowledged, raw):
     submission = Submission(born_at, acknowledged, raw)
     assert codec.decode_submission(codec.encode_submission(submission)) == submission
 
 
-@given(numbers, st.lists(raws))
+@given(numbers, st.lists(byte_strings))
 def test_log_entry_round_trips(committed_at_us, submissions):
     body = EntryBody(committed_at_us, tuple(submissions), 2, SEED)
     assert codec.decode_entry_body(codec.encode_entry_body(body)) == body
@@ -104,7 +104,7 @@ def test_log_entry_below_level_2_or_without_seed_is_rejected(body):
 
 @given(
     st.dictionaries(numbers, st.integers(1, 2**63 - 1)),
-    st.dictionaries(numbers, st.tuples(raws, rejections)),
+    st.dictionaries(numbers, st.tuples(byte_strings, rejections)),
 )
 def test_stored_results_round_trip(committed, rejected):
     stored_results = StoredResults(committed, rejected)
@@ -119,7 +119,7 @@ def test_a_stored_result_is_found_among_others():
     assert stored_results.get(5) == (fingerprint(b"asked"), rejection)
 
 
-@given(numbers, numbers, st.dictionaries(raws, numbers))
+@given(numbers, numbers, st.dictionaries(byte_strings, numbers))
 def test_result_expiry_round_trips(committed_at_us, commit_ts, clients):
     row = codec.encode_result_expiry((committed_at_us, commit_ts), clients)
     assert codec.decode_expiry_age(row) == (committed_at_us, commit_ts)

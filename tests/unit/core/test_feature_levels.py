@@ -9,9 +9,9 @@ from statehouse_cluster import interfaces
 from statehouse_server.core import access, feature_levels, limits
 from statehouse_server.core.model import Action, Kind, Operation, Transaction
 
-APPLY = Path(limits.__file__).parent / "apply"
+APPLY_DIRECTORY = Path(limits.__file__).parent / "apply"
 
-_SINCE_2 = {
+_LIMITS_SINCE_LEVEL_2 = {
     "ERASURE_ROWS_MAX": 512,
     "FORK_DEPTH_MAX": 64,
     "ENTRY_RANGE_EVENTS_MAX": 16_000,
@@ -22,7 +22,14 @@ _SINCE_2 = {
     "TRIMMED_OPERATIONS_MAX": 128,
     "TRIM_RESULT_EXPIRY_ENTRIES_MAX": 256,
 }
-LIMITS = {2: _SINCE_2, 3: _SINCE_2, 4: _SINCE_2, 5: _SINCE_2, 6: _SINCE_2, 7: _SINCE_2}
+LIMITS = {
+    2: _LIMITS_SINCE_LEVEL_2,
+    3: _LIMITS_SINCE_LEVEL_2,
+    4: _LIMITS_SINCE_LEVEL_2,
+    5: _LIMITS_SINCE_LEVEL_2,
+    6: _LIMITS_SINCE_LEVEL_2,
+    7: _LIMITS_SINCE_LEVEL_2,
+}
 """The limits that affect `apply`, by level. Never change an entry: releases must agree."""
 
 
@@ -59,7 +66,7 @@ def test_consensus_and_the_engine_agree_on_the_first_level():
 def test_limits_that_affect_apply_change_only_with_a_level():
     used = {
         node.attr
-        for file in APPLY.rglob("*.py")
+        for file in APPLY_DIRECTORY.rglob("*.py")
         for node in ast.walk(ast.parse(file.read_text()))
         if isinstance(node, ast.Attribute)
         and isinstance(node.value, ast.Name)

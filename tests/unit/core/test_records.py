@@ -106,8 +106,8 @@ def test_fork_must_be_the_only_operation():
 
 
 def test_display_names_have_no_control_characters():
-    for record, words in ((Label("l", 1), "label l"), (Fork("p", 1), "fork")):
-        assert system_records.display_name("a", system_operation(record).key) == words
+    for record, expected in ((Label("l", 1), "label l"), (Fork("p", 1), "fork")):
+        assert system_records.display_name("a", system_operation(record).key) == expected
     assert system_records.display_name(CURSORS, "c") == "cursor c"
     assert system_records.display_name("a", "k") == "k"
 
@@ -257,9 +257,11 @@ class TestLabels:
     def test_system_record_may_have_a_version_precondition(self, store, writer):
         apply(store, writer.submit(write("k")))
         label = system_operation(Label("l", 1))
-        first = [version_is(label.key, 0)]
-        assert isinstance(apply(store, writer.submit(label, preconditions=first))[0], Committed)
-        reason, message = rejected(store, writer.submit(label, preconditions=first))
+        must_not_exist = [version_is(label.key, 0)]
+        assert isinstance(
+            apply(store, writer.submit(label, preconditions=must_not_exist))[0], Committed
+        )
+        reason, message = rejected(store, writer.submit(label, preconditions=must_not_exist))
         assert (reason, "label l of agent 'a'" in message) == (Reason.CONFLICT, True)
 
 
@@ -361,11 +363,11 @@ class TestForks:
 
 def test_rejection_is_deduplicated_like_a_conflict(store, writer):
     apply(store, writer.submit(write("k")))
-    late = writer.submit(system_operation(Label("l", 2)))
-    first = rejected(store, late)
+    future_label = writer.submit(system_operation(Label("l", 2)))
+    first = rejected(store, future_label)
     apply(store, writer.submit(write("k")))
     # The point is in the past now, but this idempotency key already has its result.
-    assert rejected(store, late) == first
+    assert rejected(store, future_label) == first
 
 
 def test_conflicts_are_checked_first(store, writer):

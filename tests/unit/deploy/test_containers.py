@@ -158,14 +158,14 @@ def test_replace_a_volume_back_up_and_restore(tmp_path, create_certs, kubernetes
     """Each pod is a process on localhost, with its own ports in place of its own host name."""
     certs, machines = create_certs("kubernetes.yaml"), Machines(tmp_path)
     ports = iter(free_addresses(6))
-    local = {
+    local_addresses = {
         f"statehouse-{number}.{DOMAIN}:{port}": next(ports).replace("127.0.0.1", "localhost")
         for number in range(3)
         for port in (50051, 51051)
     }
 
     def localized(text):
-        return re.sub(r"statehouse-\d\.[\w.]+:\d+", lambda match: local[match[0]], text)
+        return re.sub(r"statehouse-\d\.[\w.]+:\d+", lambda match: local_addresses[match[0]], text)
 
     def variables(pod, volume):
         name = pod["STATEHOUSE_NAME"]
@@ -179,8 +179,10 @@ def test_replace_a_volume_back_up_and_restore(tmp_path, create_certs, kubernetes
         return localized(" ".join(f"{name}={value}" for name, value in pod.items()))
 
     def start(pods, volume):
-        starts = [f"{variables(pod, volume)} statehoused --log-level=info & " for pod in pods]
-        machines.run("".join(starts) + "wait")
+        start_commands = [
+            f"{variables(pod, volume)} statehoused --log-level=info & " for pod in pods
+        ]
+        machines.run("".join(start_commands) + "wait")
 
     def ctl(command):
         machines.run(localized(f"statehousectl {command}"))
@@ -196,8 +198,8 @@ def test_replace_a_volume_back_up_and_restore(tmp_path, create_certs, kubernetes
     try:
         start(kubernetes, "first")
         ctl("put scout goal 42")
-        lost = (pid for pid in machines.pids() if pod_name(pid) == "statehouse-2")
-        machines.kill(*lost)
+        lost_pids = (pid for pid in machines.pids() if pod_name(pid) == "statehouse-2")
+        machines.kill(*lost_pids)
         ctl("cluster remove statehouse-2")
         start(joining[2:], "replaced")
         ctl(f"cluster add statehouse-2.{DOMAIN}:51051")
@@ -224,14 +226,14 @@ def test_restore_into_a_new_compose_project(tmp_path, create_certs, compose):
     """Each container is a process on localhost, with its own ports in place of its host name."""
     certs, machines = create_certs("compose.yaml"), Machines(tmp_path)
     ports = iter(free_addresses(6))
-    local = {
+    local_addresses = {
         f"n{number}:{port}": next(ports).replace("127.0.0.1", "localhost")
         for number in (1, 2, 3)
         for port in (50051, 51051)
     }
 
     def run(command):
-        machines.run(re.sub(r"\bn\d:\d+", lambda match: local[match[0]], command))
+        machines.run(re.sub(r"\bn\d:\d+", lambda match: local_addresses[match[0]], command))
 
     def variables(service):
         name = service["STATEHOUSE_NAME"]
@@ -252,12 +254,14 @@ def test_restore_into_a_new_compose_project(tmp_path, create_certs, compose):
         machines.kill(*machines.pids())
 
         machines.environment |= {
-            "STATEHOUSE_URL": local["n1:50051"],
+            "STATEHOUSE_URL": local_addresses["n1:50051"],
             "STATEHOUSE_CREDENTIALS": str(certs / "admin.toml"),
         }
         run(f"{variables(compose[0])} {re.search(r'statehoused restore .*', guide)[0]}")
-        starts = [f"{variables(service)} statehoused --log-level=info & " for service in compose]
-        run("".join(starts) + "wait")
+        start_commands = [
+            f"{variables(service)} statehoused --log-level=info & " for service in compose
+        ]
+        run("".join(start_commands) + "wait")
         for command in re.findall(r"^statehousectl .*", guide, re.MULTILINE):
             run(command)
         run("statehousectl get scout goal | grep 42")

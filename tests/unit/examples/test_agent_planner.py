@@ -60,13 +60,13 @@ def test_remaining_directories_are_counted_in_one_step():
 
 
 def test_quoted_text_and_words_are_recognized():
-    listed = {"list_files": {"directories": {"a": 1}, "files": 1}}
-    assert _planned_actions("How often is 'commit_ts' in markdown?", listed)[1].arguments == {
+    tool_results = {"list_files": {"directories": {"a": 1}, "files": 1}}
+    assert _planned_actions("How often is 'commit_ts' in markdown?", tool_results)[1].arguments == {
         "directories": ["a"],
         "suffix": ".md",
         "what": "commit_ts",
     }
-    assert _planned_actions("How many words?", listed)[1].arguments["what"] == "words"
+    assert _planned_actions("How many words?", tool_results)[1].arguments["what"] == "words"
 
 
 def test_a_model_decides_from_the_question_and_the_recorded_steps():

@@ -43,12 +43,12 @@ def test_head_file_persists_and_never_regresses(tmp_path):
     assert first.head is None
     client = verifying(Recorder(), first)
     assert client.get_state("a")[2] == {"verified": True}
-    late = Head(7, b"7" * 32)
-    for head in (Head(5, b"5" * 32), late, Head(6, b"6" * 32)):
+    latest_head = Head(7, b"7" * 32)
+    for head in (Head(5, b"5" * 32), latest_head, Head(6, b"6" * 32)):
         first.advance(head)
-    assert client.get_state("a")[2] == {"verified": late}
+    assert client.get_state("a")[2] == {"verified": latest_head}
     assert client.begin_transaction()[2] == {"verified": True}
-    assert HeadFile(tmp_path / "head.json").head == late
+    assert HeadFile(tmp_path / "head.json").head == latest_head
 
 
 def test_verifying_client_returns_real_transactions(statehouse):

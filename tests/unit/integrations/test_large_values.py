@@ -169,7 +169,7 @@ def test_an_erasure_of_older_versions_spares_the_parts_of_a_newer_one(statehouse
 @pytest.mark.slow
 def test_a_restore_repeats_the_erasure_of_the_parts(tmp_path):
     directory, restored = tmp_path / "data", tmp_path / "restored"
-    backup, erased = tmp_path / "backup", tmp_path / "erased"
+    backup, erasures_file = tmp_path / "backup", tmp_path / "erased"
     with Statehouse(directory) as client:
         put(client, FIRST)
         client.fork("agent", "fork")
@@ -177,14 +177,14 @@ def test_a_restore_repeats_the_erasure_of_the_parts(tmp_path):
         put(client, FIRST, "old")
         before = put(client, SECOND, "old")
         Shell(SharedDirectory(directory)).output("backup", str(backup))
-        # This leaves the next erasure no parts to erase, as retention would.
+        # Erase the parts first, as retention would, so that the next erasure finds none.
         client.erase("agent", prefix=f"{PARTS}key", timeout=0)
         erasures = [
             client.erase("agent", key="key", forks=True, timeout=0),
             client.erase("agent", prefix="ol", before=before, timeout=0),
         ]
-    erased.write_text(json.dumps([erasure.to_dict() for erasure in erasures]))
-    restore = [*DAEMON, "restore", backup, "--erased", erased, "--data", restored]
+    erasures_file.write_text(json.dumps([erasure.to_dict() for erasure in erasures]))
+    restore = [*DAEMON, "restore", backup, "--erased", erasures_file, "--data", restored]
     subprocess.run(restore, check=True, capture_output=True)
     with Statehouse(restored) as client:
         assert "first" not in history(client)
@@ -254,6 +254,6 @@ def test_a_retention_rule_for_the_parts_trims_those_of_replaced_values(tmp_path)
             for agent_id in rules:
                 eventually(lambda agent_id=agent_id: stored(agent_id) == [4])
                 assert get(client, agent_id=agent_id) == values[4]
-                # Even if `versions` keeps the reference.
+                # The parts are trimmed even if the `versions` rule keeps their reference.
                 with pytest.raises(TrimmedError):
                     get(client, agent_id=agent_id, at=commits[agent_id][3])

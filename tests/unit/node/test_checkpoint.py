@@ -14,8 +14,8 @@ from tests.helpers.served_node import drain, run, serving
 
 def unpacked(messages):
     """Return the checkpoint's header, and the concatenated content of its files."""
-    (copy,) = [message.copy for message in messages if message.HasField("copy")]
-    return copy, b"".join(message.data for message in messages)
+    (header,) = [message.copy for message in messages if message.HasField("copy")]
+    return header, b"".join(message.data for message in messages)
 
 
 async def wait_for_cleanup(node_dir):
@@ -28,18 +28,18 @@ def test_checkpoint_is_complete_and_skips_known_files(tmp_path):
         async with serving(tmp_path) as node:
             for number in range(20):
                 await node.commit(("a", f"k{number}", "1"))
-            copy, data = unpacked(await node.call("cluster", "CopyState"))
-            assert (copy.commit_ts, copy.node_name, copy.cluster_id) == (20, "n1", "c1")
-            assert len(data) == sum(file.size_bytes for file in copy.files)
-            tables = [file for file in copy.files if file.fingerprint]
-            assert list(copy.files[: len(tables)]) == tables
+            header, data = unpacked(await node.call("cluster", "CopyState"))
+            assert (header.commit_ts, header.node_name, header.cluster_id) == (20, "n1", "c1")
+            assert len(data) == sum(file.size_bytes for file in header.files)
+            tables = [file for file in header.files if file.fingerprint]
+            assert list(header.files[: len(tables)]) == tables
             first = data[: tables[0].size_bytes]
             assert sha256(first[-16 * 1024 :]).digest() == tables[0].fingerprint
 
             known = [file.fingerprint for file in tables]
             repeated, rest = unpacked(await node.call("cluster", "CopyState", known=known))
-            others = [file for file in repeated.files if file.fingerprint not in known]
-            assert len(rest) == sum(file.size_bytes for file in others) < len(data)
+            new_files = [file for file in repeated.files if file.fingerprint not in known]
+            assert len(rest) == sum(file.size_bytes for file in new_files) < len(data)
             error = await node.expect_error("cluster", "CopyState", known=[b"short"])
             assert error.reason == "REASON_INVALID_ARGUMENT"
             await wait_for_cleanup(tmp_path)
@@ -54,8 +54,8 @@ def test_checkpoint_works_below_the_disk_reserve(tmp_path, monkeypatch):
             settings = node.node._settings
             no_space = replace(settings, bounds=replace(settings.bounds, disk_reserve_bytes=2**62))
             monkeypatch.setattr(node.node, "_settings", no_space)
-            copy, _ = unpacked(await node.call("cluster", "CopyState"))
-            assert copy.commit_ts == 1
+            header, _ = unpacked(await node.call("cluster", "CopyState"))
+            assert header.commit_ts == 1
             monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=0))
             assert (await node.expect_error("cluster", "CopyState")).reason == "REASON_STORAGE_FULL"
             await wait_for_cleanup(tmp_path)
@@ -69,11 +69,11 @@ def test_checkpoint_ends_when_its_reader_leaves_or_it_is_aborted(tmp_path):
             await node.commit(
                 *[("a", f"k{number}", b"%d" % number * 250_000) for number in range(9)]
             )
-            for end in ("the reader", "the node"):
+            for ended_by in ("the reader", "the node"):
                 stream = node.stream("cluster", "CopyState")
                 while not (await stream.read()).data:
                     pass
-                if end == "the reader":
+                if ended_by == "the reader":
                     stream.cancel()
                 else:
                     remove_checkpoints(node.node._settings, list_checkpoints(node.node._settings))

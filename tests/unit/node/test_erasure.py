@@ -49,28 +49,28 @@ def test_erasure_is_not_confirmed_while_readers_pin_old_files(tmp_path, monkeypa
         )
 
     apply(1, write("k", b'"%b"' % secret))
-    early = store.view()
+    replaced_view = store.view()
     store.copy(tmp_path / "copy")
     store.install(tmp_path / "copy")
-    late = store.view()
-    verification = late.verify()
+    current_view = store.view()
+    verification = current_view.verify()
     next(verification)
     apply(2, system_operation(Erasure("k")))
     apply(3, write("l"))
 
     async def scenario():
         worker, faults = _start_erasure_worker(store, tmp_path, lambda _index: None)
-        for end in (early.close, verification.close):
+        for close_reader in (replaced_view.close, verification.close):
             await asyncio.sleep(0.5)
             assert any(secret in file.read_bytes() for file in tmp_path.rglob("*.sst"))
             assert not store.erased_through
-            end()
+            close_reader()
         await _wait_until_purged(store, faults)
         worker.cancel()
 
     asyncio.run(scenario())
     assert not any(secret in file.read_bytes() for file in tmp_path.rglob("*.sst"))
-    late.close()
+    current_view.close()
     store.close()
 
 

@@ -26,49 +26,49 @@ class Leases:
 
 
 def test_lease_expires_after_its_ttl_without_a_renewal():
-    timers, view = LeaseClock(), Leases(a=(7, 2_000_000))
-    timers.renew(b"a", view.lease(b"a"), 10.0)
-    assert timers.take_expired(view, 11.9) == []
-    assert timers.take_expired(view, 12.0) == [Expiration(b"a", 7)]
+    clock, view = LeaseClock(), Leases(a=(7, 2_000_000))
+    clock.renew(b"a", view.lease(b"a"), 10.0)
+    assert clock.take_expired(view, 11.9) == []
+    assert clock.take_expired(view, 12.0) == [Expiration(b"a", 7)]
 
 
 def test_renewal_restarts_the_ttl():
-    timers, view = LeaseClock(), Leases(a=(7, 2_000_000))
-    timers.renew(b"a", view.lease(b"a"), 10.0)
+    clock, view = LeaseClock(), Leases(a=(7, 2_000_000))
+    clock.renew(b"a", view.lease(b"a"), 10.0)
     view.leases[b"a"] = LeaseRow(9, 2_000_000)
-    timers.renew(b"a", view.lease(b"a"), 11.5)
-    assert timers.take_expired(view, 13.4) == []
-    assert timers.take_expired(view, 13.5) == [Expiration(b"a", 9)]
+    clock.renew(b"a", view.lease(b"a"), 11.5)
+    assert clock.take_expired(view, 13.4) == []
+    assert clock.take_expired(view, 13.5) == [Expiration(b"a", 9)]
 
 
 def test_failed_expiration_is_proposed_again():
-    timers, view = LeaseClock(), Leases(a=(7, 1_000_000))
-    timers.renew(b"a", view.lease(b"a"), 10.0)
-    assert timers.take_expired(view, 11.0) == [Expiration(b"a", 7)]
-    assert timers.take_expired(view, 11.5) == []
-    assert timers.take_expired(view, 12.0) == [Expiration(b"a", 7)]
+    clock, view = LeaseClock(), Leases(a=(7, 1_000_000))
+    clock.renew(b"a", view.lease(b"a"), 10.0)
+    assert clock.take_expired(view, 11.0) == [Expiration(b"a", 7)]
+    assert clock.take_expired(view, 11.5) == []
+    assert clock.take_expired(view, 12.0) == [Expiration(b"a", 7)]
     del view.leases[b"a"]
-    assert timers.take_expired(view, 99.0) == []
+    assert clock.take_expired(view, 99.0) == []
 
 
 def test_outdated_heap_entries_are_dropped():
-    timers = LeaseClock()
+    clock = LeaseClock()
     for number in range(10_000):
-        timers.renew(b"a", LeaseRow(number, 86_400_000_000), float(number))
-        timers.renew(b"%d" % number, LeaseRow(number, 86_400_000_000), float(number))
-        timers.renew(b"%d" % number, None, float(number))
-    assert len(timers._due) < 2000
+        clock.renew(b"a", LeaseRow(number, 86_400_000_000), float(number))
+        clock.renew(b"%d" % number, LeaseRow(number, 86_400_000_000), float(number))
+        clock.renew(b"%d" % number, None, float(number))
+    assert len(clock._due) < 2000
     view = Leases(a=(9_999, 86_400_000_000))
-    assert timers.take_expired(view, 96_398.0) == []
-    assert timers.take_expired(view, 96_399.0) == [Expiration(b"a", 9_999)]
+    assert clock.take_expired(view, 96_398.0) == []
+    assert clock.take_expired(view, 96_399.0) == [Expiration(b"a", 9_999)]
 
 
 def test_lease_key_is_stored_once_across_renewals():
-    timers = LeaseClock()
+    clock = LeaseClock()
     for number in range(100):
-        timers.renew(b"lease/%d" % 7, LeaseRow(number, 1_000_000), float(number))
-    assert len(timers._due) == 100
-    assert len({id(key) for _, key, _ in (*timers._due, *timers._held.values())}) == 1
+        clock.renew(b"lease/%d" % 7, LeaseRow(number, 1_000_000), float(number))
+    assert len(clock._due) == 100
+    assert len({id(key) for _, key, _ in (*clock._due, *clock._held.values())}) == 1
 
 
 def test_leader_clock_must_be_close_to_a_quorum():
@@ -102,11 +102,11 @@ def acquire(agent, name, ttl_s):
     return {"namespace": "ns", "agent_id": agent, "mark": {"lease": lease}}
 
 
-async def seconds_until_expired(served, exists, started_s=None):
+async def seconds_until_expired(server, exists, started_s=None):
     """The seconds until something disappears, measured from now by default."""
     started_s = time.monotonic() if started_s is None else started_s
     while True:
-        with served.node._store.view() as view:
+        with server.node._store.view() as view:
             if not exists(view):
                 return time.monotonic() - started_s
         await asyncio.sleep(0.01)
@@ -114,15 +114,15 @@ async def seconds_until_expired(served, exists, started_s=None):
 
 def test_leader_expires_values_and_leases_on_time(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
+        async with serving(tmp_path) as server:
             started_s = time.monotonic()
-            await served.commit(operation("a", "k", "1") | {"ttl_us": 1_000_000})
-            await served.commit(acquire("a", "lock", 1))
+            await server.commit(operation("a", "k", "1") | {"ttl_us": 1_000_000})
+            await server.commit(acquire("a", "lock", 1))
             value = seconds_until_expired(
-                served, lambda view: list(view.keys("ns", "a")), started_s
+                server, lambda view: list(view.keys("ns", "a")), started_s
             )
             lease = seconds_until_expired(
-                served, lambda view: list(view.timers.leases()), started_s
+                server, lambda view: list(view.timers.leases()), started_s
             )
             for seconds in await asyncio.gather(value, lease):
                 assert seconds > 0.9
@@ -132,32 +132,32 @@ def test_leader_expires_values_and_leases_on_time(tmp_path):
 
 def test_clock_skew_stops_expiry_and_is_reported_in_the_status(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            served.consensus.clocks_ahead = {"n2": 60.0}
-            await served.commit(operation("a", "k", "1") | {"ttl_us": 1_000_000})
-            await served.commit(acquire("a", "lock", 1))
-            await seconds_until_expired(served, lambda view: list(view.timers.leases()))
-            status = await served.call("cluster", "Status")
+        async with serving(tmp_path) as server:
+            server.consensus.clocks_ahead = {"n2": 60.0}
+            await server.commit(operation("a", "k", "1") | {"ttl_us": 1_000_000})
+            await server.commit(acquire("a", "lock", 1))
+            await seconds_until_expired(server, lambda view: list(view.timers.leases()))
+            status = await server.call("cluster", "Status")
             assert "n2 is +60.0 s away" in status.expiry_fault
-            with served.node._store.view() as view:
+            with server.node._store.view() as view:
                 assert list(view.keys("ns", "a")) == ["k"]
-            served.consensus.clocks_ahead = {"n2": 0.0}
-            await seconds_until_expired(served, lambda view: list(view.keys("ns", "a")))
-            assert not (await served.call("cluster", "Status")).expiry_fault
+            server.consensus.clocks_ahead = {"n2": 0.0}
+            await seconds_until_expired(server, lambda view: list(view.keys("ns", "a")))
+            assert not (await server.call("cluster", "Status")).expiry_fault
 
     run(scenario)
 
 
 def test_follower_expires_nothing_and_a_new_leader_restarts_ttls(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            await served.commit(acquire("a", "lock", 1))
-            served.consensus.follow(served.consensus.other)
+        async with serving(tmp_path) as server:
+            await server.commit(acquire("a", "lock", 1))
+            server.consensus.follow(server.consensus.other)
             await asyncio.sleep(1.2)
-            with served.node._store.view() as view:
+            with server.node._store.view() as view:
                 assert list(view.timers.leases())
-            served.consensus.lead()
-            seconds = await seconds_until_expired(served, lambda view: list(view.timers.leases()))
+            server.consensus.lead()
+            seconds = await seconds_until_expired(server, lambda view: list(view.timers.leases()))
             assert seconds > 0.9
 
     run(scenario)
@@ -165,11 +165,11 @@ def test_follower_expires_nothing_and_a_new_leader_restarts_ttls(tmp_path):
 
 def test_suspended_node_grants_the_full_ttl_again(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            await served.commit(acquire("a", "lock", 1))
+        async with serving(tmp_path) as server:
+            await server.commit(acquire("a", "lock", 1))
             # Nothing runs here meanwhile, as if the process were stopped.
             time.sleep(2.5)
-            seconds = await seconds_until_expired(served, lambda view: list(view.timers.leases()))
+            seconds = await seconds_until_expired(server, lambda view: list(view.timers.leases()))
             assert seconds > 0.9
 
     run(scenario)
@@ -177,9 +177,9 @@ def test_suspended_node_grants_the_full_ttl_again(tmp_path):
 
 def test_each_lease_wakes_its_waiters(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            worker, key = served.node._expiry, latest_key("ns", "a", LEASE + "lock")
-            await served.commit(acquire("a", "lock", 60))
+        async with serving(tmp_path) as server:
+            worker, key = server.node._expiry, latest_key("ns", "a", LEASE + "lock")
+            await server.commit(acquire("a", "lock", 60))
             first = asyncio.ensure_future(worker.wait_for_end(key, 5))
             await asyncio.sleep(0)
             second = asyncio.ensure_future(worker.wait_for_end(key, 5))
@@ -199,6 +199,6 @@ def test_client_cannot_expire_what_it_does_not_own():
         "statehouse.v2.CommitRequest"
     ).fields_by_name
     leader_only = {"expirations", "trims"}
-    # Without this, renaming a field would make the next assertion pass whatever the protocol has.
+    # Otherwise, after a field is renamed, the last assertion would pass vacuously.
     assert leader_only <= set(Submission.__struct_fields__)
     assert leader_only.isdisjoint(fields)

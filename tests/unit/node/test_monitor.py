@@ -12,7 +12,8 @@ from statehouse_server.status import Phase
 from tests.helpers.served_node import run, serving
 
 CALLS = re.compile(r'statehouse_requests_total\{code="(.+)",method="(.+)"\}')
-SAMPLE = re.compile(r'([a-z_]+)(\{(?:[a-z_]+="(?:[^"\\\n]|\\.)*",?)+\})? [-+.e0-9]+')
+"""Matches a request counter, and captures its status code and method."""
+SAMPLE_PATTERN = re.compile(r'([a-z_]+)(\{(?:[a-z_]+="(?:[^"\\\n]|\\.)*",?)+\})? [-+.e0-9]+')
 
 
 def monitor_of(served, build=("1.2.3", "abc")):
@@ -32,7 +33,7 @@ def samples(monitor):
     """Each sample's value, by its name and labels."""
     lines = monitor._metrics().text.splitlines()
     pairs = [line.rsplit(" ", 1) for line in lines if not line.startswith("#")]
-    assert all(SAMPLE.fullmatch(" ".join(pair)) for pair in pairs)
+    assert all(SAMPLE_PATTERN.fullmatch(" ".join(pair)) for pair in pairs)
     return {name: float(number) for name, number in pairs}
 
 
@@ -94,8 +95,8 @@ def test_calls_are_counted_by_method_and_code_on_every_path(tmp_path):
             await exchange.done_writing()
             await served.expect_error("history", "Resolve", namespace="ns", at={"commit_ts": 99})
             # A call is counted after its last message was sent.
-            last = {"StateService/Exchange OK", "HistoryService/Resolve OUT_OF_RANGE"}
-            while not last <= calls_of(samples(monitor)).keys():
+            final_calls = {"StateService/Exchange OK", "HistoryService/Resolve OUT_OF_RANGE"}
+            while not final_calls <= calls_of(samples(monitor)).keys():
                 await asyncio.sleep(0.01)
             metrics = samples(monitor)
             assert calls_of(metrics) == {

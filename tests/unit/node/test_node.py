@@ -33,12 +33,12 @@ async def error_from(awaitable):
 
 def test_view_includes_earlier_commits(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            committed = await served.node.commit(submission())
-            view = await served.node.view(stale=False)
+        async with serving(tmp_path) as server:
+            committed = await server.node.commit(submission())
+            view = await server.node.view(stale=False)
             try:
                 assert view.commit_ts == committed.commit_ts
-                await served.node.commit(submission(2))
+                await server.node.commit(submission(2))
                 assert view.get("ns", "a", "k").version == 1
             finally:
                 view.close()
@@ -50,13 +50,13 @@ def test_is_committing_stays_true_briefly_after_the_last_commit(tmp_path, monkey
     monkeypatch.setattr(async_bridge, "_BUSY_GRACE_S", 3600)
 
     async def scenario():
-        async with serving(tmp_path) as served:
-            assert not served.node.is_committing()
-            await served.node.commit(submission())
+        async with serving(tmp_path) as server:
+            assert not server.node.is_committing()
+            await server.node.commit(submission())
             # Long reads are throttled for writers that are about to send more commits.
-            assert served.node.is_committing()
+            assert server.node.is_committing()
             monkeypatch.undo()
-            while served.node.is_committing():
+            while server.node.is_committing():
                 await asyncio.sleep(0.01)
 
     run(scenario)
@@ -66,27 +66,27 @@ def test_retention_steps_do_not_throttle_long_reads(tmp_path):
     """No client waits for these steps, and throttling made `verify` ten times slower."""
 
     async def scenario():
-        async with serving(tmp_path) as served:
-            step = asyncio.ensure_future(served.node.commit(Submission(0, 0, b"", trims=True)))
+        async with serving(tmp_path) as server:
+            step = asyncio.ensure_future(server.node.commit(Submission(0, 0, b"", trims=True)))
             await asyncio.sleep(0)
-            assert served.node.in_flight.count == 1
-            assert not served.node.is_committing()
+            assert server.node.in_flight.count == 1
+            assert not server.node.is_committing()
             await step
-            assert not served.node.is_committing()
+            assert not server.node.is_committing()
 
     run(scenario)
 
 
 def test_commit_wakes_the_event_loop_only_for_its_result(tmp_path, monkeypatch):
     async def scenario():
-        async with serving(tmp_path) as served:
+        async with serving(tmp_path) as server:
             loop, wake_ups = asyncio.get_running_loop(), []
             call = loop.call_soon_threadsafe
             await asyncio.sleep(0)
             monkeypatch.setattr(
                 loop, "call_soon_threadsafe", lambda *args: wake_ups.append(args) or call(*args)
             )
-            await served.node.commit(submission())
+            await server.node.commit(submission())
             assert len(wake_ups) == 1
 
     run(scenario)
@@ -94,28 +94,28 @@ def test_commit_wakes_the_event_loop_only_for_its_result(tmp_path, monkeypatch):
 
 def test_phase_follows_the_consensus_status(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            assert served.node.status().phase is Phase.SERVING
-            served.consensus.set_status(role=Role.REMOVED, ready=False)
+        async with serving(tmp_path) as server:
+            assert server.node.status().phase is Phase.SERVING
+            server.consensus.set_status(role=Role.REMOVED, ready=False)
             await asyncio.sleep(0)
-            assert served.node.status().phase is Phase.REMOVED
-            assert (await error_from(served.node.commit(submission()))).reason is Reason.REMOVED
-            assert (await error_from(served.node.view(stale=True))).reason is Reason.REMOVED
+            assert server.node.status().phase is Phase.REMOVED
+            assert (await error_from(server.node.commit(submission()))).reason is Reason.REMOVED
+            assert (await error_from(server.node.view(stale=True))).reason is Reason.REMOVED
 
     run(scenario)
 
 
 def test_a_change_of_the_leader_is_logged_once(tmp_path, caplog):
     async def scenario():
-        async with serving(tmp_path) as served:
-            leader = served.consensus.status().leader
+        async with serving(tmp_path) as server:
+            leader = server.consensus.status().leader
             with caplog.at_level("INFO", logger="statehouse.node"):
                 for term in (2, 3, 3):
-                    served.consensus.set_status(
+                    server.consensus.set_status(
                         role=Role.CANDIDATE, leader=None, term=term, ready=False
                     )
                     await asyncio.sleep(0)
-                served.consensus.set_status(role=Role.LEADER, leader=leader, term=4)
+                server.consensus.set_status(role=Role.LEADER, leader=leader, term=4)
                 await asyncio.sleep(0)
 
     run(scenario)
@@ -132,10 +132,10 @@ def test_a_change_of_the_leader_is_logged_once(tmp_path, caplog):
 )
 def test_non_voter_rejects_calls_with_its_phase(tmp_path, status_fields, reason):
     async def scenario():
-        async with serving(tmp_path) as served:
-            node = served.node
+        async with serving(tmp_path) as server:
+            node = server.node
             node.phase = Phase.STARTING
-            served.consensus.set_status(**status_fields)
+            server.consensus.set_status(**status_fields)
             await asyncio.sleep(0)
             assert (await error_from(node.commit(submission()))).reason is reason
             assert (await error_from(node.view(stale=True))).reason is reason
@@ -146,21 +146,21 @@ def test_non_voter_rejects_calls_with_its_phase(tmp_path, status_fields, reason)
 
 def test_leader_is_not_advertised_before_it_is_ready(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            served.consensus.set_status(ready=False)
-            assert served.node.leader() is None
-            assert served.node.status().leader.name == "n1"
-            assert (await error_from(served.node.commit(submission()))).reason is Reason.NO_LEADER
+        async with serving(tmp_path) as server:
+            server.consensus.set_status(ready=False)
+            assert server.node.leader() is None
+            assert server.node.status().leader.name == "n1"
+            assert (await error_from(server.node.commit(submission()))).reason is Reason.NO_LEADER
 
     run(scenario)
 
 
 def test_not_leader_error_is_definite_and_has_a_leader_hint(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            served.consensus.reject_proposals = 1
-            assert (await error_from(served.node.commit(submission()))).reason is Reason.NO_LEADER
-            assert (await served.node.commit(submission())).commit_ts == 1
+        async with serving(tmp_path) as server:
+            server.consensus.reject_proposals = 1
+            assert (await error_from(server.node.commit(submission()))).reason is Reason.NO_LEADER
+            assert (await server.node.commit(submission())).commit_ts == 1
 
     run(scenario)
 
@@ -176,13 +176,13 @@ def test_not_leader_error_is_definite_and_has_a_leader_hint(tmp_path):
 )
 def test_every_consensus_error_has_a_reason_and_a_message(tmp_path, error, reason):
     async def scenario():
-        async with serving(tmp_path) as served:
+        async with serving(tmp_path) as server:
 
             def fail(name):
                 raise error
 
-            served.consensus.remove_member = fail
-            rejected = await error_from(served.node.remove_member("n2"))
+            server.consensus.remove_member = fail
+            rejected = await error_from(server.node.remove_member("n2"))
             assert rejected.reason is reason
             assert rejected.message
 
@@ -191,41 +191,41 @@ def test_every_consensus_error_has_a_reason_and_a_message(tmp_path, error, reaso
 
 def test_transfer_to_the_current_leader_succeeds(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            leader = await served.node.transfer("n1")
-            assert (leader.name, leader.term) == ("n1", served.consensus.status().term)
-            served.consensus.set_status(role=Role.FOLLOWER, ready=False, leader=None)
-            assert (await error_from(served.node.transfer("n1"))).reason is Reason.NO_LEADER
+        async with serving(tmp_path) as server:
+            leader = await server.node.transfer("n1")
+            assert (leader.name, leader.term) == ("n1", server.consensus.status().term)
+            server.consensus.set_status(role=Role.FOLLOWER, ready=False, leader=None)
+            assert (await error_from(server.node.transfer("n1"))).reason is Reason.NO_LEADER
 
     run(scenario)
 
 
 def test_transfer_to_an_unconfirmed_leader_fails(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            served.consensus.confirms_reads = False
-            assert (await error_from(served.node.transfer("n1"))).reason is Reason.NO_LEADER
+        async with serving(tmp_path) as server:
+            server.consensus.confirms_reads = False
+            assert (await error_from(server.node.transfer("n1"))).reason is Reason.NO_LEADER
 
     run(scenario)
 
 
 def test_add_member_continues_after_its_caller_disconnects(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
+        async with serving(tmp_path) as server:
             finished = []
-            add = served.consensus.add_member
+            add = server.consensus.add_member
 
-            def watched(address, progress):
+            def recording_add_member(address, progress):
                 try:
                     return add(address, progress)
                 finally:
                     finished.append(address)
 
-            served.consensus.add_member = watched
-            steps = served.node.add_member("127.0.0.1:9")
+            server.consensus.add_member = recording_add_member
+            steps = server.node.add_member("127.0.0.1:9")
             with pytest.raises(RequestError, match=r"127\.0\.0\.1:9"):
                 await anext(steps)
-            steps = served.node.add_member("127.0.0.1:7")
+            steps = server.node.add_member("127.0.0.1:7")
             await anext(steps)
             await steps.aclose()
             while len(finished) < 2:
@@ -236,18 +236,18 @@ def test_add_member_continues_after_its_caller_disconnects(tmp_path):
 
 def test_wait_for_commit_wakes_on_a_commit_and_survives_leadership_loss(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            first = asyncio.create_task(served.node.wait_for_commit_after(0))
-            second = asyncio.create_task(served.node.wait_for_commit_after(1))
+        async with serving(tmp_path) as server:
+            first = asyncio.create_task(server.node.wait_for_commit_after(0))
+            second = asyncio.create_task(server.node.wait_for_commit_after(1))
             await asyncio.sleep(0)
-            await served.node.commit(submission())
+            await server.node.commit(submission())
             await first
-            served.consensus.follow(served.consensus.other)
+            server.consensus.follow(server.consensus.other)
             await asyncio.sleep(0)
             assert not second.done()
-            served.consensus.lead()
+            server.consensus.lead()
             await asyncio.sleep(0)
-            await served.node.commit(submission(2))
+            await server.node.commit(submission(2))
             await second
 
     run(scenario)
@@ -255,27 +255,27 @@ def test_wait_for_commit_wakes_on_a_commit_and_survives_leadership_loss(tmp_path
 
 def test_drain_waits_for_commits_in_flight_with_a_timeout(tmp_path, monkeypatch):
     async def scenario():
-        async with serving(tmp_path) as served:
-            served.consensus.hold = True
-            commit = asyncio.create_task(served.node.commit(submission()))
+        async with serving(tmp_path) as server:
+            server.consensus.hold = True
+            commit = asyncio.create_task(server.node.commit(submission()))
             await asyncio.sleep(0)
-            drain = asyncio.create_task(served.node.drain())
+            drain = asyncio.create_task(server.node.drain())
             await asyncio.sleep(0.05)
             assert not drain.done()
-            served.consensus.release()
+            server.consensus.release()
             await drain
             assert (await commit).commit_ts == 1
-            await served.node.shutdown(1)
-            assert served.consensus.stopped
+            await server.node.shutdown(1)
+            assert server.consensus.stopped
 
     async def drain_with_timeout():
         monkeypatch.setattr(node_module, "_DRAIN_WAIT_S", 0.05)
-        async with serving(tmp_path / "second") as served:
-            served.consensus.hold = True
-            commit = asyncio.create_task(served.node.commit(submission()))
+        async with serving(tmp_path / "second") as server:
+            server.consensus.hold = True
+            commit = asyncio.create_task(server.node.commit(submission()))
             await asyncio.sleep(0)
-            await served.node.drain()
-            served.consensus.release()
+            await server.node.drain()
+            server.consensus.release()
             await commit
 
     run(scenario)
@@ -284,13 +284,13 @@ def test_drain_waits_for_commits_in_flight_with_a_timeout(tmp_path, monkeypatch)
 
 def test_a_fault_fails_the_node_and_ends_the_process(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
+        async with serving(tmp_path) as server:
             faults = []
-            served.node._on_fatal = faults.append
+            server.node._on_fatal = faults.append
             error = OSError("disk")
-            served.consensus.on_fatal(error)
+            server.consensus.on_fatal(error)
             assert faults == [error]
-            assert served.node.status().phase is Phase.FAILED
+            assert server.node.status().phase is Phase.FAILED
 
     run(scenario)
 
@@ -313,15 +313,15 @@ def test_use_memory_files_are_removed_on_close():
 
 def test_read_at_a_time_waits_for_commits_that_may_get_that_timestamp(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            committed = await served.node.commit(submission())
-            consensus = served.consensus
+        async with serving(tmp_path) as server:
+            committed = await server.node.commit(submission())
+            consensus = server.consensus
             consensus.hold = True
-            in_flight = asyncio.create_task(served.node.commit(submission(2)))
+            in_flight = asyncio.create_task(server.node.commit(submission(2)))
             await asyncio.sleep(0)
             barriers, now_us = consensus.barriers, committed.committed_at_us + 10**9
-            past = asyncio.create_task(served.node.view(stale=False, through_us=1))
-            now = asyncio.create_task(served.node.view(stale=False, through_us=now_us))
+            past = asyncio.create_task(server.node.view(stale=False, through_us=1))
+            now = asyncio.create_task(server.node.view(stale=False, through_us=now_us))
             for _ in range(10):
                 await asyncio.sleep(0)
             # Only the historical read proceeds.

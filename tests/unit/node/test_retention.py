@@ -48,13 +48,13 @@ async def _trim_on_a_running_node(tmp_path, monkeypatch):
     monkeypatch.setattr(reclaimer, "_POLL_S", 0.01)
     monkeypatch.setattr(reclaimer, "is_due", lambda *_, **__: True)
     monkeypatch.setattr(retention, "_PAUSE_AFTER_JUMP_S", 0.0)
-    ahead_us = 0
+    clock_offset_us = 0
 
     def now_us():
-        return time.time_ns() // 1000 + ahead_us
+        return time.time_ns() // 1000 + clock_offset_us
 
-    async with serving(tmp_path, now_us=now_us) as served:
-        store = served.node._store
+    async with serving(tmp_path, now_us=now_us) as server:
+        store = server.node._store
         reclaimed = asyncio.Event()
         loop, reclaim = asyncio.get_running_loop(), store.compact_trimmed
 
@@ -64,20 +64,20 @@ async def _trim_on_a_running_node(tmp_path, monkeypatch):
             return files
 
         monkeypatch.setattr(store, "compact_trimmed", reclaim_and_notify)
-        await served.commit(rule("a", versions=1))
+        await server.commit(rule("a", versions=1))
         for beat in range(50):
-            await served.commit(("a", "heartbeat", str(beat)))
-        ahead_us = 2 * limits.DEDUP_WINDOW_US
-        await served.commit(("a", "other", "1"))
+            await server.commit(("a", "heartbeat", str(beat)))
+        clock_offset_us = 2 * limits.DEDUP_WINDOW_US
+        await server.commit(("a", "other", "1"))
         async with asyncio.timeout(60):
             await reclaimed.wait()
         with store.view() as view:
             assert [event.commit_ts for event in view.events() if event] == [1, 51, 52]
-        error = await served.expect_error(
+        error = await server.expect_error(
             "state", "Get", namespace="ns", agent_id="a", key="heartbeat", at={"commit_ts": 9}
         )
         assert (error.reason, error.details.earliest) == ("REASON_TRIMMED", 51)
-        (result,) = (await served.call("history", "Verify"))[-1:]
+        (result,) = (await server.call("history", "Verify"))[-1:]
         assert (result.fault, result.trimmed) == ("", 49)
 
 
@@ -106,8 +106,8 @@ def test_leader_with_clock_skew_trims_nothing(tmp_path, monkeypatch):
 
 async def _lead_with_a_wrong_clock(tmp_path, monkeypatch):
     monkeypatch.setattr(retention, "_POLL_S", 0.01)
-    async with serving(tmp_path) as served:
-        expiry_worker = served.node._retention._expiry
+    async with serving(tmp_path) as server:
+        expiry_worker = server.node._retention._expiry
         checked = asyncio.Event()
 
         def clock_problem():
@@ -115,9 +115,9 @@ async def _lead_with_a_wrong_clock(tmp_path, monkeypatch):
             return "the clock is off"
 
         monkeypatch.setattr(expiry_worker, "_clock_problem", clock_problem)
-        await served.commit(rule("a", versions=1))
+        await server.commit(rule("a", versions=1))
         await checked.wait()
-        with served.node._store.view() as view:
+        with server.node._store.view() as view:
             assert view.sweep == Sweep()
 
 
@@ -127,13 +127,13 @@ def test_after_a_clock_was_a_month_ahead_nothing_is_trimmed_too_early(tmp_path):
 
 async def _lead_after_a_wrong_clock(tmp_path):
     now_us = 1_900_000_000_000_000
-    async with serving(tmp_path, now_us=lambda: now_us) as served:
-        worker, consensus = served.node._retention, served.consensus
-        for task in served.node._work:
+    async with serving(tmp_path, now_us=lambda: now_us) as server:
+        worker, consensus = server.node._retention, server.consensus
+        for task in server.node._work:
             task.cancel()
-        await served.commit(rule("a", duration_us=30 * DAY_US))
+        await server.commit(rule("a", duration_us=30 * DAY_US))
         for text in "12":
-            await served.commit(("a", "k", text))
+            await server.commit(("a", "k", text))
         now_us += 2 * limits.DEDUP_WINDOW_US
         # It is not known yet whether the old or the new time is correct.
         assert not worker._must_trim()
@@ -142,12 +142,12 @@ async def _lead_after_a_wrong_clock(tmp_path):
         consensus.clocks_ahead = {"n2": -40 * DAY_US / 1e6}
         now_us += 40 * DAY_US
         # The other clocks disagree, so this commit is not dated next month.
-        assert (await served.commit(("a", "k", "3"))).committed_at_us == now_us - 40 * DAY_US
+        assert (await server.commit(("a", "k", "3"))).committed_at_us == now_us - 40 * DAY_US
         consensus.clocks_ahead = {"n2": 0.0}
-        await served.commit(("a", "k", "4"))
+        await server.commit(("a", "k", "4"))
         now_us -= 40 * DAY_US
         assert not worker._must_trim()
-        status = await served.call("cluster", "Status")
+        status = await server.call("cluster", "Status")
         assert "dated 40 days, 0:00:00 later than the clock of n1" in status.expiry_fault
         now_us += 40 * DAY_US
         assert not worker._must_trim()
@@ -160,17 +160,17 @@ def test_full_disk_accepts_commits_that_free_space(tmp_path):
 
 
 async def _free_space_on_a_full_disk(tmp_path):
-    async with serving(tmp_path) as served:
-        await served.commit(("a", "k", "1"))
-        served.consensus.set_full_disks("n1")
+    async with serving(tmp_path) as server:
+        await server.commit(("a", "k", "1"))
+        server.consensus.set_full_disks("n1")
         with pytest.raises(CallError) as caught:
-            await served.commit(("a", "k", "2"))
+            await server.commit(("a", "k", "2"))
         assert caught.value.reason == "REASON_STORAGE_FULL"
-        assert (await served.commit(rule("a", versions=1))).commit_ts == 2
+        assert (await server.commit(rule("a", versions=1))).commit_ts == 2
         # Even in a batch with a commit that is rejected.
         writer, responses = Writer(), asyncio.Queue()
         operations = [write("k"), system_operation(Rule("a", versions=2)), write("k")]
-        served.node.submit(
+        server.node.submit(
             [
                 (codec.decode_submission(writer.submit(operation)), responses.put_nowait)
                 for operation in operations
@@ -182,16 +182,16 @@ async def _free_space_on_a_full_disk(tmp_path):
 
 def test_full_disk_accepts_deletes_that_unblock_retention(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            await served.commit(("a", "k", "1"))
-            await served.commit(label("a", "old", 1))
-            await served.commit(cursor("reader", 1))
-            served.consensus.set_full_disks("n1")
+        async with serving(tmp_path) as server:
+            await server.commit(("a", "k", "1"))
+            await server.commit(label("a", "old", 1))
+            await server.commit(cursor("reader", 1))
+            server.consensus.set_full_disks("n1")
             for operation in (label("a", "new", 1), cursor("other", 1)):
                 with pytest.raises(CallError) as caught:
-                    await served.commit(operation)
+                    await server.commit(operation)
                 assert caught.value.reason == "REASON_STORAGE_FULL"
-            assert (await served.commit(label("a", "old", 0))).commit_ts == 4
-            assert (await served.commit(cursor("reader", deleted=True))).commit_ts == 5
+            assert (await server.commit(label("a", "old", 0))).commit_ts == 4
+            assert (await server.commit(cursor("reader", deleted=True))).commit_ts == 5
 
     asyncio.run(scenario())

@@ -200,13 +200,13 @@ def test_lock_excludes_other_processes_until_closed(directory, path):
         "except DirectoryInUseError as error:\n"
         "    sys.exit(str(error))\n"
     )
-    run = [sys.executable, "-c", script, str(path)]
-    second = subprocess.run(run, capture_output=True, text=True, timeout=30, check=False)
+    command = [sys.executable, "-c", script, str(path)]
+    second = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert second.returncode == 1
     assert f"in use by process {os.getpid()}" in second.stderr
     directory.close()
     directory.close()
-    assert subprocess.run(run, timeout=30, check=False).returncode == 0
+    assert subprocess.run(command, timeout=30, check=False).returncode == 0
     DataDirectory.open(path).close()
 
 

@@ -33,7 +33,7 @@ class Disk:
             journal.append(b"first" + ZEROS[: 400 * number], journal.last_index + 1, 1)
             journal.flush()
         self.before = content(journal)
-        self.before_bytes = len(self.files.content(self.last))
+        self.last_batch_offset = len(self.files.content(self.last))
         for payload in last_batch:
             journal.append(payload, journal.last_index + 1, 2)
         journal.flush()
@@ -119,7 +119,7 @@ def test_every_bit_flip_is_detected(last_batch):
 def test_changed_byte_in_last_batch_is_not_mistaken_for_torn_write(last_batch):
     disk = Disk(*last_batch, segment_bytes=10**6)
     random = Random(8)
-    for byte in range(disk.before_bytes, len(disk.written)):
+    for byte in range(disk.last_batch_offset, len(disk.written)):
         value = random.choice([v for v in range(1, 256) if v != disk.written[byte]])
         corrupt = bytearray(disk.written)
         corrupt[byte] = value
@@ -130,8 +130,8 @@ def test_changed_byte_in_last_batch_is_not_mistaken_for_torn_write(last_batch):
 @pytest.mark.parametrize("last_batch", LAST_BATCHES)
 def test_truncated_last_batch_is_a_torn_write(last_batch):
     disk = Disk(*last_batch, segment_bytes=10**6)
-    step = max(1, (len(disk.written) - disk.before_bytes) // 200)
-    for size_bytes in range(disk.before_bytes + 1, len(disk.written), step):
+    step = max(1, (len(disk.written) - disk.last_batch_offset) // 200)
+    for size_bytes in range(disk.last_batch_offset + 1, len(disk.written), step):
         disk.files.corrupt(disk.last, disk.written[:size_bytes])
         disk.reports.clear()
         stored = content(disk.open())
@@ -145,12 +145,12 @@ def test_truncated_last_batch_is_a_torn_write(last_batch):
 @pytest.mark.parametrize("last_batch", LAST_BATCHES)
 def test_unwritten_sectors_in_last_batch_are_a_torn_write(last_batch):
     disk = Disk(*last_batch, segment_bytes=10**6)
-    first = disk.before_bytes // SECTOR_BYTES
+    first = disk.last_batch_offset // SECTOR_BYTES
     count = (len(disk.written) - 1) // SECTOR_BYTES - first + 1
     for choice in list(product((True, False), repeat=count))[:512]:
         torn = bytearray(disk.written)
         for sector, written in enumerate(choice):
-            start = max((first + sector) * SECTOR_BYTES, disk.before_bytes)
+            start = max((first + sector) * SECTOR_BYTES, disk.last_batch_offset)
             stop = min((first + sector + 1) * SECTOR_BYTES, len(torn))
             if not written:
                 torn[start:stop] = bytes(stop - start)
@@ -168,7 +168,7 @@ def test_torn_batch_containing_a_copy_of_the_journal_is_a_torn_write():
     copied = Disk(b"x", segment_bytes=10**6).written
     disk = Disk(b"y" * 600, copied * 2, b"z", segment_bytes=10**6)
     torn = bytearray(disk.written)
-    start = -(-disk.before_bytes // SECTOR_BYTES) * SECTOR_BYTES
+    start = -(-disk.last_batch_offset // SECTOR_BYTES) * SECTOR_BYTES
     torn[start : start + SECTOR_BYTES] = bytes(SECTOR_BYTES)
     disk.files.corrupt(disk.last, bytes(torn))
     assert content(disk.open()) == disk.before
@@ -181,13 +181,13 @@ def test_invalid_record_before_later_batch_is_corruption():
     journal.append(b"later", journal.last_index + 1, 2)
     journal.flush()
     journal.close()
-    start = -(-disk.before_bytes // SECTOR_BYTES) * SECTOR_BYTES
+    start = -(-disk.last_batch_offset // SECTOR_BYTES) * SECTOR_BYTES
     zeroed = bytearray(disk.files.content(disk.last))
     zeroed[start : start + SECTOR_BYTES] = bytes(SECTOR_BYTES)
     disk.files.corrupt(disk.last, bytes(zeroed))
     error = disk.assert_corrupt("followed by entry 20 of a later batch")
     assert error.path == disk.last
-    assert error.offset == disk.before_bytes
+    assert error.offset == disk.last_batch_offset
 
 
 def test_only_the_last_segment_can_be_torn():
@@ -231,10 +231,10 @@ def test_segment_with_wrong_name_is_corruption():
 
 def test_swapped_records_are_corruption():
     disk = Disk(b"a" * 100, b"b" * 100, segment_bytes=10**6)
-    half = (len(disk.written) - disk.before_bytes) // 2
-    middle = disk.before_bytes + half
-    swapped = disk.written[middle:] + disk.written[disk.before_bytes : middle]
-    disk.files.corrupt(disk.last, disk.written[: disk.before_bytes] + swapped)
+    half = (len(disk.written) - disk.last_batch_offset) // 2
+    middle = disk.last_batch_offset + half
+    swapped = disk.written[middle:] + disk.written[disk.last_batch_offset : middle]
+    disk.files.corrupt(disk.last, disk.written[: disk.last_batch_offset] + swapped)
     disk.assert_corrupt("does not match its checksum")
 
 

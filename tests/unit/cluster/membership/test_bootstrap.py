@@ -65,6 +65,7 @@ class InitialMembers:
     def __init__(self, root, names):
         self.root = root
         self.listeners = {name: open_listener("127.0.0.1", 0) for name in names}
+        # The initial member list: peer addresses by node name.
         self.listed = {
             name: f"127.0.0.1:{listener.getsockname()[1]}"
             for name, listener in self.listeners.items()

@@ -180,7 +180,7 @@ class Node:
                 self.cluster_id = cluster_id
 
 
-def act(random, nodes, in_flight, faults):
+def take_random_action(random, nodes, in_flight, faults):
     node, other = random.sample(nodes, 2)
     match random.choices(("probe", "receive", "step", "restart", "wipe"), (6, 6, 6, *faults))[0]:
         case "probe":
@@ -201,7 +201,7 @@ def test_restarts_and_reordered_replies_form_one_cluster():
         random = Random(seed)
         nodes, in_flight = [Node(name) for name in NAMES], []
         for _ in range(60):
-            act(random, nodes, in_flight, (1, 0))
+            take_random_action(random, nodes, in_flight, (1, 0))
         for _ in range(5):
             for node, other in itertools.permutations(nodes, 2):
                 node.replies[other.name] = other.response()
@@ -217,7 +217,7 @@ def test_lost_data_directories_never_form_overlapping_clusters():
         random = Random(seed)
         nodes, in_flight, clusters = [Node(name) for name in NAMES], [], {}
         for _ in range(200):
-            act(random, nodes, in_flight, (1, 0.3))
+            take_random_action(random, nodes, in_flight, (1, 0.3))
             for node in nodes:
                 if node.cluster_id:
                     clusters[node.cluster_id] = frozenset(peer.uuid for peer in node.prepared)
@@ -231,7 +231,7 @@ def test_fault_injection_reaches_both_outcomes():
         random = Random(seed)
         nodes, in_flight = [Node(name) for name in NAMES], []
         for _ in range(200):
-            act(random, nodes, in_flight, (1, 0.3))
+            take_random_action(random, nodes, in_flight, (1, 0.3))
             outcomes |= {"member" for node in nodes if node.cluster_id}
             outcomes |= {"failed" for node in nodes if node.failed}
     assert outcomes == {"member", "failed"}

@@ -22,9 +22,19 @@ from tests.helpers.consensus_cluster import Cluster, Node, free_addresses
 from tests.helpers.hostile import HostileMember, send_after_hello
 from tests.helpers.waiting import eventually
 
-NUMBERS = (0, 1, 2**31, 2**32 + 1, 2**63, 2**64 - 1)
-TEXTS = ("", "..", "/", "../../elsewhere", "a\nb", "\x1b[2J", "x" * 5000, "n1", "9-9-00000000")
-OUTSIDER = Hello("probe", "outsider", "f" * 32, "", "", "")
+EXTREME_NUMBERS = (0, 1, 2**31, 2**32 + 1, 2**63, 2**64 - 1)
+HOSTILE_STRINGS = (
+    "",
+    "..",
+    "/",
+    "../../elsewhere",
+    "a\nb",
+    "\x1b[2J",
+    "x" * 5000,
+    "n1",
+    "9-9-00000000",
+)
+NON_MEMBER_HELLO = Hello("probe", "outsider", "f" * 32, "", "", "")
 VOTE = encode({"type": "response_vote", "x_term": 9, "term": 9})
 PAYLOADS = (b"", b"\x07", b"\x02", b"\x02\x90", b"\x02" + b"\xff" * 100)
 
@@ -48,9 +58,9 @@ def extreme_messages(term: int) -> Iterator[tuple[str, bytes]]:
     for schema in wire.SCHEMAS:
         fields = ("x_term", *schema.fields)
         valid = {name: 0 if name in schema.flags else term for name in fields}
-        snapshot_ids = ("9-9-00000000", *TEXTS) if schema.has_snapshot_id else ("",)
-        changes = [{name: value} for name in fields for value in NUMBERS]
-        changes += [dict.fromkeys(fields, value) for value in NUMBERS]
+        snapshot_ids = ("9-9-00000000", *HOSTILE_STRINGS) if schema.has_snapshot_id else ("",)
+        changes = [{name: value} for name in fields for value in EXTREME_NUMBERS]
+        changes += [dict.fromkeys(fields, value) for value in EXTREME_NUMBERS]
         for change in changes:
             values = {**valid, **change}
             numbers = [values[name] % (256 if name in schema.flags else 2**64) for name in fields]
@@ -64,7 +74,7 @@ def extreme_messages(term: int) -> Iterator[tuple[str, bytes]]:
 def extreme_appends(term: int, last_index: int) -> Iterator[tuple[str, bytes]]:
     valid = {"term": term, "commit_index": 0, "x_round": 0, "x_term": term}
     valid |= {"prevLogIdx": last_index, "prevLogTerm": term}
-    for name, value in itertools.product(valid, NUMBERS):
+    for name, value in itertools.product(valid, EXTREME_NUMBERS):
         yield name, _append({**valid, name: value})
     for payload in PAYLOADS:
         yield "entries", _append(valid, (payload, last_index + 1, term))
@@ -107,7 +117,11 @@ def hellos(victim: HelloReply) -> Iterator[Hello]:
         valid = Hello(purpose, name, uuid, victim.cluster_id, "127.0.0.1:9", "", victim.name)
         yield valid
         for field in msgspec.structs.fields(Hello):
-            values = TEXTS if isinstance(getattr(valid, field.name), str) else ((), NUMBERS)
+            values = (
+                HOSTILE_STRINGS
+                if isinstance(getattr(valid, field.name), str)
+                else ((), EXTREME_NUMBERS)
+            )
             for value in values:
                 yield msgspec.structs.replace(valid, **{field.name: value})
 
@@ -120,7 +134,7 @@ def test_non_member_can_only_probe(cluster: Cluster) -> None:
         description="removed",
     )
     for address in cluster.peers.values():
-        for hello in hellos(probe(address, OUTSIDER, 5)):
+        for hello in hellos(probe(address, NON_MEMBER_HELLO, 5)):
             reply = send_after_hello(address, hello, VOTE)
             assert reply is None or not reply.ok or hello.purpose == "probe", hello
     for node in cluster.nodes.values():
@@ -137,7 +151,7 @@ def test_joining_node_survives_forged_peers_and_can_still_be_added(cluster: Clus
         reply = send_after_hello(address, forged, payload)
         assert reply is not None
         assert reply.ok, reply.text
-    for hello in hellos(probe(address, OUTSIDER, 5)):
+    for hello in hellos(probe(address, NON_MEMBER_HELLO, 5)):
         send_after_hello(address, hello, VOTE)
     eventually(
         lambda: not newcomer.consensus.call(lambda raft: raft.non_members()),
@@ -159,8 +173,8 @@ def test_joining_node_survives_forged_peers_and_can_still_be_added(cluster: Clus
 def test_bootstrap_succeeds_despite_forged_hellos(tmp_path: Path) -> None:
     peers = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
     first = Node(tmp_path, "n1", peers)
-    eventually(lambda: _is_served(peers["n1"]), description="n1 answers")
-    for hello in hellos(probe(peers["n1"], OUTSIDER, 5)):
+    eventually(lambda: _responds_to_probe(peers["n1"]), description="n1 answers")
+    for hello in hellos(probe(peers["n1"], NON_MEMBER_HELLO, 5)):
         reply = send_after_hello(peers["n1"], hello, VOTE)
         assert reply is None or not reply.ok or hello.purpose == "probe", hello
     second = Node(tmp_path, "n2", peers)
@@ -170,7 +184,7 @@ def test_bootstrap_succeeds_despite_forged_hellos(tmp_path: Path) -> None:
         assert node.faults == []
 
 
-def _is_served(address: str) -> bool:
+def _responds_to_probe(address: str) -> bool:
     with contextlib.suppress(ProbeError):
-        return probe(address, OUTSIDER, 1).ok
+        return probe(address, NON_MEMBER_HELLO, 1).ok
     return False

@@ -75,8 +75,8 @@ def test_members_are_sorted_and_unique(steps):
     configuration = cluster("n1", "n2", "n3")
     for step in steps:
         configuration = configuration.after(*step)
-    listed = [m.name for m in configuration.members]
-    assert listed == sorted(set(listed))
+    member_names = [m.name for m in configuration.members]
+    assert member_names == sorted(set(member_names))
 
 
 @given(changes)
@@ -128,10 +128,10 @@ def test_quorum_is_more_than_half(voters, needed):
     assert quorum_size(voters) == needed
 
 
-ALL = ("n1", "n2", "n3", "n4")
+ALL_NAMES = ("n1", "n2", "n3", "n4")
 
 
-def error_of(change, name, *, connected=ALL, configuration=None, uuid=""):
+def error_of(change, name, *, connected=ALL_NAMES, configuration=None, uuid=""):
     configuration = configuration or cluster("n1", "n2", "n3")
     return change_error(configuration, change, member(name, uuid), "n1", connected)
 

@@ -58,7 +58,7 @@ def test_a_follower_catches_up_under_steady_writes(cluster):
     leader, follower = cluster.nodes["A"], cluster.nodes["C"]
     limit_window(cluster, "C")
     fall_behind(cluster, "C")
-    copied_at, installed_at = None, []
+    download_end_round, install_rounds = None, []
     for number in range(400):
         write_and_replicate(cluster, f"v{number:015}")
         # The follower receives entries three times as fast as clients write them.
@@ -67,19 +67,19 @@ def test_a_follower_catches_up_under_steady_writes(cluster):
             cluster.deliver("A", "C", 1)
         cluster.tick("C")
         cluster.deliver("C", "A")
-        if installed_at and number == installed_at[-1] + 5:
+        if install_rounds and number == install_rounds[-1] + 5:
             cluster.snapshots["A"].outgoing = None
         snapshots = cluster.snapshots["C"]
         if snapshots.incoming is None:
             continue
-        copied_at = copied_at or number + 100
-        if number == copied_at:
-            offer, snapshots.incoming, copied_at = snapshots.incoming, None, None
+        download_end_round = download_end_round or number + 100
+        if number == download_end_round:
+            offer, snapshots.incoming, download_end_round = snapshots.incoming, None, None
             follower.install(Path(offer.snapshot_id), Position(*offer.position))
             cluster.queues["A", "C"].clear()
-            installed_at.append(number)
+            install_rounds.append(number)
     assert leader.log.last_index - follower.log.last_index < 10
-    assert len(installed_at) == 1
+    assert len(install_rounds) == 1
 
 
 def test_corrupt_snapshot_is_rejected_without_side_effects(cluster):

@@ -165,7 +165,7 @@ def test_vote_from_another_term_or_a_non_member_is_ignored():
     assert tally.record(2, 2, "b", is_member=True)
 
 
-FIVE = frozenset("abcde")
+FIVE_VOTERS = frozenset("abcde")
 
 
 def prevote_for(term):
@@ -177,25 +177,25 @@ def prevote_for(term):
 def test_prevote_needs_a_quorum_including_the_candidate():
     prevote = prevote_for(7)
     prevote.grant(7, "b")
-    assert not prevote.has_quorum(7, FIVE, "a")
+    assert not prevote.has_quorum(7, FIVE_VOTERS, "a")
     prevote.grant(7, "c")
-    assert prevote.has_quorum(7, FIVE, "a")
+    assert prevote.has_quorum(7, FIVE_VOTERS, "a")
 
 
 def test_a_prevote_counts_once_and_only_for_the_requested_term():
     prevote = prevote_for(7)
     for term, voter in [(7, "b"), (7, "b"), (6, "c"), (8, "d"), (7, "a"), (7, "unknown")]:
         prevote.grant(term, voter)
-    assert not prevote.has_quorum(7, FIVE, "a")
+    assert not prevote.has_quorum(7, FIVE_VOTERS, "a")
 
 
 def test_new_term_discards_earlier_prevotes():
     prevote = prevote_for(7)
     prevote.grant(7, "b")
     prevote.grant(7, "c")
-    assert not prevote.has_quorum(8, FIVE, "a")
+    assert not prevote.has_quorum(8, FIVE_VOTERS, "a")
     assert prevote.should_request(8, now=0.0, retry_s=0.1)
-    assert not prevote.has_quorum(8, FIVE, "a")
+    assert not prevote.has_quorum(8, FIVE_VOTERS, "a")
 
 
 def test_single_voter_wins_prevote_and_non_member_does_not():

@@ -226,11 +226,11 @@ def test_last_write_of_a_key_decides_its_ttl(history):
     history.commit(
         create("a", ttl_us=2_000_000), write("a"), write("b"), create("c", ttl_us=3_000_000)
     )
-    due = [
+    ttls_us = [
         int.from_bytes(key[:8], "big") - START_US
         for key in history.store.rows.tables[Table.EXPIRIES]
     ]
-    assert due == [3_000_000]
+    assert ttls_us == [3_000_000]
 
 
 class TestRetries:

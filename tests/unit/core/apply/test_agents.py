@@ -14,7 +14,7 @@ from statehouse_server.core.system_records import Fork
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import Writer, entry_body, system_operation, write
 
-FIRST = agent_key("default", "a")
+PARENT_KEY = agent_key("default", "a")
 
 
 def splits(length):
@@ -55,10 +55,10 @@ def test_fork_and_parent_reference_each_other():
     store = MemoryStore()
     store.apply(*log())
     rows = store.rows.tables
-    assert generations.decode_agent(rows[Table.AGENTS][FIRST]) == AgentGeneration(1)
+    assert generations.decode_agent(rows[Table.AGENTS][PARENT_KEY]) == AgentGeneration(1)
     fork = generations.decode_agent(rows[Table.AGENTS][agent_key("default", "f")])
     assert fork == AgentGeneration(3, "a", 1)
-    assert rows[Table.FORKS][FIRST + (3).to_bytes(8, "big")] == b"f"
+    assert rows[Table.FORKS][PARENT_KEY + (3).to_bytes(8, "big")] == b"f"
     assert store.count(Table.FORKS) == 3
 
 

@@ -280,6 +280,7 @@ def test_apply_does_not_write_to_the_view(store, writer):
 # -- Each expectation, against a key that is unwritten, written or deleted
 
 
+# A key's latest row starts with (version, commit_ts, kind).
 NEVER, WRITTEN, DELETED = None, (3, 7, 1, 0), (4, 9, 0, 0)
 VERSION, ABSENT, UNCHANGED = Expectation.VERSION, Expectation.ABSENT, Expectation.UNCHANGED_SINCE
 

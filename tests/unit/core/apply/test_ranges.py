@@ -181,7 +181,7 @@ def test_many_ranges_of_forks_read_each_erasure_once(store, writer, monkeypatch)
     monkeypatch.setattr(
         store.rows, "first", lambda *arguments: seeks.append(arguments) or first(*arguments)
     )
-    ranges = [read_range("", agent="f", commit_ts=at) for at in (15, 9, 4, 2, 8, 2)]
+    ranges = [read_range("", agent="f", commit_ts=read_ts) for read_ts in (15, 9, 4, 2, 8, 2)]
     assert commits(store, writer, *ranges)
     assert len([table for table, _ in seeks if table is Table.ERASURES]) < 9 + 6
 
@@ -281,18 +281,18 @@ def test_commits_if_and_only_if_the_range_is_unchanged():
                 writes.append(names)
                 entries.append(entry_body(writer.submit(*[write(k, agent=a) for a, k in names])))
             store.apply(*entries)
-        at = random.randint(0, len(writes))
+        read_ts = random.randint(0, len(writes))
         after, last = sorted(random.sample(["", *KEYS[1:6]], 2))
         reverse = random.random() < 0.5
         if reverse:
             after, last = last, after
-        key_range = read_range("job/", after=after, last=last, reverse=reverse, commit_ts=at)
+        key_range = read_range("job/", after=after, last=last, reverse=reverse, commit_ts=read_ts)
         low, high = (last, after) if reverse else (after, last)
-        touched = any(
+        range_changed = any(
             agent == "a" and key.startswith("job/") and key != after and low <= key <= high
-            for names in writes[at:]
+            for names in writes[read_ts:]
             for agent, key in names
         )
-        assert commits(store, writer, key_range) is not touched, (writes, key_range)
-        outcomes[touched] += 1
+        assert commits(store, writer, key_range) is not range_changed, (writes, key_range)
+        outcomes[range_changed] += 1
     assert min(outcomes.values()) > 50

@@ -33,6 +33,7 @@ def store():
 
 
 def send(store, txn, *, at_us=START_US, born_at=0, acknowledged=0):
+    """Applies one attempt. `born_at` is the latest commit_ts when the client's session began."""
     encoded = submission(txn, born_at=born_at, acknowledged=acknowledged)
     return store.apply(entry_body(encoded, at_us=at_us))[0][0]
 
@@ -124,8 +125,8 @@ def test_stored_results_of_one_log_entry_share_a_row(store):
 
 def test_stored_result_is_found_after_rows_that_lack_it(store):
     """A result is found even if sequence numbers arrived out of order, in several rows."""
-    for late in ((9, 1), (5,), (7, 2), (3,)):
-        store.apply(entry_body(*[submission(make_txn(number)) for number in late]))
+    for sequences in ((9, 1), (5,), (7, 2), (3,)):
+        store.apply(entry_body(*[submission(make_txn(number)) for number in sequences]))
     assert [send(store, make_txn(number)).commit_ts for number in (1, 2, 3, 5, 7, 9)] == [
         *(2, 5, 6, 3, 4, 1)
     ]
@@ -266,9 +267,9 @@ def _decide_once(random):
         results = store.apply(entry_body(*encoded, at_us=clock_us))[0]
         for (txn, _, _), result in zip(arriving, results, strict=True):
             _record_result(clients, observed, txn, result)
-    names = [event.txn_id for event in store.view().events()]
-    assert len(names) == len(set(names)), "a transaction was applied twice"
-    assert sorted(names) == sorted(
+    txn_ids = [event.txn_id for event in store.view().events()]
+    assert len(txn_ids) == len(set(txn_ids)), "a transaction was applied twice"
+    assert sorted(txn_ids) == sorted(
         f"{number}.{sequence}"
         for (number, sequence), result in observed.items()
         if isinstance(result, Committed)

@@ -8,7 +8,7 @@ import pytest
 from statehouse_server.node.monitoring.metrics import METRICS
 
 MONITORING_DIR = Path(__file__).resolve().parents[4] / "deploy" / "monitoring"
-NAME = re.compile(r"\b(?:statehouse|process)_[a-z_]+")
+METRIC_NAME = re.compile(r"\b(?:statehouse|process)_[a-z_]+")
 SELECTOR = re.compile(r"\b((?:statehouse|process)_[a-z_]+)\{([^}]*)\}")
 
 
@@ -36,7 +36,7 @@ def queries(file):
 @pytest.mark.parametrize("name", ["alerts.yml", "alerts_test.yml", "dashboard.json"])
 def test_rules_and_dashboard_name_only_series_and_labels_that_exist(name):
     text, exported = queries(MONITORING_DIR / name), series()
-    mentioned = set(NAME.findall(text))
+    mentioned = set(METRIC_NAME.findall(text))
     assert mentioned
     assert mentioned <= exported.keys()
     for metric, labels in SELECTOR.findall(text):
@@ -59,4 +59,6 @@ def test_every_alert_links_to_its_section_of_the_runbook():
     assert sorted(re.findall(r"^## (\w+)$", runbook, re.MULTILINE)) == sorted(names)
     for name, rule in zip(names, rules, strict=True):
         assert f'runbook: "docs/runbook.md#{name.lower()}"' in rule
-    assert set(NAME.findall(runbook)) <= series().keys() | {metric.name for metric in METRICS}
+    assert set(METRIC_NAME.findall(runbook)) <= series().keys() | {
+        metric.name for metric in METRICS
+    }
