@@ -36,7 +36,7 @@ EMBEDDED_FILES = [
         *("time_travel", "watches"),
     )
 ]
-"""What `--embedded` runs: those of their tests that use `cluster` and are not marked `network`."""
+"""`--embedded` runs the tests in these files that use `cluster` and are not marked `network`."""
 
 # With a single shared cluster, its pytest-xdist worker would finish long after the others.
 SHARED_CLUSTER_GROUPS = ("shared cluster: integration", "shared cluster: docs and examples")

@@ -1,7 +1,7 @@
 """Restarts background jobs that fail.
 
-Only for jobs that write no state. If one that does fails, the node stops: see `start_work` in
-node/async_bridge.py.
+Only for jobs that write no state. The failure of a job that writes state stops the node: see
+`start_work` in node/async_bridge.py.
 """
 
 import asyncio

@@ -29,7 +29,7 @@ from tests.helpers.waiting import eventually
 
 SERVE_TIMEOUT_S = 30.0
 KEY = {"namespace": "default", "agent_id": "scout", "key": "goal"}
-OWN_CONNECTION = (("grpc.use_local_subchannel_pool", 1),)
+SEPARATE_CONNECTION_OPTIONS = (("grpc.use_local_subchannel_pool", 1),)
 
 
 def reconnect_all(cluster: SecureCluster, count: int) -> float:
@@ -57,7 +57,8 @@ async def _read_concurrently(address: str, secrets: dict[str, str], count: int) 
     bearer = (("authorization", f"Bearer {secrets['token']}"),)
     started_s = time.monotonic()
     channels = [
-        grpc.aio.secure_channel(address, credentials, options=OWN_CONNECTION) for _ in range(count)
+        grpc.aio.secure_channel(address, credentials, options=SEPARATE_CONNECTION_OPTIONS)
+        for _ in range(count)
     ]
 
     async def read(channel: grpc.aio.Channel) -> None:

@@ -27,7 +27,7 @@ from tests.helpers.workload import Writers, check_history
 Step = Callable[[Deployment, Random], None]
 
 WRITERS = 2
-WRITES_WITHIN_S = 30.0
+WRITE_TIMEOUT_S = 30.0
 
 
 def run_steps(directory: Path, walk: Iterator[Step], rng: Random) -> list[str]:
@@ -47,7 +47,7 @@ def run_steps(directory: Path, walk: Iterator[Step], rng: Random) -> list[str]:
                     deployment.settle()
                     eventually(
                         lambda before=before: writers.acknowledged_count > before,
-                        timeout_s=WRITES_WITHIN_S,
+                        timeout_s=WRITE_TIMEOUT_S,
                         description="a write by the long-lived client",
                     )
             except BaseException as error:
@@ -61,7 +61,7 @@ def run_steps(directory: Path, walk: Iterator[Step], rng: Random) -> list[str]:
     return step_names
 
 
-def at_random(rng: Random, until_s: float) -> Iterator[Step]:
+def random_steps(rng: Random, until_s: float) -> Iterator[Step]:
     """Yield random membership changes and disruptions until the deadline."""
     while time.monotonic() < until_s:
         yield rng.choice(steps.MORE_CHANGES)
@@ -81,7 +81,7 @@ def main() -> int:
     until_s = time.monotonic() + arguments.minutes * 60
     rng = random.Random(arguments.seed)
     print(f"seed {arguments.seed}, in {directory}", flush=True)
-    step_names = run_steps(directory, at_random(random.Random(arguments.seed), until_s), rng)
+    step_names = run_steps(directory, random_steps(random.Random(arguments.seed), until_s), rng)
     (directory / "report.json").write_text(json.dumps({"steps": len(step_names)}))
     print(f"{len(step_names)} steps: {', '.join(step_names)}")
     if arguments.directory is None:

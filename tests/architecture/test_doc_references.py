@@ -17,7 +17,7 @@ DIRECTORIES = (
     "tests/",
 )
 
-SPAN = re.compile(r"`([^`\s]+)`")
+CODE_WITHOUT_SPACES = re.compile(r"`([^`\s]+)`")
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 INLINE_CODE = re.compile(r"`([^`]+)`")
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
@@ -38,7 +38,7 @@ def anchors(page):
 
 def missing_files(page):
     """Return the repository paths that a page mentions but that do not exist."""
-    mentioned = {span.partition("::")[0] for span in SPAN.findall(prose(page))}
+    mentioned = {span.partition("::")[0] for span in CODE_WITHOUT_SPACES.findall(prose(page))}
     paths = {
         path.rstrip("/") for path in mentioned if path.startswith(DIRECTORIES) and "<" not in path
     }

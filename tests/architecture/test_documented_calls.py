@@ -12,19 +12,19 @@ import statehouse
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-OWNERS = (
+PUBLIC_APIS = (
     statehouse.Statehouse,
     statehouse.Transaction,
     statehouse.AsOf,
     statehouse.Subscription,
     statehouse,
 )
-INLINE = re.compile(r"`((?:\w+\.)*\w+\([^`]*\))`")
+INLINE_CALL = re.compile(r"`((?:\w+\.)*\w+\([^`]*\))`")
 
 
 def signatures(name):
     """Yield the parameters, without `self`, of each public callable with this name."""
-    for owner in OWNERS:
+    for owner in PUBLIC_APIS:
         function = getattr(owner, name, None)
         if callable(function) and not name.startswith("_"):
             names = list(inspect.signature(function).parameters.values())
@@ -34,7 +34,7 @@ def signatures(name):
 def calls(text):
     """Yield the source, function name and AST of each call in a page's inline code."""
     prose = re.sub(r"^```.*?^```", "", text, flags=re.DOTALL | re.MULTILINE)
-    for code in INLINE.findall(prose):
+    for code in INLINE_CALL.findall(prose):
         try:
             expression = ast.parse(code.replace("...", "Ellipsis"), mode="eval").body
         except SyntaxError:

@@ -185,6 +185,7 @@ graph.store.put(POLICIES, "refunds", {{"limit": 1000}})
 
 
 def check_inert(page):
+    """Check that the injected markup is shown as text, and that no script ran."""
     expect(page.locator("main")).to_contain_text("<script>window.hacked = 1</script>")
     expect(page.locator("main :is(script, img, a[href^=javascript])")).to_have_count(0)
     assert page.evaluate("window.hacked") is None

@@ -1,7 +1,7 @@
 """Checks that pages fit the window and are legible."""
 
 DESKTOP, PHONE = {"width": 1280, "height": 800}, {"width": 420, "height": 900}
-CONTRAST = """() => {
+FIND_LOW_CONTRAST_JS = """() => {
   const canvas = document.createElement("canvas").getContext("2d", { willReadFrequently: true });
   const rgba = (colour) => {
     canvas.clearRect(0, 0, 1, 1); canvas.fillStyle = colour; canvas.fillRect(0, 0, 1, 1);
@@ -35,4 +35,4 @@ def check_layout(page, paths, directory):
             page.set_viewport_size(size)
             page.screenshot(path=directory / f"{name}-{width}.png")
             assert page.evaluate("document.documentElement.scrollWidth") <= size["width"], name
-        assert page.evaluate(CONTRAST) == [], name
+        assert page.evaluate(FIND_LOW_CONTRAST_JS) == [], name

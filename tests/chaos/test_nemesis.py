@@ -46,7 +46,7 @@ def event(number: int) -> Event:
 
 
 PAUSE = InjectedFault("pause", "n1", 2, 3, 0.1, 2 * SECOND_NS, 3 * SECOND_NS)
-LATE = InjectedFault("pause", "n1", 8, 9, 0.1, 8 * SECOND_NS, 9 * SECOND_NS)
+FAULT_AFTER_LAST_COMMIT = InjectedFault("pause", "n1", 8, 9, 0.1, 8 * SECOND_NS, 9 * SECOND_NS)
 
 
 def evaluate(directory, events, injected=(PAUSE,), other=None, problems=()):
@@ -87,5 +87,5 @@ def test_unexpected_client_errors_and_node_exits_fail_the_run(tmp_path):
 
 def test_insufficient_coverage_fails_the_run(tmp_path):
     assert evaluate(tmp_path, EVENTS, injected=()).violations == ["insufficient coverage: no fault"]
-    [violation] = evaluate(tmp_path, EVENTS, injected=(PAUSE, LATE)).violations
+    [violation] = evaluate(tmp_path, EVENTS, injected=(PAUSE, FAULT_AFTER_LAST_COMMIT)).violations
     assert violation == "insufficient coverage: 0 operations succeeded during pause at 8 s"

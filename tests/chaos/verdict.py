@@ -68,7 +68,7 @@ def evaluate(
         faults_by_kind=dict(Counter(fault.kind for fault in injected)),
         events=len(events),
         duration_s=round(duration_s, 1),
-        longest_silence_s=_longest_silence_s(operations),
+        longest_silence_s=_longest_commit_gap_s(operations),
         writes_again_s=sorted(round(fault.writes_again_s, 2) for fault in injected),
         violations=violations,
     )
@@ -106,7 +106,7 @@ def broken_chain(name: str, data: Path) -> list[str]:
     return []
 
 
-def _longest_silence_s(operations: Sequence[history.Operation]) -> float:
+def _longest_commit_gap_s(operations: Sequence[history.Operation]) -> float:
     return_times_ns = sorted(
         operation.returned_at_ns or 0
         for operation in operations
@@ -131,8 +131,10 @@ def _insufficient_coverage(
     return_times_ns = sorted(
         operation.returned_at_ns or 0 for operation in operations if operation.outcome == history.OK
     )
-    for item in injected:
-        count = sum(item.began_ns <= at_ns <= item.ended_ns for at_ns in return_times_ns)
+    for injected_fault in injected:
+        count = sum(
+            injected_fault.began_ns <= at_ns <= injected_fault.ended_ns for at_ns in return_times_ns
+        )
         if count < ACKNOWLEDGED_BETWEEN_FAULTS_MIN:
-            fault = f"{item.kind} at {item.from_s} s"
+            fault = f"{injected_fault.kind} at {injected_fault.from_s} s"
             yield f"insufficient coverage: {count} operations succeeded during {fault}"

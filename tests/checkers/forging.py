@@ -97,6 +97,7 @@ def inserted(
 
 
 def served(run: RecordedRun, op: Read, served_at: int) -> RecordedRun:
+    """Return the run with this read served at another commit_ts."""
     return swapped(
         run, op, with_response(store_of(log_of(run.events)), replace(op, served_at=served_at))
     )

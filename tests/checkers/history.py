@@ -205,10 +205,10 @@ def read_history(paths: Iterable[Path]) -> list[Operation]:
                 operations.append(_decode(line))
             except msgspec.DecodeError as error:
                 raise MalformedHistory(f"{path}:{number}: {error}") from error
-    return _last_of_each(operations)
+    return _without_superseded_commits(operations)
 
 
-def _last_of_each(operations: list[Operation]) -> list[Operation]:
+def _without_superseded_commits(operations: list[Operation]) -> list[Operation]:
     last = {op.txn_id: op for op in operations if isinstance(op, Commit)}
     return [op for op in operations if not isinstance(op, Commit) or last[op.txn_id] is op]
 

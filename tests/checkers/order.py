@@ -169,7 +169,7 @@ def log_accounts_for_commits(run: Run) -> Iterator[str]:
     for event in run.events:
         op = missing.pop(event.txn_id, None)
         if op is not None:
-            if difference := _differs(op, event):
+            if difference := _difference(op, event):
                 yield f"{difference}: {show(op)} and {show(event)}"
         elif event.txn_id in run.commits:
             yield f"applied again: {show(event)} of {show(run.commits[event.txn_id])}"
@@ -180,7 +180,7 @@ def log_accounts_for_commits(run: Run) -> Iterator[str]:
             yield f"acknowledged and not in the log: {show(op)}"
 
 
-def _differs(op: Commit, event: Event) -> str:
+def _difference(op: Commit, event: Event) -> str:
     if op.outcome == FAILED:
         return "definitely failed, but in the log"
     writes = event.writes
@@ -299,16 +299,16 @@ def conflicts_are_justified(run: Run) -> Iterator[str]:
     histories = _KeyHistories(
         run.events, {precondition.key for op in rejected for precondition in op.preconditions}
     )
-    span = _Span(run)
+    position_bounds = _PositionBounds(run)
     for op in rejected:
-        first, last = span.of(op)
+        first, last = position_bounds.of(op)
         if not any(
             histories.broken(precondition, first, last) for precondition in op.preconditions
         ):
             yield f"no conflict existed from {first} to {last}: {show(op)}"
 
 
-class _Span:
+class _PositionBounds:
     """The range of positions that real time allows for an operation without a position."""
 
     def __init__(self, run: Run) -> None:

@@ -230,12 +230,16 @@ def test_search_finds_the_shortest_non_linearizable_prefix():
             continue
         violations += 1
         cutoff_ns = failed.returned_at_ns
-        assert not by_brute_force(until(steps, cutoff_ns, inclusive=True)), f"seed {seed}"
-        assert by_brute_force(until(steps, cutoff_ns, inclusive=False)), f"seed {seed}"
+        assert not has_linearization_by_brute_force(
+            steps_until(steps, cutoff_ns, inclusive=True)
+        ), f"seed {seed}"
+        assert has_linearization_by_brute_force(steps_until(steps, cutoff_ns, inclusive=False)), (
+            f"seed {seed}"
+        )
     assert violations >= 50
 
 
-def until(steps, cutoff_ns, *, inclusive):
+def steps_until(steps, cutoff_ns, *, inclusive):
     """Return the steps called up to `cutoff_ns`; writes that return later become unknown."""
     prefix = []
     for step in steps:
@@ -253,7 +257,7 @@ def until(steps, cutoff_ns, *, inclusive):
 # -- Comparison with brute force
 
 
-def by_brute_force(steps):
+def has_linearization_by_brute_force(steps):
     """Try every permutation, with every subset of the unknown steps."""
     completed_steps = [step for step in steps if step.returned_at_ns != NEVER]
     unknown_steps = [step for step in steps if step.returned_at_ns == NEVER]
@@ -310,7 +314,7 @@ def test_the_search_agrees_with_trying_every_order():
     for seed in range(3_000):
         steps = random_steps(random.Random(f"small {seed}"), steps_max=5)
         verdict = linearizability.search(steps, 10**6, float("inf")) is None
-        assert verdict == by_brute_force(steps), f"seed {seed}: {steps}"
+        assert verdict == has_linearization_by_brute_force(steps), f"seed {seed}: {steps}"
         verdicts[verdict] += 1
     assert min(verdicts.values()) >= 300, verdicts
 

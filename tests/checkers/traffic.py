@@ -123,11 +123,11 @@ class _Run:
     now_ns: int = 0
     _queue: list[tuple[int, int, Callable[[], object]]] = field(default_factory=list)
     _numbers: itertools.count[int] = field(default_factory=itertools.count)
-    _started: int = 0
+    _started_count: int = 0
 
     def run(self) -> RecordedRun:
         for number in range(self.traffic.clients):
-            self._schedule(1_000, partial(self._next, f"c{number}"))
+            self._schedule(1_000, partial(self._call_next, f"c{number}"))
         while self._queue:
             self.now_ns, _, action = heapq.heappop(self._queue)
             action()
@@ -148,10 +148,10 @@ class _Run:
 
     # -- One operation: called, effective, returned
 
-    def _next(self, client: str) -> None:
-        if self._started == self.traffic.operations:
+    def _call_next(self, client: str) -> None:
+        if self._started_count == self.traffic.operations:
             return
-        self._started += 1
+        self._started_count += 1
         if self._chance(self.traffic.commits):
             self._call_commit(client)
         else:
@@ -160,10 +160,10 @@ class _Run:
     def _return(self, op: Operation) -> None:
         op.returned_at_ns = self._clock_ns()
         self.history.append(op)
-        self._schedule(300, lambda: self._next(op.client))
+        self._schedule(300, lambda: self._call_next(op.client))
 
     def _call_commit(self, client: str) -> None:
-        txn_id = f"t{self._started}"
+        txn_id = f"t{self._started_count}"
         keys = [self._key() for _ in range(self.rng.choice((1, 1, 2, 3)))]
         values = [None if self._chance(0.2) else f"{txn_id}.{index}" for index in range(len(keys))]
         op = Commit(
@@ -207,7 +207,7 @@ class _Run:
 
     def _give_up(self, op: Commit) -> None:
         self.history.append(op)
-        self._schedule(300, lambda: self._next(op.client))
+        self._schedule(300, lambda: self._call_next(op.client))
 
     def _commit(self, op: Commit) -> None:
         event = self._apply(op)

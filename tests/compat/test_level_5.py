@@ -49,7 +49,7 @@ def assert_verifies(client):
 
 
 def continue_forks(client):
-    # The old merge is the base: the goal that it merged is neither copied nor a conflict.
+    # The earlier merge is the merge base, so "goal" is neither copied again nor a conflict.
     merge = client.merge("scout-east", "scout")
     assert [(written.key, written.value) for written in merge.written] == [("camp", "east")]
     assert client.increment("scout", "steps", 1) == 301

@@ -11,7 +11,7 @@ from tests.crashpoints.points import Point, SeriesResult, choose_points
 from tests.crashpoints.single_node import SingleNode, crash_fresh_node, crash_repeatedly
 from tests.crashpoints.three_nodes import SERVING_CALLS, crash_one_of_three
 
-REOPENED_S_MAX = 60.0
+RECOVERY_S_MAX = 60.0
 """Generous enough for a busy machine; it only detects a stuck recovery."""
 
 Series = tuple[str, Callable[[Path, list[Point]], SeriesResult], list[Point]]
@@ -39,11 +39,11 @@ def run(directory: Path, seed: int, points: int | None) -> Outcome:
     rng = random.Random(seed)
     node = SingleNode(directory / "measured")
     first_start_calls, restart_calls = node.measure(), node.measure()
-    shares = (None, None, None) if points is None else _shares(points)
+    point_counts = (None, None, None) if points is None else _split_points(points)
     series: list[Series] = [
-        ("fresh node", crash_fresh_node, choose_points(first_start_calls, shares[0], rng)),
-        ("repeated crashes", crash_repeatedly, choose_points(restart_calls, shares[1], rng)),
-        ("one of three", crash_one_of_three, choose_points(SERVING_CALLS, shares[2], rng)),
+        ("fresh node", crash_fresh_node, choose_points(first_start_calls, point_counts[0], rng)),
+        ("repeated crashes", crash_repeatedly, choose_points(restart_calls, point_counts[1], rng)),
+        ("one of three", crash_one_of_three, choose_points(SERVING_CALLS, point_counts[2], rng)),
     ]
     outcome = Outcome()
     with ThreadPoolExecutor(2) as pool:
@@ -56,9 +56,9 @@ def run(directory: Path, seed: int, points: int | None) -> Outcome:
     return outcome
 
 
-def _shares(points: int) -> tuple[int, int, int]:
-    repeated_share = three_node_share = points * 3 // 10
-    return points - repeated_share - three_node_share, repeated_share, three_node_share
+def _split_points(points: int) -> tuple[int, int, int]:
+    repeated_count = three_node_count = points * 3 // 10
+    return points - repeated_count - three_node_count, repeated_count, three_node_count
 
 
 def _add(outcome: Outcome, role: str, results: SeriesResult) -> None:
@@ -68,5 +68,5 @@ def _add(outcome: Outcome, role: str, results: SeriesResult) -> None:
     outcome.violations += results.violations
     slowest_s = max(results.reopened_s, default=0.0)
     outcome.reopened_s_max = max(outcome.reopened_s_max, round(slowest_s, 2))
-    if slowest_s > REOPENED_S_MAX:
+    if slowest_s > RECOVERY_S_MAX:
         outcome.violations.append(f"{role}: a node took {slowest_s:.1f} s to recover")

@@ -63,8 +63,8 @@ class SingleNode:
             if not self._wait_for_leadership(process):
                 process.kill()
                 return 0.0, [f"the node did not recover: see {self._directory / 'log'}"]
-            reopened_s = time.monotonic() - started_s
-            # A new commit settles the unknown ones: it must be ordered after all of them.
+            recovery_s = time.monotonic() - started_s
+            # A new commit makes all unknown outcomes final, because it is ordered after them.
             self.workload.run(self._address, 1, lambda: True)
             violations = self.workload.evaluate(self._address)
             process.send_signal(signal.SIGTERM)
@@ -73,7 +73,7 @@ class SingleNode:
         last_commit_ts = max(
             getattr(operation, "commit_ts", 0) for operation in self.workload.history
         )
-        return reopened_s, violations + check_disk(self._data, last_commit_ts)
+        return recovery_s, violations + check_disk(self._data, last_commit_ts)
 
     def _start(self, wrapper: list[str]) -> subprocess.Popen[bytes]:
         flags = ["--data", str(self._data), "--listen", self._address]
@@ -106,8 +106,8 @@ def crash_fresh_node(directory: Path, points: list[Point]) -> SeriesResult:
     for point in points:
         node = SingleNode(directory / str(point).replace(" ", "-"))
         _crash_at(node, point, results)
-        reopened_s, violations = node.recover_and_check()
-        results.reopened_s.append(reopened_s)
+        recovery_s, violations = node.recover_and_check()
+        results.reopened_s.append(recovery_s)
         results.violations += [f"fresh node, {point}: {violation}" for violation in violations]
     return results
 
@@ -120,8 +120,8 @@ def crash_repeatedly(directory: Path, points: list[Point]) -> SeriesResult:
     for count, point in enumerate(points, 1):
         _crash_at(node, point, results)
         if count % 3 == 0 or count == len(points):
-            reopened_s, violations = node.recover_and_check()
-            results.reopened_s.append(reopened_s)
+            recovery_s, violations = node.recover_and_check()
+            results.reopened_s.append(recovery_s)
             results.violations += [
                 f"repeated crashes, {point} or before: {violation}" for violation in violations
             ]

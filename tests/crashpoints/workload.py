@@ -11,7 +11,7 @@ from tests.helpers.chain import verify_chain
 
 AGENT = "script"
 KEYS = 7
-PADS = (0, 50, 3000, 30_000)
+PADDING_BYTES = (0, 50, 3000, 30_000)
 COMMIT_TIMEOUT_S = 1.0
 READ_TIMEOUT_S = 10.0
 
@@ -43,7 +43,12 @@ class Workload:
             if (number + step) % 5 == 0:
                 tx.delete(AGENT, key)
             else:
-                value = text_of(payload := {"n": number, "pad": "." * PADS[number % len(PADS)]})
+                value = text_of(
+                    payload := {
+                        "n": number,
+                        "pad": "." * PADDING_BYTES[number % len(PADDING_BYTES)],
+                    }
+                )
                 tx.write(AGENT, key, payload)
             writes.append(history.Write(f"{AGENT}/{key}", value))
         called_at_ns, outcome = now_ns(), history.OK

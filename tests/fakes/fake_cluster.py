@@ -85,7 +85,7 @@ class FakeNode:
         self._port = 0
         self._stopping = threading.Event()
         self._server = None
-        self._placeholder = None
+        self._port_reservation = None
         self.start()
 
     @property
@@ -93,8 +93,8 @@ class FakeNode:
         return f"127.0.0.1:{self._port}"
 
     def start(self):
-        if self._placeholder is not None:
-            self._placeholder.close()
+        if self._port_reservation is not None:
+            self._port_reservation.close()
         self._stopping = threading.Event()
         server = grpc.server(
             futures.ThreadPoolExecutor(max_workers=32), options=(("grpc.so_reuseport", 0),)
@@ -109,21 +109,21 @@ class FakeNode:
         with self.owner.state.lock:
             self.owner.state.committed.notify_all()
         self._server.stop(None).wait()
-        self._placeholder = eventually(
+        self._port_reservation = eventually(
             self._reserve_port, description=f"{self.address} to be released"
         )
-        weakref.finalize(self, self._placeholder.close)
+        weakref.finalize(self, self._port_reservation.close)
 
     def _reserve_port(self):
         """Bind the port without listening, so connections are refused and it is not reused."""
-        placeholder = socket.socket()
-        placeholder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation = socket.socket()
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            placeholder.bind(("127.0.0.1", self._port))
+            reservation.bind(("127.0.0.1", self._port))
         except OSError:
-            placeholder.close()
+            reservation.close()
             return None
-        return placeholder
+        return reservation
 
     def script(self, method, *steps):
         """Script the next calls of a method, one step per call; None means normal behavior."""

@@ -55,11 +55,14 @@ def outcome(call, command):
 @pytest.mark.parametrize("seed", range(3))
 def test_memory_matches_the_filesystem_tool(statehouse, seed, tmp_path, report_conformance):
     rng = random.Random(seed)
-    ours, theirs = StatehouseMemoryTool(statehouse), BetaLocalFilesystemMemoryTool(str(tmp_path))
+    our_tool, official_tool = (
+        StatehouseMemoryTool(statehouse),
+        BetaLocalFilesystemMemoryTool(str(tmp_path)),
+    )
     for _ in range(STEPS):
         command = random_command(rng)
-        expected = outcome(theirs.call, command)
-        assert outcome(ours.call, command) == expected, command
+        expected = outcome(official_tool.call, command)
+        assert outcome(our_tool.call, command) == expected, command
         for directory in sorted((tmp_path / "memories").rglob("*"), reverse=True):
             if directory.is_dir() and not any(directory.iterdir()):
                 directory.rmdir()  # Ours has no empty directories.

@@ -95,11 +95,16 @@ def test_a_step_does_not_show_what_a_parallel_branch_read(browser, client, stora
         graph.add_node(name, lambda _, store, key=name: store.get(("sides",), key) and None)
         graph.add_edge(START, name).add_edge(name, "join")
     ask(graph.compile(**storage), "parallel", durability="sync")
-    known = {}
+    keys_read_by_step = {}
     for step in client.conversation("parallel").steps:
         page = get(browser, f"/agent?id=parallel&at={step.commit_ts}")
-        known[step.name] = sorted(re.findall(r"<b>sides/(\w+)</b></a>", page))
-    assert known == {"input": [], "left": ["left"], "right": ["right"], "join": ["left", "right"]}
+        keys_read_by_step[step.name] = sorted(re.findall(r"<b>sides/(\w+)</b></a>", page))
+    assert keys_read_by_step == {
+        "input": [],
+        "left": ["left"],
+        "right": ["right"],
+        "join": ["left", "right"],
+    }
 
 
 def test_an_erased_memory_is_labelled(browser, client, storage):

@@ -92,9 +92,9 @@ async def step(service, kind, names, argument):
         case "get":
             return plain(await service.get_session(**names, config=argument))
         case "list":
-            listed = await service.list_sessions(app_name=names["app_name"], user_id=argument)
+            response = await service.list_sessions(app_name=names["app_name"], user_id=argument)
             return sorted(
-                map(plain, listed.sessions), key=lambda item: (item["user_id"], item["id"])
+                map(plain, response.sessions), key=lambda item: (item["user_id"], item["id"])
             )
         case "delete":
             return await service.delete_session(**names)
@@ -276,7 +276,7 @@ def test_listing_spans_several_reads(statehouse):
                 async with client.begin_transaction() as tx:
                     for number in range(350):
                         tx.write(f"google-adk/a/u{user}/{number}", "session", 1.0 + number)
-            listed = await StatehouseSessionService(client).list_sessions(app_name="a")
-            assert len({(session.user_id, session.id) for session in listed.sessions}) == 700
+            response = await StatehouseSessionService(client).list_sessions(app_name="a")
+            assert len({(session.user_id, session.id) for session in response.sessions}) == 700
 
     asyncio.run(run())

@@ -24,8 +24,8 @@ from tests.helpers.prerequisites import skip_if
 from tests.helpers.waiting import eventually
 
 HOSTS = Path(__file__).parent / "hosts"
-WARM = "connected before the fork"
-REMEDY = "close clients before the fork"
+WARM_UP_ENABLED = "connected before the fork"
+ERROR_ADVICE = "close clients before the fork"
 
 
 class Target(NamedTuple):
@@ -154,7 +154,7 @@ def check_outcomes(outcomes, count, *, works):
     if works:
         assert (set(outcomes), count) == ({"ok"}, 10)
     else:
-        assert all(REMEDY in outcome for outcome in outcomes)
+        assert all(ERROR_ADVICE in outcome for outcome in outcomes)
         assert count == 0
 
 
@@ -175,9 +175,9 @@ def test_multiprocessing(client, target, method, tmp_path):
     ("target", "worker", "warm_up"),
     [
         ("network", "gevent", ""),
-        ("network", "sync", WARM),
-        ("embedded", "gevent", WARM),
-        ("embedded", "gthread", WARM),
+        ("network", "sync", WARM_UP_ENABLED),
+        ("embedded", "gevent", WARM_UP_ENABLED),
+        ("embedded", "gthread", WARM_UP_ENABLED),
     ],
     indirect=["target"],
 )
@@ -215,7 +215,7 @@ def redis_url(monkeypatch):
 
 @pytest.mark.parametrize(
     ("target", "warm_up"),
-    [("network", ""), ("network", WARM), ("embedded", WARM)],
+    [("network", ""), ("network", WARM_UP_ENABLED), ("embedded", WARM_UP_ENABLED)],
     indirect=["target"],
 )
 def test_celery_prefork_worker(client, target, redis_url, warm_up, monkeypatch):

@@ -71,14 +71,14 @@ def check_that_threads_resume(source, official):
     """Import threads, compare their whole history, and resume them in both stores."""
     total = len(list(official.list(None)))
     assert run(source) == (0, f"{total} checkpoints imported, 0 already present\n")
-    ours, theirs = agent(StatehouseSaver()), agent(official)
+    our_graph, official_graph = agent(StatehouseSaver()), agent(official)
     for name in ("a", "b/ü"):
-        expected = list(theirs.get_state_history(thread(name)))
+        expected = list(official_graph.get_state_history(thread(name)))
         assert len(expected) >= 3
-        assert list(ours.get_state_history(thread(name))) == expected
+        assert list(our_graph.get_state_history(thread(name))) == expected
     contents = [
         [message.content for message in app.invoke(Command(resume="go"), thread("b/ü"))["messages"]]
-        for app in (theirs, ours)
+        for app in (official_graph, our_graph)
     ]
     assert contents[0] == contents[1] == ["Where is water?", "plan 1", "north", "south", "go"]
 
@@ -147,15 +147,15 @@ def test_encrypted_threads_are_imported_without_the_key(statehouse, tmp_path):
     file, serde = tmp_path / "checkpoints.db", EncryptedSerializer(ReversingCipher())
     with SqliteSaver.from_conn_string(str(file)) as official, StatehouseSaver(serde=serde) as saver:
         official.serde = serde
-        theirs, ours = with_deltas(official), with_deltas(saver)
+        official_graph, our_graph = with_deltas(official), with_deltas(saver)
         for number in range(5):
-            log = theirs.invoke({"log": [number]}, thread("a"))["log"]
+            log = official_graph.invoke({"log": [number]}, thread("a"))["log"]
         assert run(file)[0] == 0
-        history = list(theirs.get_state_history(thread("a")))
-        assert list(ours.get_state_history(thread("a"))) == history
-        assert ours.invoke({"log": [5]}, thread("a"))["log"] == [*log, 5, "answer"]
+        history = list(official_graph.get_state_history(thread("a")))
+        assert list(our_graph.get_state_history(thread("a"))) == history
+        assert our_graph.invoke({"log": [5]}, thread("a"))["log"] == [*log, 5, "answer"]
         saver.prune(["a"])
-        assert ours.get_state(thread("a")).values["log"] == [*log, 5, "answer"]
+        assert our_graph.get_state(thread("a")).values["log"] == [*log, 5, "answer"]
 
 
 class PicklePayload:
@@ -288,17 +288,17 @@ def test_thread_that_advanced_in_the_source_is_imported_again(statehouse, tmp_pa
 
     imported = []
     with SqliteSaver.from_conn_string(str(file)) as official:
-        theirs, ours = graph(official), graph(StatehouseSaver())
-        theirs.invoke({"messages": ["hello"]}, thread("a"), durability="sync")
+        official_graph, our_graph = graph(official), graph(StatehouseSaver())
+        official_graph.invoke({"messages": ["hello"]}, thread("a"), durability="sync")
         assert imported == [(0, "2 checkpoints imported, 0 already present\n")]
         assert run(file) == (0, "1 checkpoints imported, 1 already present\n")
-        assert ours.get_state(thread("a")) == theirs.get_state(thread("a"))
-        assert ours.get_state(thread("a")).interrupts
-        for app, answer in ((ours, "yes"), (theirs, "no")):
+        assert our_graph.get_state(thread("a")) == official_graph.get_state(thread("a"))
+        assert our_graph.get_state(thread("a")).interrupts
+        for app, answer in ((our_graph, "yes"), (official_graph, "no")):
             app.invoke(Command(resume=answer), thread("a"))
     code, output = run(file)
     assert (code, "thread a: it was continued in Statehouse" in output) == (1, True)
-    assert ours.get_state(thread("a")).values["messages"][-1].content == "yes"
+    assert our_graph.get_state(thread("a")).values["messages"][-1].content == "yes"
 
 
 def test_rejected_session_does_not_block_the_others(statehouse, tmp_path):

@@ -47,7 +47,7 @@ RUN_EVENTS_MAX: Final = 1_000
 
 _AGENTS_PER_YIELD: Final = 64
 
-_LAST = b"\xff" * 8
+_MAX_COMMIT_SUFFIX = b"\xff" * 8
 
 
 class ActiveName(NamedTuple):
@@ -97,10 +97,10 @@ def latest_first(
         if yield_point.due(len(row)):
             yield None
     if oldest_scanned > 1:
-        yield from _older(names, seen, oldest_scanned, limit - count)
+        yield from _older_names(names, seen, oldest_scanned, limit - count)
 
 
-def _older(
+def _older_names(
     names: Names, seen: set[str], before: int, limit: int
 ) -> Iterator[ActiveName | NextPage | None]:
     latest: dict[str, int] = {}
@@ -240,7 +240,7 @@ class RunNames:
                 yield ActiveName(name, commit_ts)
             if yield_point.due():
                 yield None
-            row = self._rows.first(Table.RUNS, run + _LAST)
+            row = self._rows.first(Table.RUNS, run + _MAX_COMMIT_SUFFIX)
 
     def last_of(self, name: str) -> Generator[None, None, int]:
         yield from ()  # Makes this a generator.
@@ -348,14 +348,14 @@ class Activity:
             # Event numbers continue across generations.
             offset = number_of(first[1]) - 1 - before
             spans.append((segment.agent, number_of(first[0]), segment.through, offset))
-            before = self._number(segment.agent, segment.through) - offset
+            before = self._event_count_at(segment.agent, segment.through) - offset
         spans.reverse()
         for point in points:
             started_spans = (span for span in spans if span[1] <= point)
             agent, _, through, offset = next(started_spans, (b"", 0, 0, 0))
-            yield self._number(agent, min(point, through)) - offset if agent else 0
+            yield self._event_count_at(agent, min(point, through)) - offset if agent else 0
 
-    def _number(self, agent: bytes, at: int) -> int:
+    def _event_count_at(self, agent: bytes, at: int) -> int:
         row = self._rows.last(Table.AGENT_EVENTS, agent + u64(at))
         return 0 if row is None else number_of(row[1])
 

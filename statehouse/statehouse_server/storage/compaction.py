@@ -27,6 +27,7 @@ _MIB: Final = 1024 * 1024
 _HEADROOM_BYTES: Final = 8 * _MIB
 """Left free for the logs, which grow meanwhile."""
 _SMALL_FILE_FRACTION: Final = 4
+"""A file is small if it is under a quarter of the target file size."""
 _SMALL_FILES_MIN: Final = 32
 """Fewer adjacent small files are not worth merging."""
 

@@ -51,7 +51,7 @@ _BATCH_ROWS_MAX = 64
 _LARGE_TABLES = (Table.EVENTS, Table.RECORDS)
 _LARGE_ROW_BYTES = 16 * 1024
 _PURGE_FREE_BYTES_MIN = 1024 * 1024  # Even a tiny flush stops the node if it does not fit.
-_FLUSHING = "rocksdb.num-immutable-mem-table"
+_PENDING_FLUSHES_PROPERTY = "rocksdb.num-immutable-mem-table"
 # Line formats of the property rocksdb.sstables. `live_files` does not report a file's table.
 _LEVEL_LINE = re.compile(r"--- level (\d+) ---.*")
 _FILE_LINE = re.compile(r" (\d+):(\d+)\[.*?\]\['([0-9A-F]*)' .*? \.\. '([0-9A-F]*)' .*")
@@ -158,7 +158,7 @@ class Database:
 
     def sync(self) -> None:
         """Makes all earlier writes durable."""
-        with self._failing_to("sync"):
+        with self._wrap_errors("sync"):
             # RocksDB's own sync holds the GIL, so do the slow part here first.
             for log in self.path.glob("*.log"):
                 _sync_file(log)
@@ -173,24 +173,26 @@ class Database:
         brings all of them to the same state.
         """
         self.sync()
-        with self._failing_to("write"):
+        with self._wrap_errors("write"):
             for table in self._tables:
                 table.flush(wait=False)
 
     def flush(self) -> None:
         """Like `begin_flush`, but waits; RocksDB then deletes the write-ahead log."""
         self.sync()
-        with self._failing_to("write"):
+        with self._wrap_errors("write"):
             for table in (self._db, *self._tables):
                 table.flush(wait=True)
 
     def is_flushing(self) -> bool:
-        with self._failing_to("read"):
-            return any(table.property_value(_FLUSHING) != "0" for table in self._tables)
+        with self._wrap_errors("read"):
+            return any(
+                table.property_value(_PENDING_FLUSHES_PROPERTY) != "0" for table in self._tables
+            )
 
     def checkpoint(self, directory: Path) -> None:
         """Copies the current state to the new `directory`, mostly by hard links; does not sync."""
-        with self._failing_to("copy"):
+        with self._wrap_errors("copy"):
             Checkpoint(self._db).create_checkpoint(str(directory))
 
     # -- Files; compaction.py uses these
@@ -200,7 +202,7 @@ class Database:
         settings = CompactOptions()
         settings.set_exclusive_manual_compaction(True)
         settings.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
-        with self._failing_to("compact"):
+        with self._wrap_errors("compact"):
             self._tables[table].compact_range(first, last, settings)
 
     def background_error_count(self) -> int:
@@ -235,7 +237,7 @@ class Database:
     def obsolete_files(self) -> set[Path]:
         """SST files outside the current state: replaced but not deleted yet, or being written."""
         files = set(self.path.glob("*.sst"))
-        with self._failing_to("read"):
+        with self._wrap_errors("read"):
             return files - {self.path / file["name"].strip("/") for file in self._db.live_files()}
 
     def purge_obsolete_files(self) -> None:
@@ -248,7 +250,7 @@ class Database:
             return
         if shutil.disk_usage(self.path).free < _PURGE_FREE_BYTES_MIN:
             return
-        with self._failing_to("write"):
+        with self._wrap_errors("write"):
             self._db.delete(b"")
             self._db.flush(wait=True)
 
@@ -260,7 +262,7 @@ class Database:
         return sizes
 
     def _property(self, table: Rdict, name: str) -> str:
-        with self._failing_to("read"):
+        with self._wrap_errors("read"):
             value = table.property_value(f"rocksdb.{name}")
         if value is None:
             raise self._failed("read", LookupError(f"RocksDB has no property {name}"))
@@ -321,7 +323,7 @@ class Database:
                 yield batch
                 del batch
             raw_iterator.seek(start)
-            for row in self._steps(raw_iterator, raw_iterator.next, prefix):
+            for row in self._iterate(raw_iterator, raw_iterator.next, prefix):
                 yield [row]
         except Exception as error:
             raise self._failed("read", error) from error
@@ -331,7 +333,7 @@ class Database:
 
     def _seek(self, table: Table, key: bytes, *, backward: bool) -> Row | None:
         try:
-            rows = self._at(table, key, backward=backward)
+            rows = self._iterator_at(table, key, backward=backward)
             row_key = rows.key()
             if row_key is None:
                 rows.status()
@@ -342,20 +344,20 @@ class Database:
 
     def _walk(self, table: Table, start: bytes, prefix: bytes, *, backward: bool) -> Iterator[Row]:
         try:
-            rows = self._at(table, start, backward=backward)
-            yield from self._steps(rows, rows.prev if backward else rows.next, prefix)
+            rows = self._iterator_at(table, start, backward=backward)
+            yield from self._iterate(rows, rows.prev if backward else rows.next, prefix)
         except Exception as error:
             raise self._failed("read", error) from error
 
     @staticmethod
-    def _steps(rows: RdictIter, step: Callable[[], None], prefix: bytes) -> Iterator[Row]:
+    def _iterate(rows: RdictIter, step: Callable[[], None], prefix: bytes) -> Iterator[Row]:
         while (key := rows.key()) is not None and key.startswith(prefix):
             yield key, rows.value()
             step()
         if key is None:
             rows.status()
 
-    def _at(self, table: Table, key: bytes, *, backward: bool) -> RdictIter:
+    def _iterator_at(self, table: Table, key: bytes, *, backward: bool) -> RdictIter:
         rows = self._tables[table].iter()
         if backward:
             rows.seek_for_prev(key)
@@ -364,7 +366,7 @@ class Database:
         return rows
 
     @contextlib.contextmanager
-    def _failing_to(self, action: str) -> Iterator[None]:
+    def _wrap_errors(self, action: str) -> Iterator[None]:
         """Reports any error as a store failure. Hot paths use a `try`, which costs nothing."""
         try:
             yield

@@ -29,8 +29,8 @@ _VALUES_MAX = limits.READ_AHEAD_EVENTS_MAX
 # Enum member lookups are slow, and every operation needs this one.
 _RECORDS = Table.RECORDS
 _TOMBSTONE = Kind.TOMBSTONE.value
-_DELETED = codec.encode_record_header(_TOMBSTONE, 0, salted=False)
-_TRIMMED = trimmed_record(_DELETED, with_digest=False)
+_TOMBSTONE_ROW = codec.encode_record_header(_TOMBSTONE, 0, salted=False)
+_TRIMMED_ROW = trimmed_record(_TOMBSTONE_ROW, with_digest=False)
 # A replay usually touches the same few keys repeatedly.
 _key_prefix = lru_cache(maxsize=4096)(latest_key)
 
@@ -53,11 +53,11 @@ def salt_of(rows: Rows, operation: EventOperationRow, commit_ts: int) -> bytes:
 
 def _record_row(rows: Rows, operation: EventOperationRow, commit_ts: int) -> bytes:
     if operation.kind == _TOMBSTONE:
-        return _DELETED
+        return _TOMBSTONE_ROW
     row = rows.get(_RECORDS, key_of_record(operation, commit_ts))
     if row is None:
         if compacted_range_at(rows, commit_ts) is not None:
-            return _TRIMMED
+            return _TRIMMED_ROW
         raise MissingRowError(
             f"version {operation.version} of key {operation.key!r} is not in the database"
         )

@@ -48,16 +48,18 @@ from statehouse_server.storage.table_rows import (
 )
 
 _NO_GAP = (0, b"")
+"""The `trimmed_before` of an event that does not follow trimmed events."""
 
 _WINDOW_MAX = 256
 """How many of an agent's events to read before choosing again between lookups and a scan."""
 
-_FEW_COMMITS = 256
+_SHORT_RANGE_COMMITS = 256
 
 _PREFIX_VERSIONS_MAX = 512
 """How many versions a replay with a prefix reads, without yielding, to find its events."""
 
 _SAMPLE = 16
+"""How many of an agent's events are sampled to estimate their density."""
 _DENSE_COMMITS = 20
 """If _SAMPLE events of an agent fall within this many commits, scan all events there."""
 
@@ -248,7 +250,7 @@ class Events:
         if watermark < first:
             return
         # A short range is cheap to check for trimmed events directly.
-        is_short = last - first < _FEW_COMMITS
+        is_short = last - first < _SHORT_RANGE_COMMITS
         if not is_short or any(is_compacted_range(row) for _, row in self.chain_rows(first, last)):
             raise trimmed_events(watermark + 1)
         if any(value is TRIMMED_VALUE for event in events for value in event.values):
@@ -351,7 +353,7 @@ class Events:
         If such keys have fewer versions than the agent has events, it finds events by the versions.
         """
         commits = None
-        if last - first >= _FEW_COMMITS:
+        if last - first >= _SHORT_RANGE_COMMITS:
             events = islice(self.of_agent(segments, first, last), _PREFIX_VERSIONS_MAX)
             commits = self._commits_under(segments, prefix, events)
         # Check after reading, because trimming runs concurrently.

@@ -51,7 +51,7 @@ from statehouse_server.storage.table_rows import YIELD_AFTER_ROWS, YieldPoint
 _VERSION = Expectation.VERSION.value
 _FIELD_OVERHEAD_BYTES = 64
 
-_TRANSACTIONS_MAX = 1024
+_CACHED_TRANSACTIONS_MAX = 1024
 
 _RANGE_KEYS_MAX = 100
 """The maximum number of keys that an explanation lists for one range read."""
@@ -65,7 +65,7 @@ _VALUES_MAX = 16
 _Names = tuple[str, str, str]
 """namespace, agent, key"""
 
-_Setter = tuple[int, int, int, str]
+_FieldOrigin = tuple[int, int, int, str]
 """A version that may have set a field: version, commit_ts, committed_at_us, agent.
 
 The value is omitted because there may be as many versions as fields.
@@ -125,7 +125,7 @@ class History:
         cached = self._transactions.get(commit_ts)
         if cached is None:
             event = self._events.without_values(commit_ts)
-            if len(self._transactions) >= _TRANSACTIONS_MAX:
+            if len(self._transactions) >= _CACHED_TRANSACTIONS_MAX:
                 self._transactions.clear()
             cached = self._transactions[commit_ts] = event.txn_id, event.metadata
         return cached
@@ -145,7 +145,7 @@ class History:
             writer = self._writer(namespace, agent_id, row_prefix, at)
             field_blames: list[FieldBlame] = []
             if fields:
-                origins = FieldOrigins(record.kind, record.value, _setter(record, writer))
+                origins = FieldOrigins(record.kind, record.value, _field_origin(record, writer))
                 segments = self._lineage.segments(namespace, agent_id, at)
                 yield from self._find_origins(origins, segments, record)
                 yield from self._with_commits(key, origins, field_blames)
@@ -158,7 +158,7 @@ class History:
         )
 
     def _find_origins(
-        self, origins: FieldOrigins[_Setter], segments: list[LineageSegment], newest: Record
+        self, origins: FieldOrigins[_FieldOrigin], segments: list[LineageSegment], newest: Record
     ) -> Iterator[None]:
         """Compares older versions of a key until the origin of each field is known."""
         if origins.complete:
@@ -170,28 +170,28 @@ class History:
         for record, writer in versions:
             if record.version >= newest.version:
                 continue
-            origins.add_older(record.kind, record.value, _setter(record, writer))
+            origins.add_older(record.kind, record.value, _field_origin(record, writer))
             if origins.complete:
                 return
             if yield_point.due(len(record.value)):
                 yield None
 
     def _with_commits(
-        self, key: str, origins: FieldOrigins[_Setter], field_blames: list[FieldBlame]
+        self, key: str, origins: FieldOrigins[_FieldOrigin], field_blames: list[FieldBlame]
     ) -> Iterator[None]:
         """Adds each field with the commit that set it."""
         yield_point = YieldPoint()
         sizes: dict[int, int] = {}
         size_bytes = 0
-        for field, setter in origins.result():
-            transaction = self._transaction(setter[1])
-            if setter[1] not in sizes:
-                sizes[setter[1]] = len(msgspec.msgpack.encode(transaction))
+        for field, origin in origins.result():
+            transaction = self._transaction(origin[1])
+            if origin[1] not in sizes:
+                sizes[origin[1]] = len(msgspec.msgpack.encode(transaction))
             # Each field repeats the metadata of its commit.
-            size_bytes += _FIELD_OVERHEAD_BYTES + len(field) + sizes[setter[1]]
+            size_bytes += _FIELD_OVERHEAD_BYTES + len(field) + sizes[origin[1]]
             if size_bytes > limits.BLAME_BYTES_MAX:
                 raise _too_many_fields(key, size_bytes)
-            field_blames.append(FieldBlame(field, *setter, *transaction))
+            field_blames.append(FieldBlame(field, *origin, *transaction))
             if yield_point.due():
                 yield None
 
@@ -278,7 +278,7 @@ class History:
             yield ReadRow(*names, precondition.number, commit_ts)
         for key_range in event.body.ranges:
             with suppress(RequestError):  # That state was trimmed.
-                yield from islice(self._read_within(key_range), _RANGE_KEYS_MAX)
+                yield from islice(self._range_reads(key_range), _RANGE_KEYS_MAX)
 
     def _read_at(self, names: _Names, version: int, at: int) -> int:
         """Returns the commit_ts of a version that was the latest at `at`; 0: it was trimmed."""
@@ -294,7 +294,7 @@ class History:
         # Consecutive trimmed versions leave one marker, with the first one's version number.
         return ref[1][1] if ref is not None and ref[1][0] == version else 0
 
-    def _read_within(self, key_range: KeyRange) -> Iterator[ReadRow]:
+    def _range_reads(self, key_range: KeyRange) -> Iterator[ReadRow]:
         """Yields the versions that a range read returned."""
         agent = agent_key(key_range.namespace, key_range.agent_id)
         if self._lineage.generation_at(agent, key_range.commit_ts) is None:
@@ -443,7 +443,7 @@ def _writes_explained_key(event: Event, writers: dict[_Names, int]) -> bool:
     return any(event.commit_ts <= writers.get(_names(row), 0) for row in event.rows)
 
 
-def _setter(record: Record, writer: str) -> _Setter:
+def _field_origin(record: Record, writer: str) -> _FieldOrigin:
     return record.version, record.commit_ts, record.committed_at_us, writer
 
 

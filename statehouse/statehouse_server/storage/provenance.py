@@ -10,7 +10,7 @@ from statehouse_server.core.model import EventBody, Kind, Metadata, Observation
 Version = TypeVar("Version")
 
 _JSON = Kind.JSON.value
-_UNREADABLE = (msgspec.MsgspecError, UnicodeError, RecursionError)
+_DECODE_ERRORS = (msgspec.MsgspecError, UnicodeError, RecursionError)
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode = msgspec.json.Decoder().decode
 _encode_sorted = msgspec.json.Encoder(order="sorted").encode
@@ -22,7 +22,7 @@ def fields_of(kind: int, value: bytes) -> dict[str, bytes] | None:
         return None
     try:
         return {name: bytes(text) for name, text in _decode_fields(value).items()}
-    except _UNREADABLE:
+    except _DECODE_ERRORS:
         return None
 
 
@@ -32,7 +32,7 @@ def json_equal(text: bytes, other: bytes) -> bool:
         return True
     try:
         return _encode_sorted(_decode(text)) == _encode_sorted(_decode(other))
-    except _UNREADABLE:
+    except _DECODE_ERRORS:
         return False
 
 

@@ -20,11 +20,11 @@ from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
 from statehouse_server.storage.mvcc.records import Records, VersionRef
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
-_KEYS_PER_TURN: Final = 4
+_KEYS_PER_STEP: Final = 4
 """Scanning this many keys costs about as much as reading one event, or looking up one key."""
 
 _Search = Generator[None, None, list[tuple[str, VersionRef]]]
-"""Yields after each turn, and returns the result."""
+"""Yields after each step, and returns the result."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +64,7 @@ class RecentKeys:
                 newest.append((entry[0], (entry[1][0], entry[1][1], None)))
             if len(newest) > 2 * limit:
                 newest = sorted(newest, key=_order)[:limit]
-            if entry is None or count % _KEYS_PER_TURN == 0:
+            if entry is None or count % _KEYS_PER_STEP == 0:
                 yield None
         return sorted(newest, key=_order)[:limit]
 

@@ -77,7 +77,7 @@ class StateStore:
         self._directory = StoreDirectory(directory)
         self._now_us = now_us
         self._closed = False
-        self._prepared = False
+        self._is_checkpoint_prepared = False
         self._swap_lock = Lock()
         self._on_failure: Callable[[StoreFailedError], None] = lambda failure: None
         self._clock_lead_us: Callable[[], int] = lambda: 0
@@ -318,14 +318,14 @@ class StateStore:
 
         Otherwise `checkpoint` would flush them while holding the GIL.
         """
-        if not self._prepared:
-            self._prepared = True
+        if not self._is_checkpoint_prepared:
+            self._is_checkpoint_prepared = True
             self._database.begin_flush()
         return not self._database.is_flushing()
 
     def checkpoint(self, directory: Path) -> None:
         """Copies the state to the new `directory`; `install` syncs the copy."""
-        self._prepared = False
+        self._is_checkpoint_prepared = False
         self._database.checkpoint(directory)
 
     def set_origin(self, origin: Origin) -> None:

@@ -136,16 +136,16 @@ class QueuedRows:
     def __init__(self, rows: Rows, table: Table) -> None:
         self._rows = rows
         self._table = table
-        self._ahead: deque[Row] = deque()
+        self._prefetched: deque[Row] = deque()
 
     def first(self, key: bytes) -> Row | None:
         """Returns the first row at or after `key`. Keys must ascend; delete no later rows."""
-        ahead = self._ahead
-        while ahead and ahead[0][0] < key:
-            ahead.popleft()
-        if not ahead:
-            ahead.extend(islice(self._rows.forward(self._table, key, b""), _ROWS_AHEAD))
-        return ahead[0] if ahead else None
+        prefetched = self._prefetched
+        while prefetched and prefetched[0][0] < key:
+            prefetched.popleft()
+        if not prefetched:
+            prefetched.extend(islice(self._rows.forward(self._table, key, b""), _ROWS_AHEAD))
+        return prefetched[0] if prefetched else None
 
 
 _ROWS_AHEAD: Final = 32
@@ -185,12 +185,12 @@ def rows_of(rows: Rows, numbers: Iterable[int], *, newest_first: bool) -> Iterat
     Skips events that were trimmed meanwhile; raises MissingRowError for any other missing event.
     """
     key = b""
-    near = rows.get_many(Table.EVENTS, iter(lambda: key, None), newest_first)
+    nearby_rows = rows.get_many(Table.EVENTS, iter(lambda: key, None), newest_first)
     previous = -NEAR_COMMITS
     for commit_ts in numbers:
         key = u64(commit_ts)
         is_near = abs(commit_ts - previous) <= NEAR_COMMITS
-        row = next(near) if is_near else rows.get(Table.EVENTS, key)
+        row = next(nearby_rows) if is_near else rows.get(Table.EVENTS, key)
         previous = commit_ts
         if row is not None and not is_compacted_range(row):
             yield row

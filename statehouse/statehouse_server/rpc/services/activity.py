@@ -127,8 +127,14 @@ def _columns(
     end_us = max(request.end.time_us or end.committed_at_us, start_us)
     response.start_us, response.end_us = start_us, end_us
     width_us, count = end_us - start_us, request.columns
-    inner = [view.resolve_time(start_us + width_us * column // count) for column in range(1, count)]
-    return [first - 1, *(min(max(boundary, first - 1), last) for boundary in inner), last]
+    inner_boundaries = [
+        view.resolve_time(start_us + width_us * column // count) for column in range(1, count)
+    ]
+    return [
+        first - 1,
+        *(min(max(boundary, first - 1), last) for boundary in inner_boundaries),
+        last,
+    ]
 
 
 def _page(before: int, limit: int, view: StateView) -> tuple[int, int]:

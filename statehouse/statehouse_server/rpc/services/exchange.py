@@ -43,7 +43,7 @@ from statehouse_server.rpc.wire.requests import decoded
 
 _METHODS = methods(STATE_SERVICE)
 _EXCHANGE = _METHODS["Exchange"]
-_METHOD_OF = {
+_METHODS_BY_KIND = {
     "commit": _METHODS["Commit"],
     "get": _METHODS["Get"],
     "get_many": _METHODS["GetMany"],
@@ -54,7 +54,7 @@ _METHOD_OF = {
 }
 """The method of each kind of call. None stands for a kind that this node does not know."""
 
-_CHECK_OF: dict[str, Callable[[Any], None]] = {
+_VALIDATORS: dict[str, Callable[[Any], None]] = {
     "get": point_reads.check_get,
     "get_many": point_reads.check_get_many,
     "list_keys": range_reads.check_range,
@@ -128,7 +128,7 @@ class Exchange:
         self._controller = controller
         self._members_checksum = _MembersChecksum(reads.backend)
         self._streams: set[_Stream] = set()
-        self._is_ending = False
+        self._is_closing = False
 
     def handler(self) -> grpc.RpcMethodHandler[Any, Any]:
         counts = self._reads.backend.counts.of_method(_EXCHANGE.path)
@@ -136,7 +136,7 @@ class Exchange:
 
     def end(self) -> None:
         """Accept no further calls; each stream ends after its last reply."""
-        self._is_ending = True
+        self._is_closing = True
         self._forwarder.end()
         for stream in self._streams:
             stream.end()
@@ -161,7 +161,7 @@ class Exchange:
         budgets = self._request_budget, self._response_budget
         stream = _Stream(self._reads, *budgets, self._members_checksum, context, caller)
         self._streams.add(stream)
-        if self._is_ending:
+        if self._is_closing:
             stream.end()
         try:
             await stream.serve()
@@ -190,10 +190,10 @@ class _Stream:
         self._is_routed = header_of(context, routing.HEADER) not in ("", routing.LOCAL)
         """Whether the client relies on forwarding to reach the leader."""
         count = reads.backend.counts.of_method
-        self._counts = {kind: count(method.path) for kind, method in _METHOD_OF.items()}
+        self._counts = {kind: count(method.path) for kind, method in _METHODS_BY_KIND.items()}
         self._replies = Replies(response_budget, self._counts["commit"].end_all)
         self._in_flight = 0
-        self._over_quota = 0
+        self._over_quota_calls = 0
         """The number of calls in the last message that exceeded a quota."""
         self._failure: RequestError | None = None
         self._has_replies = asyncio.Event()
@@ -239,10 +239,10 @@ class _Stream:
                 calls = iter(_calls_of(payload))
                 while self._start_calls(calls, started_s):
                     await asyncio.sleep(0)
-                if self._over_quota:
+                if self._over_quota_calls:
                     # An error costs nearly as much as a response, so each adds to the pause.
-                    pause_s = min(self._over_quota * _QUOTA_PAUSE_S, _QUOTA_PAUSE_S_MAX)
-                    self._over_quota = 0
+                    pause_s = min(self._over_quota_calls * _QUOTA_PAUSE_S, _QUOTA_PAUSE_S_MAX)
+                    self._over_quota_calls = 0
                     await asyncio.sleep(pause_s)
                 # The next message may never come, and this one may take megabytes.
                 del payload, calls
@@ -279,8 +279,8 @@ class _Stream:
                 call = decoded(state_pb2.Call, encoded)
                 kind, call_id = call.WhichOneof("call"), call.id
                 if kind == "commit":
-                    submitted = submission(call.commit, backend, self._caller)
-                    commits.append((submitted, partial(complete, call_id, started_s)))
+                    commit_submission = submission(call.commit, backend, self._caller)
+                    commits.append((commit_submission, partial(complete, call_id, started_s)))
                 else:
                     if self._caller.is_restricted:
                         self._caller.charge_read()
@@ -385,12 +385,12 @@ class _Stream:
         self._has_replies.set()
 
     def _fail(self, call_id: int, kind: str | None, started_s: float, error: Exception) -> None:
-        failure = failure_of(_METHOD_OF[kind], error)
+        failure = failure_of(_METHODS_BY_KIND[kind], error)
         if self._is_routed and failure.reason in (Reason.NOT_LEADER, Reason.NO_LEADER):
             # The client's next stream is routed to the next leader.
             failure = no_longer_leader()
             self.end()
-        self._over_quota += failure.retry_after_ms > 0
+        self._over_quota_calls += failure.retry_after_ms > 0
         code = status_codes.CODES[failure.reason]
         self._counts[kind].end(code.name, started_s)
         details = status_codes.details_message(failure)
@@ -443,5 +443,5 @@ def _read_of(call_id: int, kind: str | None, call: state_pb2.Call, started_s: fl
         # Clients recognize this text, and then use the method's own RPC.
         raise invalid_argument(f"call {call_id} is of an unknown kind")
     request = getattr(call, kind)
-    _CHECK_OF[kind](request)
+    _VALIDATORS[kind](request)
     return _Read(call_id, kind, request, started_s)

@@ -45,7 +45,7 @@ from statehouse_server.rpc.wire.previews import (
 from statehouse_server.rpc.wire.system_records import rule_from_wire, rule_to_wire
 
 _FORKS_MAX = 1000
-_EXPLAINED_DEFAULT = 1000
+_EXPLAIN_LIMIT_DEFAULT = 1000
 _INPUT_BYTES_MAX = 256
 """The number of bytes shown of each input to the explained value."""
 
@@ -377,7 +377,7 @@ def _explained_limit(limit: int) -> int:
             f"limit is {limit}, above explain_commits_max = {limits.EXPLAIN_COMMITS_MAX}; ask for "
             "fewer commits, then explain one of them to continue",
         )
-    return limit or _EXPLAINED_DEFAULT
+    return limit or _EXPLAIN_LIMIT_DEFAULT
 
 
 def _erasure_bytes(row: ErasureRow) -> int:

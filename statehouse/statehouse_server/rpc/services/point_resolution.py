@@ -15,7 +15,7 @@ NowUs = Callable[[], int]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TIME_US_MAX = 253_402_300_799_999_999  # the last microsecond of the year 9999
-_LABELS_LISTED = 5
+_LABELS_IN_ERROR_MAX = 5
 
 
 class LabelScope(NamedTuple):
@@ -139,7 +139,7 @@ def _label_names(view: StateView, scope: LabelScope) -> str:
     """List the first labels for an error message. Stops early if the scan pauses (None)."""
     names: list[str] = []
     for row in view.labels(scope.namespace, scope.agent_id):
-        if row is None or len(names) == _LABELS_LISTED:
+        if row is None or len(names) == _LABELS_IN_ERROR_MAX:
             names.append("more")
             break
         names.append(repr(row.name))

@@ -21,7 +21,7 @@ class FoundRecord(NamedTuple):
     """A record that one of the queries has found."""
 
     query: int
-    """Its index."""
+    """The index of that query."""
     key: str
     record: Record | None
     """None: the key was never written."""

@@ -28,6 +28,7 @@ _CLOCK_TOLERANCE_US = 1_000_000
 """The tolerated client clock skew. A read this far in the future waits for that time."""
 
 _VERIFIED = object()
+"""The default for `next` on a verifier: it has no steps left."""
 
 _CATCH_UP_WAIT_S = 0.5
 """How long a stale read waits for the commit that its client has already seen."""
@@ -74,7 +75,7 @@ class Reads:
         self.backend = backend
         self.pacer = pacer
         self.now_us = now_us
-        self._long_get_many = asyncio.Lock()
+        self._long_get_many_lock = asyncio.Lock()
         self._verifying: dict[Agent, asyncio.Future[None]] = {}
         """The verifications in progress, by agent."""
 
@@ -181,7 +182,7 @@ class Reads:
             return
         # Continue one at a time: thousands of partial responses would exhaust memory.
         with self.pacer.track_unsent(size_bytes):
-            async with self._long_get_many:
+            async with self._long_get_many_lock:
                 while size_bytes is not None:
                     await asyncio.sleep(0)
                     size_bytes = _turn(steps)

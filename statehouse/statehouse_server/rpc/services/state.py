@@ -27,7 +27,7 @@ from statehouse_server.rpc.services.replay import Replays
 from statehouse_server.rpc.wire import commits
 
 _WAIT_MS_MAX = 30_000
-"""Shorter than the time limit of a call."""
+"""The longest wait for a lease. It must be shorter than the time limit of a call."""
 
 _ACTIONS_NEED_LEVELS = max(feature_levels.ACTION_LEVELS.values()) > feature_levels.LEVEL_MIN
 """Whether plain transactions may need more than the minimum feature level."""

@@ -46,7 +46,7 @@ _ISOLATED_S: Final = 3.0
 """After this long without a leader, stale watches fail, so that clients try another node."""
 _FEED_BYTES_MAX: Final = 1024 * 1024
 _FEEDS_BYTES_MAX: Final = 32 * 1024 * 1024
-_MESSAGES_MAX: Final = 16
+_CACHED_MESSAGES_MAX: Final = 16
 """The size of a feed's message cache. Most watchers are at the same position."""
 _STALLED_S: Final = 1.0
 """A client that has not read its message for this long no longer delays its feed."""
@@ -54,15 +54,15 @@ _WAKE_BATCH_SIZE: Final = 32
 """The number of messages sent before yielding to other calls: about 2 ms."""
 _WAKE_BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
 _THROTTLE_FACTOR: Final = 4.0
-"""Allows for unmeasured CPU time: gRPC's half of the send cost, and as much for the client."""
+"""Multiplies the measured CPU time of a send, to include what gRPC and the client spend."""
 _SENT_BYTES_PER_SECOND: Final = 100_000_000
 """The bandwidth limit while commits are in flight."""
 _LAGGING_WATCHERS_MAX: Final = 256
 _READ_S_MAX: Final = 0.002
 _TOUCHED_COMMITS_MAX: Final = 64
-"""With more new commits than this, and than there are feeds, all feeds are read."""
+"""All feeds are read if the number of new commits exceeds both this and the number of feeds."""
 
-_Address = tuple[str | None, str | None]
+_FeedKey = tuple[str | None, str | None]
 """A namespace and an agent. None stands for all."""
 
 
@@ -72,10 +72,10 @@ class WatchHub:
     def __init__(self, backend: Backend, pacer: Pacer) -> None:
         self._backend = backend
         self._pacer = pacer
-        self._feeds: dict[_Address, dict[EventScope, _Feed]] = {}
+        self._feeds: dict[_FeedKey, dict[EventScope, _Feed]] = {}
         self._pending_feeds: set[_Feed] = set()
         """Feeds that may have unread events. All others are complete up to `_read_through`."""
-        self._filled_feeds: set[_Feed] = set()
+        self._nonempty_feeds: set[_Feed] = set()
         """Feeds that may hold events."""
         self._watchers: dict[_Watcher, None] = {}
         """Ordered by the time of their last message."""
@@ -117,7 +117,7 @@ class WatchHub:
         try:
             while True:
                 if watcher.through >= feed.start:
-                    await self._turn(watcher)
+                    await self._wait_for_turn(watcher)
                     await self._pacer.wait_for_share()
                 if watcher.failure is not None:
                     raise watcher.failure
@@ -172,11 +172,11 @@ class WatchHub:
         if feed.watchers:
             return
         self._pending_feeds.discard(feed)
-        self._filled_feeds.discard(feed)
-        address = feed.scope.namespace, feed.scope.agent_id
-        del self._feeds[address][feed.scope]
-        if not self._feeds[address]:
-            del self._feeds[address]
+        self._nonempty_feeds.discard(feed)
+        feed_key = feed.scope.namespace, feed.scope.agent_id
+        del self._feeds[feed_key][feed.scope]
+        if not self._feeds[feed_key]:
+            del self._feeds[feed_key]
 
     def _advance(self, feed: _Feed) -> None:
         if feed not in self._pending_feeds:
@@ -186,7 +186,7 @@ class WatchHub:
         """A view to read events from. The leader has applied every acknowledged commit."""
         return self._backend.view(stale=stale or self._backend.is_leader(), allow_follower=True)
 
-    async def _turn(self, watcher: _Watcher) -> None:
+    async def _wait_for_turn(self, watcher: _Watcher) -> None:
         """Wait until the watcher has something to send and is scheduled."""
         watcher.turn = asyncio.get_running_loop().create_future()
         if watcher.failure is not None:
@@ -266,34 +266,34 @@ class WatchHub:
         """Advance `_read_through`, and mark the feeds that the new commits may affect."""
         with await self._backend.view(stale=True) as view:
             first, last = self._read_through + 1, view.commit_ts
-            addresses = await self._written_addresses(view, first, last)
-        for address in self._feeds.keys() if addresses is None else addresses:
-            for feed in self._feeds.get(address, {}).values():
+            feed_keys = await self._affected_feed_keys(view, first, last)
+        for feed_key in self._feeds.keys() if feed_keys is None else feed_keys:
+            for feed in self._feeds.get(feed_key, {}).values():
                 self._advance(feed)
                 self._pending_feeds.add(feed)
         self._read_through = max(self._read_through, last)
 
-    async def _written_addresses(
+    async def _affected_feed_keys(
         self, view: StateView, first: int, last: int
-    ) -> set[_Address] | None:
-        """The addresses of the feeds that these commits write to; None if any may be affected."""
+    ) -> set[_FeedKey] | None:
+        """The keys of the feeds that these commits write to; None if any may be affected."""
         if last - first >= max(_TOUCHED_COMMITS_MAX, len(self._feeds)):
             return None
-        addresses: set[_Address] = set()
+        feed_keys: set[_FeedKey] = set()
         for commit_ts in range(first, last + 1):
             event = view.event(commit_ts)
             if event is None:
                 return None
-            addresses.add((None, None))
+            feed_keys.add((None, None))
             for operation in event.body.operations:
                 if operation.key == system_records.ERASED:
                     # It also affects the forks of its agent.
                     return None
-                addresses.add((operation.namespace, None))
-                addresses.add((operation.namespace, operation.agent_id))
+                feed_keys.add((operation.namespace, None))
+                feed_keys.add((operation.namespace, operation.agent_id))
             if commit_ts % _TOUCHED_COMMITS_MAX == 0:
                 await asyncio.sleep(0)
-        return addresses
+        return feed_keys
 
     async def _read_pending_feeds(self) -> None:
         now_s = self._pacer.now_s
@@ -313,7 +313,7 @@ class WatchHub:
                     _fail_all(feed.watchers, failure)
                 size_bytes += feed.size_bytes
                 if feed.size_bytes and feed.watchers:
-                    self._filled_feeds.add(feed)
+                    self._nonempty_feeds.add(feed)
                 if feed.through >= self._read_through:
                     self._pending_feeds.discard(feed)
                 if now_s() >= pause_at_s:
@@ -325,10 +325,10 @@ class WatchHub:
     def _trim_feeds(self) -> int:
         """Drop the events that have been sent. Returns the size of the remaining ones."""
         now_s = self._pacer.now_s()
-        for feed in self._filled_feeds:
+        for feed in self._nonempty_feeds:
             feed.drop_sent(now_s)
-        self._filled_feeds = {feed for feed in self._filled_feeds if feed.size_bytes}
-        return sum(feed.size_bytes for feed in self._filled_feeds)
+        self._nonempty_feeds = {feed for feed in self._nonempty_feeds if feed.size_bytes}
+        return sum(feed.size_bytes for feed in self._nonempty_feeds)
 
     async def _read_feed(self, feed: _Feed, view: StateView) -> None:
         """Read new events up to the feed's memory limit."""
@@ -379,7 +379,7 @@ class WatchHub:
             # Stalled clients are disconnected before they exhaust memory.
             await self._pacer.wait_for_capacity()
             started_s = self._pacer.cpu_time_s()
-            sent_bytes = self._wake_some()
+            sent_bytes = self._wake_batch()
             # One event loop iteration for their writes, and one for all other calls.
             await asyncio.sleep(0)
             await asyncio.sleep(0)
@@ -388,7 +388,7 @@ class WatchHub:
                 delay_s = max(cpu_used_s * _THROTTLE_FACTOR, sent_bytes / _SENT_BYTES_PER_SECOND)
                 await asyncio.sleep(delay_s)
 
-    def _wake_some(self) -> int:
+    def _wake_batch(self) -> int:
         """Wake the watchers that have waited longest. Returns the bytes they will send."""
         size_bytes = 0
         for _ in range(min(_WAKE_BATCH_SIZE, len(self._send_queue))):
@@ -489,7 +489,7 @@ class _Feed:
         """A ReplayResponse with the next events after `through`, and the commit_ts it covers."""
         message = self._messages.get(through)
         if message is None:
-            if len(self._messages) == _MESSAGES_MAX:
+            if len(self._messages) == _CACHED_MESSAGES_MAX:
                 self._messages.clear()
             message = self._messages[through] = self._message_after(through)
         return message

@@ -128,8 +128,7 @@ class V1Gateway:
         staged = self._staging.find(request.txn_id, self._monotonic_s())
         if staged.op_id is None:
             identity = self._identities.get(caller.user) or await self._new_identity(caller)
-            # Meanwhile another Commit of the same transaction may have allocated an idempotency
-            # key.
+            # Meanwhile another Commit of the same transaction may have allocated its op id.
             staged = self._staging.find(request.txn_id, self._monotonic_s())
             staged.op_id = staged.op_id or identity.take()
         response = await self._commit(staged, caller)
@@ -138,13 +137,13 @@ class V1Gateway:
         return v1.CommitResponse(commit_ts=response.commit_ts)
 
     async def _commit(self, staged: Staged, caller: Caller) -> state_pb2.CommitResponse:
-        unknown_before = staged.outcome_unknown
+        was_outcome_unknown = staged.outcome_unknown
         try:
             return await self._attempt(staged, caller)
         except RequestError as failure:
             if failure.reason is not Reason.OP_ID_EXPIRED:
                 raise
-            if unknown_before:
+            if was_outcome_unknown:
                 raise RequestError(
                     Reason.OUTCOME_UNKNOWN,
                     "an earlier attempt had no outcome and its result has expired; it may or may "
@@ -156,12 +155,12 @@ class V1Gateway:
         return await self._attempt(staged, caller)
 
     async def _attempt(self, staged: Staged, caller: Caller) -> state_pb2.CommitResponse:
-        unknown_before, staged.outcome_unknown = staged.outcome_unknown, True
+        was_outcome_unknown, staged.outcome_unknown = staged.outcome_unknown, True
         try:
             return await self._route.commit(_commit_request(staged), caller)
         except RequestError as failure:
             if failure.reason is not Reason.OUTCOME_UNKNOWN:
-                staged.outcome_unknown = unknown_before
+                staged.outcome_unknown = was_outcome_unknown
             raise
 
     async def _new_identity(self, caller: Caller) -> Identity:

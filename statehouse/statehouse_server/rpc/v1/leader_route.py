@@ -33,7 +33,7 @@ _GIVE_UP_S = 10.0
 _ATTEMPT_S = 2.5
 """Timeout of one attempt: a suspended process keeps its connections open."""
 
-_PAUSES_S = (0.02, 0.05, 0.1, 0.2)
+_BACKOFF_S = (0.02, 0.05, 0.1, 0.2)
 """Pauses between attempts; the last one repeats."""
 
 _RETRYABLE = frozenset(
@@ -232,13 +232,13 @@ class _Retries:
     async def after(self, failure: RequestError) -> None:
         """Return when the next attempt may start; raises the final failure if there is none."""
         self._is_outcome_unknown = self._is_outcome_unknown or failure.reason in _AMBIGUOUS
-        pause_s = _PAUSES_S[min(self._attempts, len(_PAUSES_S) - 1)]
+        pause_s = _BACKOFF_S[min(self._attempts, len(_BACKOFF_S) - 1)]
         if failure.reason not in _RETRYABLE or self._clock() + pause_s >= self._give_up_at_s:
-            raise self._final(failure) from None
+            raise self._final_error(failure) from None
         self._attempts += 1
         await asyncio.sleep(pause_s)
 
-    def _final(self, failure: RequestError) -> RequestError:
+    def _final_error(self, failure: RequestError) -> RequestError:
         if self._is_commit and self._is_outcome_unknown:
             return RequestError(
                 Reason.OUTCOME_UNKNOWN,

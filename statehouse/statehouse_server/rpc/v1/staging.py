@@ -53,7 +53,7 @@ class OpId:
         self.identity.release(self.sequence)
 
 
-_REMEMBERED_MAX = 4096
+_FINISHED_TRANSACTIONS_MAX = 4096
 """Finished transactions whose outcome is remembered; the oldest are dropped first."""
 
 _OPERATION_OVERHEAD_BYTES = 64
@@ -210,7 +210,7 @@ class Staging:
     def _end(self, staged: Staged, commit_ts: int | None) -> None:
         self._remove(staged)
         self._finished[staged.txn_id] = commit_ts
-        if len(self._finished) > _REMEMBERED_MAX:
+        if len(self._finished) > _FINISHED_TRANSACTIONS_MAX:
             self._finished.popitem(last=False)
 
     def _remove(self, staged: Staged) -> None:

@@ -45,7 +45,7 @@ def event_field(event: Event) -> bytes:
     if needs_slow_path or event.erases_through or event.context is not None:
         message = state_pb2.Event()
         state.fill_event(message, event)
-        return _sized(b"\x0a", message.SerializeToString())
+        return _length_delimited(b"\x0a", message.SerializeToString())
     txn_id = body.txn_id.encode()
     # Most events have one operation: checking for it is cheaper than joining a list.
     is_single = len(rows) == 1
@@ -53,9 +53,9 @@ def event_field(event: Event) -> bytes:
         _operation(rows[0], values[0]) if is_single else b"".join(map(_operation, rows, values))
     )
     if body.metadata != _NO_METADATA:
-        middle_fields = _sized(b"\x22", _metadata(body.metadata)) + middle_fields
+        middle_fields = _length_delimited(b"\x22", _metadata(body.metadata)) + middle_fields
     if body.user:
-        middle_fields += _sized(b"\x4a", body.user.encode())
+        middle_fields += _length_delimited(b"\x4a", body.user.encode())
     encoded = b"\x08%b\x10%b\x1a%b%b%b%b%b" % (
         _cached_varint(body.commit_ts),
         _timestamp(body.committed_at_us),
@@ -66,11 +66,13 @@ def event_field(event: Event) -> bytes:
         event.hash,
     )
     if event.canonical:
-        encoded += _sized(b"\x3a", event.previous_hash) + _sized(b"\x42", event.canonical)
-    return _sized(b"\x0a", encoded)
+        encoded += _length_delimited(b"\x3a", event.previous_hash) + _length_delimited(
+            b"\x42", event.canonical
+        )
+    return _length_delimited(b"\x0a", encoded)
 
 
-def _sized(tag: bytes, field: bytes) -> bytes:
+def _length_delimited(tag: bytes, field: bytes) -> bytes:
     """Encode a length-delimited field."""
     return b"%b%b%b" % (tag, varint(len(field)), field)
 
@@ -94,7 +96,7 @@ def _operation(row: EventOperationRow, value: bytes) -> bytes:
     if not names or value is ERASED or value is TRIMMED_VALUE:
         message = state_pb2.EventOperation()
         state.fill_event_operation(message, operation_with_value(row, value))
-        return _sized(b"\x2a", message.SerializeToString())
+        return _length_delimited(b"\x2a", message.SerializeToString())
     version = varint(row.version)
     tags = b"" if row.kind == _TOMBSTONE else _value_tags(row.kind, len(value))
     size = varint(len(names) + len(version) + len(tags) + len(value))

@@ -13,8 +13,8 @@ from google.protobuf.message import Message
 from statehouse_server.core import limits
 from statehouse_server.core.errors import RequestError, invalid_argument, too_large
 
-_SMALL_BYTES = 2 * limits.REQUEST_FIELDS_MAX
-"""An encoded field takes at least two bytes."""
+_UNCHECKED_BYTES_MAX = 2 * limits.REQUEST_FIELDS_MAX
+"""A request of this size cannot have too many fields, since each takes at least two bytes."""
 _VARINT_BYTES_MAX = 10
 _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
 _STRUCT = "google.protobuf.Struct"
@@ -23,8 +23,8 @@ _STRUCT = "google.protobuf.Struct"
 def decoded(kind: type[Message], payload: bytes) -> Any:
     """Decode a message. Rejects invalid bytes, and too many fields."""
     try:
-        if len(payload) > _SMALL_BYTES:
-            _count(payload, 0, len(payload), _messages_in(kind.DESCRIPTOR), 0)
+        if len(payload) > _UNCHECKED_BYTES_MAX:
+            _count(payload, 0, len(payload), _nested_message_fields(kind.DESCRIPTOR), 0)
         return kind.FromString(payload)
     except RequestError:
         raise
@@ -33,10 +33,10 @@ def decoded(kind: type[Message], payload: bytes) -> Any:
 
 
 @cache
-def _messages_in(kind: Descriptor) -> dict[int, Any]:
+def _nested_message_fields(kind: Descriptor) -> dict[int, Any]:
     """Map the numbers of message-typed fields to the same mapping for their own type."""
     return {
-        field.number: _messages_in(field.message_type)
+        field.number: _nested_message_fields(field.message_type)
         for field in kind.fields
         # Values of the v1 protocol may have any number of fields.
         if field.message_type is not None and field.message_type.full_name != _STRUCT

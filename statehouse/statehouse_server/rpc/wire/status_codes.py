@@ -12,8 +12,8 @@ from statehouse_server.rpc.wire import system_records
 
 DETAILS_KEY = "statehouse-error-bin"
 
-# gRPC clients may drop a call whose headers exceed 8 KiB. There, text takes up to three times its
-# size and details a third more. Conflicts beyond the limit are omitted, except the first.
+# gRPC clients may drop a call whose headers exceed 8 KiB. Header encoding can triple the text, and
+# adds a third to the details. Conflicts beyond the limit are omitted, except the first.
 _DETAILS_BYTES_MAX = 3584
 _TEXT_BYTES_MAX = 512
 _RETRY_AFTER_MS_MAX = 2**32 - 1

@@ -25,7 +25,7 @@ from statehouse_platform.files import lock, sync, sync_directory
 from statehouse_server.core.feature_levels import TOO_OLD
 from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreFailedError, StoreOpenError
 
-_FILE = "current.json"
+_CURRENT_FILE = "current.json"
 _FORMAT = 2
 
 
@@ -53,13 +53,13 @@ class StoreDirectory:
         self._lock = RLock()
         """Serializes changes; erasures are recorded from another thread."""
         path.mkdir(parents=True, exist_ok=True)
-        if (path / _FILE).exists():
-            self._current = _read(path / _FILE)
+        if (path / _CURRENT_FILE).exists():
+            self._current = _read(path / _CURRENT_FILE)
             # After a failed fsync, Linux may serve contents that are not on disk: rewrite them.
             self._write()
         elif any(path.glob("db-*")):
             raise StoreOpenError(
-                f"{path} contains a database, but {_FILE} is missing; put it back, or "
+                f"{path} contains a database, but {_CURRENT_FILE} is missing; put it back, or "
                 f"{REPLACE_MEMBER}"
             )
         else:
@@ -133,7 +133,7 @@ class StoreDirectory:
 
     def _replace(self, current: _Current) -> None:
         current = msgspec.structs.replace(current, checksum=current.computed_checksum())
-        file = self.path / _FILE
+        file = self.path / _CURRENT_FILE
         temporary = file.with_suffix(".new")
         try:
             with temporary.open("wb") as out:
@@ -154,7 +154,7 @@ class StoreDirectory:
 
 def database_in_use(path: Path) -> Path:
     """Returns the current database of the store in `path`. Read-only; raises StoreOpenError."""
-    return path / f"db-{_read(path / _FILE).generation}"
+    return path / f"db-{_read(path / _CURRENT_FILE).generation}"
 
 
 def _read(file: Path) -> _Current:
@@ -188,22 +188,22 @@ def sync_tree(directory: Path) -> None:
 
 
 _PREFIX = "statehouse-memory-"
-_LOCK = "LOCK"
+_LOCK_FILE = "LOCK"
 
 
 class TemporaryDirectory:
     """A private temporary directory. Creating one removes those that killed processes left."""
 
     def __init__(self) -> None:
-        _sweep()
+        _remove_abandoned()
         while True:
             self.path = Path(tempfile.mkdtemp(prefix=_PREFIX))
             try:
-                self._descriptor = os.open(self.path / _LOCK, os.O_CREAT | os.O_RDWR, 0o600)
+                self._descriptor = os.open(self.path / _LOCK_FILE, os.O_CREAT | os.O_RDWR, 0o600)
             except FileNotFoundError:
                 continue  # another process removed it as a leftover
             lock(self._descriptor, wait=True)
-            if (self.path / _LOCK).exists():
+            if (self.path / _LOCK_FILE).exists():
                 return
             os.close(self._descriptor)
 
@@ -213,7 +213,7 @@ class TemporaryDirectory:
         os.close(self._descriptor)
 
 
-def _sweep() -> None:
+def _remove_abandoned() -> None:
     """Removes what killed processes of this user left behind."""
     for path in Path(tempfile.gettempdir()).glob(f"{_PREFIX}*"):
         # Another process may remove it meanwhile.
@@ -226,7 +226,7 @@ def _sweep() -> None:
 
 def _remove_if_abandoned(directory: Path) -> None:
     try:
-        descriptor = os.open(directory / _LOCK, os.O_RDWR | os.O_NOFOLLOW)
+        descriptor = os.open(directory / _LOCK_FILE, os.O_RDWR | os.O_NOFOLLOW)
     except FileNotFoundError:
         directory.rmdir()
         return
@@ -241,7 +241,7 @@ def _remove(directory: Path) -> None:
     for path in directory.iterdir():
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
-        elif path.name != _LOCK:
+        elif path.name != _LOCK_FILE:
             path.unlink()
-    (directory / _LOCK).unlink()
+    (directory / _LOCK_FILE).unlink()
     directory.rmdir()

@@ -20,8 +20,8 @@ from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreOpenError
 
 _BLOCK_BYTES = 32 * 1024
 _HEADER = Struct("<IHB")
-_TYPES = range(1, 5)
-_NAME = re.compile(rb"MANIFEST-\d+\n")
+_RECORD_TYPES = range(1, 5)
+_MANIFEST_NAME = re.compile(rb"MANIFEST-\d+\n")
 
 
 def manifest_is_complete(database: Path) -> bool:
@@ -39,7 +39,10 @@ def manifest_is_complete(database: Path) -> bool:
         offset += length
     if offset >= len(content) and content:
         return True
-    if len(content) - offset >= _HEADER.size and content[offset + _HEADER.size - 1] > _TYPES[-1]:
+    if (
+        len(content) - offset >= _HEADER.size
+        and content[offset + _HEADER.size - 1] > _RECORD_TYPES[-1]
+    ):
         raise _corrupt(file, f"the record at byte {offset} has an unknown type")
     for later in range(offset + 1, len(content)):
         if _is_record(content, later):
@@ -53,7 +56,7 @@ def _manifest(database: Path) -> Path:
         name = pointer.read_bytes()
     except OSError as error:
         raise _corrupt(pointer, f"it cannot be read: {error}") from error
-    if not _NAME.fullmatch(name):
+    if not _MANIFEST_NAME.fullmatch(name):
         raise _corrupt(pointer, "it names no manifest")
     return database / name.decode().strip()
 
@@ -77,7 +80,7 @@ def _is_record(content: bytes, offset: int) -> bool:
     header: tuple[int, int, int] = _HEADER.unpack_from(content, offset)
     checksum, length, kind = header
     end = offset + _HEADER.size + length
-    if kind not in _TYPES or end > block_end:
+    if kind not in _RECORD_TYPES or end > block_end:
         return False
     # The checksum covers the type, the last byte of the header, and the content.
     return checksum == _masked(google_crc32c.value(content[offset + _HEADER.size - 1 : end]))

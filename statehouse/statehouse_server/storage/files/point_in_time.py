@@ -58,10 +58,10 @@ from statehouse_server.storage.mvcc.trims import last_commit_at
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError, missing_event
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
-_LEASES: Final = escaped(system_records.LEASE)
+_LEASE_PREFIX: Final = escaped(system_records.LEASE)
 _PIN_HOLDER_PREFIXES: Final = (escaped(system_records.LABEL), terminated(system_records.FORK))
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_RULES: Final = terminated(system_records.RULES)
+_RULES_AGENT: Final = terminated(system_records.RULES)
 _COMMITS_PER_WRITE: Final = 256
 _ROWS_PER_WRITE: Final = 10_000
 _SESSION_TABLES: Final = (Table.RESULTS, Table.RESULT_EXPIRIES, Table.SESSIONS)
@@ -286,7 +286,9 @@ class _Rollback:
         )
 
     def _count_rules(self) -> int:
-        namespaces = [key + _RULES for key, _ in self._database.forward(Table.NAMESPACES, b"", b"")]
+        namespaces = [
+            key + _RULES_AGENT for key, _ in self._database.forward(Table.NAMESPACES, b"", b"")
+        ]
         return sum(
             1 for rules in namespaces for _ in self._database.forward(Table.LIVE, rules, rules)
         )
@@ -383,7 +385,7 @@ class _Rollback:
             # Only a removed agent loses its last versions; its timers are void and its events
             # trimmed.
             return
-        if key.startswith(_LEASES, len(agent)):
+        if key.startswith(_LEASE_PREFIX, len(agent)):
             self._puts.append((Table.LEASES, key, encode_lease(0, 0)))
         for name, due_us in _expiries(self._event(commit_ts)):
             if name == key:

@@ -54,9 +54,9 @@ _PROGRESS_YIELDS = 16
 _HEADER = codec.RECORD_HEADER_BYTES
 
 _TOMBSTONE = Kind.TOMBSTONE.value
-_END = b"\xff"
+_AFTER_ALL_KEYS = b"\xff"
 
-_RULES = terminated(system_records.RULES)
+_RULES_AGENT = terminated(system_records.RULES)
 
 
 class _MismatchError(Exception):
@@ -117,9 +117,9 @@ class Verification:
         # Versions are consecutive unless the name was reused or history was trimmed, so an event
         # missing from the agent's index is detected too.
         ranges = [(segment.agent, segment.since, segment.through) for segment in segments]
-        dense = set() if lineage.trims else {segment.agent for segment in segments}
-        dense -= {segment.agent for segment in segments if segment.since}
-        return self._compare_sums(walk, ranges, dense)
+        gapless_agents = set() if lineage.trims else {segment.agent for segment in segments}
+        gapless_agents -= {segment.agent for segment in segments if segment.since}
+        return self._compare_sums(walk, ranges, gapless_agents)
 
     # -- Checking events against the hash chain
 
@@ -151,7 +151,7 @@ class Verification:
                     continue
                 if key != u64(expected):
                     raise _MismatchError(f"the event of commit_ts {expected} is missing")
-                body = _body(row, expected, chain_hash)
+                body = _checked_body(row, expected, chain_hash)
                 chain_hash = row[:HASH_BYTES]
                 yield row, body, body.operations
             if expected != last:
@@ -178,9 +178,12 @@ class Verification:
                 at = before = commit_ts
                 previous = self._events.hash_at(commit_ts - 1)
                 row = self._events.row(commit_ts)
-                body = _body(row, commit_ts, previous)
+                body = _checked_body(row, commit_ts, previous)
             except _FAULTS as fault:
-                if self._trims and compacted_range_at(self._rows, commit_ts) is not None:
+                if (
+                    self._has_trimmed_history
+                    and compacted_range_at(self._rows, commit_ts) is not None
+                ):
                     continue
                 self.fault = at, str(fault)
                 return
@@ -188,7 +191,7 @@ class Verification:
 
     def _check_next(self, commit_ts: int, last: int, head: bytes) -> None:
         """Checks that the next event, or the head, links to this one."""
-        if self._trims and compacted_range_at(self._rows, commit_ts) is not None:
+        if self._has_trimmed_history and compacted_range_at(self._rows, commit_ts) is not None:
             return
         chain_hash = self._events.hash_at(commit_ts)
         if commit_ts == last:
@@ -197,7 +200,7 @@ class Verification:
             return
         compacted = compacted_range_at(self._rows, commit_ts + 1)
         if compacted is None:
-            _body(self._events.row(commit_ts + 1), commit_ts + 1, chain_hash)
+            _checked_body(self._events.row(commit_ts + 1), commit_ts + 1, chain_hash)
         elif compacted.previous_hash != chain_hash:
             raise _MismatchError(f"the trimmed events do not follow commit_ts {commit_ts}")
 
@@ -207,7 +210,7 @@ class Verification:
         self,
         walk: Callable[[], Iterator[Match]],
         ranges: _Ranges,
-        dense: Collection[bytes] = (),
+        gapless_agents: Collection[bytes] = (),
     ) -> Iterator[VerifyRow | None]:
         # Sums do not depend on order. The terms have 64 bits and are keyed with a secret (Python's
         # hash of bytes is SipHash), so different records collide once in 2**64 cases. See Clarke et
@@ -217,7 +220,7 @@ class Verification:
         due = self._yield_point.due
         # An iterator sees the rows as of its start. Start both now, or trimming during the first
         # scan would make the sums differ.
-        records = self._records_with_index_check(ranges, dense)
+        records = self._records_with_index_check(ranges, gapless_agents)
         records = chain(list(islice(records, 1)), records)
         for row, body, operations in walk():
             commit_ts, time_us = body.commit_ts, body.committed_at_us
@@ -261,11 +264,11 @@ class Verification:
         yield from self._compare_each(walk(), ranges)
 
     def _records_with_index_check(
-        self, ranges: _Ranges, dense: Collection[bytes]
+        self, ranges: _Ranges, gapless_agents: Collection[bytes]
     ) -> Iterator[tuple[bytes, bytes, KeyIndexCheck]]:
         for bounds in ranges:
             prefix, _, last = bounds
-            index_check = KeyIndexCheck(self._rows, prefix, last, is_dense=prefix in dense)
+            index_check = KeyIndexCheck(self._rows, prefix, last, is_dense=prefix in gapless_agents)
             for key, row in self._records([bounds]):
                 yield key, row, index_check
 
@@ -339,7 +342,7 @@ class Verification:
             if self._yield_point.due(len(row)):
                 yield self._progress()
         if first is None:
-            if not self._trims:
+            if not self._has_trimmed_history:
                 self.fault = self._through, "records and events do not add up; check again"
             # Otherwise some were trimmed between the two scans.
         else:
@@ -347,14 +350,15 @@ class Verification:
             self.fault = commit_ts, f"there is a version {version} without an event"
 
     @property
-    def _trims(self) -> bool:
+    def _has_trimmed_history(self) -> bool:
         """Whether any history was trimmed by now."""
         return watermark_of(self._rows, EVERYTHING).events > 0
 
     def _is_compacted(self, key: bytes) -> bool:
         """Whether the event of a record was trimmed."""
         return (
-            self._trims and compacted_range_at(self._rows, decode_record_suffix(key)[0]) is not None
+            self._has_trimmed_history
+            and compacted_range_at(self._rows, decode_record_suffix(key)[0]) is not None
         )
 
     def _has_event(self, key: bytes, commit_ts: int) -> bool:
@@ -389,7 +393,7 @@ class Verification:
         )
 
 
-def _body(row: bytes, commit_ts: int, previous: bytes) -> EventBody:
+def _checked_body(row: bytes, commit_ts: int, previous: bytes) -> EventBody:
     """Decodes an event and checks that it follows the previous one."""
     if event_hash(previous, row[HASH_BYTES:]) != row[:HASH_BYTES]:
         raise _MismatchError(f"the event of commit_ts {commit_ts} has the wrong hash")
@@ -427,7 +431,7 @@ class KeyIndexCheck:
         before, self._version = self._version, version
         later_ts, self._commit_ts = self._commit_ts, commit_ts
         if key == self._key:
-            # Versions skip numbers at a removal, and an erasure may follow that.
+            # Version numbers have a gap where the agent was removed between two records.
             if version == before - 1 or (
                 0 < next_removal(self._rows, agent_of(key), commit_ts) < later_ts
             ):
@@ -469,7 +473,7 @@ class KeyIndexCheck:
 def _skip(walk: Iterator[Row], row: Row, key: bytes) -> Row:
     """Advances to the first row at or after `key`."""
     while row[0] < key:
-        row = next(walk, (_END, b""))
+        row = next(walk, (_AFTER_ALL_KEYS, b""))
     return row
 
 
@@ -490,7 +494,7 @@ class Rules:
     def is_any(self) -> bool:
         """Whether any rule was ever set."""
         namespaces = self._rows.forward(Table.NAMESPACES, b"", b"")
-        return any(self._of(namespace) for namespace, _ in namespaces)
+        return any(self._rules_of(namespace) for namespace, _ in namespaces)
 
     def may_trim(self, record: bytes) -> bool:
         """Whether any rule ever covered the key of a record."""
@@ -503,11 +507,11 @@ class Rules:
 
     def _has_rule(self, key: bytes) -> bool:
         _, agent_id, name = names(key)
-        return any(rule.applies_to(agent_id, name) for rule in self._of(namespace_of(key)))
+        return any(rule.applies_to(agent_id, name) for rule in self._rules_of(namespace_of(key)))
 
-    def _of(self, namespace: bytes) -> list[Rule]:
+    def _rules_of(self, namespace: bytes) -> list[Rule]:
         if namespace not in self._cache:
-            self._cache[namespace] = list(self._read(namespace + _RULES))
+            self._cache[namespace] = list(self._read(namespace + _RULES_AGENT))
         return self._cache[namespace]
 
     def _read(self, prefix: bytes) -> Iterator[Rule]:

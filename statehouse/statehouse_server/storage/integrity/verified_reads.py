@@ -96,7 +96,7 @@ class ReadVerifier:
             keys and all((generations, key) in verified for key in keys)
         ):
             return
-        if len(segments) == 1 and self._recent_events_verify(agent, segments, keys):
+        if len(segments) == 1 and self._verified_by_recent_events(agent, segments, keys):
             self._remember((generations, key) for key in keys)
             return
         if not (yield from self._indexes_match(agent, segments)):
@@ -113,7 +113,7 @@ class ReadVerifier:
             self._verified.clear()
         self._verified.update(verified)
 
-    def _recent_events_verify(
+    def _verified_by_recent_events(
         self, agent: Names, segments: list[LineageSegment], keys: Collection[str]
     ) -> bool:
         """Whether the agent's last few events verify these keys, without a full check."""
@@ -129,11 +129,11 @@ class ReadVerifier:
         if not first or len(list(islice(events, _RECENT_EVENTS_MAX + 1))) > _RECENT_EVENTS_MAX:
             return False
         newest: dict[bytes, Latest] = {}
-        if not all(self._newest(agent, segments, first - 1, newest)):
+        if not all(self._collect_latest(agent, segments, first - 1, newest)):
             return False
         return all(newest.get(key) == latest for key, latest in indexed_versions.items())
 
-    def _newest(
+    def _collect_latest(
         self, agent: Names, segments: list[LineageSegment], after: int, newest: dict[bytes, Latest]
     ) -> Iterator[bool]:
         """Collects each key's last version according to the events into `newest`.
@@ -162,7 +162,7 @@ class ReadVerifier:
         """Whether the key indexes match the agent's events."""
         newest: dict[bytes, Latest] = {}
         due = YieldPoint().due
-        for is_next in self._newest(agent, segments, 0, newest):
+        for is_next in self._collect_latest(agent, segments, 0, newest):
             if not is_next or len(newest) > _KEYS_MAX:
                 return False
             if due():

@@ -36,7 +36,7 @@ RELATED_MAX: Final = 10_000
 """The maximum number of related agents that one preview examines."""
 _KEYS_SHOWN: Final = 100
 _COPY_KEYS_SHOWN: Final = 5
-_WITHOUT_VALUE: Final = (Kind.TOMBSTONE.value, codec.TRIMMED)
+_KINDS_WITHOUT_VALUE: Final = (Kind.TOMBSTONE.value, codec.TRIMMED)
 _MERGE_LABEL: Final = escaped(system_records.LABEL + MERGED)
 
 
@@ -47,7 +47,7 @@ class _Generation(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Count:
+class _VersionCount:
     """Counts versions with a value, which must be added in key order."""
 
     keys_max: int
@@ -105,7 +105,7 @@ class ErasurePreview:
         is_hidden = False
         for name, (relation, segments) in related.items():
             if relation != "ancestor" and not may_read(name):
-                # Regardless of its contents, or the caller could probe its key names by prefix.
+                # Set this whatever the agent holds, or the caller could probe for its key names.
                 is_hidden = True
                 continue
             before = self._before if relation == "ancestor" else self._last + 1
@@ -126,7 +126,7 @@ class ErasurePreview:
         incomplete = is_hidden or self._is_truncated
         yield self._row(agent_id, "self", covered, found=ever_had_key, incomplete=incomplete)
 
-    def _row(self, agent_id: str, relation: str, count: _Count, **flags: bool) -> ErasureRow:
+    def _row(self, agent_id: str, relation: str, count: _VersionCount, **flags: bool) -> ErasureRow:
         removed = self._lineage.generation_at(self._key(agent_id), self._last) is None
         keys = tuple(count.keys)
         return ErasureRow(
@@ -249,9 +249,9 @@ class ErasurePreview:
         keys_max: int,
         *,
         masks: bool = True,
-    ) -> Generator[None, None, _Count]:
+    ) -> Generator[None, None, _VersionCount]:
         """Counts the values in these segments with first <= commit_ts < before."""
-        count, last = _Count(keys_max), (b"", b"", b"")
+        count, last = _VersionCount(keys_max), (b"", b"", b"")
         walks = [
             self._versions(segment, segment.mask if masks else NO_MASK) for segment in segments
         ]
@@ -269,12 +269,12 @@ class ErasurePreview:
         self, segment: LineageSegment, mask: Mask
     ) -> Iterator[tuple[bytes, bytes, bytes, int, bool]]:
         """Yields each record's name, key suffix, agent and size, and whether it has a value."""
-        for key, row in self._selected(Table.RECORDS, segment.agent):
+        for key, row in self._selected_rows(Table.RECORDS, segment.agent):
             name = key[len(segment.agent) : -SUFFIX_BYTES]
             commit_ts, _ = decode_record_suffix(key)
             has_value = (
                 segment.since < commit_ts <= segment.through
-                and codec.decode_record_header(row)[0] not in _WITHOUT_VALUE
+                and codec.decode_record_header(row)[0] not in _KINDS_WITHOUT_VALUE
                 and not mask.covers(name, commit_ts)
             )
             yield name, key[-SUFFIX_BYTES:], segment.agent, len(row), has_value
@@ -283,17 +283,17 @@ class ErasurePreview:
         self, own: LineageSegment, inherited: Sequence[LineageSegment]
     ) -> Generator[None, None, bool]:
         """Whether any generation ever wrote or inherited a selected key."""
-        if next(self._selected(Table.LATEST, own.agent), None) is not None:
+        if next(self._selected_rows(Table.LATEST, own.agent), None) is not None:
             return True
         for segment in inherited:
-            for key, row in self._selected(Table.RECORDS, segment.agent):
+            for key, row in self._selected_rows(Table.RECORDS, segment.agent):
                 if segment.since < decode_record_suffix(key)[0] <= segment.through:
                     return True
                 if self._due(len(row)):
                     yield
         return False
 
-    def _selected(self, table: Table, agent: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def _selected_rows(self, table: Table, agent: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The rows of the selected keys, without system records, which sort first."""
         start = agent + (self._prefix or b"\x01")
         return iter(self._rows.forward(table, start, agent + self._prefix))

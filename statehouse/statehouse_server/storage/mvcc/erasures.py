@@ -28,7 +28,7 @@ from statehouse_server.core.model import Event, EventOperationRow, Kind, Record
 from statehouse_server.storage.mvcc.lineage import LineageSegment
 from statehouse_server.storage.table_rows import MissingRowError, Rows, YieldPoint
 
-_ERASURE = terminated(system_records.ERASED)
+_ERASURE_KEY = terminated(system_records.ERASED)
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
 
@@ -45,11 +45,11 @@ class Erasures:
         commit_ts, _ = decode_record_suffix(key)
         agent = agent_of(key)
         name = key[len(agent) : -SUFFIX_BYTES]
-        for erasure in self._of(agent):
+        for erasure in self._erasures_of(agent):
             if name.startswith(erasure.prefix):
                 if codec.is_erased(row) and commit_ts < erasure.before:
                     return True
-                if not row[0] and commit_ts == erasure.commit_ts and name != _ERASURE:
+                if not row[0] and commit_ts == erasure.commit_ts and name != _ERASURE_KEY:
                     return not self._excludes(key, erasure)
         return False
 
@@ -64,7 +64,7 @@ class Erasures:
         removed_at = next_removal(self._rows, agent_of(key), commit_ts)
         return commit_ts >= erasure.before and not 0 < removed_at < erasure.commit_ts
 
-    def _of(self, agent: bytes) -> list[StoredErasure]:
+    def _erasures_of(self, agent: bytes) -> list[StoredErasure]:
         if agent not in self._cache:
             self._cache[agent] = list(erasures_of(self._rows, agent))
         return self._cache[agent]
@@ -74,7 +74,7 @@ def erased_prefixes(rows: Rows, after: int) -> set[bytes]:
     """Returns the record key prefixes that erasures after this commit_ts changed."""
     prefixes, start = set(), done_key(after + 1)
     for key, agent in rows.forward(Table.ERASURES, start, start[:1]):
-        row_key = record_key(agent + _ERASURE, number_of(key))
+        row_key = record_key(agent + _ERASURE_KEY, number_of(key))
         entry = rows.first(Table.RECORDS, row_key)
         if entry is None or entry[0][:-8] != row_key[:-8]:
             raise MissingRowError(f"the erasure of commit_ts {number_of(key)} has no record")
@@ -119,7 +119,7 @@ def with_erasures(
         if event is None or not event.rows or event.rows[0].key != system_records.ERASED:
             yield masked_event(event, segments) if event is not None and has_masks else event
             continue
-        erasure = _within(system_records.erasure_of(event.values[0]), prefix)
+        erasure = _narrow_to_prefix(system_records.erasure_of(event.values[0]), prefix)
         index = later.get(event.commit_ts)
         ancestors = () if index is None else segments[index:]
         if erasure is not None and not ancestors:
@@ -175,7 +175,9 @@ def _masked_record(record: Record, segments: Sequence[LineageSegment]) -> Record
     return Record(record.key, _TOMBSTONE, b"", *position, erased=True)
 
 
-def _within(erasure: system_records.Erasure, prefix: str) -> system_records.Erasure | None:
+def _narrow_to_prefix(
+    erasure: system_records.Erasure, prefix: str
+) -> system_records.Erasure | None:
     """Narrows an erasure to the keys with a prefix; None if it covers none of them."""
     if (erasure.key or erasure.prefix).startswith(prefix):
         return erasure

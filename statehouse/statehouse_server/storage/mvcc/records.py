@@ -186,7 +186,7 @@ class Records:
         if row is None and kind != _TOMBSTONE:
             row = self._rows.get(Table.RECORDS, record_key(prefix, commit_ts, version))
             if row is None or watermarks.is_trimmed(row):
-                raise self._missing(key, prefix, commit_ts, version)
+                raise self._missing_value_error(key, prefix, commit_ts, version)
             kind, committed_at_us = codec.decode_record_header(row)
         if row is None or kind == _TOMBSTONE:
             erased = row is not None and codec.is_erased(row)
@@ -202,7 +202,9 @@ class Records:
             return Record(key, 0, b"", version, commit_ts, committed_at_us, trimmed=True)
         return self.record(key, ref)
 
-    def _missing(self, key: str, prefix: bytes, commit_ts: int, version: int) -> Exception:
+    def _missing_value_error(
+        self, key: str, prefix: bytes, commit_ts: int, version: int
+    ) -> Exception:
         """The error for a version without a value."""
         ref = self.find(prefix, commit_ts)
         if ref is not None and ref[1][2] == TRIMMED:
@@ -255,9 +257,9 @@ class Records:
         segments = self._lineage.segments(namespace, agent_id, at)
         # `LIVE` lists neither what a fork inherits nor what a removal deleted.
         if len(segments) == 1 and not segments[0].since:
-            refs = self._scan_one(segments[0], scan)
+            refs = self._scan_one_segment(segments[0], scan)
         else:
-            refs = self._scan_many(segments, scan)
+            refs = self._scan_segments(segments, scan)
         may_be_erased = self._removed_later(segments)
         empty_rows = 0
         for name, ref in refs:
@@ -314,7 +316,7 @@ class Records:
         row = self._rows.get(Table.RECORDS, record_key(prefix, commit_ts, version))
         return row is not None and codec.is_erased(row)
 
-    def _scan_one(
+    def _scan_one_segment(
         self, segment: LineageSegment, scan: PrefixScan
     ) -> Iterator[tuple[bytes, VersionRef | None]]:
         """Scans an agent that is not a fork, skipping runs of deleted keys."""
@@ -325,22 +327,22 @@ class Records:
         )
         start: bytes | None = b""
         while start is not None:
-            deleted = 0
+            tombstone_count = 0
             for key, row in scan.walk(self._rows, Table.LATEST, segment.agent, start):
                 latest = decode(row)
                 if since < latest[1] <= at and latest[2] != _TOMBSTONE:
-                    deleted = 0
+                    tombstone_count = 0
                     yield key[name_offset:], (key, latest, None)
                     continue
-                deleted = deleted + 1 if latest[1] <= at else 0
-                if deleted == _DELETED_MAX and skipper.can_skip():
+                tombstone_count = tombstone_count + 1 if latest[1] <= at else 0
+                if tombstone_count == _DELETED_MAX and skipper.can_skip():
                     start = skipper.next_key(key)
                     break
                 yield key[name_offset:], self._find_from(key, latest, at, since)
             else:
                 return
 
-    def _scan_many(
+    def _scan_segments(
         self, segments: list[LineageSegment], scan: PrefixScan
     ) -> Iterator[tuple[bytes, VersionRef | None]]:
         """Scans a fork or a reused name, skipping ranges that earlier scans found empty."""
@@ -355,24 +357,24 @@ class Records:
         # No key between `last_live_key` and the current key has a value.
         last_live_key = own + terminated(scan.after) if scan.after else first
         start: bytes | None = b""
-        deleted = 0
+        tombstone_count = 0
         while start is not None:
             begin, start, since_skip = start, None, 0
             for name, ref in self._merged(segments, scan, begin):
                 yield name, ref
                 if ref is not None and ref[1][2] != _TOMBSTONE:
-                    if deleted >= _DELETED_MAX:
+                    if tombstone_count >= _DELETED_MAX:
                         skipper.remember(last_live_key, own + name)
-                    deleted, since_skip, last_live_key = 0, 0, own + name
+                    tombstone_count, since_skip, last_live_key = 0, 0, own + name
                     continue
-                deleted += 1
+                tombstone_count += 1
                 since_skip += 1
                 if can_skip and since_skip % _DELETED_MAX == 0:
                     end = skipper.known_end(own + name)
                     if end is not None:
                         start = end[len(own) :]
                         break
-        if deleted >= _DELETED_MAX:
+        if tombstone_count >= _DELETED_MAX:
             skipper.remember(last_live_key, last)
 
     def _merged(

@@ -28,11 +28,11 @@ from statehouse_server.storage.mvcc.lineage import LineageSegment
 from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
 from statehouse_server.storage.table_rows import Rows, missing_event
 
-_FORK: Final = terminated(FORK)
+_FORK_KEY: Final = terminated(FORK)
 _GAPS_MAX: Final = 4096
 _RECENT_WRITES_MAX: Final = 1024
 
-_EVENTS_SINCE_MAX = 256
+_LATER_EVENTS_MAX = 256
 """A scan stops skipping once the agent has more events than this after the view."""
 
 
@@ -49,34 +49,34 @@ class TombstoneRangeCache:
         self._written: deque[bytes] = deque(maxlen=_RECENT_WRITES_MAX)
         self.writes = 0
         """The number of keys that gained a value; read it before scanning for a gap."""
-        self._filled = (commit_ts, 0)
+        self._last_fill = (commit_ts, 0)
 
     def fill(self, keys: Sequence[bytes], commit_ts: int = -1) -> None:
         """Records that these keys gained a value in the commits up to `commit_ts`."""
         if not keys:
-            self._filled = (commit_ts, self.writes)
+            self._last_fill = (commit_ts, self.writes)
             return
         with self._lock:
             for key in keys:
                 self.writes += 1
                 self._written.append(key)
-                if key.endswith(_FORK):
-                    self._invalidate(key[: -len(_FORK)])
-                begin = self._before(key)
+                if key.endswith(_FORK_KEY):
+                    self._invalidate(key[: -len(_FORK_KEY)])
+                begin = self._gap_start_before(key)
                 if begin is not None and begin < key < self._ends[begin]:
                     end, self._ends[begin] = self._ends[begin], key
                     self._insert(key, end)
-            self._filled = (commit_ts, self.writes)
+            self._last_fill = (commit_ts, self.writes)
 
     def writes_at(self, commit_ts: int) -> int | None:
         """Returns `writes` as of a commit; None if it is no longer the last commit."""
-        filled_at, writes = self._filled
+        filled_at, writes = self._last_fill
         return writes if filled_at == commit_ts else None
 
     def around(self, key: bytes) -> tuple[bytes, bytes] | None:
         """Returns the gap that contains this key, if any."""
         with self._lock:
-            begin = self._before(key)
+            begin = self._gap_start_before(key)
             return None if begin is None or self._ends[begin] <= key else (begin, self._ends[begin])
 
     def add(self, begin: bytes, end: bytes, writes: int) -> None:
@@ -84,7 +84,8 @@ class TombstoneRangeCache:
         with self._lock:
             since = self.writes - writes
             if since > len(self._written) or any(
-                begin < key < end or (key.endswith(_FORK) and begin.startswith(key[: -len(_FORK)]))
+                begin < key < end
+                or (key.endswith(_FORK_KEY) and begin.startswith(key[: -len(_FORK_KEY)]))
                 for key in list(self._written)[len(self._written) - since :]
             ):
                 return
@@ -109,7 +110,7 @@ class TombstoneRangeCache:
         while index < len(self._starts) and self._starts[index].startswith(agent):
             self._drop(self._starts[index])
 
-    def _before(self, key: bytes) -> bytes | None:
+    def _gap_start_before(self, key: bytes) -> bytes | None:
         """Returns the start of the last gap that starts at or before the key."""
         index = bisect_right(self._starts, key)
         return self._starts[index - 1] if index else None
@@ -138,6 +139,7 @@ class TombstoneSkipper:
         self._since = segment.through + 1
         self._writes = tombstone_cache.writes_at(segment.through)
         self._events = 0
+        """The number of the agent's events after the view that have been read."""
         self._deleted: set[bytes] = set()
         # Events with deletes may have been trimmed.
         self._is_trimmed = trims and watermark_of(rows, segment.agent).events > segment.through
@@ -147,7 +149,7 @@ class TombstoneSkipper:
         if self._is_trimmed:
             return False
         self._read_later_events()
-        return self._events <= _EVENTS_SINCE_MAX
+        return self._events <= _LATER_EVENTS_MAX
 
     def next_key(self, key: bytes) -> bytes | None:
         """Returns the next key after this deleted one that may have a value, or None.
@@ -208,7 +210,7 @@ class TombstoneSkipper:
     def _read_later_events(self) -> None:
         start = self._agent + u64(self._since)
         walk = self._rows.forward(Table.AGENT_EVENTS, start, self._agent)
-        for key, _ in islice(walk, _EVENTS_SINCE_MAX + 1 - self._events):
+        for key, _ in islice(walk, _LATER_EVENTS_MAX + 1 - self._events):
             self._events += 1
             self._since = number_of(key) + 1
             row = self._rows.get(Table.EVENTS, key[-8:])
@@ -222,7 +224,7 @@ class TombstoneSkipper:
                 for operation in operations
             ):
                 # These operations delete keys that their events do not name.
-                self._events = _EVENTS_SINCE_MAX + 1
+                self._events = _LATER_EVENTS_MAX + 1
                 return
             self._deleted.update(
                 self._agent + terminated(operation.key)
