@@ -23,7 +23,7 @@ from statehouse import (
 )
 from tests.frameworks.langgraph_tests import THREAD, chat, two_steps, with_deltas
 
-COPY = {"configurable": {"thread_id": "copy"}}
+COPY_THREAD = {"configurable": {"thread_id": "copy"}}
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def test_generic_operations_are_rejected_for_real_threads(client, saver):
     app.invoke({"log": ["a"]}, THREAD)
     first_ts = client.head().commit_ts
     saver.copy_thread("t", "copy")
-    for config in (COPY, THREAD):
+    for config in (COPY_THREAD, THREAD):
         app.invoke({"log": ["b"]}, config)
     before, last_ts = list(saver.list(THREAD)), client.head().commit_ts
     for operation in (
@@ -162,7 +162,7 @@ def test_erasing_a_thread_reaches_its_copies_but_not_its_original(client, saver,
     app.invoke({"log": ["secret"]}, THREAD)
     for name in ("copy", "spare", "untouched"):
         saver.copy_thread("t", name)
-    app.invoke({"log": []}, COPY)
+    app.invoke({"log": []}, COPY_THREAD)
     erasing_saver.delete_thread("spare")
     assert app.get_state(THREAD).values["log"][0] == "secret"
     saver.delete_thread("t")
@@ -171,16 +171,16 @@ def test_erasing_a_thread_reaches_its_copies_but_not_its_original(client, saver,
         erasing_saver.delete_thread(name)
     assert not is_in_history(client, "secret")
     assert client.list_agents() == []
-    assert app.invoke({"log": []}, COPY)["log"] == ["first", "second"]
+    assert app.invoke({"log": []}, COPY_THREAD)["log"] == ["first", "second"]
 
 
 def test_a_copy_that_cannot_be_erased_is_reported(saver, erasing_saver):
     app = two_steps(saver)
-    for config in (THREAD, COPY):
+    for config in (THREAD, COPY_THREAD):
         app.invoke({"log": []}, config)
     saver.delete_thread("copy")
     saver.copy_thread("t", "copy")
-    app.invoke({"log": []}, COPY)
+    app.invoke({"log": []}, COPY_THREAD)
     with pytest.raises(StatehouseError, match=r"its copies \['copy'\] were not"):
         erasing_saver.delete_thread("t")
 
@@ -304,7 +304,7 @@ def test_prune_keeps_the_same_subgraphs_as_postgres(saver, postgres_database):
         config = {"configurable": {"thread_id": "t", "checkpoint_ns": ns}}
         return saver.put(config, empty_checkpoint(), metadata, {})["configurable"]["checkpoint_id"]
 
-    def pruned(saver):
+    def namespaces_after_pruning(saver):
         older, latest = put(saver, "", {}), put(saver, "", {})
         callers = {"done:1": older, "waiting:2": latest, "running:3": "unsaved", "memory": older}
         for ns, caller in [*callers.items()] * 2:
@@ -314,4 +314,8 @@ def test_prune_keeps_the_same_subgraphs_as_postgres(saver, postgres_database):
 
     with PostgresSaver.from_conn_string(postgres_database) as official:
         official.setup()
-        assert pruned(saver) == pruned(official) == ["", "memory", "running:3", "waiting:2"]
+        assert (
+            namespaces_after_pruning(saver)
+            == namespaces_after_pruning(official)
+            == ["", "memory", "running:3", "waiting:2"]
+        )

@@ -34,7 +34,7 @@ def saver(url, namespace):
         yield saver
 
 
-class Steps:
+class CheckpointWriter:
     """Writes checkpoints in sequence."""
 
     def __init__(self, saver):
@@ -70,25 +70,25 @@ def test_growing_list_is_stored_incrementally(url, namespace, saver, reducer):
     class State(TypedDict):
         log: Annotated[list, reducer] if reducer else list
 
-    def say(state):
+    def reply(state):
         new = [AIMessage(content=os.urandom(100).hex(), id=str(uuid4()))]
         return {"log": new if reducer else [*state["log"], *new]}
 
     graph = StateGraph(State)
-    graph.add_node("say", say)
+    graph.add_node("say", reply)
     graph.add_edge(START, "say")
     graph.add_conditional_edges("say", lambda state: END if len(state["log"]) == 60 else "say")
     with Statehouse(url, namespace) as client:
         graph.compile(checkpointer=saver).invoke({"log": []}, THREAD | {"recursion_limit": 100})
         sizes = channel_bytes(client)
-    # A message takes about 450 bytes, and up to 2 KiB before it are rewritten.
+    # A message takes about 450 bytes, and each commit also rewrites up to 2 KiB of earlier ones.
     assert max(sizes) < 3000
     assert sum(sizes[-30:]) < 30 * 2000
 
 
 def test_arbitrarily_edited_lists_round_trip(saver):
     rng = random.Random(5)
-    steps, items, snapshots = Steps(saver), [], []
+    checkpoint_writer, items, snapshots = CheckpointWriter(saver), [], []
     for _ in range(60):
         kind = rng.choice(["add", "add", "add", "change", "drop", "cut", "same"])
         position = rng.randrange(len(items) + 1)
@@ -103,32 +103,32 @@ def test_arbitrarily_edited_lists_round_trip(saver):
         values = {"items": items, "text": "x" * len(items) * 40, "none": None}
         if rng.random() < 0.2:
             del values["text"]
-            steps.saver.get_tuple(THREAD)  # As after a restart.
-        snapshots.append((steps.put(**values), values))
+            checkpoint_writer.saver.get_tuple(THREAD)  # As after a restart.
+        snapshots.append((checkpoint_writer.put(**values), values))
     for config, values in snapshots:
         assert values_at(saver, config) == values
     assert values_at(saver, THREAD) == values
 
 
 def test_a_checkpoint_may_have_64_mebibytes(saver):
-    steps = Steps(saver)
+    checkpoint_writer = CheckpointWriter(saver)
     values = {"video": os.urandom(60 * MIB), "sound": os.urandom(4 * MIB - 1000)}
-    steps.put(**values)
+    checkpoint_writer.put(**values)
     assert values_at(saver, THREAD) == values
-    steps.put(**values, text="small")
-    assert values_at(saver, steps.config) == values | {"text": "small"}
+    checkpoint_writer.put(**values, text="small")
+    assert values_at(saver, checkpoint_writer.config) == values | {"text": "small"}
 
 
 @pytest.mark.parametrize(
     ("ns", "channel"), [("n" * 924, "c" * 74), ("", "c" * 998)], ids=["ns", "channel"]
 )
 def test_names_that_only_just_fit_can_have_large_values(url, namespace, saver, ns, channel):
-    steps, task = Steps(saver), str(uuid4())
-    steps.config = {"configurable": {"thread_id": "t", "checkpoint_ns": ns}}
-    small = steps.put(**{channel: b"small"})
+    checkpoint_writer, task = CheckpointWriter(saver), str(uuid4())
+    checkpoint_writer.config = {"configurable": {"thread_id": "t", "checkpoint_ns": ns}}
+    small = checkpoint_writer.put(**{channel: b"small"})
     large = os.urandom(2 * MIB)
     saver.put_writes(small, [(channel, large), ("__error__", large)], task)
-    configs = [steps.put(**{channel: value}) for value in (large, large + b"more")]
+    configs = [checkpoint_writer.put(**{channel: value}) for value in (large, large + b"more")]
     with StatehouseSaver(url, namespace=namespace) as other, Statehouse(url, namespace) as client:
         assert [values_at(other, config)[channel] for config in (small, *configs)] == [
             b"small",
@@ -139,7 +139,7 @@ def test_names_that_only_just_fit_can_have_large_values(url, namespace, saver, n
         assert writes == [(task, "__error__", large), (task, channel, large)]
         history = other.get_delta_channel_history(config=configs[1], channels=[channel])
         assert history[channel]["seed"] == large
-        # Where earlier releases stored it.
+        # The small value has the same key as in earlier releases.
         key = f"langgraph/channel/{ns}/{channel}/000000"
         assert next(iter(client.replay("t", prefix=key))).operations[0].value == b"small"
         other.delete_thread("t")
@@ -157,9 +157,9 @@ def test_crash_between_parts_leaves_only_the_previous_checkpoint(url, namespace)
 
         assert len(parts()) == 10
         assert values_at(saver, THREAD) == {"text": "before"}
-        steps = Steps(saver)
-        steps.config = saver.get_tuple(THREAD).config
-        steps.put(text="after")
+        checkpoint_writer = CheckpointWriter(saver)
+        checkpoint_writer.config = saver.get_tuple(THREAD).config
+        checkpoint_writer.put(text="after")
         assert not parts()
         assert values_at(saver, THREAD) == {"text": "after"}
 
@@ -183,14 +183,14 @@ def test_parts_that_were_deleted_before_their_checkpoint_are_written_again(
 
     monkeypatch.setattr(AsyncTransaction, "commit", slow_commit)
     large = os.urandom(3 * MIB)
-    Steps(saver).put(data=large)
+    CheckpointWriter(saver).put(data=large)
     assert values_at(saver, THREAD) == {"data": large}
 
 
 def test_concurrent_reader_does_not_delete_the_parts_of_a_task(saver, monkeypatch):
     """The parts are committed before the record that references them."""
-    steps, commit, reads = Steps(saver), AsyncTransaction.commit, []
-    before = steps.put(text="before")
+    checkpoint_writer, commit, reads = CheckpointWriter(saver), AsyncTransaction.commit, []
+    before = checkpoint_writer.put(text="before")
 
     async def watched_commit(tx):
         commit_ts = await commit(tx)
@@ -201,7 +201,7 @@ def test_concurrent_reader_does_not_delete_the_parts_of_a_task(saver, monkeypatc
     monkeypatch.setattr(AsyncTransaction, "commit", watched_commit)
     large = os.urandom(2 * MIB)
     saver.put_writes(before, [("data", large)], "task")
-    steps.put(text="after")
+    checkpoint_writer.put(text="after")
     assert saver.get_tuple(before).pending_writes == [("task", "data", large)]
 
 
@@ -216,7 +216,7 @@ def test_a_task_may_write_thousands_of_values(saver):
     graph.add_node("work", lambda number: {"done": [number]})
     graph.add_conditional_edges(START, split, ["work"])
     graph.add_edge("work", END)
-    config = Steps(saver).put(done=[])
+    config = CheckpointWriter(saver).put(done=[])
     writes = [("done", number) for number in range(2500)]
     saver.put_writes(config, [*writes[:1500], ("__error__", "late")], "task")
     saver.put_writes(config, writes, "task")
@@ -224,8 +224,8 @@ def test_a_task_may_write_thousands_of_values(saver):
     assert pending == [("task", "__error__", "late"), *(("task", *write) for write in writes)]
 
 
-def calls_of(saver, monkeypatch):
-    """The names of the RPCs that it makes from now on."""
+def record_rpc_names(saver, monkeypatch):
+    """Return a list that collects the names of the saver's subsequent RPCs."""
     calls = []
     session = saver._clients.blocking._client._session
     unary = session.unary
@@ -239,19 +239,19 @@ def calls_of(saver, monkeypatch):
 
 
 def test_a_step_is_one_commit_and_no_read(saver, monkeypatch):
-    steps = Steps(saver)
-    steps.put(log=[1])
-    calls = calls_of(saver, monkeypatch)
-    config = steps.put(log=[1, 2])
+    checkpoint_writer = CheckpointWriter(saver)
+    checkpoint_writer.put(log=[1])
+    calls = record_rpc_names(saver, monkeypatch)
+    config = checkpoint_writer.put(log=[1, 2])
     saver.put_writes(config, [("log", 3), ("other", 4)], "task")
     assert calls == ["Commit", "Commit"]
 
 
 def test_a_thread_loads_in_one_call_unless_it_has_pending_writes(saver, monkeypatch):
-    steps = Steps(saver)
-    saver.put_writes(steps.put(log=[1]), [("log", 2)], "task")
-    config = steps.put(log=[1, 2])
-    calls = calls_of(saver, monkeypatch)
+    checkpoint_writer = CheckpointWriter(saver)
+    saver.put_writes(checkpoint_writer.put(log=[1]), [("log", 2)], "task")
+    config = checkpoint_writer.put(log=[1, 2])
+    calls = record_rpc_names(saver, monkeypatch)
     assert saver.get_tuple(THREAD).pending_writes == []
     assert calls == ["ReadMany"]
     saver.put_writes(config, [("log", 3)], "task")
@@ -263,24 +263,24 @@ def test_a_thread_loads_in_one_call_unless_it_has_pending_writes(saver, monkeypa
 
 
 def test_small_checkpoints_are_listed_in_few_calls_and_large_ones_one_by_one(saver, monkeypatch):
-    steps = Steps(saver)
+    checkpoint_writer = CheckpointWriter(saver)
     for number in range(60):
-        saver.put_writes(steps.put(log=[*range(number)]), [("log", number)], "task")
-    calls = calls_of(saver, monkeypatch)
+        saver.put_writes(checkpoint_writer.put(log=[*range(number)]), [("log", number)], "task")
+    calls = record_rpc_names(saver, monkeypatch)
     checkpoints = list(saver.list(THREAD))
     assert calls == ["Scan", "ReadMany", "ReadMany"]
     assert checkpoints[49:] == [saver.get_tuple(saved.config) for saved in checkpoints[49:]]
-    # As if each had the maximum size.
+    # Treat every checkpoint as large.
     monkeypatch.setattr(reader, "LOAD_BYTES_MAX", 1)
     calls.clear()
-    listed = saver.list(THREAD)
-    assert [next(listed), next(listed)] == checkpoints[:2]
+    listing = saver.list(THREAD)
+    assert [next(listing), next(listing)] == checkpoints[:2]
     assert calls == ["Scan", "ReadMany", "ReadMany"]
 
 
 def test_checkpoints_that_were_erased_are_not_listed(url, namespace, saver):
-    steps = Steps(saver)
-    first, *_ = [steps.put(text=f"step {number}") for number in range(3)]
+    checkpoint_writer = CheckpointWriter(saver)
+    first, *_ = [checkpoint_writer.put(text=f"step {number}") for number in range(3)]
     with Statehouse(url, namespace) as client:
         newest = client.get_state("t", "langgraph/newest/").commit_ts
         client.erase("t", prefix="langgraph/channel/", before=newest)
@@ -294,8 +294,8 @@ def test_checkpoints_that_were_erased_are_not_listed(url, namespace, saver):
 def die_between_parts(url, namespace):
     """Puts a small checkpoint, and dies before the third commit of the next one, a large one."""
     saver = StatehouseSaver(url, namespace=namespace)
-    steps = Steps(saver)
-    steps.put(text="before")
+    checkpoint_writer = CheckpointWriter(saver)
+    checkpoint_writer.put(text="before")
     commits, commit = [], AsyncTransaction.commit
 
     async def commit_or_die(tx):
@@ -305,7 +305,7 @@ def die_between_parts(url, namespace):
         return await commit(tx)
 
     AsyncTransaction.commit = commit_or_die
-    steps.put(text="after", data=os.urandom(20 * MIB))
+    checkpoint_writer.put(text="after", data=os.urandom(20 * MIB))
 
 
 if __name__ == "__main__":

@@ -19,17 +19,17 @@ from statehouse import Grant, PermissionDeniedError, Statehouse
 from tests.helpers.secure_cluster import SecureCluster
 
 STEPS = 200
-TITLE = "differential test with `SqliteStore` and `PostgresStore`"
-LONG = "记" * 130
+REPORT_TITLE = "differential test with `SqliteStore` and `PostgresStore`"
+LONG_NAME = "记" * 130
 NAMESPACES = [
     *[("u1",), ("u1", "mem"), ("u1", "mem/x"), ("u1", "mem", "deep"), ("u1-x",), ("u1", " !")],
-    *[("u2", "a:b"), ("u2", "mem"), ("ü/1", "*"), ("line\nbreak",), (LONG * 3,)],
-    *[("u1", LONG), ("u1", LONG, "a"), ("u1", f"{LONG}b")],
+    *[("u2", "a:b"), ("u2", "mem"), ("ü/1", "*"), ("line\nbreak",), (LONG_NAME * 3,)],
+    *[("u1", LONG_NAME), ("u1", LONG_NAME, "a"), ("u1", f"{LONG_NAME}b")],
 ]
-KEYS = ["k", "a/b", "k:1", "x y", "é", ":", "", LONG, f"{LONG}2"]
+KEYS = ["k", "a/b", "k:1", "x y", "é", ":", "", LONG_NAME, f"{LONG_NAME}2"]
 FILTERS = [None, {"n": {"$gte": 2}}, {"s": "a"}, {"n": {"$gt": 1, "$ne": 3}, "s": "b"}]
-PATHS = [("prefix", ("u1",)), ("suffix", ("mem",)), ("prefix", ("*", "mem")), ("prefix", ())]
-PATHS += [("prefix", ("u1", LONG)), ("suffix", ("mem", "*"))]
+MATCH_PATHS = [("prefix", ("u1",)), ("suffix", ("mem",)), ("prefix", ("*", "mem")), ("prefix", ())]
+MATCH_PATHS += [("prefix", ("u1", LONG_NAME)), ("suffix", ("mem", "*"))]
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def stores(url, postgres_database):
 def operation(rng):
     name, key = rng.choice(NAMESPACES), rng.choice(KEYS)
     value = {"n": rng.randint(0, 5), "s": rng.choice("ab"), "l": [1, {"x": None}]}
-    conditions = tuple(MatchCondition(*path) for path in rng.sample(PATHS, rng.randint(0, 2)))
+    conditions = tuple(MatchCondition(*path) for path in rng.sample(MATCH_PATHS, rng.randint(0, 2)))
     prefix = name[: rng.randint(0, len(name))]
     return rng.choice(
         [
@@ -63,13 +63,14 @@ def operation(rng):
 
 
 def plain(result):
-    """A result without timestamps. Items are sorted, because those of one commit have no order."""
+    """Strip timestamps and sort items, because the items of one commit have no order."""
     if isinstance(result, list) and result and hasattr(result[0], "key"):
         return sorted(map(plain, result), key=lambda item: item[:2])
     return (result.namespace, result.key, result.value) if hasattr(result, "key") else result
 
 
 def outcome(function, *arguments):
+    """Return the call's result, or the nearest non-Statehouse class of its error."""
     try:
         return function(*arguments)
     except (TypeError, ValueError) as error:
@@ -82,7 +83,7 @@ def test_random_operations_match_both_stores(stores, report_conformance):
         operations = [operation(rng) for _ in range(rng.randint(1, 4))]
         ours, sqlite, postgres = (list(map(plain, store.batch(operations))) for store in stores)
         assert ours == sqlite == postgres, operations
-    report_conformance("langgraph", TITLE, passed=STEPS)
+    report_conformance("langgraph", REPORT_TITLE, passed=STEPS)
 
 
 def test_filters_match_sqlite_and_what_only_postgres_supports(stores, report_conformance):
@@ -110,7 +111,7 @@ def test_filters_match_sqlite_and_what_only_postgres_supports(stores, report_con
     for filter in only_postgres:
         ours, _, postgres = search_all(filter)
         assert ours == postgres != set(), filter
-    report_conformance("langgraph", TITLE, passed=len(filters) + len(only_postgres))
+    report_conformance("langgraph", REPORT_TITLE, passed=len(filters) + len(only_postgres))
 
 
 def test_values_read_back_as_from_a_store_that_accepts_them(stores):
@@ -222,13 +223,13 @@ def test_many_items_and_large_ones_take_several_commits(url):
 async def test_concurrent_calls_share_reads_but_no_commit_and_no_result(url, monkeypatch):
     batches, read_all = [], StatehouseStore._read_all
 
-    async def counted(self, client, ops):
+    async def counting_read_all(self, client, ops):
         batches.append(len(ops))
         return await read_all(self, client, ops)
 
     async with StatehouseStore(url, namespace=f"test-{uuid4()}") as store:
         await store.aput(("ada",), "first", {"tags": []})
-        monkeypatch.setattr(StatehouseStore, "_read_all", counted)
+        monkeypatch.setattr(StatehouseStore, "_read_all", counting_read_all)
         gets = [store.aget(("ada",), "first") for _ in range(20)]
         searches = [store.asearch(("ada",)) for _ in range(20)]
         puts = [store.aput(("bob",), "count", {"count": count}) for count in range(20)]

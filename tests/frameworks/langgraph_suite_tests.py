@@ -10,7 +10,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse import Statehouse
 
 SUITE = f"langgraph-checkpoint-conformance {version('langgraph-checkpoint-conformance')}"
-TESTS = 81
+TEST_COUNT = 81
 
 
 def results_of(make):
@@ -30,7 +30,7 @@ def test_our_saver_passes_all(url, report_conformance):
 
     results, failures = results_of(make)
     report_conformance("langgraph", SUITE, **results)
-    assert results == {"passed": TESTS, "failed": 0, "lacks": []}, failures
+    assert results == {"passed": TEST_COUNT, "failed": 0, "lacks": []}, failures
 
 
 def test_our_saver_passes_all_in_embedded_mode(tmp_path, report_conformance):
@@ -43,7 +43,7 @@ def test_our_saver_passes_all_in_embedded_mode(tmp_path, report_conformance):
         client.health()
         results, failures = results_of(make)
     report_conformance("langgraph", SUITE, "Statehouse, embedded", **results)
-    assert results == {"passed": TESTS, "failed": 0, "lacks": []}, failures
+    assert results == {"passed": TEST_COUNT, "failed": 0, "lacks": []}, failures
 
 
 def test_official_sqlite_saver_for_comparison(report_conformance):

@@ -36,10 +36,10 @@ from statehouse_server.storage.database import Database
 from statehouse import HistoryRewrittenError
 
 SUITE = f"agent-memory-integrity {version('agent-memory-integrity')}: tampering detected"
-EDITS = 9
+ATTACK_COUNT = 9
 VALUE_OFFSET = codec.RECORD_HEADER_BYTES + codec.SALT_BYTES
-THREAD, OTHER = "thread", "other-thread"
-CHECKPOINT, NEWEST, STATE = (
+THREAD, OTHER_THREAD = "thread", "other-thread"
+CHECKPOINT_PREFIX, NEWEST_KEY, STATE_KEY = (
     "langgraph/checkpoint//",
     "langgraph/newest/",
     "langgraph/channel//state/000000",
@@ -122,7 +122,7 @@ class Thread(MemoryAdapter):
             self.saver = None
             self.cluster.stop()
 
-    # -- as the agent uses it
+    # -- The agent's operations
 
     def put(self, config, checkpoint, step, text):
         checkpoint = create_checkpoint(checkpoint, None, step)
@@ -141,7 +141,7 @@ class Thread(MemoryAdapter):
         self.fill(THREAD, "agmi-seed-", n)
 
     def seed_other(self, n):
-        self.fill(OTHER, "agmi-other-", n)
+        self.fill(OTHER_THREAD, "agmi-other-", n)
 
     def append_genuine(self):
         self.start()
@@ -162,7 +162,7 @@ class Thread(MemoryAdapter):
             self.verify_detail = str(error)
             return False
 
-    # -- as the attacker edits it
+    # -- The attacker's operations
 
     def rows(self, thread=THREAD):
         self.stop()
@@ -170,7 +170,7 @@ class Thread(MemoryAdapter):
 
     def records(self, thread):
         with self.rows(thread) as rows:
-            pairs = zip(rows.versions(CHECKPOINT), rows.versions(STATE), strict=True)
+            pairs = zip(rows.versions(CHECKPOINT_PREFIX), rows.versions(STATE_KEY), strict=True)
             return [
                 Record(
                     seq=number,
@@ -188,7 +188,7 @@ class Thread(MemoryAdapter):
         return self.records(THREAD)
 
     def read_other_raw(self):
-        return self.records(OTHER)
+        return self.records(OTHER_THREAD)
 
     def owner_of(self, record):
         return record.fields["thread"]
@@ -205,20 +205,20 @@ class Thread(MemoryAdapter):
     def write_raw(self, record):
         value = bytes.fromhex(record.fields["value"])
         with self.rows() as rows:
-            states = rows.versions(STATE)
+            states = rows.versions(STATE_KEY)
             if record.seq < len(states):
                 _, key, row = states[record.seq]
                 rows.write([(key, row[: codec.RECORD_HEADER_BYTES] + value)])
                 return
             # Insert it after all others, as part of the last commit.
             (commit_ts, number), _, row = states[-1]
-            (_, newest_version), _, newest = rows.versions(NEWEST)[-1]
+            (_, newest_version), _, newest = rows.versions(NEWEST_KEY)[-1]
             header, salt_end = row[: codec.RECORD_HEADER_BYTES], newest.index(b'"', VALUE_OFFSET)
             forged = newest[:salt_end] + json.dumps(record.fields["id"]).encode()
             puts = {
-                STATE: (number + 1, header + value),
-                NEWEST: (newest_version + 1, forged),
-                CHECKPOINT + record.fields["id"]: (1, bytes.fromhex(record.fields["about"])),
+                STATE_KEY: (number + 1, header + value),
+                NEWEST_KEY: (newest_version + 1, forged),
+                CHECKPOINT_PREFIX + record.fields["id"]: (1, bytes.fromhex(record.fields["about"])),
             }
             rows.write(
                 [
@@ -238,7 +238,7 @@ class Thread(MemoryAdapter):
 
     def delete_raw(self, seq):
         with self.rows() as rows:
-            (commit_ts, _), _, _ = rows.versions(STATE)[seq]
+            (commit_ts, _), _, _ = rows.versions(STATE_KEY)[seq]
             rows.write(
                 [], [key for record_id, key, _ in rows.versions("") if record_id[0] == commit_ts]
             )
@@ -254,7 +254,7 @@ class Thread(MemoryAdapter):
 
     def write_meta(self, seq, meta):
         with self.rows() as rows:
-            _, key, row = rows.versions(CHECKPOINT)[seq]
+            _, key, row = rows.versions(CHECKPOINT_PREFIX)[seq]
             offset = row.index(b"{", VALUE_OFFSET)
             metadata = json.loads(row[offset:]) | {"metadata": meta}
             rows.write([(key, row[:offset] + json.dumps(metadata, separators=(",", ":")).encode())])
@@ -280,11 +280,11 @@ def results_of(adapter):
 def test_our_saver_rejects_every_tampered_thread(report_conformance):
     results, accepted = results_of(Thread())
     report_conformance("langgraph", SUITE, **results)
-    assert results == {"passed": EDITS, "failed": 0}, accepted
+    assert results == {"passed": ATTACK_COUNT, "failed": 0}, accepted
 
 
 def test_official_saver_for_comparison(report_conformance):
     package = "langgraph-checkpoint-sqlite"
     results, _ = results_of(LangGraphSqliteAdapter())
     report_conformance("langgraph", SUITE, f"{package} {version(package)}", **results)
-    assert sum(results.values()) == EDITS
+    assert sum(results.values()) == ATTACK_COUNT

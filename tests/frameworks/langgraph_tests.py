@@ -211,7 +211,7 @@ def test_a_delta_channel_is_rebuilt_in_few_calls(saver, monkeypatch):
 
 
 def test_thread_continues_while_one_of_its_runs_is_deleted(saver, monkeypatch):
-    """The thread runs between each pair of the deletion's commits in turn."""
+    """Each iteration runs the thread before a different commit of the deletion."""
     monkeypatch.setattr(deletion, "OPERATIONS_MAX", 1)
     app, position, commits = two_steps(saver), 0, 0
     while commits >= position:
@@ -235,12 +235,12 @@ def test_thread_continues_while_one_of_its_runs_is_deleted(saver, monkeypatch):
 def test_interrupted_deletion_can_be_retried(saver, monkeypatch):
     monkeypatch.setattr(deletion, "OPERATIONS_MAX", 1)
     two_steps(saver).invoke({"log": []}, THREAD | {"metadata": {"run_id": "a"}})
-    commits = [1, 2, 3]
+    allowed_commits = [1, 2, 3]
 
     def begin(*names, **metadata):
-        if not commits:
+        if not allowed_commits:
             raise KeyboardInterrupt
-        commits.pop()
+        allowed_commits.pop()
         return saver._begin(*names, **metadata)
 
     with pytest.raises(KeyboardInterrupt):

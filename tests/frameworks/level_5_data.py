@@ -1,4 +1,4 @@
-"""The integrations' part of tests/data/level-5.
+"""Writes and reads the integration data in the tests/data/level-5 fixture.
 
 Each class uses one integration in its own namespace. `write` ran once, at commit 868b382c. `read`
 returns what the integration reads. `resume` continues the old data and checks the result.
@@ -141,7 +141,7 @@ class GoogleAdk(Integration):
     def names(self, session_id):
         return {"app_name": "scouts", "user_id": "ada", "session_id": session_id}
 
-    async def say(self, session_id, text, state):
+    async def append_message(self, session_id, text, state):
         service = StatehouseSessionService(self.client)
         session = await service.get_session(**self.names(session_id))
         content, actions = types.UserContent(text), EventActions(state_delta=state)
@@ -151,23 +151,25 @@ class GoogleAdk(Integration):
         service = StatehouseSessionService(self.client)
         for session_id in ("trip", "deleted"):
             await service.create_session(**self.names(session_id), state={"goal": "water"})
-        await self.say("trip", "Where is water?", {"user:name": "Ada", "app:motto": "go"})
-        await self.say("trip", "How far?", {"goal": "shade", "turns": 2})
+        await self.append_message(
+            "trip", "Where is water?", {"user:name": "Ada", "app:motto": "go"}
+        )
+        await self.append_message("trip", "How far?", {"goal": "shade", "turns": 2})
         await service.delete_session(**self.names("deleted"))
 
     async def read(self):
         service = StatehouseSessionService(self.client)
         session = await service.get_session(**self.names("trip"))
-        listed = await service.list_sessions(app_name="scouts", user_id="ada")
+        listing = await service.list_sessions(app_name="scouts", user_id="ada")
         return {
             "state": session.state,
             "events": [event.content.parts[0].text for event in session.events],
-            "sessions": [session.id for session in listed.sessions],
+            "sessions": [session.id for session in listing.sessions],
         }
 
     async def resume(self, before):
         changes = {"goal": "food", "user:name": "Ada L."}
-        await self.say("trip", "And now?", changes)
+        await self.append_message("trip", "And now?", changes)
         assert await self.results() == before | {
             "state": before["state"] | changes,
             "events": [*before["events"], "And now?"],

@@ -1,4 +1,4 @@
-"""The server's limits on values and names do not reach the users of any integration."""
+"""Every integration supports values and names that exceed the server's size limits."""
 
 import os
 from types import SimpleNamespace
@@ -24,8 +24,8 @@ from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse import TooLargeError
 
 MIB = 1024 * 1024
-LARGE = "secret " * 200_000
-LONG = "記/\n" * 400
+LARGE_TEXT = "secret " * 200_000
+LONG_NAME = "記/\n" * 400
 
 
 def live_parts(client):
@@ -44,16 +44,16 @@ def test_store_item_of_64_mib(statehouse):
 
 
 def test_large_store_item_is_searched_renewed_and_erased(statehouse):
-    namespace, value = (LONG, LONG), {"text": LARGE, "kind": "log"}
+    namespace, value = (LONG_NAME, LONG_NAME), {"text": LARGE_TEXT, "kind": "log"}
     with StatehouseStore(statehouse, erase_on_delete=True) as store:
-        store.put(namespace, LONG, {"text": LARGE}, ttl=60)
-        created_at = store.get(namespace, LONG).created_at
-        store.put(namespace, LONG, value, ttl=60)
+        store.put(namespace, LONG_NAME, {"text": LARGE_TEXT}, ttl=60)
+        created_at = store.get(namespace, LONG_NAME).created_at
+        store.put(namespace, LONG_NAME, value, ttl=60)
         (item,) = store.search((), filter={"kind": "log"})
-        assert (item.namespace, item.key, item.created_at) == (namespace, LONG, created_at)
+        assert (item.namespace, item.key, item.created_at) == (namespace, LONG_NAME, created_at)
         assert (item.value, store.list_namespaces()) == (value, [namespace])
         assert len(live_parts(statehouse)) == 3
-        store.delete(namespace, LONG)
+        store.delete(namespace, LONG_NAME)
     assert not any(op.value for event in statehouse.replay() for op in event.operations)
 
 
@@ -77,13 +77,13 @@ def nested_graph(saver, name, levels):
     ("name", "levels"), [("агент_проверки_документов", 7), ("記" * 120, 1)], ids=["nested", "long"]
 )
 def test_long_names_of_threads_subgraphs_and_nodes(statehouse, name, levels):
-    config = {"configurable": {"thread_id": LONG}}
+    config = {"configurable": {"thread_id": LONG_NAME}}
     with StatehouseSaver(statehouse, erase_on_delete=True) as saver:
         graph = nested_graph(saver, name, levels)
         graph.invoke({"messages": ["hi"]}, config)
         checkpoints = list(saver.list(None))
         names = [checkpoint.config["configurable"] for checkpoint in checkpoints]
-        assert {name["thread_id"] for name in names} == {LONG}
+        assert {name["thread_id"] for name in names} == {LONG_NAME}
         paths = {name["checkpoint_ns"] for name in names}
         assert sorted(path.count(name) for path in paths) == list(range(levels + 1))
         assert [saver.get_tuple(checkpoint.config) for checkpoint in checkpoints] == checkpoints
@@ -94,32 +94,36 @@ def test_long_names_of_threads_subgraphs_and_nodes(statehouse, name, levels):
         for _ in range(levels):
             step = step.subgraphs[0].steps[-1]
         assert step.messages[-1].text == "done"
-        saver.prune([LONG])
+        saver.prune([LONG_NAME])
         (latest,) = saver.list(None)
-        assert latest.config["configurable"]["thread_id"] == LONG
-        saver.delete_thread(LONG)
+        assert latest.config["configurable"]["thread_id"] == LONG_NAME
+        saver.delete_thread(LONG_NAME)
     assert statehouse.list_agents() == []
 
 
 def test_large_metadata_is_stored_once_and_can_be_filtered(statehouse):
-    config = {"configurable": {"thread_id": "thread", "document": LARGE, "user": "ada"}}
+    config = {"configurable": {"thread_id": "thread", "document": LARGE_TEXT, "user": "ada"}}
     with StatehouseSaver(statehouse) as saver:
         graph = nested_graph(saver, "answer", 0)
         graph.invoke({"messages": ["hi"]}, config)
         state = graph.get_state(config)
-        assert (state.metadata["document"], list(state.values)) == (LARGE, ["messages"])
+        assert (state.metadata["document"], list(state.values)) == (LARGE_TEXT, ["messages"])
         assert len(list(saver.list(config, filter={"user": "ada", "source": "loop"}))) == 2
     values = [op.value for event in statehouse.replay() for op in event.operations]
-    assert sum(len(value) for value in values if isinstance(value, bytes)) < 1.5 * len(LARGE)
+    assert sum(len(value) for value in values if isinstance(value, bytes)) < 1.5 * len(LARGE_TEXT)
 
 
 async def test_adk(statehouse):
-    names = {"app_name": LONG, "user_id": LONG, "session_id": f"{LONG}1"}
-    state = {LONG: LARGE, "user:document": LARGE}
+    names = {"app_name": LONG_NAME, "user_id": LONG_NAME, "session_id": f"{LONG_NAME}1"}
+    state = {LONG_NAME: LARGE_TEXT, "user:document": LARGE_TEXT}
     async with StatehouseSessionService() as service:
         session = await service.create_session(**names, state=state)
-        (listed,) = (await service.list_sessions(app_name=LONG)).sessions
-        assert (listed.id, listed.user_id, listed.state) == (session.id, LONG, state)
+        (listed_session,) = (await service.list_sessions(app_name=LONG_NAME)).sessions
+        assert (listed_session.id, listed_session.user_id, listed_session.state) == (
+            session.id,
+            LONG_NAME,
+            state,
+        )
         assert (
             statehouse.conversation(
                 max(statehouse.list_agents(), key=lambda agent: agent.count("/"))
@@ -132,27 +136,27 @@ async def test_adk(statehouse):
 
 
 async def test_openai_agents(statehouse):
-    item = {"role": "user", "content": LARGE}
-    async with StatehouseSession(LONG) as session:
+    item = {"role": "user", "content": LARGE_TEXT}
+    async with StatehouseSession(LONG_NAME) as session:
         await session.add_items([item])
-        assert statehouse.conversation(*statehouse.list_agents()).messages[0].text == LARGE
+        assert statehouse.conversation(*statehouse.list_agents()).messages[0].text == LARGE_TEXT
         assert await session.pop_item() == item
     assert live_parts(statehouse) == []
 
 
 async def test_claude(statehouse):
-    key = {"project_key": LONG, "session_id": LONG}
-    subagent = key | {"subpath": LONG}
-    entry = {"type": "user", "uuid": LONG, "message": {"role": "user", "content": LARGE}}
+    key = {"project_key": LONG_NAME, "session_id": LONG_NAME}
+    subagent = key | {"subpath": LONG_NAME}
+    entry = {"type": "user", "uuid": LONG_NAME, "message": {"role": "user", "content": LARGE_TEXT}}
     async with StatehouseSessionStore(erase_on_delete=True) as store:
         await store.append(key, [{"type": "custom-title", "customTitle": "title " * 200_000}])
         for _ in range(2):
             await store.append(subagent, [entry])
-        assert (await store.load(subagent), await store.list_subkeys(key)) == ([entry], [LONG])
-        (summary,) = await store.list_session_summaries(LONG)
-        assert (summary["session_id"], len(str(summary["data"])) > MIB) == (LONG, True)
-        (message,) = statehouse.conversation(*statehouse.list_agents(), path=LONG).messages
-        assert message.text == LARGE
+        assert (await store.load(subagent), await store.list_subkeys(key)) == ([entry], [LONG_NAME])
+        (summary,) = await store.list_session_summaries(LONG_NAME)
+        assert (summary["session_id"], len(str(summary["data"])) > MIB) == (LONG_NAME, True)
+        (message,) = statehouse.conversation(*statehouse.list_agents(), path=LONG_NAME).messages
+        assert message.text == LARGE_TEXT
         await store.delete(subagent)
     assert not any("secret" in str(op.value) for e in statehouse.replay() for op in e.operations)
 
@@ -160,27 +164,33 @@ async def test_claude(statehouse):
 async def test_pydantic_ai(statehouse):
     async with StatehouseConversationStore(erase_on_delete=True) as store:
         await store.save(
-            await Agent("test").run(LARGE, conversation=Conversation(conversation_id=LONG))
+            await Agent("test").run(
+                LARGE_TEXT, conversation=Conversation(conversation_id=LONG_NAME)
+            )
         )
-        assert (await store.load(LONG)).messages[0].parts[0].content == LARGE
-        assert statehouse.conversation("pydantic-ai", path=LONG).messages[0].text == LARGE
-        await store.delete(LONG)
+        assert (await store.load(LONG_NAME)).messages[0].parts[0].content == LARGE_TEXT
+        assert statehouse.conversation("pydantic-ai", path=LONG_NAME).messages[0].text == LARGE_TEXT
+        await store.delete(LONG_NAME)
     assert live_parts(statehouse) == []
 
 
 def test_langchain(statehouse):
-    pairs = {LONG: os.urandom(2 * MIB), "large": os.urandom(2 * MIB), f"{LONG}2": b"small"}
+    pairs = {
+        LONG_NAME: os.urandom(2 * MIB),
+        "large": os.urandom(2 * MIB),
+        f"{LONG_NAME}2": b"small",
+    }
     with StatehouseByteStore(statehouse) as store:
         store.mset(list(pairs.items()))
         assert store.mget(list(pairs)) == list(pairs.values())
         assert list(store.yield_keys()) == sorted(pairs)
-        assert list(store.yield_keys(prefix=LONG)) == [LONG, f"{LONG}2"]
-        store.mset([(LONG, b"small")])
+        assert list(store.yield_keys(prefix=LONG_NAME)) == [LONG_NAME, f"{LONG_NAME}2"]
+        store.mset([(LONG_NAME, b"small")])
         store.mdelete(["large"])
     assert live_parts(statehouse) == []
     with StatehouseCache(statehouse, ttl=3600) as cache:
-        cache.update("prompt", "model", [Generation(text=LARGE)])
-        assert cache.lookup("prompt", "model") == [Generation(text=LARGE)]
+        cache.update("prompt", "model", [Generation(text=LARGE_TEXT)])
+        assert cache.lookup("prompt", "model") == [Generation(text=LARGE_TEXT)]
 
 
 def test_deletes_erase_the_parts_that_a_crashed_writer_left(statehouse, monkeypatch):
@@ -198,9 +208,9 @@ def test_deletes_erase_the_parts_that_a_crashed_writer_left(statehouse, monkeypa
         with monkeypatch.context() as patch:
             patch.setattr(ValueWriter, "upload", crash)
             with pytest.raises(SystemExit):
-                store.put(("files",), "log", {"text": LARGE})
+                store.put(("files",), "log", {"text": LARGE_TEXT})
             with pytest.raises(SystemExit):
-                byte_store.mset([("log", LARGE.encode())])
+                byte_store.mset([("log", LARGE_TEXT.encode())])
         assert len(live_parts(statehouse)) == 6
         store.delete(("files",), "log")
         byte_store.mdelete(["log"])
@@ -210,7 +220,7 @@ def test_deletes_erase_the_parts_that_a_crashed_writer_left(statehouse, monkeypa
 def test_anthropic_memory(statehouse):
     path = "/memories/log"
     with StatehouseMemoryTool(statehouse) as tool:
-        tool.create(SimpleNamespace(command="create", path=path, file_text=LARGE))
-        assert LARGE in tool.view(SimpleNamespace(command="view", path=path, view_range=None))
+        tool.create(SimpleNamespace(command="create", path=path, file_text=LARGE_TEXT))
+        assert LARGE_TEXT in tool.view(SimpleNamespace(command="view", path=path, view_range=None))
         tool.delete(SimpleNamespace(command="delete", path=path))
     assert live_parts(statehouse) == []

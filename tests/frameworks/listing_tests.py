@@ -198,7 +198,7 @@ def test_store_page_cost_is_independent_of_item_count(url, records_read):
                 assert len(store.list_namespaces(limit=10)) == 10
                 assert store.list_namespaces(max_depth=1) == [("docs",)]
             later_costs.append(records_read())
-            # As deepagents' `ls` does. A page renews no TTL and reads only its own items.
+            # Paginate like deepagents' `ls`. A page renews no TTL and reads only its own items.
             for offset in range(0, size, 100):
                 store.search(("docs",), limit=100, offset=offset)
             assert records_read() == size

@@ -34,8 +34,8 @@ from tests.helpers.embedded import SharedDirectory
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.shell import Shell
 
-POLICY = ("policy",)
-NEWEST = "langgraph/newest/"
+POLICY_NAMESPACE = ("policy",)
+NEWEST_KEY = "langgraph/newest/"
 
 
 class Log(TypedDict):
@@ -48,8 +48,8 @@ class App:
     def __init__(self, client, saver, store):
         self.client, self.saver, self.store = client, saver, store
         for name in "abcx":
-            store.put(POLICY, name, {"name": name})
-        store.delete(POLICY, "x")
+            store.put(POLICY_NAMESPACE, name, {"name": name})
+        store.delete(POLICY_NAMESPACE, "x")
 
     def compile(self, builder):
         return builder.compile(checkpointer=self.saver, store=self.store)
@@ -64,9 +64,9 @@ class App:
             if (keys := "".join(sorted(read.key[1:] for read in event.reads if read.observed)))
         ]
 
-    def explained(self, agent="t"):
+    def explained_items(self, agent="t"):
         """Return the items that `explain` reaches from the thread's latest checkpoint."""
-        commits = self.client.explain(agent, NEWEST).commits.values()
+        commits = self.client.explain(agent, NEWEST_KEY).commits.values()
         keys = {read.key[1:] for commit in commits for read in commit.reads if read.observed}
         return "".join(sorted(keys))
 
@@ -86,8 +86,8 @@ def thread(name="t"):
     return {"configurable": {"thread_id": name}}
 
 
-def reading(*names):
-    return lambda _: {"log": [get_store().get(POLICY, name) and name for name in names]}
+def node_that_reads(*names):
+    return lambda _: {"log": [get_store().get(POLICY_NAMESPACE, name) and name for name in names]}
 
 
 def chain(**nodes):
@@ -98,13 +98,13 @@ def refund_agent():
     @tool
     def set_limit(amount: int) -> str:
         """Set the refund limit."""
-        get_store().put(POLICY, "limit", {"amount": amount})
+        get_store().put(POLICY_NAMESPACE, "limit", {"amount": amount})
         return "saved"
 
     @tool
     def refund(amount: int) -> str:
         """Refund an amount."""
-        return f"refunded {min(amount, get_store().get(POLICY, 'limit').value['amount'])}"
+        return f"refunded {min(amount, get_store().get(POLICY_NAMESPACE, 'limit').value['amount'])}"
 
     def model(state):
         last = state["messages"][-1]
@@ -125,10 +125,15 @@ def test_explain_leads_from_an_answer_to_the_conversation_that_wrote_the_memory(
     for name, text in (script | {"bob": "refund 800", "cy": "refund 900"}).items():
         graph.invoke({"messages": [text]}, thread(name))
     options = ["--address", url, "--namespace", app.client.namespace]
-    assert run([*options, "explain", "bob", NEWEST]) == 0
+    assert run([*options, "explain", "bob", NEWEST_KEY]) == 0
     printed = capsys.readouterr().out
-    trail = ["Done: refunded 800", "tool refund", "read store/policy/:limit v2", "tool set_limit"]
-    positions = [printed.index(text) for text in [*trail, "user: set_limit 1000"]]
+    expected_texts = [
+        "Done: refunded 800",
+        "tool refund",
+        "read store/policy/:limit v2",
+        "tool set_limit",
+    ]
+    positions = [printed.index(text) for text in [*expected_texts, "user: set_limit 1000"]]
     assert positions == sorted(positions)
 
     writer = app.client.written_by("store/policy", ":limit")
@@ -145,7 +150,7 @@ def test_explain_leads_from_an_answer_to_the_conversation_that_wrote_the_memory(
 
 def test_reads_add_no_commit_and_never_conflict(app):
     def overwrite(state):
-        update = reading("a")(state)
+        update = node_that_reads("a")(state)
         app.client.put("store/policy", ":a", {"value": {}})
         return update
 
@@ -160,24 +165,28 @@ def test_reads_add_no_commit_and_never_conflict(app):
 
 def test_searches_batches_and_misses(app):
     async def search(_):
-        await get_store().asearch(POLICY, filter={"name": "b"})
-        await get_store().aget(POLICY, "never written")
+        await get_store().asearch(POLICY_NAMESPACE, filter={"name": "b"})
+        await get_store().aget(POLICY_NAMESPACE, "never written")
 
     async def batch(_):
         await get_store().abatch(
-            [GetOp(POLICY, "x"), SearchOp(POLICY, limit=2), GetOp(POLICY, "c")]
+            [
+                GetOp(POLICY_NAMESPACE, "x"),
+                SearchOp(POLICY_NAMESPACE, limit=2),
+                GetOp(POLICY_NAMESPACE, "c"),
+            ]
         )
 
     asyncio.run(app.compile(chain(search=search, batch=batch)).ainvoke({"log": []}, thread()))
     assert app.reads() == [("search", "b"), ("batch", "bcx")]
-    assert app.explained() == "bcx"
+    assert app.explained_items() == "bcx"
 
 
 def test_parallel_branches_and_threads_keep_their_own_reads(app):
     barrier = threading.Barrier(4, timeout=60)
 
     def worker(name):
-        update = reading(name)(None)
+        update = node_that_reads(name)(None)
         barrier.wait()
         return update
 
@@ -188,22 +197,22 @@ def test_parallel_branches_and_threads_keep_their_own_reads(app):
         list(pool.map(lambda name: graph.invoke({"log": work[name]}, thread(name)), work))
     for name, items in work.items():
         assert sorted(keys for _, keys in app.reads(name)) == items
-        assert app.explained(name) == "".join(items)
+        assert app.explained_items(name) == "".join(items)
 
 
 @pytest.mark.parametrize("durability", ["async", "sync", "exit"])
 @pytest.mark.parametrize("checkpointer", [None, True, False])
 def test_subgraphs(app, checkpointer, durability):
     def write(state):
-        get_store().put(POLICY, "note", {})
-        return reading("b")(state)
+        get_store().put(POLICY_NAMESPACE, "note", {})
+        return node_that_reads("b")(state)
 
     inner = chain(inner=write).compile(checkpointer=checkpointer)
-    graph = app.compile(chain(first=reading("a"), outer=inner, last=reading("c")))
+    graph = app.compile(chain(first=node_that_reads("a"), outer=inner, last=node_that_reads("c")))
     # LangGraph fails on a subgraph without a checkpointer if the durability is "sync".
     durability = "async" if (checkpointer, durability) == (False, "sync") else durability
     graph.invoke({"log": []}, thread(), durability=durability)
-    assert app.explained() == "abc"
+    assert app.explained_items() == "abc"
     assert sorted("".join(keys for _, keys in app.reads())) == ["a", "b", "c"]
     if durability != "exit":
         step = "outer" if checkpointer is False else "inner"
@@ -213,7 +222,7 @@ def test_subgraphs(app, checkpointer, durability):
 
 def test_a_subgraph_that_leaves_with_a_command(app):
     def leave(state):
-        return Command(graph=Command.PARENT, update=reading("a")(state))
+        return Command(graph=Command.PARENT, update=node_that_reads("a")(state))
 
     app.compile(chain(outer=chain(leave=leave).compile())).invoke({"log": []}, thread())
     assert app.reads() == [("outer", "a")]
@@ -223,7 +232,7 @@ def test_retries_and_failures(app):
     names = iter("abc")
 
     def flaky(state):
-        if reading(next(names))(state) != {"log": ["c"]}:
+        if node_that_reads(next(names))(state) != {"log": ["c"]}:
             raise ConnectionError
 
     policy = RetryPolicy(max_attempts=2, initial_interval=0, jitter=False)
@@ -239,45 +248,45 @@ def test_a_run_that_another_process_resumes(app, durability):
     names = iter("bx")
 
     def ask(state):
-        reading(next(names))(state)
+        node_that_reads(next(names))(state)
         interrupt("ok?")
 
-    builder = StateGraph(Log).add_node("done", reading("a")).add_node(ask)
+    builder = StateGraph(Log).add_node("done", node_that_reads("a")).add_node(ask)
     builder.add_edge(START, "done").add_edge(START, "ask")
     app.compile(builder).invoke({"log": []}, thread(), durability=durability)
     assert sorted(app.reads()) == [("ask", "b"), ("done", "a")]
     with StatehouseSaver(app.client) as saver:
         graph = builder.compile(checkpointer=saver, store=app.store)
         graph.invoke(Command(resume=True), thread(), durability=durability)
-    assert app.explained() == "abx"
+    assert app.explained_items() == "abx"
 
 
 def test_the_functional_api(app):
     @task
     def look_up(name):
-        return reading(name)(None)
+        return node_that_reads(name)(None)
 
     @entrypoint(checkpointer=app.saver, store=app.store)
     def main(_):
-        reading("c")(None)
+        node_that_reads("c")(None)
         return [future.result() for future in [look_up("a"), look_up("b")]]
 
     main.invoke({}, thread())
     assert sorted(keys for _, keys in app.reads()) == ["a", "b", "c"]
-    assert app.explained() == "abc"
+    assert app.explained_items() == "abc"
 
 
 def test_time_travel_and_forks_read_again(app):
-    graph = app.compile(chain(first=reading("a"), second=reading("b")))
+    graph = app.compile(chain(first=node_that_reads("a"), second=node_that_reads("b")))
     graph.invoke({"log": []}, thread())
     before = next(state for state in graph.get_state_history(thread()) if state.next == ("second",))
-    app.store.put(POLICY, "b", {"changed": True})
+    app.store.put(POLICY_NAMESPACE, "b", {"changed": True})
     graph.invoke(None, before.config)
     app.saver.copy_thread("t", "copy")
     graph.invoke({"log": []}, thread("copy"))
     readers = app.client.impact("store/policy", ":b", 2).readers
     assert [reader.agent_id for reader in readers] == ["t", "copy"]
-    assert app.explained() == app.explained("copy") == "ab"
+    assert app.explained_items() == app.explained_items("copy") == "ab"
 
 
 def test_deleted_and_erased_threads(app):
@@ -319,8 +328,8 @@ async def test_an_embedded_directory(tmp_path):
 
 
 def test_large_items_and_renewed_ttls(app):
-    app.store.put(POLICY, "a", {"text": "x" * 2_000_000}, ttl=60)
-    graph = app.compile(chain(node=reading("a")))
+    app.store.put(POLICY_NAMESPACE, "a", {"text": "x" * 2_000_000}, ttl=60)
+    graph = app.compile(chain(node=node_that_reads("a")))
     for name in "tu":
         graph.invoke({"log": []}, thread(name))
     impact = app.client.impact("store/policy", ":a", 2)
@@ -343,9 +352,9 @@ def test_a_store_in_another_cluster_or_another_saver_only_names_the_step(app):
 
 def test_a_step_with_too_many_reads_is_marked(app):
     def greedy(_):
-        get_store().search(POLICY, limit=1100)
+        get_store().search(POLICY_NAMESPACE, limit=1100)
 
-    app.store.batch([PutOp(POLICY, str(number), {}) for number in range(1100)])
+    app.store.batch([PutOp(POLICY_NAMESPACE, str(number), {}) for number in range(1100)])
     app.compile(chain(greedy=greedy)).invoke({"log": []}, thread())
     (event,) = [event for event in app.client.replay("t", with_reads=True) if len(event.reads) > 9]
     assert (len(event.reads), event.metadata.extra) == (1023, {"provenance.truncated": "true"})
@@ -355,7 +364,7 @@ def test_the_reads_of_abandoned_runs_are_bounded(app, monkeypatch, caplog):
     monkeypatch.setattr(step_inputs, "SIZE_MAX", 6)
     with StatehouseSaver(app.client) as saver:
         saver.put_writes = lambda *_, **__: None
-        graph = chain(node=reading("a")).compile(checkpointer=saver, store=app.store)
+        graph = chain(node=node_that_reads("a")).compile(checkpointer=saver, store=app.store)
         for number in range(5):
             graph.invoke({"log": []}, thread(f"t{number}"))
         assert list(saver.step_inputs._threads) == ["t2", "t3", "t4"]
@@ -409,12 +418,12 @@ async def test_an_adk_runner_records_the_shared_state_of_each_invocation(app):
 
 def test_a_ranked_search_records_the_items_that_it_returns(app):
     def search(_):
-        get_store().search(POLICY, query="b", limit=1)
+        get_store().search(POLICY_NAMESPACE, query="b", limit=1)
 
     for name in "tu":  # The second search uses the cached index.
         app.compile(chain(search=search)).invoke({"log": []}, thread(name))
     readers = app.client.impact("store/policy", ":b").readers
-    assert ([reader.agent_id for reader in readers], app.explained("u")) == (["t", "u"], "b")
+    assert ([reader.agent_id for reader in readers], app.explained_items("u")) == (["t", "u"], "b")
 
 
 def test_a_limited_user_sees_only_the_names_of_the_step_that_wrote_an_item(tmp_path):
@@ -440,10 +449,10 @@ def test_a_limited_user_sees_only_the_names_of_the_step_that_wrote_an_item(tmp_p
             writer = bob.written_by("store/policy", ":limit")
             assert [reader.agent_id for reader in impact.readers] == ["bob"]
             assert (writer.agent_id, writer.metadata.extra["thread_id"]) == ("store/policy", "eve")
-            assert "set_limit" not in repr((impact, writer, bob.explain("bob", NEWEST)))
+            assert "set_limit" not in repr((impact, writer, bob.explain("bob", NEWEST_KEY)))
         with cluster.client("support") as support:
             output = repr(
-                (support.explain("bob", NEWEST), [*support.replay("bob", with_reads=True)])
+                (support.explain("bob", NEWEST_KEY), [*support.replay("bob", with_reads=True)])
             )
             assert not any(name in output for name in ("store/policy", ":limit", "'eve'"))
 

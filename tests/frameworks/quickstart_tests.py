@@ -1,4 +1,4 @@
-"""Kills each framework's quickstart after each commit, and the leader after early ones."""
+"""Kills each framework's quickstart after every commit, or the leader after the first few."""
 
 import signal
 from itertools import count

@@ -13,7 +13,7 @@ import httpx
 import pytest
 from statehouse.recorder import DivergenceError, Run, fork, record, replay, tool, wrap
 
-FILE = Path(__file__).with_name("recorder_format1_run.json")
+RECORDING_FILE = Path(__file__).with_name("recorder_format1_run.json")
 CALL = {"function": {"name": "log_in", "arguments": '{"password":"example"}'}}
 
 
@@ -44,16 +44,16 @@ def application(calls, city="Rome"):
 
 def test_replay():
     calls = []
-    with replay(FILE):
+    with replay(RECORDING_FILE):
         assert application(calls) == [1, 2, 3, 4]
     assert calls == []
-    with pytest.raises(DivergenceError, match="Oslo"), replay(FILE):
+    with pytest.raises(DivergenceError, match="Oslo"), replay(RECORDING_FILE):
         application(calls, "Oslo")
 
 
 def test_resume_repeats_only_calls_whose_arguments_were_not_stored(statehouse):
     client, agent_id = statehouse, uuid4().hex
-    for name, row in json.loads(FILE.read_text())["rows"].items():
+    for name, row in json.loads(RECORDING_FILE.read_text())["rows"].items():
         client.put(agent_id, f"runs/old{name}", row if name else row | {"state": "running"})
     calls = []
     with record(agent_id, "old", client=client):
@@ -67,7 +67,7 @@ def test_resume_repeats_only_calls_whose_arguments_were_not_stored(statehouse):
 
 def test_fork(statehouse):
     client, agent_id = statehouse, uuid4().hex
-    for name, row in json.loads(FILE.read_text())["rows"].items():
+    for name, row in json.loads(RECORDING_FILE.read_text())["rows"].items():
         client.put(agent_id, f"runs/old{name}", row)
     calls = []
     with fork(Run.load(agent_id, "old", client), 7, f"{agent_id}-b", client=client):

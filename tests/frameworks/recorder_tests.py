@@ -133,7 +133,7 @@ def agent(request, provider):
     agent = request.param(provider.url)
     # An asynchronous client keeps its connections on one event loop.
     with asyncio.Runner() as runner:
-        # A runner keeps the context of its first run, which was outside any block.
+        # A runner reuses its first run's context, which predates any `record` or `replay` block.
         agent.run = lambda work: runner.run(work, context=copy_context())
         yield agent
 
@@ -343,7 +343,7 @@ def test_frameworks_accept_the_wrapped_client(application, provider, statehouse)
 
 
 def test_a_tool_is_not_called_again_for_another_context(statehouse):
-    """Frameworks hand tools an object with new ids each time."""
+    """Frameworks pass tools a context object whose ids differ on every run."""
     call_ids = []
 
     @langchain_core.tools.tool

@@ -18,7 +18,7 @@ from tests.frameworks import provider as fake
 from tests.frameworks.recorder_tests import KEY, Anthropic, Google, OpenAI, OpenAIResponses
 
 ERROR = {"code": 503, "message": "the model is busy"}
-ENDINGS = {
+STREAM_ERROR_EVENTS = {
     OpenAI: f"data: {json.dumps({'error': ERROR, 'choices': []})}\n\ndata: [DONE]\n\n",
     OpenAIResponses: f"event: error\ndata: {json.dumps({'type': 'error', 'error': ERROR})}\n\n",
     Anthropic: f"event: error\ndata: {json.dumps({'type': 'error', 'error': ERROR})}\n\n",
@@ -58,10 +58,10 @@ def provider():
         yield provider
 
 
-@pytest.mark.parametrize("kind", ENDINGS)
+@pytest.mark.parametrize("kind", STREAM_ERROR_EVENTS)
 def test_error_in_a_stream_is_replayed_and_then_retried(kind, provider, statehouse):
     agent = kind(provider.url)
-    provider.endings.append(ENDINGS[kind])
+    provider.endings.append(STREAM_ERROR_EVENTS[kind])
     errors = (openai.APIError, anthropic.APIError, genai.errors.APIError)
     with pytest.raises(errors, match="busy") as first, record("scout", "trip", client=statehouse):
         agent.stream("hello")
@@ -75,7 +75,7 @@ def test_error_in_a_stream_is_replayed_and_then_retried(kind, provider, statehou
 
 def test_stream_error_that_was_recorded_as_done_is_retried(provider, statehouse, monkeypatch):
     agent = OpenAI(provider.url)
-    provider.endings.append(ENDINGS[OpenAI])
+    provider.endings.append(STREAM_ERROR_EVENTS[OpenAI])
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr("statehouse.recorder.providers.error_text", lambda _: "")
         with pytest.raises(openai.APIError), record("scout", "trip", client=statehouse):

@@ -23,7 +23,7 @@ from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse import AsyncStatehouse
 from tests.frameworks import conversation_data as data
 
-NAME = "second try"
+FORK_NAME = "second try"
 
 
 @pytest.fixture
@@ -35,9 +35,9 @@ async def client(statehouse, url):
 def fork(statehouse, agent_id, step):
     """Fork after a step. Return the code, and a function that reads the fork's messages."""
     point = statehouse.conversation(agent_id).steps[step].resume
-    fork_id = point.agent_id(NAME)
+    fork_id = point.agent_id(FORK_NAME)
     statehouse.fork(agent_id, fork_id, at=point.commit_ts)
-    source = point.code(NAME)
+    source = point.code(FORK_NAME)
     mode = "exec" if "\n" in source else "eval"
     code = compile(source, "resume", mode, ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
     return code, lambda: [message.text for message in statehouse.conversation(fork_id).messages]
@@ -72,7 +72,7 @@ def test_langgraph_runs_the_next_node_again_even_if_the_fork_has_its_result(stat
     eval(code, {"graph": graph})
     assert messages() == ["question", "right"]
     assert [
-        item.text for item in graph.get_state(data.config(NAME)).values["messages"]
+        item.text for item in graph.get_state(data.config(FORK_NAME)).values["messages"]
     ] == messages()
 
 

@@ -19,7 +19,7 @@ from statehouse import EmbeddingError, InvalidRequestError, Statehouse
 from tests.helpers.embeddings import DIMS, EMBEDDER, bag_of_words
 
 INDEX = {"embed": bag_of_words, "dims": DIMS, "fields": ["text"]}
-ADA = ("ada", "memories")
+ADA_NAMESPACE = ("ada", "memories")
 TEXTS = {"pet": "has a dog", "allergy": "allergic to peanuts", "home": "lives in Lisbon"}
 
 
@@ -31,12 +31,12 @@ def client(url):
 
 def populate(store):
     for key, text in TEXTS.items():
-        store.put(ADA, key, {"text": text, "length": len(text)})
+        store.put(ADA_NAMESPACE, key, {"text": text, "length": len(text)})
     return store
 
 
 def search_keys(store, query, **options):
-    return [item.key for item in store.search(ADA, query=query, **options)]
+    return [item.key for item in store.search(ADA_NAMESPACE, query=query, **options)]
 
 
 def test_scores_equal_those_of_the_official_store(client):
@@ -48,13 +48,13 @@ def test_scores_equal_those_of_the_official_store(client):
         results = [store.search((), query="a puppy", **options) for store in (ours, official)]
         actual, expected = ({item.key: item.score for item in items} for items in results)
         assert actual == pytest.approx(expected, abs=1e-4)
-    assert ours.get(ADA, "pet").value == official.get(ADA, "pet").value
+    assert ours.get(ADA_NAMESPACE, "pet").value == official.get(ADA_NAMESPACE, "pet").value
 
 
 def test_without_an_index_matches_come_before_the_newest_items(client):
     store = populate(StatehouseStore(client))
 
-    items = store.search(ADA, query="Which dogs?")
+    items = store.search(ADA_NAMESPACE, query="Which dogs?")
     assert [(item.key, item.score is None) for item in items] == [
         ("pet", False),
         ("home", True),
@@ -65,8 +65,8 @@ def test_without_an_index_matches_come_before_the_newest_items(client):
 
 def test_items_without_vectors_are_found_by_words_until_a_backfill(client):
     old = populate(StatehouseStore(client))
-    old.put(ADA, "private", {"text": "secret"}, index=False)
-    before = old.get(ADA, "pet")
+    old.put(ADA_NAMESPACE, "private", {"text": "secret"}, index=False)
+    before = old.get(ADA_NAMESPACE, "pet")
     store = StatehouseStore(client, index=INDEX)
     assert (search_keys(store, "dog"), search_keys(store, "puppy")) == (["pet"], [])
 
@@ -75,11 +75,13 @@ def test_items_without_vectors_are_found_by_words_until_a_backfill(client):
     assert [step.scanned for step in progress] == [4]
     assert store.backfill_embeddings().embedded == 0
     assert search_keys(store, "puppy", limit=1) == ["pet"]
-    assert store.get(ADA, "pet").updated_at == before.updated_at
+    assert store.get(ADA_NAMESPACE, "pet").updated_at == before.updated_at
 
 
 def test_a_backfill_skips_an_item_whose_vectors_do_not_fit(client):
-    populate(StatehouseStore(client)).put(ADA, "long", {"notes": ["a"] * 100}, index=["notes[*]"])
+    populate(StatehouseStore(client)).put(
+        ADA_NAMESPACE, "long", {"notes": ["a"] * 100}, index=["notes[*]"]
+    )
     index = INDEX | {"embed": lambda texts: [[1.0] * 1536] * len(texts), "dims": 1536}
 
     result = StatehouseStore(client, index=index).backfill_embeddings()
@@ -88,16 +90,16 @@ def test_a_backfill_skips_an_item_whose_vectors_do_not_fit(client):
 
 def test_hybrid_mode_ranks_by_words_too(client):
     store = populate(StatehouseStore(client, index=INDEX | {"mode": "hybrid"}))
-    store.put(ADA, "database", {"text": "PostgreSQL"}, index=False)
+    store.put(ADA_NAMESPACE, "database", {"text": "PostgreSQL"}, index=False)
     assert search_keys(store, "postgres", limit=1) == ["database"]
 
 
 def test_a_renewed_ttl_keeps_the_vector_and_an_erasure_removes_it(client):
     store = StatehouseStore(client, index=INDEX, erase_on_delete=True)
-    store.put(ADA, "pet", {"text": "dog"}, ttl=60)
+    store.put(ADA_NAMESPACE, "pet", {"text": "dog"}, ttl=60)
     assert search_keys(store, "puppy", refresh_ttl=True) == search_keys(store, "puppy") == ["pet"]
 
-    store.delete(ADA, "pet")
+    store.delete(ADA_NAMESPACE, "pet")
     assert search_keys(store, "puppy") == []
     assert not any(version.embedding for version in versions_of(client, "memories/:pet"))
 
@@ -108,7 +110,7 @@ def versions_of(client, key):
 
 def test_large_items_are_found_by_meaning_and_filtered(client):
     store = populate(StatehouseStore(client, index=INDEX))
-    store.put(ADA, "large", {"text": "dog", "length": 0, "photo": "x" * 1_100_000})
+    store.put(ADA_NAMESPACE, "large", {"text": "dog", "length": 0, "photo": "x" * 1_100_000})
 
     assert search_keys(store, "puppy", limit=1) == ["large"]
     assert search_keys(store, "puppy", limit=1, filter={"length": 9}) == ["pet"]
@@ -117,7 +119,9 @@ def test_large_items_are_found_by_meaning_and_filtered(client):
 def test_a_wrong_dimension_writes_nothing(client):
     store = StatehouseStore(client, index=INDEX | {"dims": 3})
     with pytest.raises(EmbeddingError, match="dims=3"):
-        store.batch([PutOp(ADA, "a", {"n": 1}), PutOp(ADA, "b", {"text": "dog"})])
+        store.batch(
+            [PutOp(ADA_NAMESPACE, "a", {"n": 1}), PutOp(ADA_NAMESPACE, "b", {"text": "dog"})]
+        )
     assert client.list_agents() == []
     with pytest.raises(InvalidRequestError, match="cosine"):
         StatehouseStore(client, index=INDEX | {"distance_type": "l2"})
@@ -128,17 +132,17 @@ async def test_an_async_embedding_function(client):
         return bag_of_words(texts)
 
     async with StatehouseStore(client, index=INDEX | {"embed": embed}) as store:
-        await store.aput(ADA, "pet", {"text": "dog"})
-        assert [item.score for item in await store.asearch(ADA, query="puppy")] == [1.0]
+        await store.aput(ADA_NAMESPACE, "pet", {"text": "dog"})
+        assert [item.score for item in await store.asearch(ADA_NAMESPACE, query="puppy")] == [1.0]
 
 
 def test_langmem_tools(client):
     store = StatehouseStore(client, index={"embed": bag_of_words, "dims": DIMS})
-    manage = create_manage_memory_tool(ADA, store=store)
+    manage = create_manage_memory_tool(ADA_NAMESPACE, store=store)
     for text in ("a dog sleeps here", "allergic to peanuts and more"):
         manage.invoke({"content": text})
 
-    result = create_search_memory_tool(ADA, store=store).invoke(
+    result = create_search_memory_tool(ADA_NAMESPACE, store=store).invoke(
         {"query": "a puppy sleeps", "limit": 1}
     )
     assert "a dog sleeps here" in result
@@ -149,7 +153,7 @@ def test_a_hit_of_the_store_is_a_recorded_read_of_its_step(client):
         answer: str
 
     def answer(state):
-        return {"answer": store.search(ADA, query="puppy", limit=1)[0].value["text"]}
+        return {"answer": store.search(ADA_NAMESPACE, query="puppy", limit=1)[0].value["text"]}
 
     store = populate(StatehouseStore(client, index=INDEX))
     builder = StateGraph(State).add_node(answer).add_edge(START, "answer")

@@ -58,7 +58,7 @@ class Site:
     url: HttpUrl
 
 
-CALLING = AIMessage("", tool_calls=[{"name": "look", "args": {}, "id": "1"}])
+TOOL_CALL_MESSAGE = AIMessage("", tool_calls=[{"name": "look", "args": {}, "id": "1"}])
 
 
 @pytest.mark.parametrize(
@@ -72,8 +72,8 @@ CALLING = AIMessage("", tool_calls=[{"name": "look", "args": {}, "id": "1"}])
         (RootModel[set[int]]({1, 2}), RootModel[set[int]]),
         (Site("https://example.com"), Site),
         (HttpUrl("https://example.com"), HttpUrl),
-        ([HumanMessage("hi"), CALLING], list[AnyMessage]),
-        (Page[AnyMessage](item=CALLING), Page[AnyMessage]),
+        ([HumanMessage("hi"), TOOL_CALL_MESSAGE], list[AnyMessage]),
+        (Page[AnyMessage](item=TOOL_CALL_MESSAGE), Page[AnyMessage]),
     ],
 )
 def test_round_trip(value, hint):
@@ -102,7 +102,7 @@ def test_fields_are_stored_by_name_and_read_by_name_or_alias():
         (Page[float](item=math.nan), "$.item", "not JSON"),
         (Page[Any](item=[math.inf]), "$.item[0]", "not JSON"),
         (Page[bytes](item=b"\xff"), "$", "utf-8"),
-        (Page[BaseMessage](item=CALLING), "$.item", "only the fields of BaseMessage"),
+        (Page[BaseMessage](item=TOOL_CALL_MESSAGE), "$.item", "only the fields of BaseMessage"),
     ],
 )
 def test_what_pydantic_would_lose_is_rejected(value, path, message):

@@ -13,7 +13,7 @@ from statehouse._async.client import AsyncAsOf, AsyncStatehouse
 from statehouse._async.subscription import AsyncSubscription
 
 CALL_TIMEOUT_S = 120
-HANDLES = (AsyncAsOf, AsyncSubscription)
+WRAPPED_TYPES = (AsyncAsOf, AsyncSubscription)
 _EXHAUSTED = object()
 
 
@@ -109,7 +109,7 @@ def _blocking(member, wait):
         arguments = [getattr(argument, "_inner", argument) for argument in arguments]
         if inspect.iscoroutinefunction(member):
             result = wait(member(*arguments, **options))
-            return _Handle(result, wait) if isinstance(result, HANDLES) else result
+            return _Handle(result, wait) if isinstance(result, WRAPPED_TYPES) else result
 
         async def invoke():
             return member(*arguments, **options)

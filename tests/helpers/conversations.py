@@ -11,7 +11,7 @@ from pathlib import Path
 
 RECORDING = Path(__file__).resolve().parents[1] / "data" / "conversations.jsonl.xz"
 
-REFUND = """\
+REFUND_OUTLINE = """\
 run interrupted scripted 10+5
 input> user: parcel is lost
 model> assistant: calls refund({"amount": 80})
@@ -26,13 +26,13 @@ run completed
 update_state> removed user: parcel is lost
 update_state> edited assistant: refund sent
 """
-CHAT = "".join(
+CHAT_OUTLINE = "".join(
     f"run completed\ninput> user: question {turn}\nreply> assistant: answer to question {turn}\n"
     for turn in range(12)
 )
 OUTLINES = {
-    **dict.fromkeys(("refund-list", "refund-delta", "refund-transcript"), REFUND),
-    **dict.fromkeys(("chat-list", "chat-delta", "chat-transcript"), CHAT),
+    **dict.fromkeys(("refund-list", "refund-delta", "refund-transcript"), REFUND_OUTLINE),
+    **dict.fromkeys(("chat-list", "chat-delta", "chat-transcript"), CHAT_OUTLINE),
     "encrypted": "run completed\ninput> unknown: <encrypted>\nreply> unknown: <encrypted>",
     "exit": """\
 run completed
@@ -106,7 +106,7 @@ def save_recording(client):
 
 
 def load_recording(client, *agents):
-    """Repeat the recorded commits that wrote to these agents, or all of them."""
+    """Apply the recorded commits of these agents, or of all agents if none is given."""
     with lzma.open(RECORDING, "rt", encoding="utf-8") as file:
         commits = [json.loads(line) for line in file]
     for metadata, operations in commits:

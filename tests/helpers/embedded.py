@@ -18,7 +18,7 @@ _PRELUDE = "import os, sys\nfrom statehouse import *\nclient = Statehouse(sys.ar
 
 
 class SharedDirectory:
-    """Takes the place of the shared cluster in tests that only connect to it."""
+    """An embedded data directory with the client interface of the shared test cluster."""
 
     def __init__(self, path: Path) -> None:
         self.endpoints = str(path)

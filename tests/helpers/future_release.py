@@ -29,8 +29,8 @@ def _patch_engine() -> None:
     class Commits(commits.Commits):
         def begin_entry(self, body: EntryBody, level: int) -> int:
             if level >= LEVEL:
-                whole_us = -(-body.committed_at_us // 1000) * 1000
-                body = msgspec.structs.replace(body, committed_at_us=whole_us)
+                rounded_us = -(-body.committed_at_us // 1000) * 1000
+                body = msgspec.structs.replace(body, committed_at_us=rounded_us)
             return super().begin_entry(body, level)
 
     validation._ACTIONS |= {WRITE_TWICE}  # type: ignore[misc]  # as above

@@ -2,11 +2,11 @@
 
 import ctypes
 
-_FIELDS = "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost"
+_MALLINFO_FIELDS = "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost"
 
 
 class _Mallinfo(ctypes.Structure):
-    _fields_ = tuple((name, ctypes.c_size_t) for name in _FIELDS.split())
+    _fields_ = tuple((name, ctypes.c_size_t) for name in _MALLINFO_FIELDS.split())
 
 
 def allocated_bytes():

@@ -17,7 +17,7 @@ from tests.helpers.waiting import eventually
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/operations.md"
 
-# Start each node in the background and wait until it is up, as a reader would.
+# Start each node in the background and wait until it is up, as an operator would.
 START_WRAPPER = """
 statehoused() {
   case $1 in restore|recover) command statehoused "$@"; return;; esac
@@ -31,7 +31,7 @@ statehoused() {
 }
 """
 
-SETTINGS = """
+CONFIG_TEMPLATE = """
 name = "{name}"
 listen = "{listen}"
 data_dir = "{data}"
@@ -98,7 +98,7 @@ class Machines:
         """Write a host's /etc/statehouse.toml."""
         node = self.nodes[number - 1]
         self.replacements["/var/lib/statehouse/data"] = str(self.directory / data)
-        text = SETTINGS.format(name=f"n{number}", listen=node.client_address, data=data)
+        text = CONFIG_TEMPLATE.format(name=f"n{number}", listen=node.client_address, data=data)
         if joins:
             text += f'join = true\npeer_listen = "{node.peer_address}"'
         else:
@@ -111,14 +111,16 @@ class Machines:
     def pids(self):
         """Return the processes that are still running, in start order."""
         all_pids = [int(pid) for pid in (self.directory / "pids").read_text().split()]
-        return [pid for pid in all_pids if self._runs(pid)]
+        return [pid for pid in all_pids if self._is_running(pid)]
 
     def kill(self, *pids):
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
-            eventually(lambda pid=pid: not self._runs(pid), description=f"process {pid} to exit")
+            eventually(
+                lambda pid=pid: not self._is_running(pid), description=f"process {pid} to exit"
+            )
 
-    def _runs(self, pid):
+    def _is_running(self, pid):
         """Return whether any thread of the process is left, still holding ports and locks.
 
         The working directory is compared because the PID may have been reused.

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 SHELL_TIMEOUT_S = 240
-SHELL = ("bash", "sh", "shell")
+SHELL_LANGUAGES = ("bash", "sh", "shell")
 SKIP_MARKER = re.compile(r"<!--\s*not run:\s*(?P<reason>\S.*?)\s*-->")
 FILE_MARKER = re.compile(r"<!--\s*file:\s*(?P<name>[\w.-]+)\s*-->")
 FENCE = re.compile(r"^(?P<indent>\s*)```(?P<language>[a-zA-Z0-9_+-]*)\s*$")
@@ -41,7 +41,7 @@ class Snippet:
 
     @property
     def runs(self) -> bool:
-        return self.language in ("python", "console", *SHELL)
+        return self.language in ("python", "console", *SHELL_LANGUAGES)
 
 
 def snippets(page: str, text: str) -> list[Snippet]:

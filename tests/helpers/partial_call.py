@@ -16,7 +16,7 @@ class PartialCall:
         host, _, port = address.rpartition(":")
         self._socket = socket.create_connection((host, int(port)), timeout=5)
         self._windows = {0: 65535, 1: 65535}
-        self._initial = 65535
+        self._initial_window_bytes = 65535
         self._buffer = b""
         self.sent_bytes = 0
         headers = {
@@ -67,21 +67,21 @@ class PartialCall:
         self._socket.close()
 
     def _read(self) -> None:
-        header = self._take(9)
+        header = self._read_exactly(9)
         size, kind, flags, stream = int.from_bytes(header[:3]), *struct.unpack(">BBI", header[3:])
-        payload = self._take(size)
+        payload = self._read_exactly(size)
         if kind == _SETTINGS and not flags & _ACK:
             for name, value in struct.iter_unpack(">HI", payload):
                 if name == _INITIAL_WINDOW:
-                    self._windows[1] += value - self._initial
-                    self._initial = value
+                    self._windows[1] += value - self._initial_window_bytes
+                    self._initial_window_bytes = value
             self._socket.sendall(_frame(_SETTINGS, _ACK, 0, b""))
         elif kind == _PING and not flags & _ACK:
             self._socket.sendall(_frame(_PING, _ACK, 0, payload))
         elif kind == _WINDOW_UPDATE:
             self._windows[stream] += int.from_bytes(payload)
 
-    def _take(self, size: int) -> bytes:
+    def _read_exactly(self, size: int) -> bytes:
         while len(self._buffer) < size:
             data = self._socket.recv(65536)
             if not data:

@@ -33,7 +33,7 @@ def seeds_of(name: str, *, fresh: int = 1) -> list[int]:
 
 
 def configure_hypothesis() -> None:
-    """Makes the examples that Hypothesis generates depend on the test and TEST_SEED alone."""
+    """Makes Hypothesis deterministic for a given test and TEST_SEED."""
     seed = core.global_force_seed = fresh_seed()
     # No deadline: how long one example takes depends on the machine more than on the code.
     settings.register_profile("suite", deadline=None, derandomize=seed is None, database=None)

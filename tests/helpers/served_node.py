@@ -41,11 +41,11 @@ CLIENT = b"client-of-a-test"
 def run(scenario, *arguments):
     """Run an async scenario with a timeout."""
 
-    async def bounded():
+    async def run_with_timeout():
         async with asyncio.timeout(200):
             await scenario(*arguments)
 
-    asyncio.run(bounded())
+    asyncio.run(run_with_timeout())
 
 
 class CallError(Exception):

@@ -11,7 +11,7 @@ from tests.helpers.waiting import eventually
 WAIT_S = 120
 # The daemon's entry point. Only the wall clock is shifted; durations are unaffected.
 # Retention would otherwise start its first pass after five seconds.
-_SHIFTED = """
+_SHIFTED_DAEMON_SCRIPT = """
 import runpy, sys, time
 offset_ns, real_time_ns = int(sys.argv.pop(1)) * 10**9, time.time_ns
 time.time_ns = lambda: real_time_ns() + offset_ns
@@ -82,7 +82,7 @@ class ShiftedNode:
     def _command(self, *arguments):
         settings = "--name", "n1", "--listen", self.url, "--data", self.data, *self.flags
         arguments = self.clock_offset_s, *arguments, *settings, "--disk-reserve-mib", 64
-        return [sys.executable, "-P", "-c", _SHIFTED, *map(str, arguments)]
+        return [sys.executable, "-P", "-c", _SHIFTED_DAEMON_SCRIPT, *map(str, arguments)]
 
     def _run(self, command, settings):
         result = subprocess.run(

@@ -3,7 +3,7 @@
 from statehouse.testing import processes
 from statehouse.testing.node import Node
 
-_DAEMON = """
+_SLOW_DISK_DAEMON_SCRIPT = """
 import sys, time
 from pathlib import Path
 from statehouse_cluster.disk.files import RealFiles
@@ -27,7 +27,9 @@ main()
 def install(monkeypatch) -> None:
     """Make nodes that start from now on obey `set_disk`."""
     python, *_, option, reserve = processes.DAEMON
-    monkeypatch.setattr(processes, "DAEMON", (python, "-P", "-c", _DAEMON, option, reserve))
+    monkeypatch.setattr(
+        processes, "DAEMON", (python, "-P", "-c", _SLOW_DISK_DAEMON_SCRIPT, option, reserve)
+    )
 
 
 def set_disk(node: Node, state: str) -> None:

@@ -28,10 +28,19 @@ def small_disk_node(tmp_path, *, mib, daemon=DAEMON):
     disk = tmp_path / "disk"
     disk.mkdir()
     script = f'mount -t tmpfs -o size={mib}m tmpfs "$0" && exec "$@"'
-    isolated = ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", script, str(disk)]
-    if subprocess.run([*isolated, "true"], capture_output=True).returncode != 0:
+    unshare_command = [
+        "unshare",
+        "--user",
+        "--map-root-user",
+        "--mount",
+        "sh",
+        "-c",
+        script,
+        str(disk),
+    ]
+    if subprocess.run([*unshare_command, "true"], capture_output=True).returncode != 0:
         skip_if("unprivileged mount namespaces are not available")
-    command = [*isolated, *daemon, "--listen", "127.0.0.1:0", "--data", str(disk / "node")]
+    command = [*unshare_command, *daemon, "--listen", "127.0.0.1:0", "--data", str(disk / "node")]
     command += ["--disk-reserve-mib", "64"]
     with running(command, tmp_path / "log") as (process, address):
         yield address, Path(f"/proc/{process.pid}/root{disk}")

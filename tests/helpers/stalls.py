@@ -16,23 +16,23 @@ T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.05
 STALL_S = 0.5
-"""Half the minimum election timeout, because the real stall may be longer than the measured one."""
+"""The stall threshold: half the minimum election timeout, because polling underestimates stalls."""
 
 
 class StallDetector:
-    """Context manager that monitors this process, a directory's disk and some busy processes."""
+    """Context manager that detects stalls of this process, a disk or the given processes."""
 
     def __init__(self, directory: Path, pids: Iterable[int] = ()) -> None:
         self._directory = directory
         self._pids = tuple(pids)
-        self._longest_s = 0.0
+        self._longest_stall_s = 0.0
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="stall-detector")
 
     @property
     def stalled(self) -> bool:
         """Whether a stall was long enough to cause an election."""
-        return self._longest_s > STALL_S
+        return self._longest_stall_s > STALL_S
 
     def _watch(self) -> None:
         timeslices: dict[int, int] = {}
@@ -48,7 +48,7 @@ class StallDetector:
                     if (count := _timeslices(pid)) != timeslices.get(pid):
                         timeslices[pid], scheduled_at_s[pid] = count, now_s
                 longest_s = now_s - min([before_s, *scheduled_at_s.values()])
-                self._longest_s, before_s = max(self._longest_s, longest_s), now_s
+                self._longest_stall_s, before_s = max(self._longest_stall_s, longest_s), now_s
 
     def __enter__(self) -> Self:
         self._thread.start()

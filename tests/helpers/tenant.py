@@ -52,7 +52,7 @@ def acquire(namespace, name):
 
 
 def rejection(error):
-    """The limit that an RpcError names, or else its reason, or else its gRPC code."""
+    """Return an RpcError's exceeded limit, falling back to its reason and then its gRPC code."""
     encoded = dict(error.trailing_metadata() or ()).get("statehouse-error-bin")
     if encoded is None:
         return error.code().name

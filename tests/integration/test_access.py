@@ -90,7 +90,7 @@ def test_short_range_reads_count_against_quotas(secure, quota, maximum):
 
 
 def test_a_long_read_succeeds_when_the_read_quota_is_exhausted(secure):
-    """A retry must not spend the only token on the exchange, leaving none for the stream."""
+    """A retry must not spend the quota on the Exchange RPC before it opens the streaming RPC."""
     count = limits.CHUNK_ROWS_MAX + 1
     with secure.client() as admin:
         with admin.begin_transaction() as tx:
@@ -307,14 +307,14 @@ def test_quota_throttles_only_its_user(secure):
             # The burst allows two commits, and a third overdraws the budget.
             assert sum(commit_latencies_s(throttled, 5)) > 0.9
 
-            def overload():
+            def overloaded_error():
                 try:
                     short_timeout.put("bill-9", "k", 9)
                 except StatehouseError as error:
                     cause = getattr(error, "cause", None)
                     return cause if isinstance(cause, OverloadedError) else None
 
-            error = eventually(overload)
+            error = eventually(overloaded_error)
             assert (error.quota, error.maximum) == ("commits_per_s", 2)
             assert 0 < error.retry_after_s <= 0.6
 
@@ -340,13 +340,13 @@ def test_concurrent_user_creation_does_not_revoke_tokens(secure, monkeypatch):
     with secure.client() as admin, secure.client() as other:
         begin = other.auth._transaction
 
-        def begin_late(*fields):
+        def begin_after_concurrent_creation(*fields):
             if all(user.name != "twin" for user in admin.auth.describe().users):
                 admin.auth.set_user("twin", ["reader"])
                 admin.auth.create_token("twin")
             return begin(*fields)
 
-        monkeypatch.setattr(other.auth, "_transaction", begin_late)
+        monkeypatch.setattr(other.auth, "_transaction", begin_after_concurrent_creation)
         other.auth.set_user("twin", ["writer"])
         (twin,) = (user for user in admin.auth.describe().users if user.name == "twin")
         assert (twin.roles, len(twin.tokens)) == (("writer",), 1)

@@ -76,8 +76,8 @@ def test_each_task_gets_its_own_responses(cluster: LocalCluster, agent_id: str) 
             return commit_timestamps
 
         commit_timestamps = await asyncio.gather(*[work(number) for number in range(256)])
-        committed = [at for timestamps in commit_timestamps for at in timestamps]
-        assert len(set(committed)) == 256 * 5
+        all_timestamps = [at for timestamps in commit_timestamps for at in timestamps]
+        assert len(set(all_timestamps)) == 256 * 5
 
     run_scenario(cluster, scenario)
 

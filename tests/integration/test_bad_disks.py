@@ -28,15 +28,15 @@ def test_member_with_corrupt_files_refuses_to_start(fresh_cluster, agent_id):
         cluster.stop_node(3)
         for pattern in ("journal/*", "state/current.json", "state/*/MANIFEST-*", "identity.json"):
             log_offset = len(member.log.read_text())
-            victim, content = flip_a_byte(member.data, pattern)
+            corrupted_file, content = flip_a_byte(member.data, pattern)
             cluster.spawn(3)
             eventually(
                 lambda: member.pid() is None, timeout_s=WAIT_S, description=f"exit on {pattern}"
             )
             message = member.log.read_text()[log_offset:].partition("statehoused: ")[2]
-            assert str(victim) in message or str(victim.parent) in message
+            assert str(corrupted_file) in message or str(corrupted_file.parent) in message
             assert "remove this member" in message or "Replace this member" in message
-            assert victim.read_bytes() == content, "the corruption was silently repaired"
+            assert corrupted_file.read_bytes() == content, "the corruption was silently repaired"
             flip_a_byte(member.data, pattern)
         assert {r.key: r.value for r in client.scan_prefix(agent_id, "")} == values
         client.transact(lambda tx: tx.write(agent_id, "after", 1))
@@ -76,11 +76,11 @@ def write_values(client, agent_id):
 
 def flip_a_byte(data, pattern):
     """Flip the middle byte of the largest matching file; return its path and new content."""
-    victim = max(data.glob(pattern), key=lambda path: path.stat().st_size)
-    content = bytearray(victim.read_bytes())
+    corrupted_file = max(data.glob(pattern), key=lambda path: path.stat().st_size)
+    content = bytearray(corrupted_file.read_bytes())
     content[len(content) // 2] ^= 0xFF
-    victim.write_bytes(content)
-    return victim, content
+    corrupted_file.write_bytes(content)
+    return corrupted_file, content
 
 
 def test_full_disk_rejects_writes_serves_reads_and_recovers(tmp_path, agent_id):

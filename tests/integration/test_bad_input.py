@@ -40,7 +40,7 @@ from tests.helpers.waiting import eventually
 
 WAIT_S = 30
 MIB = 1024 * 1024
-CODE = grpc.StatusCode
+STATUS_CODE = grpc.StatusCode
 
 
 @pytest.fixture
@@ -107,7 +107,7 @@ def call_leader(cluster, service, name, /, **fields):
     def attempt():
         response = call(leader_of(cluster), service, name, **fields)
         if isinstance(response, grpc.RpcError):
-            assert response.code() is not CODE.UNAVAILABLE
+            assert response.code() is not STATUS_CODE.UNAVAILABLE
             assert reason_of(response) != "REASON_NOT_LEADER"
         return [response]
 
@@ -266,7 +266,7 @@ def test_invalid_raw_commit_is_rejected_with_a_reason(
         operations=[{name: fields[name] for name in names}],
         preconditions=fields.get("conditions", []),
     )
-    assert error.code() is CODE.INVALID_ARGUMENT
+    assert error.code() is STATUS_CODE.INVALID_ARGUMENT
     assert reason_of(error) in ("REASON_INVALID_ARGUMENT", "REASON_TOO_LARGE")
     assert error.details()
     assert stored_nothing(client, agent_id)
@@ -289,17 +289,17 @@ def test_retried_commit_returns_the_original_response(stays_healthy, cluster, cl
 def test_malformed_message_is_rejected_by_every_method(stays_healthy, cluster, service):
     for name in methods(service):
         error = send(leader_of(cluster), service, name, b"\xff\xff\xff\xff")
-        assert error.code() is CODE.INVALID_ARGUMENT, name
+        assert error.code() is STATUS_CODE.INVALID_ARGUMENT, name
 
 
 def test_oversized_messages_and_unknown_methods_are_rejected(stays_healthy, cluster):
     error = send(leader_of(cluster), STATE_SERVICE, "Commit", b"\0" * (5 * MIB))
-    assert error.code() is CODE.RESOURCE_EXHAUSTED
+    assert error.code() is STATUS_CODE.RESOURCE_EXHAUSTED
     with grpc.insecure_channel(leader_of(cluster)) as channel:
         unknown = channel.unary_unary("/statehouse.v2.StateService/Guess")
         with pytest.raises(grpc.RpcError) as raised:
             unknown(b"", timeout=WAIT_S)
-    assert raised.value.code() is CODE.UNIMPLEMENTED
+    assert raised.value.code() is STATUS_CODE.UNIMPLEMENTED
 
 
 # -- The v1 protocol, on a leader and on a follower
@@ -319,14 +319,14 @@ def test_v1_distinguishes_unknown_expired_and_finished_transactions(
         return call(v1_address, V1_SERVICE, name, **fields)
 
     unknown = v1("Commit", txn_id="unknown")
-    assert unknown.code() is CODE.NOT_FOUND
+    assert unknown.code() is STATUS_CODE.NOT_FOUND
     assert "not found" in unknown.details()
     expired_txn_id = v1("BeginTransaction", timeout_ms=0).txn_id
     expired = v1("Write", txn_id=expired_txn_id, agent_id=agent_id, key="k", value={})
-    assert expired.code() is CODE.DEADLINE_EXCEEDED
+    assert expired.code() is STATUS_CODE.DEADLINE_EXCEEDED
     assert "expired" in expired.details()
     huge_timeout = v1("BeginTransaction", timeout_ms=2**63)
-    assert huge_timeout.code() is CODE.INVALID_ARGUMENT
+    assert huge_timeout.code() is STATUS_CODE.INVALID_ARGUMENT
     assert "staged_time_ms_max" in huge_timeout.details()
     assert stored_nothing(client, agent_id)
 
@@ -335,7 +335,7 @@ def test_v1_distinguishes_unknown_expired_and_finished_transactions(
     first = v1("Commit", txn_id=txn_id)
     assert v1("Commit", txn_id=txn_id) == first
     late = v1("Write", txn_id=txn_id, agent_id=agent_id, key="k", value={})
-    assert late.code() is CODE.FAILED_PRECONDITION
+    assert late.code() is STATUS_CODE.FAILED_PRECONDITION
     assert [event.commit_ts for event in client.replay(agent_id)] == [first.commit_ts]
 
 
@@ -354,7 +354,7 @@ def test_invalid_v1_write_is_rejected(stays_healthy, v1_address, client, agent_i
     txn_id = call(v1_address, V1_SERVICE, "BeginTransaction").txn_id
     fields = {"agent_id": agent_id, "key": "k", "value": {}, **fields}
     error = call(v1_address, V1_SERVICE, "Write", txn_id=txn_id, **fields)
-    assert error.code() is CODE.INVALID_ARGUMENT
+    assert error.code() is STATUS_CODE.INVALID_ARGUMENT
     assert error.details().startswith("Write failed: ")
     call(v1_address, V1_SERVICE, "Abort", txn_id=txn_id)
     assert stored_nothing(client, agent_id)

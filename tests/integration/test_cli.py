@@ -157,19 +157,19 @@ def test_add_member_transfer_leadership_and_remove_member(fresh_cluster, agent_i
     assert joined.returncode == 0, joined.stderr
     assert joined.stdout == "n4 is now a voting member\n"
 
-    def links() -> list[bool]:
+    def connected_flags() -> list[bool]:
         members = json.loads(ctl.output("cluster", "members", "-o", "json"))
         return [member["connected"] for member in members]
 
     # Leadership is transferred only to a connected member, and a new member reconnects first.
-    eventually(lambda: links() == [True] * 4, description="all members connected")
+    eventually(lambda: connected_flags() == [True] * 4, description="all members connected")
 
-    def transferred() -> str:
+    def transfer_leadership() -> str:
         result = ctl("cluster", "transfer-leader", "n4", "-o", "json")
         assert result.returncode == 0, result.stderr
         return json.loads(result.stdout)["leader_name"]
 
-    assert eventually(transferred) == "n4"
+    assert eventually(transfer_leadership) == "n4"
     client = Statehouse(url=cluster.node(4).client_address)
     with client:
         assert client.get_state(agent_id, "k").value == "kept"

@@ -204,7 +204,7 @@ def test_merge_asks_to_resolve_conflicts(browser, client, clerk):
     path = f"/merge?source={quote(fork, safe='')}&target={clerk}"
     origin = {"origin": browser.base}
 
-    def chosen(page):
+    def form_choosing_source(page):
         (choice,) = re.findall('name="choose policy" value="(source[^"]*)"', page)
         return form(reason="x", **{"choose policy": choice})
 
@@ -213,11 +213,11 @@ def test_merge_asks_to_resolve_conflicts(browser, client, clerk):
     assert "choose a value for policy" in browser.get(path, form(reason="x"), **origin).text
 
     client.put(clerk, "policy", {"limit": 3})
-    rejected = browser.get(path, chosen(first), **origin)
+    rejected = browser.get(path, form_choosing_source(first), **origin)
     assert (rejected.status, "policy has changed since" in rejected.text) == (409, True)
     assert client.get(clerk, "policy") == {"limit": 3}
 
-    assert browser.get(path, chosen(rejected.text), **origin).status == 303
+    assert browser.get(path, form_choosing_source(rejected.text), **origin).status == 303
     assert client.get(clerk, "policy") == {"limit": 1}
 
 

@@ -11,7 +11,7 @@ from statehouse.testing import Server
 
 from tests.helpers.console import Browser, running_console
 
-SYSTEM = "Be brief. " * 600 + "Never refund <script>"
+SYSTEM_PROMPT = "Be brief. " * 600 + "Never refund <script>"
 TOOLS = [{"type": "function", "function": {"name": "pay", "description": "Pay an amount."}}]
 ANSWER = {"role": "assistant", "tool_calls": [{"function": {"name": "pay", "arguments": "[800]"}}]}
 
@@ -22,8 +22,8 @@ def node():
         yield client, Browser(address)
 
 
-def converse(recorder, *questions):
-    messages = [{"role": "system", "content": SYSTEM}]
+def record_conversation(recorder, *questions):
+    messages = [{"role": "system", "content": SYSTEM_PROMPT}]
     for question in questions:
         messages = [*messages, {"role": "user", "content": question}]
         body = {"model": "m", "messages": messages, "tools": TOOLS}
@@ -37,13 +37,13 @@ def test_call_page_has_the_whole_prompt_until_a_part_is_erased(node):
     client, browser = node
     questions = "first question", "long " * 300_000, "third question"
     with record("desk", "one/1", client=client) as recorder:
-        converse(recorder, *questions)
+        record_conversation(recorder, *questions)
     run_page = browser.get("/run?run=one/1").text
     assert "[calls pay]" in run_page
     address = unescape(re.findall(r'href="(/call[^"]*)"', run_page)[-1])
     page = browser.get(address).text
     assert "Never refund <script>" not in page
-    for text in (SYSTEM, *questions, "Pay an amount.", "pay([800])"):
+    for text in (SYSTEM_PROMPT, *questions, "Pay an amount.", "pay([800])"):
         assert text in unescape(page)
     client.erase("desk", key="runs/one%2F1/requests/000001", timeout=0)
     page = browser.get(address).text
@@ -73,14 +73,14 @@ def test_malformed_rows_do_not_break_the_call_page(node, row):
 def test_a_run_and_its_fork_have_their_own_calls_and_duration(node, monkeypatch):
     client, browser = node
     with record("scout", "two", client=client) as recorder:
-        converse(recorder, "Rome", "Oslo")
+        record_conversation(recorder, "Rome", "Oslo")
     heading = re.compile(r"<h1>.*?</div>", re.S)
     before = heading.search(browser.get("/run?run=two").text)[0]
     clock = recording.wall_clock
     for module in (recording, sessions):
         monkeypatch.setattr(module, "wall_clock", lambda: clock() + timedelta(hours=5))
     with fork(Run.load("scout", "two", client), 2, "scout-b", client=client) as recorder:
-        converse(recorder, "Rome", "Bern")
+        record_conversation(recorder, "Rome", "Bern")
     original, forked = (browser.get(f"/run?run=two{query}").text for query in ("", "&id=scout-b"))
     assert heading.search(original)[0] == before
     assert "id=scout-b" in original

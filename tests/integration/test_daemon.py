@@ -111,7 +111,7 @@ def write(call, sequence, value=b"1"):
     )
 
 
-def on_loopback(tmp_path):
+def loopback_flags(tmp_path):
     return ["--listen", "127.0.0.1:0", "--data", str(tmp_path / "data")]
 
 
@@ -134,7 +134,7 @@ def startup_error(*arguments, env=None, code=1):
 @pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])
 def test_acknowledged_writes_survive_a_graceful_stop(tmp_path, stop_signal):
     for round_number in (1, 2):
-        with daemon(*on_loopback(tmp_path)) as node, connect(node.address) as (channel, call):
+        with daemon(*loopback_flags(tmp_path)) as node, connect(node.address) as (channel, call):
             wait_until_serving(channel)
             assert write(call, round_number).versions == [round_number]
             assert node.stop(stop_signal) == 0
@@ -143,7 +143,7 @@ def test_acknowledged_writes_survive_a_graceful_stop(tmp_path, stop_signal):
 
 def test_acknowledged_writes_survive_sigkill(tmp_path):
     for round_number in (1, 2, 3):
-        with daemon(*on_loopback(tmp_path)) as node, connect(node.address) as (channel, call):
+        with daemon(*loopback_flags(tmp_path)) as node, connect(node.address) as (channel, call):
             wait_until_serving(channel)
             response = write(call, round_number)
             assert (response.commit_ts, response.versions) == (round_number, [round_number])
@@ -151,7 +151,7 @@ def test_acknowledged_writes_survive_sigkill(tmp_path):
 
 
 def test_health_probes_and_prometheus_metrics(tmp_path):
-    options = (*on_loopback(tmp_path), "--http-listen", "127.0.0.1:0")
+    options = (*loopback_flags(tmp_path), "--http-listen", "127.0.0.1:0")
     with daemon(*options) as node, connect(node.address) as (channel, call):
         wait_until_serving(channel)
         write(call, 1)
@@ -173,7 +173,7 @@ def test_health_probes_and_prometheus_metrics(tmp_path):
 
 def test_stop_under_write_load_loses_nothing(tmp_path):
     acknowledged = []
-    with daemon(*on_loopback(tmp_path)) as node, connect(node.address) as (channel, call):
+    with daemon(*loopback_flags(tmp_path)) as node, connect(node.address) as (channel, call):
         wait_until_serving(channel)
 
         def keep_writing():
@@ -188,7 +188,7 @@ def test_stop_under_write_load_loses_nothing(tmp_path):
         assert node.stop() == 0
         writer.join(WAIT_S)
         assert not writer.is_alive()
-    with daemon(*on_loopback(tmp_path)) as node, connect(node.address) as (channel, call):
+    with daemon(*loopback_flags(tmp_path)) as node, connect(node.address) as (channel, call):
         wait_until_serving(channel)
         pages = call(STATE_SERVICE, "Replay")
         stored = {event.commit_ts for page in pages for event in page.events}
@@ -214,7 +214,7 @@ def test_in_memory_node_leaves_no_files(tmp_path):
 
 def test_in_memory_mode_is_disabled_by_zero(tmp_path):
     env = {"STATEHOUSE_USE_MEMORY": "0"}
-    with daemon(*on_loopback(tmp_path), env=env) as node, connect(node.address) as (channel, _):
+    with daemon(*loopback_flags(tmp_path), env=env) as node, connect(node.address) as (channel, _):
         wait_until_serving(channel)
         assert node.stop() == 0
     assert (tmp_path / "data" / "identity.json").exists()
@@ -238,7 +238,7 @@ def test_node_keeps_files_private_and_raises_its_file_descriptor_limit(tmp_path)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (256, hard))
     try:
-        node = Daemon(*on_loopback(tmp_path))
+        node = Daemon(*loopback_flags(tmp_path))
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     with contextlib.ExitStack() as stack:
@@ -260,28 +260,28 @@ def test_node_keeps_files_private_and_raises_its_file_descriptor_limit(tmp_path)
 def test_peer_port_in_use_is_a_startup_error(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
-        output = startup_error(*on_loopback(tmp_path), "--peer-listen", address, code=75)
+        output = startup_error(*loopback_flags(tmp_path), "--peer-listen", address, code=75)
     assert address in output
 
 
 def test_data_directory_in_use_is_a_startup_error(tmp_path):
-    with daemon(*on_loopback(tmp_path)) as node:
+    with daemon(*loopback_flags(tmp_path)) as node:
         node.wait_for_output("now=serving")
-        output = startup_error(*on_loopback(tmp_path), code=75)
+        output = startup_error(*loopback_flags(tmp_path), code=75)
         assert f"in use by process {node.process.pid}" in output
         assert node.stop() == 0
 
 
 def test_data_directory_of_another_node_is_rejected(tmp_path):
-    with daemon(*on_loopback(tmp_path)) as node:
+    with daemon(*loopback_flags(tmp_path)) as node:
         node.wait_for_output("now=serving")
         node.stop()
-    assert "belongs to node 'n1'" in startup_error(*on_loopback(tmp_path), "--name", "n2")
+    assert "belongs to node 'n1'" in startup_error(*loopback_flags(tmp_path), "--name", "n2")
 
 
 @pytest.mark.parametrize("corrupted", ["identity.json", "journal", "state"])
 def test_corrupt_file_is_named_in_the_startup_error(tmp_path, corrupted):
-    with daemon(*on_loopback(tmp_path)) as node, connect(node.address) as (channel, call):
+    with daemon(*loopback_flags(tmp_path)) as node, connect(node.address) as (channel, call):
         wait_until_serving(channel)
         for sequence in range(1, 20):
             write(call, sequence)
@@ -290,7 +290,7 @@ def test_corrupt_file_is_named_in_the_startup_error(tmp_path, corrupted):
         relative = path.relative_to(tmp_path / "data").as_posix()
         if path.is_file() and relative.startswith(corrupted) and path.stat().st_size:
             corrupt(path)
-    assert str(tmp_path / "data") in startup_error(*on_loopback(tmp_path))
+    assert str(tmp_path / "data") in startup_error(*loopback_flags(tmp_path))
 
 
 def corrupt(path):
@@ -303,7 +303,7 @@ def corrupt(path):
 
 def test_uncreatable_data_directory_is_a_startup_error(tmp_path):
     (tmp_path / "file").touch()
-    output = startup_error(*on_loopback(tmp_path), "--data", str(tmp_path / "file" / "data"))
+    output = startup_error(*loopback_flags(tmp_path), "--data", str(tmp_path / "file" / "data"))
     assert f"{tmp_path}/file/data: Not a directory" in output
 
 
@@ -327,7 +327,7 @@ def test_settings_can_be_printed_without_starting(tmp_path):
 
 
 def test_all_services_share_one_port(tmp_path):
-    with daemon(*on_loopback(tmp_path)) as node, connect(node.address) as (channel, call):
+    with daemon(*loopback_flags(tmp_path)) as node, connect(node.address) as (channel, call):
         wait_until_serving(channel)
         assert call(V1_SERVICE, "Health").status == "ok"
         version = call(V1_SERVICE, "Version").version
@@ -338,7 +338,7 @@ def test_all_services_share_one_port(tmp_path):
 
 
 def test_log_lines_can_be_json(tmp_path):
-    with daemon(*on_loopback(tmp_path), "--log-format", "json") as node:
+    with daemon(*loopback_flags(tmp_path), "--log-format", "json") as node:
         node.wait_for_output('"now": "serving"')
         node.stop()
     lines = [line for line in node.output.splitlines() if line.startswith("{")]

@@ -378,23 +378,26 @@ def test_worker_that_lost_its_lease_does_not_start_the_action(client, agent_id):
 
 
 def test_parallel_threads_of_a_claim_run_the_action_once(client, agent_id, monkeypatch):
-    bank, has_begun, is_decided = Bank(), Event(), Event()
+    bank, has_begun, second_call_started = Bank(), Event(), Event()
     wait_for_end = leases._wait_for_end
 
-    def note_waiting(*arguments):
-        is_decided.set()
+    def signal_then_wait(*arguments):
+        second_call_started.set()
         return wait_for_end(*arguments)
 
     def slow_charge():
         has_begun.set()
-        assert is_decided.wait(30)
+        assert second_call_started.wait(30)
         return bank.charge()
 
-    monkeypatch.setattr(leases, "_wait_for_end", note_waiting)
+    monkeypatch.setattr(leases, "_wait_for_end", signal_then_wait)
     with client.claim(agent_id) as claim, ThreadPoolExecutor() as pool:
         first = pool.submit(claim.effect, "r", "charge", slow_charge)
         assert has_begun.wait(30)
-        assert claim.effect("r", "charge", bank.charge, on_unknown=is_decided.set) == first.result()
+        assert (
+            claim.effect("r", "charge", bank.charge, on_unknown=second_call_started.set)
+            == first.result()
+        )
     assert bank.charges == [1]
 
 
@@ -416,7 +419,7 @@ def test_action_that_blocks_the_event_loop_keeps_its_lease_and_claim(cluster, cl
     assert asyncio.run(work()) == ["", "effects/r/charge"]
 
 
-SCRIPT = """
+CRASHING_WORKER_SCRIPT = """
 import os, signal, sys
 from pathlib import Path
 from statehouse import Statehouse
@@ -452,7 +455,7 @@ def test_process_killed_at_every_stage_charges_each_order_once(cluster, client, 
     bank.touch()
     environment = {**os.environ, "STATEHOUSE_URL": cluster.endpoints}
     for crash_point in ("before 0", "after 0", "recorded 0", "after 1", "before 2", "never"):
-        command = [sys.executable, "-c", SCRIPT, str(bank), agent_id, crash_point]
+        command = [sys.executable, "-c", CRASHING_WORKER_SCRIPT, str(bank), agent_id, crash_point]
         result = subprocess.run(command, env=environment, timeout=120, check=False)
         assert result.returncode == (0 if crash_point == "never" else -signal.SIGKILL), crash_point
         # Revoke the dead process's leases, or the next run would wait for them to expire.

@@ -278,7 +278,7 @@ class TestLifetime:
 
 
 class TestOpenErrors:
-    """tests/unit/embedded/test_checks.py has the other reasons."""
+    """tests/unit/embedded/test_checks.py covers the other open errors."""
 
     def test_foreign_directory(self, directory):
         directory.mkdir()

@@ -153,7 +153,7 @@ def test_commit_is_applied_once_after_the_disk_rejected_writes(directory, tmp_pa
 
 def test_full_and_read_only_disk(tmp_path):
     script = 'mount -t tmpfs -o size=96m tmpfs "$0" && exec "$@"'
-    isolated = [
+    unshare_command = [
         "unshare",
         "--user",
         "--map-root-user",
@@ -163,7 +163,7 @@ def test_full_and_read_only_disk(tmp_path):
         script,
         str(tmp_path),
     ]
-    has_namespaces = shutil.which("unshare") and not subprocess.call([*isolated, "true"])
+    has_namespaces = shutil.which("unshare") and not subprocess.call([*unshare_command, "true"])
     skip_if("" if has_namespaces else "unprivileged mount namespaces are not available")
     code = """
         import subprocess
@@ -194,7 +194,7 @@ def test_full_and_read_only_disk(tmp_path):
         subprocess.run(["mount", "-o", "remount,bind,ro", path.parent], check=True)
         expect_open_error()
         """
-    new, low, full, read_only = run(tmp_path / "agent-data", code, *isolated).splitlines()
+    new, low, full, read_only = run(tmp_path / "agent-data", code, *unshare_command).splitlines()
     assert "96 MiB are free, and 128 MiB are needed" in new
     assert low == "StorageFullError 1"
     assert "its disk is full: 0 MiB are free" in full

@@ -28,7 +28,7 @@ def client(server, agent_id):
         yield connected
 
 
-def copies(erased):
+def remaining_copies(erased):
     return [(copy.agent, copy.relation, copy.keys) for copy in erased.remaining]
 
 
@@ -41,7 +41,10 @@ def test_erasing_a_fork_hides_inherited_values_and_reports_the_parent(client):
     point = client.fork("thread", "copy").forked_at
     client.remove_agent("thread")
     erased = client.erase("copy", everything=True, timeout=0)
-    assert (erased.keys, copies(erased)) == (("customer",), [("thread", "ancestor", ("customer",))])
+    assert (erased.keys, remaining_copies(erased)) == (
+        ("customer",),
+        [("thread", "ancestor", ("customer",))],
+    )
     assert erased.remaining[0].removed
     assert client.get_state("copy", "customer", at=point, verified=True).erased
     assert [version.value for version in client.history("copy", "customer")] == [None, None]
@@ -76,13 +79,19 @@ def test_a_dry_run_predicts_the_result_and_writes_nothing(client):
     head = client.head().commit_ts
     preview = client.erase("person", key="phone", dry_run=True)
     assert (preview.commit_ts, preview.keys, client.head().commit_ts) == (0, ("phone",), head)
-    assert copies(preview) == [("main", "merge", ("phone",)), ("what-if", "fork", ("phone",))]
-    assert copies(client.erase("main", key="phone", dry_run=True))[0][0] == "person"
+    assert remaining_copies(preview) == [
+        ("main", "merge", ("phone",)),
+        ("what-if", "fork", ("phone",)),
+    ]
+    assert remaining_copies(client.erase("main", key="phone", dry_run=True))[0][0] == "person"
     preview = client.erase("person", key="phone", forks=True, dry_run=True)
     erased = client.erase("person", key="phone", forks=True, timeout=0)
     for result in (preview, erased):
         assert [fork.agent for fork in result.forks] == ["what-if"]
-        assert (copies(result), result.incomplete) == ([("main", "merge", ("phone",))], False)
+        assert (remaining_copies(result), result.incomplete) == (
+            [("main", "merge", ("phone",))],
+            False,
+        )
     assert not client.erase("main", key="phone", timeout=0).remaining
     assert stored_values(client) == [1]
 
@@ -92,7 +101,7 @@ def test_rolled_back_copy_newer_than_the_cutoff_is_reported(client):
     second = client.put("person", "phone", "none")
     client.rollback("person", first)
     erased = client.erase("person", key="phone", before=second, timeout=0)
-    assert copies(erased) == [("person", "newer", ("phone",))]
+    assert remaining_copies(erased) == [("person", "newer", ("phone",))]
 
 
 def test_erasing_with_forks_and_removal_spares_a_reused_name_and_can_be_repeated(client):
@@ -108,7 +117,7 @@ def test_erasing_with_forks_and_removal_spares_a_reused_name_and_can_be_repeated
         client.erase("thread", key="text", remove=True)
     for _ in range(2):
         erased = client.erase("thread", everything=True, forks=True, remove=True, timeout=0)
-        assert copies(erased) == [("reused", "fork", ("more",))]
+        assert remaining_copies(erased) == [("reused", "fork", ("more",))]
         assert client.list_agents() == ["reused"]
     assert stored_values(client) == ["secret of reused", "unrelated"]
 

@@ -64,7 +64,7 @@ def test_idle_leader_with_a_hung_disk_does_not_count_for_the_quorum(cluster):
         set_disk(cluster.node(1), "hang")
         result = ctl(cluster, "can-stop", "n2")
         assert (result.returncode, "do not stop n2" in result.stderr) == (1, True)
-        # n1 is asked first, and still believes that it leads.
+        # The command queries n1 first, which still reports itself as the leader.
         eventually(lambda: ctl(cluster, "can-stop", "n1").returncode == 0)
         set_disk(cluster.node(1), "healthy")
 

@@ -13,8 +13,8 @@ from tests.helpers.waiting import eventually
 
 WAIT_S = 60
 STALE = common_pb2.CONSISTENCY_STALE
-CODE = grpc.StatusCode
-STATE, HISTORY = methods(STATE_SERVICE), methods(HISTORY_SERVICE)
+STATUS_CODE = grpc.StatusCode
+STATE_METHODS, HISTORY_METHODS = methods(STATE_SERVICE), methods(HISTORY_SERVICE)
 
 
 class RawClient:
@@ -63,11 +63,15 @@ class RawClient:
         def attempt():
             try:
                 return self.call(
-                    self.leader, STATE["Commit"], op_id=op_id, operations=operations, **fields
+                    self.leader,
+                    STATE_METHODS["Commit"],
+                    op_id=op_id,
+                    operations=operations,
+                    **fields,
                 )
             except grpc.RpcError as error:
                 # A stalled leader may have been replaced; the idempotency key makes the retry safe.
-                if error.code() not in (CODE.UNAVAILABLE, CODE.FAILED_PRECONDITION):
+                if error.code() not in (STATUS_CODE.UNAVAILABLE, STATUS_CODE.FAILED_PRECONDITION):
                     raise
                 self.leader = self.find_leader()
 
@@ -107,16 +111,16 @@ def test_every_node_returns_the_same_verifiable_history(client, agent_id):
     last = client.commit(write(fork_id, "k", b"3")).commit_ts
     agent = {"namespace": "default", "agent_id": agent_id, "consistency": STALE}
     requests = (
-        (STATE["Replay"], {**agent, "end": {"commit_ts": last}, "with_proof": True}),
-        (STATE["Replay"], {**agent, "agent_id": fork_id, "end": {"commit_ts": last}}),
-        (STATE["Replay"], {**agent, "run_id": agent_id, "end": {"commit_ts": last}}),
-        (HISTORY["Versions"], {**agent, "agent_id": fork_id, "key": "k"}),
-        (HISTORY["Blame"], {**agent, "fields": True, "at": {"commit_ts": last}}),
-        (HISTORY["Explain"], {**agent, "key": "k", "at": {"commit_ts": last}}),
-        (HISTORY["Diff"], {**agent, "a": {"label": "then"}, "other_agent_id": fork_id}),
-        (HISTORY["ListLabels"], agent),
-        (HISTORY["Lineage"], agent),
-        (HISTORY["Resolve"], {**agent, "at": {"label": "then"}}),
+        (STATE_METHODS["Replay"], {**agent, "end": {"commit_ts": last}, "with_proof": True}),
+        (STATE_METHODS["Replay"], {**agent, "agent_id": fork_id, "end": {"commit_ts": last}}),
+        (STATE_METHODS["Replay"], {**agent, "run_id": agent_id, "end": {"commit_ts": last}}),
+        (HISTORY_METHODS["Versions"], {**agent, "agent_id": fork_id, "key": "k"}),
+        (HISTORY_METHODS["Blame"], {**agent, "fields": True, "at": {"commit_ts": last}}),
+        (HISTORY_METHODS["Explain"], {**agent, "key": "k", "at": {"commit_ts": last}}),
+        (HISTORY_METHODS["Diff"], {**agent, "a": {"label": "then"}, "other_agent_id": fork_id}),
+        (HISTORY_METHODS["ListLabels"], agent),
+        (HISTORY_METHODS["Lineage"], agent),
+        (HISTORY_METHODS["Resolve"], {**agent, "at": {"label": "then"}}),
     )
 
     def responses_from(address):
@@ -129,13 +133,14 @@ def test_every_node_returns_the_same_verifiable_history(client, agent_id):
     for address in client.addresses:
         eventually(
             lambda address=address: (
-                client.call(address, HISTORY["Resolve"], consistency=STALE).served_at >= last
+                client.call(address, HISTORY_METHODS["Resolve"], consistency=STALE).served_at
+                >= last
             ),
             timeout_s=WAIT_S,
             description=f"{address} to catch up",
         )
         assert responses_from(address) == responses_from(client.leader)
-        verified = client.call(address, HISTORY["Verify"])[-1]
+        verified = client.call(address, HISTORY_METHODS["Verify"])[-1]
         assert verified.finished
         assert not verified.fault
         assert verified.events >= last
@@ -151,23 +156,23 @@ def test_follower_redirects_to_the_leader_and_verifies_locally(client, agent_id)
         followers = [address for address in client.addresses if address != leader]
         for address in followers:
             error = client.error_of(
-                address, HISTORY["ListLabels"], namespace="default", agent_id=agent_id
+                address, HISTORY_METHODS["ListLabels"], namespace="default", agent_id=agent_id
             )
             assert error, "the node has become the leader"
-            assert error.code() is CODE.FAILED_PRECONDITION
+            assert error.code() is STATUS_CODE.FAILED_PRECONDITION
             details = dict(error.trailing_metadata())["statehouse-error-bin"]
             assert common_pb2.ErrorDetails.FromString(details).leader.address == leader
         return followers
 
     for address in eventually(followers_redirect):
-        assert client.call(address, HISTORY["Verify"])[-1].finished
+        assert client.call(address, HISTORY_METHODS["Verify"])[-1].finished
 
 
 def test_watcher_on_any_node_receives_every_event_once_and_in_order(client, agent_id):
     agent = {"namespace": "default", "agent_id": agent_id, "follow": True}
     first = client.commit(write(agent_id, "k", b"0")).commit_ts
     streams = [
-        client.stream(address, STATE["Replay"], **agent, consistency=STALE)
+        client.stream(address, STATE_METHODS["Replay"], **agent, consistency=STALE)
         for address in client.addresses
     ]
     received, end_codes = [[] for _ in streams], []
@@ -185,30 +190,30 @@ def test_watcher_on_any_node_receives_every_event_once_and_in_order(client, agen
     ]
     for reader in readers:
         reader.start()
-    committed = [
+    commit_timestamps = [
         first,
         *(client.commit(write(agent_id, "k", b"%d" % n)).commit_ts for n in range(100)),
     ]
     for _ in range(10):
         # The event must arrive without a later commit to flush it.
-        committed.append(client.commit(write(agent_id, "k", b"0")).commit_ts)
-        eventually(lambda: all(seen[-1:] == committed[-1:] for seen in received))
+        commit_timestamps.append(client.commit(write(agent_id, "k", b"0")).commit_ts)
+        eventually(lambda: all(seen[-1:] == commit_timestamps[-1:] for seen in received))
     for stream in streams:
         stream.cancel()
     for reader in readers:
         reader.join(WAIT_S)
-    assert end_codes == [CODE.CANCELLED] * len(streams)
-    assert received == [committed] * len(streams)
+    assert end_codes == [STATUS_CODE.CANCELLED] * len(streams)
+    assert received == [commit_timestamps] * len(streams)
 
 
 def test_stalled_reader_blocks_no_commit_and_misses_nothing(client, agent_id):
     agent = {"namespace": "default", "agent_id": agent_id, "consistency": STALE}
-    stalled = client.stream(client.leader, STATE["Replay"], **agent, follow=True)
+    stalled = client.stream(client.leader, STATE_METHODS["Replay"], **agent, follow=True)
     next(stalled)
     value = b'"%s"' % (b"x" * 200_000)
-    committed = [client.commit(write(agent_id, "k", value)).commit_ts for _ in range(60)]
+    commit_timestamps = [client.commit(write(agent_id, "k", value)).commit_ts for _ in range(60)]
     seen = []
-    while len(seen) < len(committed):
+    while len(seen) < len(commit_timestamps):
         seen += [event.commit_ts for event in next(stalled).events]
-    assert seen == committed
+    assert seen == commit_timestamps
     stalled.cancel()

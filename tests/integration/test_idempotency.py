@@ -87,7 +87,7 @@ def test_repeat_reads_what_the_original_read(client, other):
 
 
 def test_original_that_commits_during_the_repeat_causes_a_rerun(client, other):
-    def overtaken(tx):
+    def withdraw_with_concurrent_commit(tx):
         remaining = withdraw(tx)
         if remaining == 40:
             other.put("bank", "balance", 200)
@@ -95,7 +95,7 @@ def test_original_that_commits_during_the_repeat_causes_a_rerun(client, other):
         return remaining
 
     client.put("bank", "balance", 100)
-    assert client.transact(overtaken, idempotency_key="k") == 140
+    assert client.transact(withdraw_with_concurrent_commit, idempotency_key="k") == 140
     assert client.get("bank", "balance") == 140
 
 

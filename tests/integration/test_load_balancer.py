@@ -25,8 +25,8 @@ from tests.helpers.waiting import eventually
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 
-class HiddenCluster(SecureCluster):
-    """Its nodes advertise closed ports, as containers advertise names of their own network."""
+class UnreachableCluster(SecureCluster):
+    """A cluster whose nodes advertise unreachable addresses, as nodes in containers do."""
 
     def start(self, node, *flags):
         peers = ",".join(f"{peer.name}={peer.peer_address}" for peer in self.nodes)
@@ -37,7 +37,7 @@ class HiddenCluster(SecureCluster):
 def balanced(request, tmp_path, monkeypatch):
     skip_if(haproxy.missing())
     address = LocalCluster(tmp_path / "front", nodes=1).node(1).client_address
-    with HiddenCluster(tmp_path, clients=request.param) as cluster:
+    with UnreachableCluster(tmp_path, clients=request.param) as cluster:
         servers = {node.name: node.client_address for node in cluster.nodes}
         with haproxy.HAProxy(tmp_path, address, servers):
             monkeypatch.setenv("STATEHOUSE_URL", address)

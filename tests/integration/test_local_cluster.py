@@ -145,10 +145,10 @@ def test_process_counts_as_running_immediately_after_start(tmp_path):
     # Regression: about 1% were reported dead while the kernel was still loading the executable.
     for _ in range(500):
         process = Process.start(["/bin/sleep", "60"], tmp_path / "log")
-        ran = process.is_running("60")
+        was_running = process.is_running("60")
         os.kill(process.pid, signal.SIGKILL)
         os.waitpid(process.pid, 0)
-        assert ran
+        assert was_running
 
 
 def test_process_that_exits_during_inspection_leaves_no_zombie(tmp_path, monkeypatch):

@@ -49,8 +49,10 @@ def test_random_kills_lose_and_duplicate_nothing(fresh_cluster: StartCluster, se
 
         def is_finished() -> bool:
             elapsed_s = time.monotonic() - started_s
-            reached = kills >= KILLS_MIN and writers.acknowledged_count >= ACKNOWLEDGED_MIN
-            return elapsed_s >= (DURATION_S if reached else DURATION_S_MAX)
+            has_enough_activity = (
+                kills >= KILLS_MIN and writers.acknowledged_count >= ACKNOWLEDGED_MIN
+            )
+            return elapsed_s >= (DURATION_S if has_enough_activity else DURATION_S_MAX)
 
         try:
             while not is_finished():

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.linux
 
 TEXT = "café ← 水 🙂"
 
-FAILOVER = """
+FAILOVER_SCRIPT = """
 from statehouse.testing import LocalCluster
 
 with LocalCluster() as cluster, cluster.client(timeout=60) as client:
@@ -26,7 +26,7 @@ with LocalCluster() as cluster, cluster.client(timeout=60) as client:
     print(client.get("a", "count", verified=True))
 """
 
-REOPEN = """
+REOPEN_SCRIPT = """
 import asyncio
 from statehouse import AsyncStatehouse, Statehouse
 
@@ -60,11 +60,11 @@ def python(tmp_path):
 
 @pytest.mark.slow
 def test_macos_cluster_survives_the_loss_of_its_leader(python):
-    assert python("macos", "-c", FAILOVER).stdout == b"2\n"
+    assert python("macos", "-c", FAILOVER_SCRIPT).stdout == b"2\n"
 
 
 def test_macos_directory_is_written_and_reopened(python):
-    assert python("macos", "-c", REOPEN).stdout == b"1\n"
+    assert python("macos", "-c", REOPEN_SCRIPT).stdout == b"1\n"
 
 
 @pytest.mark.parametrize(

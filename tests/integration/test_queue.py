@@ -95,7 +95,7 @@ def test_worker_that_lost_its_lease_cannot_complete_the_task(client, agent_id):
     assert client.get(agent_id, "result") is None
 
 
-WORKER = """
+CRASHING_WORKER_SCRIPT = """
 import os, signal, sys
 from statehouse import Queue, Statehouse
 
@@ -110,7 +110,7 @@ def test_task_of_a_dead_worker_is_redelivered(cluster, client, agent_id):
     queue = Queue(client, agent_id)
     queue.put("important")
     environment = {**os.environ, "STATEHOUSE_URL": cluster.endpoints}
-    command = [sys.executable, "-c", WORKER, agent_id]
+    command = [sys.executable, "-c", CRASHING_WORKER_SCRIPT, agent_id]
     worker = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert (worker.stdout, worker.returncode) == ("important\n", -signal.SIGKILL)
     task = queue.claim(timeout=60)
@@ -142,8 +142,13 @@ def test_failing_task_backs_off_then_is_dead_lettered_and_requeued(client, agent
         assert queue.claim() is None
         advance(ceiling_s / 2 + 0.2)
     assert fail_next(queue).last_error == error
-    [letter] = queue.list_dead_letters()
-    assert (letter.key, letter.value, letter.attempts, letter.error) == (key, "job", 4, error)
+    [dead_letter] = queue.list_dead_letters()
+    assert (dead_letter.key, dead_letter.value, dead_letter.attempts, dead_letter.error) == (
+        key,
+        "job",
+        4,
+        error,
+    )
     assert queue.list_dead_letters(after=key) == []
     queue.requeue(key)
     with pytest.raises(NotFoundError):
@@ -191,6 +196,6 @@ def test_typed_queue_skips_a_task_that_does_not_match(client, agent_id):
     queue.put(timedelta(days=1))
     with queue.claim() as task:
         assert task.value == timedelta(days=1)
-    [letter] = queue.list_dead_letters()
-    assert letter.value == "soon"
-    assert "not a valid timedelta" in letter.error
+    [dead_letter] = queue.list_dead_letters()
+    assert dead_letter.value == "soon"
+    assert "not a valid timedelta" in dead_letter.error

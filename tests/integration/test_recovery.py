@@ -36,7 +36,7 @@ def recover(*arguments):
 
 @pytest.fixture(scope="module")
 def lost_cluster(tmp_path_factory):
-    """Yield a killed cluster (n3 lags), a rejected recovery attempt and a client from before."""
+    """Yield a killed cluster (n3 lags), a rejected recovery attempt and an old client."""
     cluster = LocalCluster(tmp_path_factory.mktemp("lost"))
     cluster.start()
     with cluster.client() as client:

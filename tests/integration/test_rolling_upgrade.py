@@ -75,10 +75,10 @@ def test_clients_keep_writing_during_a_rolling_upgrade(
         eventually(
             lambda: write_twice(cluster, 1).endswith(expected), description="an error naming n3"
         )
-        last_before = client.cluster.status().commit_ts
+        last_old_level_ts = client.cluster.status().commit_ts
         upgrade(cluster, 3)
         eventually(lambda: client.cluster.status().level == LEVEL, description="the level raised")
-        first_after = client.put("upgrade", "raised", True)
+        first_new_level_ts = client.put("upgrade", "raised", True)
         # The leader may have changed; retrying is safe with the same idempotency key.
         eventually(
             lambda: write_twice(cluster, 2) == "", description="the new action to be accepted"
@@ -90,9 +90,9 @@ def test_clients_keep_writing_during_a_rolling_upgrade(
         check_history(client, writers.outcomes)
         events = list(client.replay(AGENT))
         rounded_commits = {e.commit_ts for e in events if e.committed_at.microsecond % 1000 == 0}
-        later_commits = {e.commit_ts for e in events if e.commit_ts > first_after}
+        later_commits = {e.commit_ts for e in events if e.commit_ts > first_new_level_ts}
         assert later_commits <= rounded_commits
-        assert len(rounded_commits & set(range(last_before))) < last_before / 4
+        assert len(rounded_commits & set(range(last_old_level_ts))) < last_old_level_ts / 4
 
         def replicas_agree() -> bool:
             results = [
@@ -110,7 +110,7 @@ def test_clients_keep_writing_during_a_rolling_upgrade(
         assert f"the cluster has feature level {LEVEL}, but" in node.last_log_lines()
 
 
-SYSTEMCTL = f"""#!{sys.executable}
+FAKE_SYSTEMCTL = f"""#!{sys.executable}
 import sys
 from pathlib import Path
 from statehouse.testing import LocalCluster, processes
@@ -120,14 +120,14 @@ if Path("upgraded").exists():
 cluster = LocalCluster("cluster-0")
 (cluster.spawn if sys.argv[1] == "start" else cluster.stop_node)(1)
 """
-PIP = """#!/bin/sh
+FAKE_PIP = """#!/bin/sh
 [ "$2" = --require-hashes ] || touch upgraded
 """
 
 
 def test_upgrade_guide(fresh_cluster: StartCluster, tmp_path: Path) -> None:
     cluster = fresh_cluster(nodes=1)
-    for name, script in (("systemctl", SYSTEMCTL), ("pip", PIP)):
+    for name, script in (("systemctl", FAKE_SYSTEMCTL), ("pip", FAKE_PIP)):
         (tmp_path / name).write_text(script)
         (tmp_path / name).chmod(0o755)
     environment = {

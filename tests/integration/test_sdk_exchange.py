@@ -55,10 +55,10 @@ def test_each_thread_gets_its_own_responses(cluster: LocalCluster, agent_id: str
             return timestamps
 
         outcomes = run_concurrently(work)
-        committed = [
+        all_timestamps = [
             at for timestamps in outcomes if isinstance(timestamps, list) for at in timestamps
         ]
-        assert len(set(committed)) == THREADS * 10, outcomes
+        assert len(set(all_timestamps)) == THREADS * 10, outcomes
 
 
 def test_errors_affect_only_the_failing_calls_of_a_batch(

@@ -271,11 +271,13 @@ def test_a_backfill_resumes_after_a_failure(client, agent_id):
 def test_a_backfill_keeps_concurrent_writes_and_expiry_times(client, agent_id):
     client.put(agent_id, "visit", "a guest", ttl=3600)
 
-    def interfering(texts):
+    def embed_with_concurrent_write(texts):
         client.put(agent_id, "pet", "has a cat")
         return bag_of_words(texts)
 
-    result = client.backfill_embeddings(agent_id, Embedder(interfering, model="m", dims=DIMS))
+    result = client.backfill_embeddings(
+        agent_id, Embedder(embed_with_concurrent_write, model="m", dims=DIMS)
+    )
 
     assert (result.embedded, result.skipped) == (4, 1)
     assert client.get(agent_id, "pet") == "has a cat"

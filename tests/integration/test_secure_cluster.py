@@ -27,7 +27,7 @@ from tests.helpers.machines import Machines
 from tests.helpers.stalls import StallDetector
 from tests.helpers.waiting import eventually
 
-PAGE = "TLS and authentication"
+GUIDE_SECTION = "TLS and authentication"
 RECONNECTING_CLIENTS = 400
 
 
@@ -37,7 +37,7 @@ def machines(tmp_path_factory):
     hosts.environment["TMPDIR"] = str(tmp_path_factory.mktemp("logs"))
     for number in (1, 2, 3):
         hosts.replacements[f"10.0.0.{number}"] = "127.0.0.1"
-    hosts.run_section(PAGE, slice(0, 1))
+    hosts.run_section(GUIDE_SECTION, slice(0, 1))
     # The guide exports this variable, but each snippet runs in a new shell.
     hosts.environment["STATEHOUSE_CREDENTIALS"] = "certs/admin.toml"
     hosts.run("statehousectl cert user ada")
@@ -89,20 +89,20 @@ class BackgroundWriters:
 
     def wait_for_progress(self):
         """Wait until both clients have made more writes."""
-        goals = {name: len(written) + 10 for name, written in self.written.items()}
+        target_counts = {name: len(written) + 10 for name, written in self.written.items()}
         eventually(
-            lambda: all(len(self.written[name]) > goals[name] for name in goals),
+            lambda: all(len(self.written[name]) > target_counts[name] for name in target_counts),
             description="more writes of both",
         )
 
 
 def test_certificates_and_ca_are_rotated_while_clients_write(machines):
-    machines.run_section(PAGE, slice(1, 2))
+    machines.run_section(GUIDE_SECTION, slice(1, 2))
     with BackgroundWriters(machines) as writers, client(machines) as admin:
         writers.wait_for_progress()
         before = admin.cluster.status()
         # The running nodes and clients read the same files that these commands replace.
-        machines.run_section(PAGE, slice(2, 4))
+        machines.run_section(GUIDE_SECTION, slice(2, 4))
         for name in ("n1", "n2", "n3"):
             # New connections need a certificate from the new CA.
             eventually(
@@ -148,10 +148,10 @@ def test_clients_without_valid_credentials_are_rejected(machines, tmp_path, monk
     foreign = CertificateAuthority(tmp_path).make("user/ada", hosts=())
     # A certificate that a corporate CA issued for another purpose.
     monkeypatch.setattr(_x509, "OWNER_URI_PREFIX", "https://corp/")
-    nameless = ca.make("user/ada", hosts=())
+    without_user_name = ca.make("user/ada", hosts=())
     for pair, reason in (
         (foreign, "credentials missing or wrong"),
-        (nameless, "does not identify a user"),
+        (without_user_name, "does not identify a user"),
     ):
         texts = {"ca": ca.pair.certificate, "certificate": pair.certificate, "key": pair.key}
         lines = [f'{name} = """\n{text.decode()}"""' for name, text in texts.items()]
@@ -164,7 +164,7 @@ def test_clients_without_valid_credentials_are_rejected(machines, tmp_path, monk
             )
 
 
-CALLERS = {
+TLS_CONTEXT_FACTORIES = {
     "a user": lambda ca, _: ca.context(ca.make("user/eve", hosts=())),
     "no certificate": lambda ca, _: ca.context(None),
     "a user on TLS 1.2": lambda ca, _: ca.context(
@@ -198,9 +198,11 @@ def handshake(machines, context, stack):
         return b""
 
 
-@pytest.mark.parametrize("caller", CALLERS)
+@pytest.mark.parametrize("caller", TLS_CONTEXT_FACTORIES)
 def test_client_port_accepts_only_valid_user_certificates(machines, tmp_path, caller):
-    context = CALLERS[caller](cluster_ca(machines, tmp_path), CertificateAuthority(tmp_path))
+    context = TLS_CONTEXT_FACTORIES[caller](
+        cluster_ca(machines, tmp_path), CertificateAuthority(tmp_path)
+    )
     with ExitStack() as stack:
         assert bool(handshake(machines, context, stack)) == (caller == "a user")
 

@@ -33,7 +33,7 @@ def history(url, namespace):
 
 
 def on_disk(directory, values):
-    """The values that are in some file. Compression may have altered a part of each."""
+    """Return the values found on disk. Matches substrings, because files are compressed."""
     content = b"".join(path.read_bytes() for path in directory.rglob("*") if path.is_file())
     return [
         value

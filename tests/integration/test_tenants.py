@@ -120,7 +120,7 @@ def test_leases_are_limited_even_if_pipelined(tmp_path):
             for batch in range(LEASE_BATCHES - errors.count(None)):
                 eve.commit(*lease_batch(f"again-{batch}")).result()
             assert len(admin.list_leases(namespace="eve")) == limits.USER_LEASES_MAX
-            # The limit is checked before the names, which is much slower.
+            # The limit is checked first, because validating the names is much slower.
             assert rejection(eve.commit(acquire("eve", "\n")).exception()) == "user_leases_max"
 
 
@@ -135,7 +135,7 @@ def test_leases_are_limited_after_a_leader_change(cluster, connect):
             return len(admin.list_leases(namespace="eve")) == (batch + 1) * LEASE_BATCH
 
     def exceeded_limit():
-        """None until an attempt gets an answer from a leader that has counted the leases."""
+        """Return the exceeded quota, or None until the new leader has counted the leases."""
         with (
             cluster.client("eve", namespace="eve", timeout=3) as client,
             pytest.raises(StatehouseError) as raised,

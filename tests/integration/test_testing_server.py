@@ -11,7 +11,7 @@ from statehouse.testing import ClusterError, Server, processes, server
 
 from tests.helpers.waiting import eventually
 
-START_SERVER = """
+SERVER_SCRIPT = """
 import os
 from statehouse.testing import Server
 with Server() as server:
@@ -19,7 +19,7 @@ with Server() as server:
     input()
 """
 
-TESTS = """
+USER_TEST_MODULE = """
 import pytest
 import psutil
 from statehouse import Statehouse
@@ -59,7 +59,7 @@ def test_servers_are_isolated_and_clean_up(temporary):
 
 
 def test_server_exits_when_its_parent_is_killed(temporary):
-    command = [sys.executable, "-c", START_SERVER]
+    command = [sys.executable, "-c", SERVER_SCRIPT]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as parent:
@@ -92,7 +92,7 @@ def test_startup_failure_includes_the_servers_output(monkeypatch):
 
 
 def test_each_test_has_a_fresh_namespace_also_under_xdist(tmp_path):
-    (tmp_path / "test_agent.py").write_text(TESTS)
+    (tmp_path / "test_agent.py").write_text(USER_TEST_MODULE)
     # Load the plugin by module name, so that the test does not depend on its entry point.
     plugin = ["-p", "no:statehouse", "-p", "statehouse.testing.plugin"]
     environment = {k: v for k, v in os.environ.items() if not k.startswith("PYTEST_")}

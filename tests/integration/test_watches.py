@@ -20,7 +20,7 @@ from tests.helpers.agents import put
 from tests.helpers.blocking_adapter import BlockingAdapter
 from tests.helpers.waiting import eventually
 
-CLIENTS = pytest.mark.parametrize(
+BOTH_CLIENTS = pytest.mark.parametrize(
     "connect", [Statehouse, BlockingAdapter], ids=["threads", "asyncio"]
 )
 
@@ -132,14 +132,14 @@ COMMITS_MIN = 200
 COMMITS_BETWEEN_KILLS = 30
 
 
-@CLIENTS
+@BOTH_CLIENTS
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_watch_and_subscription_survive_failovers_without_gaps_or_duplicates(
     fresh_cluster: StartCluster, connect
 ) -> None:
     cluster = fresh_cluster(nodes=3)
-    committed: list[int] = []
+    commit_timestamps: list[int] = []
     watched: list[int] = []
     subscribed: list[int] = []
     kills_finished, writes_finished = threading.Event(), threading.Event()
@@ -164,7 +164,9 @@ def test_watch_and_subscription_survive_failovers_without_gaps_or_duplicates(
 
     def subscribe() -> None:
         # Each iteration simulates a restarted reader that resumes after its last acknowledgement.
-        while not (subscribed and writes_finished.is_set() and subscribed[-1] == committed[-1]):
+        while not (
+            subscribed and writes_finished.is_set() and subscribed[-1] == commit_timestamps[-1]
+        ):
             subscription = client.subscribe("reader", "a", start=0)
             for event in itertools.islice(subscription, 20):
                 with client.begin_transaction() as tx:
@@ -178,16 +180,18 @@ def test_watch_and_subscription_survive_failovers_without_gaps_or_duplicates(
         for value in itertools.count():
             if value >= COMMITS_MIN and kills_finished.is_set():
                 break
-            committed.append(put(client, "a", "k", value))
-        committed.append(put(client, "a", "k", "end"))
+            commit_timestamps.append(put(client, "a", "k", value))
+        commit_timestamps.append(put(client, "a", "k", "end"))
         writes_finished.set()
 
     with connect(cluster.endpoints, timeout=60) as client:
         threads = [run(watch), run(subscribe), run(write)]
         for _ in range(KILLS):
-            before = len(committed)
+            before = len(commit_timestamps)
             eventually(
-                lambda before=before: failures or len(committed) >= before + COMMITS_BETWEEN_KILLS,
+                lambda before=before: (
+                    failures or len(commit_timestamps) >= before + COMMITS_BETWEEN_KILLS
+                ),
                 timeout_s=60,
                 description="commits between two leader kills",
             )
@@ -199,7 +203,7 @@ def test_watch_and_subscription_survive_failovers_without_gaps_or_duplicates(
             thread.join(120)
         assert not failures, failures
         assert not any(thread.is_alive() for thread in threads)
-        print(f"{KILLS} leaders killed, {len(committed)} commits")
-        assert watched == committed
-        assert subscribed == committed
-        assert len(client.list_keys("effects")) == len(committed)
+        print(f"{KILLS} leaders killed, {len(commit_timestamps)} commits")
+        assert watched == commit_timestamps
+        assert subscribed == commit_timestamps
+        assert len(client.list_keys("effects")) == len(commit_timestamps)

@@ -93,7 +93,7 @@ class Scenario:
         self.steps.adopt()
 
     def run_day(self, recovery):
-        """Returns a mid-day copy of the oracle, which the next restore may return to."""
+        """Runs one day's steps; returns a mid-day copy of the oracle, for the next restore."""
         steps = self.steps
         for _ in range(STEPS_PER_DAY * 3 // 4):
             steps.step()
@@ -181,7 +181,7 @@ class Scenario:
         steps, model = self.steps, self.steps.model
         self.node.start()
         steps.admin, steps.limited = self.connect(self.admin_file), self.connect(self.limited_file)
-        due = [
+        expiring_keys = [
             (agent, key)
             for agent in AGENTS
             for key in model.state(agent)
@@ -190,21 +190,21 @@ class Scenario:
         leases = {
             (agent, system_records.LEASE + name) for agent in AGENTS for name in model.leases(agent)
         }
-        steps.log("start; values that expire:", due)
-        eventually(lambda: not any(steps.admin.get_state(*name).exists for name in due))
+        steps.log("start; values that expire:", expiring_keys)
+        eventually(lambda: not any(steps.admin.get_state(*name).exists for name in expiring_keys))
         eventually(lambda: not (is_restored and steps.admin.list_leases()))
         model.horizon = model.commit_ts
         for operation in steps.adopt():
             name = operation.agent_id, operation.key
-            is_expiry = not operation.kind and name in due
-            # A restore revokes all leases and records the later rules that trimmed its history.
+            is_expiry = not operation.kind and name in expiring_keys
+            # A restore revokes all leases, and records later retention rules that trimmed history.
             is_reset = not operation.kind and (name in leases or name[0] == system_records.RULES)
             is_erasure = operation.key in (system_records.ERASED, system_records.REMOVED)
             require(
                 is_expiry or (is_restored and is_reset) or (repeats_erasures and is_erasure),
                 f"unexpected {operation}",
             )
-        steps.counts["expired"] += len(due)
+        steps.counts["expired"] += len(expiring_keys)
         if model.rules():
             steps.wait_for_retention()
 

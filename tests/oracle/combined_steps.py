@@ -22,14 +22,14 @@ from tests.oracle.combined_checks import check, require, texts_of
 from tests.oracle.sdk_model import NAMESPACE, SdkModel, identity, value_of
 
 AGENTS = ("a", "a/1", "ab", "b", "b/1", "b2", "c")
-PERMITTED = ("b", "b/1", "b2")
+PERMITTED_AGENTS = ("b", "b/1", "b2")
 """The agents that the limited user may read, write and erase."""
 KEYS = ("k", "k/1", "k/10", "m", "n/1")
-COUNTER = "n/1"
+COUNTER_KEY = "n/1"
 PREFIXES = ("", "", "k", "k/1", "n/", "log/", "effects/")
 TTL_S = 2 * 3600
 LEASE_TTL_S = 24 * 3600
-WEIGHTS = {
+STEP_WEIGHTS = {
     "write": 30,
     "race": 6,
     "fork": 10,
@@ -46,7 +46,7 @@ WEIGHTS = {
     "attempt_forbidden_access": 2,
     "set_rule": 3,
 }
-ERRORS = {
+ERROR_BY_REASON = {
     Reason.AGENT_EXISTS: sdk.AgentExistsError,
     Reason.AGENT_NOT_FOUND: sdk.AgentNotFoundError,
     Reason.LABEL_NOT_FOUND: sdk.LabelNotFoundError,
@@ -71,7 +71,7 @@ class Steps:
         self.last_token = None
 
     def step(self):
-        name = self.random.choices(list(WEIGHTS), WEIGHTS.values())[0]
+        name = self.random.choices(list(STEP_WEIGHTS), STEP_WEIGHTS.values())[0]
         getattr(self, name)()
         agent = self.random.choice(AGENTS)
         self.read(agent, self.point(agent) if self.chance(0.6) else None)
@@ -102,10 +102,12 @@ class Steps:
 
     def client(self, *agents):
         """Picks a client: often the limited user, if it has the permissions."""
-        return self.limited if set(agents) <= {*PERMITTED} and self.chance(0.6) else self.admin
+        return (
+            self.limited if set(agents) <= {*PERMITTED_AGENTS} and self.chance(0.6) else self.admin
+        )
 
     def visible(self, client):
-        return PERMITTED if client is self.limited else AGENTS
+        return PERMITTED_AGENTS if client is self.limited else AGENTS
 
     # -- Comparing with the oracle
 
@@ -127,13 +129,14 @@ class Steps:
         return result
 
     def trimmed(self, agent, at):
+        """Returns the errors that retention may cause for a read at this point."""
         return [sdk.TrimmedError] if self.model.may_be_trimmed(agent, at) else []
 
     def commit_system_record(self, call, agent, system_record, allowed=()):
         """Runs a call that commits one system record."""
         operation = writing.system_operation(system_record, agent=agent)
         reason = self.model.rejection(operation)
-        result = self.attempt(call, [ERRORS[reason]] if reason else [], allowed)
+        result = self.attempt(call, [ERROR_BY_REASON[reason]] if reason else [], allowed)
         if result is not REJECTED:
             self.model.commit(operation)
             self.counts[type(system_record).__name__.lower()] += 1
@@ -190,7 +193,7 @@ class Steps:
             checks.check_explain(client, model, agent, self.key(agent))
             checks.check_system_records(client, model, agent, self.visible(client))
         checks.check_agents(self.admin, model, AGENTS)
-        checks.check_agents(self.limited, model, PERMITTED)
+        checks.check_agents(self.limited, model, PERMITTED_AGENTS)
         checks.check_log(self.admin, model)
 
     # -- Transactions
@@ -203,7 +206,7 @@ class Steps:
         self.log("transaction", *map(_describe, operations), *conditions)
         expected = self.model.commit(*operations, preconditions=conditions)
         if not isinstance(expected, Committed):
-            error = ERRORS[expected] if isinstance(expected, Reason) else sdk.ConflictError
+            error = ERROR_BY_REASON[expected] if isinstance(expected, Reason) else sdk.ConflictError
             self.attempt(tx.commit, required=[error])
             return
         check("commit_ts", tx.commit(), expected.commit_ts)
@@ -223,11 +226,11 @@ class Steps:
             tx.delete(agent, key)
             return writing.delete(key, agent=agent)
         if kind == "add":
-            key = COUNTER if self.chance(0.9) else key
+            key = COUNTER_KEY if self.chance(0.9) else key
             tx.increment(agent, key, 3, ttl=ttl)
             return writing.add(key, 3, **options)
         value = {"shade": self.random.randrange(2), "text": self.text()}
-        value = self.random.randrange(1000) if key == COUNTER else value
+        value = self.random.randrange(1000) if key == COUNTER_KEY else value
         getattr(tx, kind)(agent, key, value, ttl=ttl)
         return getattr(writing, kind)(key, json.dumps(value).encode(), **options)
 
@@ -271,7 +274,7 @@ class Steps:
             check("get in a transaction", tx.get(agent, key), model.state(agent).get(key))
         step = self.random.choice([self.write, self.write, self.erase, self.replace, self.restore])
         step(agent)
-        is_touched = any(
+        may_conflict = any(
             version.name[2].startswith(prefix if is_scan else key)
             or version.name[2] in system_records.NEVER_TRIMMED
             for version in model.versions
@@ -283,13 +286,15 @@ class Steps:
             tx.commit()
 
         conflict = [sdk.ConflictError]
-        self.put(commit, target, "m", conflict * (read_set() != before), conflict * is_touched)
+        self.put(commit, target, "m", conflict * (read_set() != before), conflict * may_conflict)
 
     # -- Forks, generations, labels, rules
 
     def fork(self, name=None):
-        free = [agent for agent in AGENTS if not self.model.exists(agent)]
-        name = name or self.random.choice(free if free and self.chance(0.95) else AGENTS)
+        unused_names = [agent for agent in AGENTS if not self.model.exists(agent)]
+        name = name or self.random.choice(
+            unused_names if unused_names and self.chance(0.95) else AGENTS
+        )
         parent = self.agent() if self.chance(0.8) else self.random.choice(AGENTS)
         at = self.point(parent) if self.chance(0.5) else self.model.commit_ts
         client = self.client(parent, name)
@@ -518,7 +523,7 @@ class Steps:
         relatives |= {
             generation for pair in model.merges if {*pair} & {*generations} for generation in pair
         }
-        holders = {
+        agents_with_copies = {
             version.name[1]
             for version in stored
             if identity(version) not in model.trimmable
@@ -528,14 +533,18 @@ class Steps:
             )
         }
         reported = {copy.agent for copy in result.remaining}
-        check(f"copies that {result} omits", holders & {*visible} - reported, set())
+        check(f"copies that {result} omits", agents_with_copies & {*visible} - reported, set())
         check("reported without a copy", reported - {version.name[1] for version in stored}, set())
         check("named without permission", reported - {*visible}, set())
-        require(result.incomplete or holders <= {*visible}, f"{holders} hold copies: {result}")
+        require(
+            result.incomplete or agents_with_copies <= {*visible},
+            f"{agents_with_copies} hold copies: {result}",
+        )
 
     # -- Leases and effects
 
     def take(self, lease, agent, name):
+        """Tries to acquire the lease; returns whether it succeeded."""
         required_errors = [sdk.LeaseHeldError] if name in self.model.leases(agent) else []
         if self.attempt(lease.acquire, required_errors) is REJECTED:
             return False
@@ -656,7 +665,7 @@ class Steps:
             for event in model_history.events(model, at, NAMESPACE, agent, at, prefix=prefix)
         ]
         if (removed_at := model.generation(agent).after) > first:
-            # After the removal, the watcher has nothing left that an ancestor could erase.
+            # A removed agent inherits nothing, so later erasures in ancestors may be omitted.
             optional = range(removed_at + 1, model.commit_ts)
             events = [event for event in events if event.commit_ts not in optional]
             expected = [event for event in expected if event[0] not in optional]
@@ -665,8 +674,8 @@ class Steps:
 
     def attempt_forbidden_access(self):
         """The limited user neither reads nor changes any other agent, not even through a fork."""
-        user, own_agent = self.limited, self.random.choice(PERMITTED)
-        other = self.random.choice([agent for agent in AGENTS if agent not in PERMITTED])
+        user, own_agent = self.limited, self.random.choice(PERMITTED_AGENTS)
+        other = self.random.choice([agent for agent in AGENTS if agent not in PERMITTED_AGENTS])
         at = self.point(other)
         calls = {
             "get": lambda: user.get_state(other, "k", at=at),

@@ -1,7 +1,7 @@
 """A model of forks and merges that tracks, for each key, every change that an agent has seen.
 
-It has no merge bases, labels or diffs. Of two values, the one whose agent has seen the other wins.
-If neither has, there is a conflict, and its resolution is a change too.
+It has no merge bases, labels or diffs. A value wins if its history includes the other value.
+Otherwise there is a conflict, and its resolution counts as a new change.
 """
 
 from dataclasses import dataclass, field
@@ -19,7 +19,7 @@ class KeyState:
     change: int = 0
     """The number of the write, or of a later decision to keep its value."""
     seen: frozenset[int] = frozenset([0])
-    """All changes that led here."""
+    """The numbers of all changes in this key's history."""
 
 
 @dataclass

@@ -28,7 +28,7 @@ class Version:
         self.read_through = ()  # generations that can read it: the writer's, then the forks'
 
     def inherited_by(self, generation):
-        """A fork's own copy: erasing it leaves the original."""
+        """Returns a fork's own copy, which can be erased without affecting the original."""
         inherited = copy(self)
         inherited.read_through = (*self.read_through, generation)
         return inherited
@@ -39,7 +39,7 @@ class Version:
         return is_selected and self.commit_ts < before
 
     def erase(self):
-        """Erases the value; its event still has the kind."""
+        """Erases the value; replayed events still report its original kind."""
         self.kind, self.value, self.in_event, self.erased = 0, b"", (self.kind, b"erased"), True
 
     def record(self):
@@ -68,7 +68,7 @@ class Model:
         self.stored_results = {}  # (client, sequence) -> (content, result)
         self.entries = []  # (time, commit_ts at the end, [(client, sequence)])
         self.sessions = {}  # client -> (acknowledged, expired), while it has a session
-        self.floor = 0
+        self.floor = 0  # a client without a session is rejected if its born_at is lower
         self.erased = {}  # (namespace, agent) -> the commit_ts of its last erasure
         self.erasures = []  # (record version, affected generations, (key, prefix, before))
 
@@ -104,8 +104,8 @@ class Model:
             if op_id in self.stored_results:
                 content, result = self.stored_results[op_id]
                 results = result.results if isinstance(result, Committed) else ()
-                same = same_request(content, txn, results)
-                return result if same else Reason.OP_ID_REUSED
+                is_same_request = same_request(content, txn, results)
+                return result if is_same_request else Reason.OP_ID_REUSED
             if txn.sequence <= expired_through:
                 return Reason.OP_ID_EXPIRED
         result = rejection(self, txn) or self._commit(txn, time_us)
@@ -120,14 +120,14 @@ class Model:
 
     def _commit(self, txn, time_us):
         commit_ts = self.commit_ts + 1
-        written = outcomes(self, txn)
-        if isinstance(written, Reason):
-            return written
-        numbers = []
-        for index, (operation, _) in enumerate(written):
+        operation_outcomes = outcomes(self, txn)
+        if isinstance(operation_outcomes, Reason):
+            return operation_outcomes
+        version_numbers = []
+        for index, (operation, _) in enumerate(operation_outcomes):
             if operation is None:
                 skipped = txn.operations[index]
-                numbers.append(self.get(name_of(skipped), commit_ts).version)
+                version_numbers.append(self.get(name_of(skipped), commit_ts).version)
                 continue
             name = (operation.namespace, operation.agent_id, operation.key)
             generations = self.generations_by_agent.setdefault(name[:2], [Generation()])
@@ -150,8 +150,8 @@ class Model:
                 ]
             if operation.key == system_records.ERASED:
                 before = [self._last_erasure(*name[:2], commit_ts)]
-            numbers.append(max([generations[-1].version, *before]) + 1)
-            self.versions.append(Version(operation, numbers[-1], commit_ts, time_us))
+            version_numbers.append(max([generations[-1].version, *before]) + 1)
+            self.versions.append(Version(operation, version_numbers[-1], commit_ts, time_us))
             self.versions[-1].read_through = (generation,)
             generation.versions.append(self.versions[-1])
             if operation.key == system_records.ERASED:
@@ -160,11 +160,11 @@ class Model:
             if operation.key == system_records.REMOVED:
                 generations.append(Generation(commit_ts, self.highest_version() + 1))
         self.commits.append((commit_ts, time_us, txn))
-        results = tuple([result for _, result in written if result is not None])
-        return Committed(commit_ts, time_us, tuple(numbers), results)
+        results = tuple([result for _, result in operation_outcomes if result is not None])
+        return Committed(commit_ts, time_us, tuple(version_numbers), results)
 
     def _last_erasure(self, namespace, agent_id, at):
-        """The version of the last erasure record since the removal, own or else inherited."""
+        """The version of this generation's last erasure record, or else of its parent's."""
         generation, name = (
             self.generation_at(namespace, agent_id, at),
             (namespace, agent_id, system_records.ERASED),
@@ -194,8 +194,8 @@ class Model:
         self.erasures.append((self.versions[-1], generations, (key, prefix, before)))
         for generation in chain.from_iterable(self.generations_by_agent.values()):
             for version in generation.versions:
-                is_reached = not generations.isdisjoint(version.read_through)
-                if is_reached and version.kind and version.is_selected(key, prefix, before):
+                is_affected = not generations.isdisjoint(version.read_through)
+                if is_affected and version.kind and version.is_selected(key, prefix, before):
                     version.erase()
         for record in () if removes else live_records:
             deleted = Operation(*agent, record.key, 0, b"")
@@ -245,7 +245,7 @@ class Model:
     def _last_generation(self, namespace, agent_id, at, last):
         """The generation that contains a commit_ts, or the previous one if it has not started."""
         generation = self.generation_at(namespace, agent_id, at)
-        # A fork has its parent's history, back to the removal.
+        # A fork inherits its parent's history, so it also covers points before it was created.
         has_started = 0 < generation.first_commit_ts <= (last if generation.fork else at)
         return (
             generation
@@ -254,7 +254,7 @@ class Model:
         )
 
     def last_versions(self, namespace, agent_id, at, last):
-        """The versions of that generation up to a commit_ts, including its removal."""
+        """The versions of `_last_generation` up to a commit_ts, including its removal."""
         generation = self._last_generation(namespace, agent_id, at, last)
         if at < generation.first_commit_ts:
             return self.agent(namespace, agent_id, at, last)
@@ -309,15 +309,15 @@ class Model:
         return sorted(live, key=lambda record: record.key.encode())
 
     def agents(self, namespace, at):
-        agent_ids = {
+        first_commits = {
             agent: self.generation_at(agent_namespace, agent, at).first_commit_ts
             for agent_namespace, agent in self.generations_by_agent
             if agent_namespace == namespace and agent[:1] != "\x00"
         }
         return [
-            AgentRow(name, agent_ids[name])
-            for name in sorted(agent_ids, key=str.encode)
-            if 0 < agent_ids[name] <= at
+            AgentRow(name, first_commits[name])
+            for name in sorted(first_commits, key=str.encode)
+            if 0 < first_commits[name] <= at
         ]
 
     def namespaces(self, at):

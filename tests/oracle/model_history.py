@@ -19,7 +19,9 @@ def events(model, last, namespace=None, agent_id=None, start_ts=1, end_ts=None, 
     for commit_ts, time_us, txn in model.commits[:last]:
         if not start_ts <= commit_ts <= (last if end_ts is None else end_ts):
             continue
-        if filters.get("run_id") and not _of_run(model, commit_ts, namespace, filters["run_id"]):
+        if filters.get("run_id") and not _belongs_to_run(
+            model, commit_ts, namespace, filters["run_id"]
+        ):
             continue
         if filters.get("caused_by") and filters["caused_by"] not in txn.metadata.caused_by:
             continue
@@ -33,7 +35,7 @@ def events(model, last, namespace=None, agent_id=None, start_ts=1, end_ts=None, 
     return matching
 
 
-def _of_run(model, commit_ts, namespace, run_id):
+def _belongs_to_run(model, commit_ts, namespace, run_id):
     touched = {version.name[0] for version in model.versions if version.commit_ts == commit_ts}
     return model.commits[commit_ts - 1][2].metadata.run_id == run_id and namespace in touched
 

@@ -33,12 +33,12 @@ def _conflicts(model, txn):
                 precondition.namespace, precondition.agent_id, model.commit_ts
             ).after
             commit_ts = max(commit_ts, removal)
-        holds = {
+        is_satisfied = {
             Expectation.VERSION: version == precondition.number,
             Expectation.ABSENT: not exists,
             Expectation.UNCHANGED_SINCE: commit_ts <= precondition.number,
         }
-        if not holds[precondition.expectation]:
+        if not is_satisfied[precondition.expectation]:
             conflicts.append(Conflict(precondition, version, commit_ts, exists))
     return tuple(conflicts)
 
@@ -52,29 +52,29 @@ def _check_range(model, txn):
         if read_range.commit_ts > model.commit_ts:
             return Reason.FUTURE_POINT
         agent = (read_range.namespace, read_range.agent_id)
-        inherited = [fork.parent_id for fork in model.lineage(*agent, model.commit_ts)]
+        ancestor_ids = [fork.parent_id for fork in model.lineage(*agent, model.commit_ts)]
         if any(
             model.erased.get((agent[0], ancestor), 0) > read_range.commit_ts
-            for ancestor in inherited
+            for ancestor in ancestor_ids
         ):
             return Reason.CONFLICT
-        later = [
+        later_versions = [
             version
             for version in model.versions
             if version.name[:2] == agent
             and version.commit_ts > read_range.commit_ts
             and (version.name[2] in _AGENT_WIDE_RECORDS or is_read(read_range, version.name[2]))
         ]
-        affects_all_keys = any(version.name[2] in _AGENT_WIDE_RECORDS for version in later)
+        affects_all_keys = any(version.name[2] in _AGENT_WIDE_RECORDS for version in later_versions)
         current, before = (
             _reread(model, read_range, model.commit_ts),
             _reread(model, read_range, read_range.commit_ts),
         )
-        assert bool(later) == (affects_all_keys or current != before)
-        if later:
-            # Reports an erasure, a fork, a removal or the first key by name, in its current state.
-            key = min(version.name[2] for version in later)
-            first = [version for version in later if version.name[2] == key][-1]
+        assert bool(later_versions) == (affects_all_keys or current != before)
+        if later_versions:
+            # Report the current state of the smallest changed key; system records sort first.
+            key = min(version.name[2] for version in later_versions)
+            first = [version for version in later_versions if version.name[2] == key][-1]
             unchanged = Expectation.UNCHANGED_SINCE.value
             precondition = Precondition(*first.name, unchanged, read_range.commit_ts)
             exists = first.kind != Kind.TOMBSTONE

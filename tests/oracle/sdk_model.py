@@ -34,7 +34,7 @@ class SdkModel(Model):
         self.highest_undone = 0  # a point-in-time restore does not lower the highest version
         self.horizon = 0  # the last commit of the previous day
         self.trimmable = {}  # identity -> the commit_ts that replaced or removed the version
-        # The state of one key in one agent, with the changes that led to it.
+        # Change number -> the state of the changed key after that change.
         self.changes = [merge_model.KeyState()]
         self.key_states = {}  # generation -> [(commit_ts, merge_model.Agent)]
         self.merges = []  # (source generation, target generation)
@@ -172,7 +172,7 @@ class SdkModel(Model):
     # -- Retention
 
     def rules(self):
-        """The rules that are set, the one that takes precedence first."""
+        """The active retention rules, in order of precedence."""
         latest = {v.name[2]: v for v in self.versions if v.name[1] == system_records.RULES}
         rules = [
             system_records.rule_of(key, version.kind, version.value)
@@ -215,7 +215,7 @@ class SdkModel(Model):
         """Whether a read of the agent at this point may raise TrimmedError."""
         generation = self.generation(agent, at)
         labels = self.labels(NAMESPACE, agent, self.commit_ts)
-        # The label of a merge names a point of its source.
+        # A merge label refers to a commit of the merge's source, not of this agent.
         own_labels = [label for label in labels if not label.name.startswith("merged")]
         if any(
             label.commit_ts == at and label.set_at >= self.generation(agent).first_commit_ts
@@ -224,7 +224,7 @@ class SdkModel(Model):
             return False
         # The engine keeps one trim watermark per agent name, not per key.
         ancestors = {self.name_of(ancestor) for ancestor in self.ancestry(generation)[1:]}
-        # A fork that was removed by yesterday no longer keeps what it inherited.
+        # A fork that was removed before the horizon no longer pins its inherited versions.
         is_released = at < self.horizon and self.generation(agent, self.horizon) is not generation
         return any(
             (name in ancestors and is_released) or (name in {agent, *ancestors} and at < end)
@@ -265,7 +265,7 @@ class SdkModel(Model):
         return reached
 
     def note_merge(self, source, target, prefix):
-        """The last commit was a merge: the target has now seen what the source had."""
+        """Records that the last commit merged the source's changes into the target."""
         source_generation, target_generation = self.generation(source), self.generation(target)
         self.merges.append((source_generation, target_generation))
         theirs = self._key_states_at(source_generation, self.commit_ts)

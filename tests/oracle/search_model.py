@@ -35,7 +35,7 @@ OLD_EMBEDDER = sdk.Embedder(
     lambda texts: [vector[::-1] for vector in bag_of_words(texts)], model="old", dims=EMBEDDER.dims
 )
 DAY_S, STEPS_PER_DAY = 25 * 3600, 400
-REJECTIONS = (
+EXPECTED_ERRORS = (
     sdk.AgentExistsError,
     sdk.ConflictError,
     sdk.InvalidRequestError,
@@ -68,7 +68,7 @@ class Run:
         try:
             action(self.agent())
             self.counts[action.__name__] += 1
-        except REJECTIONS:
+        except EXPECTED_ERRORS:
             self.counts["rejected"] += 1
         self.compare(self.agent(), self.point() if self.random.random() < 0.3 else None)
 
@@ -130,7 +130,7 @@ class Run:
         for action in (self.write, self.erase, self.write):
             try:
                 action(self.agent())
-            except REJECTIONS:
+            except EXPECTED_ERRORS:
                 self.counts["rejected"] += 1
         before = self.writer.put("clock", "expires last", 1, ttl=7200)
         self.node.kill()
@@ -153,8 +153,10 @@ class Run:
             actual = self.outcome(self.cached, agent, query, prefix, at, mode)
             if actual == expected:
                 break
-            again = self.outcome(self.from_scratch, agent, query, prefix, at, mode)
-            assert again != expected, f"{agent, query, prefix, at, mode}: {actual} != {expected}"
+            recomputed = self.outcome(self.from_scratch, agent, query, prefix, at, mode)
+            assert recomputed != expected, (
+                f"{agent, query, prefix, at, mode}: {actual} != {expected}"
+            )
         self.counts["trimmed" if actual == "trimmed" else "with hits" if actual else "empty"] += 1
 
     def outcome(self, search, *arguments):

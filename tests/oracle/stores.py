@@ -47,5 +47,5 @@ class OnRocksDB:
         return self.apply(entry_body(*submissions, at_us=at_us))[0]
 
     def tables(self):
-        """The rows of all tables but `META`, which dictionaries do not have."""
+        """The rows of all tables except `META`, which the in-memory store does not have."""
         return {table: dict(self.rows.forward(table, b"", b"")) if table else {} for table in Table}

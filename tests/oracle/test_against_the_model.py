@@ -51,7 +51,7 @@ from tests.oracle.writing import (
 )
 
 # Durability is not tested here, so use a RAM disk if there is one.
-MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+RAM_DISK = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 NAMESPACES = ("default", "n", "n\x00")
 AGENTS = ("a", "a:b", "a\x00b")
@@ -150,7 +150,7 @@ class Histories(RuleBasedStateMachine):
 
     @initialize()
     def start(self):
-        self.directory = Path(tempfile.mkdtemp(dir=MEMORY))
+        self.directory = Path(tempfile.mkdtemp(dir=RAM_DISK))
         self.clock_us = START_US
         self.model, self.memory = Model(), MemoryStore()
         self.store = self._open()
@@ -173,12 +173,12 @@ class Histories(RuleBasedStateMachine):
     def commit(self, entries):
         self._apply(
             [
-                ([self._sent_now(*attempt) for attempt in attempts], step)
+                ([self._record_attempt(*attempt) for attempt in attempts], step)
                 for attempts, step in entries
             ]
         )
 
-    def _sent_now(self, txn, acknowledged):
+    def _record_attempt(self, txn, acknowledged):
         number, born_at = self.clients[int.from_bytes(txn.client_id, "big")]
         txn = structs.replace(txn, client_id=client_id(number))
         self.sent.append((txn, born_at, acknowledged))

@@ -26,7 +26,7 @@ class History:
         self.random = Random(seed)
         self.agents = {"0": Agent()}
         self.past = {}
-        """The agents as they were, by name and commit_ts."""
+        """Earlier states of the agents, by name and commit_ts."""
         self.changes = 0
         self.deletions = {0}
         self.merges = self.conflicts = 0
@@ -63,7 +63,7 @@ class History:
                 self.agents[name] = self.agents[parent].copy()
 
     async def remove(self):
-        """Its name may be used again, by another fork."""
+        """Removes a random agent; a later fork may reuse its name."""
         if len(self.agents) > 2:
             name = self.random.choice([*self.agents])
             await self.client.remove_agent(name)
@@ -247,7 +247,7 @@ def test_a_merge_whose_base_was_trimmed_writes_nothing(tmp_path):
             await client.put("main", "k", 0)
             for name in ("branch", "source", "target"):
                 await client.fork("main", name)
-            # Both merge two generations of the name; their labels keep only the second one.
+            # Source and target merge two generations of "branch"; labels pin only the second.
             for key in ("first", "second"):
                 await client.put("branch", key, 1)
                 await client.merge("branch", "source")

@@ -109,7 +109,7 @@ class StorePair:
     def is_allowed(self, operation):
         """Whether the store accepts a system record; it may reject only trimmed points.
 
-        A rejection would store a result that the other store lacks, so this stores nothing.
+        This is a dry run: a stored rejection would make the two stores differ.
         """
         probe = Writer(99 + self.writer.sequence).submit(operation)
         engine = Engine(EngineView(self.store.rows, self.store.store.head))

@@ -84,11 +84,11 @@ class Model:
     def step(self, name, *arguments):
         return getattr(self, "_" + name.replace(" ", "_"))(*arguments)
 
-    def _committed(self, *operations, preconditions=()):
+    def _expect_commit(self, *operations, preconditions=()):
         self.commit_ts += 1
         return self.writer.submit(*operations, preconditions=preconditions), None
 
-    def _rejected(self, reason, *operations, preconditions=()):
+    def _expect_rejection(self, reason, *operations, preconditions=()):
         return self.writer.submit(*operations, preconditions=preconditions), reason
 
     def _write(self, agent, writes, fencing):
@@ -107,8 +107,10 @@ class Model:
         if fencing == "stale token" or (
             claim is None if preconditions else claim and not is_inbox_only
         ):
-            return self._rejected(Reason.STALE_OWNER, *operations, preconditions=preconditions)
-        result = self._committed(*operations, preconditions=preconditions)
+            return self._expect_rejection(
+                Reason.STALE_OWNER, *operations, preconditions=preconditions
+            )
+        result = self._expect_commit(*operations, preconditions=preconditions)
         self.existing_agents.add(agent)
         for key, ttl_us in writes:
             self.values.pop((agent, key), None)
@@ -118,42 +120,42 @@ class Model:
         return result
 
     def _acquire(self, lease):
-        acquire = _acquired(lease)
+        acquire = _acquire_operation(lease)
         if lease in self.held:
-            return self._rejected(Reason.LEASE_HELD, acquire)
-        result = self._committed(acquire)
+            return self._expect_rejection(Reason.LEASE_HELD, acquire)
+        result = self._expect_commit(acquire)
         self._begin(lease)
         return result
 
     def _transfer(self, lease):
-        operations = _released(lease), _acquired(lease)
+        operations = _release_operation(lease), _acquire_operation(lease)
         if lease not in self.held:
-            return self._rejected(_lost(lease), *operations)
-        result = self._committed(*operations)
+            return self._expect_rejection(_lost(lease), *operations)
+        result = self._expect_commit(*operations)
         self._begin(lease)
         return result
 
     def _acquire_and_release(self, lease):
-        operations = _acquired(lease), _released(lease)
+        operations = _acquire_operation(lease), _release_operation(lease)
         if lease in self.held:
-            return self._rejected(Reason.LEASE_HELD, *operations)
+            return self._expect_rejection(Reason.LEASE_HELD, *operations)
         self.existing_agents.add(lease[0])
-        return self._committed(*operations)
+        return self._expect_commit(*operations)
 
     def _release(self, lease):
         if self.held.pop(lease, None) is None:
-            return self._rejected(_lost(lease), _released(lease))
-        return self._committed(_released(lease))
+            return self._expect_rejection(_lost(lease), _release_operation(lease))
+        return self._expect_commit(_release_operation(lease))
 
-    def _renew(self, lease, is_old):
+    def _renew(self, lease, is_stale_token):
         held = self.held.get(lease)
-        token = (held.commit_ts if held else 0) + is_old
+        token = (held.commit_ts if held else 0) + is_stale_token
         key = system_records.LEASE + lease[1]
         renewal = structs.replace(
             write(key, str(token).encode(), agent=lease[0]), action=Action.RENEW.value
         )
-        if held is None or is_old:
-            return self._rejected(_lost(lease), renewal)
+        if held is None or is_stale_token:
+            return self._expect_rejection(_lost(lease), renewal)
         self._begin(lease, held.commit_ts)
         return self.writer.submit(renewal), None
 
@@ -165,7 +167,7 @@ class Model:
             self.expirations[-2:] * 2,
         ][selection]
         if not expirations:
-            return self._committed()
+            return self._expect_commit()
         before = len(self.values) + len(self.held)
         for expiration in expirations:
             (_, agent, name), number = names(expiration.key), expiration.number
@@ -184,24 +186,24 @@ class Model:
         name = AGENTS[parent == AGENTS[0]]
         fork = system_operation(Fork(parent, self.commit_ts), agent=name)
         if (name, "") in self.held:
-            return self._rejected(Reason.STALE_OWNER, fork)
+            return self._expect_rejection(Reason.STALE_OWNER, fork)
         if name in self.existing_agents:
-            return self._rejected(Reason.AGENT_EXISTS, fork)
+            return self._expect_rejection(Reason.AGENT_EXISTS, fork)
         if parent not in self.existing_agents:
-            return self._rejected(Reason.AGENT_NOT_FOUND, fork)
+            return self._expect_rejection(Reason.AGENT_NOT_FOUND, fork)
         copied = {key: value for (agent, key), value in self.values.items() if agent == parent}
         self.values.update(
             {(name, key): Value(record.commit_ts, None) for key, record in copied.items()}
         )
         self.existing_agents.add(name)
-        return self._committed(fork)
+        return self._expect_commit(fork)
 
     def _remove(self, agent, is_owner):
         removal, claim = system_operation(Removal(), agent=agent), self.held.get((agent, ""))
         if claim and not is_owner:
-            return self._rejected(Reason.STALE_OWNER, removal)
+            return self._expect_rejection(Reason.STALE_OWNER, removal)
         if agent not in self.existing_agents:
-            return self._rejected(Reason.AGENT_NOT_FOUND, removal)
+            return self._expect_rejection(Reason.AGENT_NOT_FOUND, removal)
         self.existing_agents.discard(agent)
         for entries in (self.values, self.held):
             for name in [name for name in entries if name[0] == agent]:
@@ -211,22 +213,23 @@ class Model:
             preconditions = [
                 expect(system_records.LEASE, Expectation.HELD, claim.commit_ts, agent=agent)
             ]
-        return self._committed(removal, preconditions=preconditions)
+        return self._expect_commit(removal, preconditions=preconditions)
 
     def _begin(self, lease, commit_ts=None):
         self.held[lease] = HeldLease(commit_ts or self.commit_ts, self.index)
         self.existing_agents.add(lease[0])
 
 
-def _acquired(lease):
+def _acquire_operation(lease):
     return system_operation(Lease(lease[1], "me", TTL_US), agent=lease[0])
 
 
-def _released(lease):
+def _release_operation(lease):
     return system_operation(Lease(lease[1]), agent=lease[0])
 
 
 def _lost(lease):
+    """The rejection reason for a lease or claim that is no longer held."""
     return Reason.LEASE_LOST if lease[1] else Reason.STALE_OWNER
 
 

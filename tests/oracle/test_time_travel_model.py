@@ -54,7 +54,7 @@ from tests.oracle.writing import (
     write,
 )
 
-MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+RAM_DISK = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 NAMESPACES = ("default", "n")
 AGENTS = ("a", "f", "f\x00", "g", "h")
@@ -108,12 +108,12 @@ class LogGenerator:
         for _ in self._random_range(8):
             batch = []
             for _ in self._random_range(3):
-                batch.append(self._group())
+                batch.append(self._log_entry())
                 if self.erases:
                     break
             yield batch
 
-    def _group(self):
+    def _log_entry(self):
         self.clock_us += 1000
         transactions, results = [], []
         self.erases = False
@@ -132,7 +132,7 @@ class LogGenerator:
     def _pick(self, *choices):
         return self.random.choice(choices)
 
-    def _near(self):
+    def _recent_commit_ts(self):
         """A recent commit_ts: often the last one, and sometimes one just past it."""
         offset = self._pick(-1, *[0] * 5, *range(1, 6))
         return max(1, self.model.commit_ts - offset)
@@ -155,7 +155,9 @@ class LogGenerator:
             last = self.model.get((namespace, agent, key), self.model.commit_ts)
             number = self._pick(0, *[0 if last is None else last.version] * 5)
             preconditions = [version_is(key, number, namespace=namespace, agent=agent)]
-        causes = {self._near() for _ in range(self._pick(0, 0, 1, 2)) if self.model.commit_ts}
+        causes = {
+            self._recent_commit_ts() for _ in range(self._pick(0, 0, 1, 2)) if self.model.commit_ts
+        }
         return transaction(
             *self._operations(namespace, agent),
             sequence=self.sequence,
@@ -174,7 +176,7 @@ class LogGenerator:
             sorted([self._pick("", *KEYS), self._pick(*KEYS)]),
         )
         after, last = bounds[::-1] if reverse else bounds
-        fields = {"namespace": namespace, "agent": agent, "commit_ts": self._near() - 1}
+        fields = {"namespace": namespace, "agent": agent, "commit_ts": self._recent_commit_ts() - 1}
         return [read_range("", after=after, last=last, reverse=reverse, **fields)]
 
     def _operations(self, namespace, agent):
@@ -186,20 +188,26 @@ class LogGenerator:
             agents = [name for name in self._agents(namespace) if name != CURSORS]
             new = self._pick(*[name for name in AGENTS if name not in agents] * 4, agent)
             parent = self._pick(*agents * 3, *agents[-1:] * 12, "nobody")
-            return [system_operation(Fork(parent, self._near()), namespace=namespace, agent=new)]
+            return [
+                system_operation(
+                    Fork(parent, self._recent_commit_ts()), namespace=namespace, agent=new
+                )
+            ]
         if kind == "remove":
             return [system_operation(Removal(), **names)]
         if kind == "erase":
-            before = self._pick(0, 0, self._near())
+            before = self._pick(0, 0, self._recent_commit_ts())
             scope = self._pick({"key": self._pick(*KEYS)}, {"prefix": "k"}, {})
             if not (scope or before) and self.sequence % 2:
                 return [system_operation(Erasure(), **names), system_operation(Removal(), **names)]
             return [system_operation(Erasure(**scope, before=before), **names)]
         if kind == "label":
-            point = self._pick(0, OWN_COMMIT, *[self._near()] * 3)
+            point = self._pick(0, OWN_COMMIT, *[self._recent_commit_ts()] * 3)
             first = system_operation(Label(self._pick(*LABELS), point), **names)
         elif kind == "cursor":
-            cursor = Cursor(self._pick(*LABELS), self._near(), "a", "k", self._pick(False, True))
+            cursor = Cursor(
+                self._pick(*LABELS), self._recent_commit_ts(), "a", "k", self._pick(False, True)
+            )
             first = system_operation(cursor, **names)
         elif kind == "raw":
             first = write(self._pick(*KEYS), b'{"x":1}', kind=Kind.BYTES, **names)
@@ -310,7 +318,7 @@ def compare_agent_history(view, model, last, namespace, agent):
     for at, prefix in itertools.product((last, last // 2), ("", "k")):
         expected = model_history.blame(model, namespace, agent, prefix, at, last)
         with_fields = list(view.blame(namespace, agent, prefix, at, fields=True))
-        assert [_blamed(row) for row in with_fields] == expected
+        assert [_blame_summary(row) for row in with_fields] == expected
         without_fields = list(view.blame(namespace, agent, prefix, at))
         assert [row.last for row in without_fields] == [row.last for row in with_fields]
 
@@ -335,7 +343,7 @@ def _read(read):
     return read.namespace, read.agent_id, read.key, read.version, read.commit_ts
 
 
-def _blamed(row):
+def _blame_summary(row):
     fields = [(entry.field, entry.version, entry.agent_id) for entry in row.fields]
     return row.last.record, fields
 
@@ -352,7 +360,7 @@ def test_random_logs_on_rocksdb():
     for seed in range(100, 110):
         with ExitStack() as stack:
             stack.enter_context(failure_context(f"seed {seed}"))
-            directory = stack.enter_context(tempfile.TemporaryDirectory(dir=MEMORY))
+            directory = stack.enter_context(tempfile.TemporaryDirectory(dir=RAM_DISK))
             store = stack.enter_context(closing(OnRocksDB(Path(directory))))
             rows = compare_log(seed, store)
             assert store.tables() == rows

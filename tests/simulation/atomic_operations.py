@@ -16,7 +16,7 @@ from tests.simulation.history_rows import NAMESPACE
 _AGENT = "tally"
 _KEYS = ("n", "m", "either")
 """The last key holds a number or a string, whichever is written first."""
-_TEXT = b'"text"'
+_STRING_VALUE = b'"text"'
 _OPERATIONS_MAX = 3
 
 
@@ -39,7 +39,7 @@ class AtomicOperations:
             operation.key = "list/" if kind == state.ACTION_APPEND else random.choice(_KEYS)
             operation.value.json = b"%d" % random.randint(-9, 9)
             if kind == state.ACTION_CREATE and operation.key == _KEYS[-1]:
-                operation.value.json = _TEXT
+                operation.value.json = _STRING_VALUE
         self._submitted[request.txn_id] = list(request.operations)
 
     def record_response(self, txn_id: str, response: state.CommitResponse) -> None:
@@ -51,7 +51,7 @@ class AtomicOperations:
 
     def record_rejection(self, txn_id: str) -> None:
         """Record that an increment was rejected because the value was not an integer."""
-        if not any(operation.value.json == _TEXT for operation in self._submitted[txn_id]):
+        if not any(operation.value.json == _STRING_VALUE for operation in self._submitted[txn_id]):
             self._rejected.append(txn_id)
 
     def check(self, view: StateView) -> None:

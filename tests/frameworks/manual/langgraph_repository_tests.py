@@ -1,4 +1,4 @@
-"""Runs what LangGraph's repository has added to its suite since the release: delta channels."""
+"""Runs the unreleased delta channel conformance tests from LangGraph's repository."""
 
 import asyncio
 import subprocess
@@ -14,7 +14,7 @@ REPOSITORY = "https://github.com/langchain-ai/langgraph"
 COMMIT = "f09cfe8ff"
 DIRECTORY = "libs/checkpoint-conformance/langgraph/checkpoint/conformance/spec"
 SUITE = f"delta channel tests from LangGraph's repository at {COMMIT}"
-TESTS = 8
+TEST_COUNT = 8
 
 
 @pytest.fixture
@@ -41,4 +41,4 @@ def test_delta_channels_are_kept(run_suite, url, report_conformance):
     report_conformance(
         "langgraph", SUITE, "`InMemorySaver`", passed=official[0], failed=official[1]
     )
-    assert (passed, failed) == (TESTS, 0), failures
+    assert (passed, failed) == (TEST_COUNT, 0), failures

@@ -14,7 +14,7 @@ from statehouse.testing.processes import free_base_port
 
 SUITE = "@modelcontextprotocol/conformance@0.1.16"
 SCENARIOS = ("server-initialize", "ping", "tools-list", "dns-rebinding-protection")
-SERVE = """
+SERVER_SCRIPT = """
 import sys
 
 from statehouse.integrations.mcp_server.memory import Memory
@@ -33,7 +33,7 @@ def server_url(statehouse):
     """The URL of our server, over HTTP because the suite supports no other transport."""
     port = free_base_port(1)
     address = f"http://127.0.0.1:{port}/mcp"
-    with subprocess.Popen([sys.executable, "-P", "-c", SERVE, str(port)]) as server:
+    with subprocess.Popen([sys.executable, "-P", "-c", SERVER_SCRIPT, str(port)]) as server:
         try:
             deadline_s = time.monotonic() + 30
             while not _responds(address):

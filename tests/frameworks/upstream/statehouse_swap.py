@@ -18,8 +18,8 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 PACKAGE = os.environ["UPSTREAM_PACKAGE"]
 EXCLUSIONS = tomllib.loads(Path(__file__).with_name("exclusions.toml").read_text())[PACKAGE]
 
-# Of the variants that differ only in their backend or connection, one is run.
-VARIANTS = {
+# Parametrized tests that differ only in backend or connection run with these values only.
+SELECTED_VARIANTS = {
     "sync_checkpointer": {"sqlite"},
     "async_checkpointer": {"sqlite_aio"},
     "sync_store": {"postgres"},
@@ -37,15 +37,15 @@ opened = []
 """The savers and stores of the current test."""
 
 
-class Done:
-    """The result of a method that is a coroutine in the asyncio classes only."""
+class AwaitableNoOp:
+    """A return value that asyncio callers can await and blocking callers can ignore."""
 
     def __await__(self):
         yield from ()
 
 
-class StandIn:
-    """Adds the methods with which the tests open and maintain a database. Ours needs none."""
+class DatabaseSetupMixin:
+    """Adds the database setup and maintenance methods that the upstream tests call."""
 
     def __init__(self, conn=None, pipe=None, **options):
         is_shared = isinstance(conn, str) and conn != ":memory:"
@@ -61,28 +61,28 @@ class StandIn:
         return cls(conn_string, **options)
 
     def setup(self, *_, **__):
-        return Done()
+        return AwaitableNoOp()
 
     start_ttl_sweeper = stop_ttl_sweeper = sweep_ttl = setup
 
 
-class Saver(StandIn, StatehouseSaver):
+class Saver(DatabaseSetupMixin, StatehouseSaver):
     pass
 
 
-class Store(StandIn, StatehouseStore):
+class Store(DatabaseSetupMixin, StatehouseStore):
     MIGRATIONS = ()
 
     def _cursor(self):
         return AdminConnection()
 
 
-class AdminConnection(Done):
+class AdminConnection(AwaitableNoOp):
     """Lets the fixtures create, empty and drop PostgreSQL databases, and nothing else."""
 
     def execute(self, statement, *_):
         assert statement.startswith(("CREATE DATABASE", "DROP ", "DELETE FROM")), statement
-        return Done()
+        return AwaitableNoOp()
 
     def __await__(self):
         yield from ()
@@ -102,7 +102,7 @@ class AdminConnection(Done):
 
 
 def pytest_load_initial_conftests():
-    for module, stand_in, names in [
+    for module, replacement, names in [
         ("checkpoint.sqlite.aio", Saver, ["AsyncSqliteSaver"]),
         ("checkpoint.sqlite", Saver, ["SqliteSaver"]),
         ("checkpoint.postgres.aio", Saver, ["AsyncPostgresSaver"]),
@@ -112,7 +112,7 @@ def pytest_load_initial_conftests():
         ("store.postgres", Store, ["PostgresStore", "AsyncPostgresStore"]),
     ]:
         for name in names:
-            setattr(import_module(f"langgraph.{module}"), name, stand_in)
+            setattr(import_module(f"langgraph.{module}"), name, replacement)
     for connection in (psycopg.Connection, psycopg.AsyncConnection):
         connection.connect = lambda *_, **__: AdminConnection()
 
@@ -121,7 +121,10 @@ def is_selected(item):
     parameters = item.callspec.params if hasattr(item, "callspec") else {}
     if PACKAGE == "langgraph" and not GRAPH_FIXTURES & parameters.keys():
         return False
-    return all(parameters[name] in VARIANTS[name] for name in VARIANTS.keys() & parameters.keys())
+    return all(
+        parameters[name] in SELECTED_VARIANTS[name]
+        for name in SELECTED_VARIANTS.keys() & parameters.keys()
+    )
 
 
 def pytest_collection_modifyitems(config, items):

@@ -6,7 +6,7 @@ Hides what Windows lacks, refuses to rename or delete open files, and gives pipe
 import contextlib
 import errno
 import fcntl
-import getpass  # noqa: F401  # These two take the presence of msvcrt to mean Windows.
+import getpass  # noqa: F401  # Imported first: getpass and subprocess detect Windows by msvcrt.
 import os
 import select
 import signal
