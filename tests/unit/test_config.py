@@ -7,7 +7,7 @@ import pytest
 from statehouse_server import cli
 from statehouse_server.config import ConfigError, NodeConfig, load
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "configuration.md"
+DOCS_PAGE = Path(__file__).resolve().parents[2] / "docs" / "configuration.md"
 
 
 def load_config(flags=None, environment=None, file=None) -> NodeConfig:
@@ -226,7 +226,7 @@ def test_print_config_output_round_trips(tmp_path):
 
 
 def test_docs_list_every_setting_with_its_flag_variable_and_default():
-    page = PAGE.read_text("utf-8")
+    page = DOCS_PAGE.read_text("utf-8")
     rows = [line for line in page.splitlines() if line.startswith("| `")]
     defaults = {
         setting.name: getattr(NodeConfig(), setting.name)

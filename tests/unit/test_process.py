@@ -12,7 +12,7 @@ from statehouse_server.process import Clock
 
 from tests.helpers.certificates import CertificateAuthority
 
-SERVE = """
+SERVER_SCRIPT = """
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
@@ -37,7 +37,7 @@ def test_tls_1_2_is_rejected_with_every_key_type(tmp_path, kind):
     ca = CertificateAuthority(tmp_path)
     directory = ca.store("n1", ca.make("node/n1", key=key))
     with subprocess.Popen(
-        [sys.executable, "-c", SERVE],
+        [sys.executable, "-c", SERVER_SCRIPT],
         cwd=directory,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
@@ -62,9 +62,15 @@ def test_tls_1_2_is_rejected_with_every_key_type(tmp_path, kind):
 def test_clock_follows_a_large_correction_and_holds_through_a_small_step_back(monkeypatch):
     clock = Clock()
 
-    def at(seconds):
+    def read_clock_at(seconds):
         monkeypatch.setattr(time, "time_ns", lambda: seconds * 10**9)
         return clock() // 10**6
 
     month_s = 30 * 86_400
-    assert [at(1000), at(990), at(1001), at(month_s), at(1002)] == [1000, 1000, 1001, month_s, 1002]
+    assert [
+        read_clock_at(1000),
+        read_clock_at(990),
+        read_clock_at(1001),
+        read_clock_at(month_s),
+        read_clock_at(1002),
+    ] == [1000, 1000, 1001, month_s, 1002]

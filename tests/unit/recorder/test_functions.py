@@ -55,6 +55,7 @@ def request_for(value):
 
 
 def is_served(recorded, actual, **options):
+    """Whether a call with the argument `actual` is replayed from one with `recorded`."""
     summary = {"kind": TOOL, "name": "<lambda>", "state": "done", "format": FORMAT}
     call = Call(1, summary, request_for(recorded).request, {"result": 1})
     return Tape([call], live=True, resuming=True, **options).take(request_for(actual)) is not None

@@ -18,22 +18,30 @@ def stream(*events):
     }
 
 
-USAGE = {"prompt_tokens": 10, "completion_tokens": 5, "prompt_tokens_details": {"cached_tokens": 4}}
+CHAT_USAGE = {
+    "prompt_tokens": 10,
+    "completion_tokens": 5,
+    "prompt_tokens_details": {"cached_tokens": 4},
+}
 RESPONSE = {
     "output": [{"type": "message", "content": [{"type": "output_text", "text": "a well"}]}],
     "usage": {"input_tokens": 10, "output_tokens": 5, "input_tokens_details": {"cached_tokens": 4}},
 }
-CLAUDE = {"input_tokens": 3, "cache_read_input_tokens": 4, "cache_creation_input_tokens": 3}
-GEMINI = {"promptTokenCount": 10, "candidatesTokenCount": 3, "thoughtsTokenCount": 2}
-INTERACTION = {"total_input_tokens": 10, "total_output_tokens": 3, "total_thought_tokens": 2}
-INTERACTION |= {"total_cached_tokens": 4, "total_tokens": 15}
+ANTHROPIC_USAGE = {
+    "input_tokens": 3,
+    "cache_read_input_tokens": 4,
+    "cache_creation_input_tokens": 3,
+}
+GEMINI_USAGE = {"promptTokenCount": 10, "candidatesTokenCount": 3, "thoughtsTokenCount": 2}
+INTERACTION_USAGE = {"total_input_tokens": 10, "total_output_tokens": 3, "total_thought_tokens": 2}
+INTERACTION_USAGE |= {"total_cached_tokens": 4, "total_tokens": 15}
 
 RESPONSES = {
-    "chat": {"body": {"choices": [{"message": {"content": "a well"}}], "usage": USAGE}},
+    "chat": {"body": {"choices": [{"message": {"content": "a well"}}], "usage": CHAT_USAGE}},
     "chat, streamed": stream(
         {"choices": [{"delta": {"content": "a "}}], "usage": None},
         {"choices": [{"delta": {"content": "well"}}]},
-        {"choices": [], "usage": USAGE},
+        {"choices": [], "usage": CHAT_USAGE},
     ),
     "responses": {"body": RESPONSE},
     "responses, streamed": stream(
@@ -45,11 +53,11 @@ RESPONSES = {
     "anthropic": {
         "body": {
             "content": [{"type": "text", "text": "a well"}],
-            "usage": CLAUDE | {"output_tokens": 5},
+            "usage": ANTHROPIC_USAGE | {"output_tokens": 5},
         }
     },
     "anthropic, streamed": stream(
-        {"type": "message_start", "message": {"usage": CLAUDE | {"output_tokens": 1}}},
+        {"type": "message_start", "message": {"usage": ANTHROPIC_USAGE | {"output_tokens": 1}}},
         {"type": "content_block_start", "content_block": {"type": "text", "text": ""}},
         {"type": "content_block_delta", "delta": {"type": "text_delta", "text": "a "}},
         {"type": "content_block_delta", "delta": {"type": "text_delta", "text": "well"}},
@@ -58,14 +66,14 @@ RESPONSES = {
     "google": {
         "body": {
             "candidates": [{"content": {"parts": [{"text": "a well"}]}}],
-            "usageMetadata": GEMINI | {"cachedContentTokenCount": 4},
+            "usageMetadata": GEMINI_USAGE | {"cachedContentTokenCount": 4},
         }
     },
     "google, streamed": stream(
-        {"candidates": [{"content": {"parts": [{"text": "a "}]}}], "usageMetadata": GEMINI},
+        {"candidates": [{"content": {"parts": [{"text": "a "}]}}], "usageMetadata": GEMINI_USAGE},
         {
             "candidates": [{"content": {"parts": [{"text": "well"}]}}],
-            "usageMetadata": GEMINI | {"cachedContentTokenCount": 4},
+            "usageMetadata": GEMINI_USAGE | {"cachedContentTokenCount": 4},
         },
     ),
     "google's interactions": {
@@ -74,14 +82,14 @@ RESPONSES = {
                 {"type": "thought", "signature": "x"},
                 {"type": "model_output", "content": [{"type": "text", "text": "a well"}]},
             ],
-            "usage": INTERACTION,
+            "usage": INTERACTION_USAGE,
         }
     },
     "google's interactions, streamed": stream(
         {"event_type": "step.start", "index": 0, "step": {"type": "model_output"}},
         {"event_type": "step.delta", "index": 0, "delta": {"type": "text", "text": "a "}},
         {"event_type": "step.delta", "index": 0, "delta": {"type": "text", "text": "well"}},
-        {"event_type": "interaction.completed", "interaction": {"usage": INTERACTION}},
+        {"event_type": "interaction.completed", "interaction": {"usage": INTERACTION_USAGE}},
     ),
 }
 
@@ -147,7 +155,7 @@ def test_stream_without_usage_has_no_tokens():
     assert tokens_of(usages_of(stream({"choices": [{"delta": {"content": "a"}}]}))) is None
 
 
-NAMES = (
+FIELD_NAMES = (
     "usage",
     "steps",
     "choices",
@@ -164,9 +172,13 @@ NAMES = (
 def random_json(random, levels=5):
     kind = random.randrange(5 if levels else 3)
     if kind < 3:
-        return (None, random.randrange(9), random.choice(NAMES))[kind]
+        return (None, random.randrange(9), random.choice(FIELD_NAMES))[kind]
     items = [random_json(random, levels - 1) for _ in range(random.randrange(4))]
-    return items if kind == 3 else dict(zip(random.sample(NAMES, len(items)), items, strict=True))
+    return (
+        items
+        if kind == 3
+        else dict(zip(random.sample(FIELD_NAMES, len(items)), items, strict=True))
+    )
 
 
 def test_unknown_response_shapes_never_raise():

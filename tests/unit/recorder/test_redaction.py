@@ -14,17 +14,18 @@ from statehouse.recorder.redaction import (
 )
 
 
-def hide(text):
+def redact_cards(text):
     return re.sub(r"\d{4} \d{4}", "<card>", text)
 
 
 def hidden(secret):
+    """Return the same placeholder for every secret."""
     return HIDDEN
 
 
 def test_every_string_is_redacted():
     value = {"body": {"messages": [{"content": "pay by 1234 5678"}], "temperature": 1.0}}
-    assert Redaction(hide).of(value) == {
+    assert Redaction(redact_cards).of(value) == {
         "body": {"messages": [{"content": "pay by <card>"}], "temperature": 1.0}
     }
 
@@ -37,7 +38,7 @@ def events(*deltas):
 
 def test_stream_fragments_are_joined_before_redaction():
     response = events((0, "by 12"), (1, "no card"), (0, "34 56"), (0, "78."))
-    stored = Redaction(hide).of(response)
+    stored = Redaction(redact_cards).of(response)
     assert "12" not in stored["text"]
     assert "78" not in stored["text"]
     assert providers.response_preview(stored) == "by <card>.no card"
@@ -47,20 +48,24 @@ def test_stream_fragments_are_joined_before_redaction():
 def test_fragments_are_joined_with_any_line_ending_and_multiline_data():
     text = events((0, "by 12"), (0, "34 5678."))["text"].replace(' "delta"', '\ndata: "delta"')
     response = {"content_type": "text/event-stream", "text": "\ufeff" + text.replace("\n", "\r")}
-    stored = Redaction(hide).of(response)
+    stored = Redaction(redact_cards).of(response)
     assert "5678" not in stored["text"]
     assert providers.response_preview(stored) == "by <card>."
 
 
 def test_stream_without_secrets_is_unchanged():
     response = events((0, "a "), (0, "well"))
-    assert providers.response_preview(Redaction(hide).of(response)) == "a well"
+    assert providers.response_preview(Redaction(redact_cards).of(response)) == "a well"
 
 
 def test_non_event_lines_and_plain_text_are_redacted():
     page = {"content_type": "text/html", "text": "1234 5678", "error": {"text": "1234 5678"}}
     redacted = {"text": "<card>"}
-    assert Redaction(hide).of(page) == {"content_type": "text/html", **redacted, "error": redacted}
+    assert Redaction(redact_cards).of(page) == {
+        "content_type": "text/html",
+        **redacted,
+        "error": redacted,
+    }
 
 
 def test_a_text_is_not_stored_when_the_function_fails():

@@ -46,11 +46,11 @@ class TravelAgent:
 
     def __init__(self):
         self.calls = []
-        self.fails_at = ""
+        self.failing_city = ""
 
     def look(self, city):
         self.calls.append(city)
-        if city == self.fails_at:
+        if city == self.failing_city:
             raise KeyError(city)
         return {"city": city, "degrees": len(city)}
 
@@ -115,9 +115,9 @@ def test_tools_can_be_executed_and_compared(client, agent_id, travel_agent):
     assert travel_agent.calls == ["Rome", "Rome"]
     with pytest.raises(InvalidRequestError, match="it takes"):
         replay(run, serve=["models"])
-    other = replay(run, serve=False)(lambda: (now(), travel_agent.work("Oslo")))
+    diverging_replay = replay(run, serve=False)(lambda: (now(), travel_agent.work("Oslo")))
     with pytest.raises(DivergenceError, match="Oslo"):
-        other()
+        diverging_replay()
 
 
 def test_replay_applies_the_same_redaction(client, agent_id, travel_agent):
@@ -133,7 +133,7 @@ def test_replay_applies_the_same_redaction(client, agent_id, travel_agent):
 
 
 def test_failed_run_resumes_and_complete_run_does_not(client, agent_id, travel_agent):
-    travel_agent.fails_at = "Paris"
+    travel_agent.failing_city = "Paris"
     with pytest.raises(KeyError), record(agent_id, "trip", client=client):
         travel_agent.work("Rome", "Paris", "Oslo")
     failed = Run.load(agent_id, "trip", client)
@@ -141,7 +141,7 @@ def test_failed_run_resumes_and_complete_run_does_not(client, agent_id, travel_a
     with pytest.raises(KeyError, match="Paris"), replay(failed):
         travel_agent.work("Rome", "Paris", "Oslo")
 
-    travel_agent.fails_at = ""
+    travel_agent.failing_city = ""
     with record(agent_id, "trip", client=client):
         assert travel_agent.work("Rome", "Paris", "Oslo") == [4, 5, 4]
     assert travel_agent.calls == ["Rome", "Paris", "Paris", "Oslo"]
@@ -290,12 +290,12 @@ def test_concurrent_runs_are_separate(client, agent_id, travel_agent):
 def test_thread_patch_is_compatible_with_sentry(monkeypatch, travel_agent):
     start = Thread.start
 
-    def start_watched(thread):
+    def start_like_sentry(thread):
         run = getattr(thread.run, "__func__", thread.run)
         thread.run = lambda *arguments: run(thread, *arguments[1:])
         start(thread)
 
-    monkeypatch.setattr(Thread, "start", start_watched)
+    monkeypatch.setattr(Thread, "start", start_like_sentry)
     monkeypatch.setattr(ThreadPoolExecutor, "submit", ThreadPoolExecutor.submit)
     sessions._patch_threads.__wrapped__()
     monkeypatch.setattr(sessions, "_current_recorder", ContextVar("here", default="a run"))
@@ -354,6 +354,7 @@ def test_asyncio_client_is_rejected(agent_id):
 
 @tool
 async def slow(number):
+    """A tool that returns its argument after a short delay."""
     await asyncio.sleep(0.001 * (number % 3))
     return number
 
@@ -410,11 +411,11 @@ def test_tool_with_nested_calls_is_served_as_one(client, agent_id, travel_agent)
         total = research(["Rome", "Paris"])
         travel_agent.work("Oslo")
     run = Run.load(agent_id, "trip", client)
-    for served, called in ((True, 3), (["model"], 6)):
-        with replay(run, serve=served):
+    for serve_option, expected_call_count in ((True, 3), (["model"], 6)):
+        with replay(run, serve=serve_option):
             assert research(["Rome", "Paris"]) == total
             travel_agent.work("Oslo")
-        assert len(travel_agent.calls) == called
+        assert len(travel_agent.calls) == expected_call_count
 
 
 @dataclass
@@ -436,7 +437,7 @@ def test_load_rebuilds_non_json_results(client, agent_id, caplog):
 class Table:
     """Compares element-wise, like data frames and arrays."""
 
-    def __eq__(self, other):
+    def __eq__(self, diverging_replay):
         return self
 
     __hash__ = None
@@ -532,7 +533,7 @@ def test_no_response_is_lost_during_an_outage(
 def test_commit_that_was_in_flight_does_not_disturb_recovery(
     client, agent_id, monkeypatch, tmp_path, late_key
 ):
-    """The late commit lands just before the last recovered row, with one outdated value."""
+    """A delayed commit writes an outdated value just before recovery writes its last row."""
     monkeypatch.setattr(writer, "END_TIMEOUT_S", 0)
     monkeypatch.setattr(writer.tempfile, "tempdir", str(tmp_path))
     running, done = ({"recorder": "r", "state": state} for state in ("running", "done"))
@@ -551,11 +552,11 @@ def test_commit_that_was_in_flight_does_not_disturb_recovery(
     def commit_after_the_late_one(self, rows, reason):
         if "" in rows:
             may_arrive.set()
-            late.result(60)
+            late_commit.result(60)
         commit(self, rows, reason)
 
     monkeypatch.setattr(abandoned, "_send", send_late)
-    late = abandoned.write({late_key: running})
+    late_commit = abandoned.write({late_key: running})
     assert is_in_flight.wait(60)
     abandoned.write({"/calls/1": done, "": done})
     abandoned.close()
@@ -576,7 +577,7 @@ def test_a_client_closed_during_a_commit_is_not_waited_for(
         travel_agent.work("Rome")
         client.close()
     cluster.node(1).signal(signal.SIGCONT)
-    # The writer thread logs this, unless it was abandoned.
+    # Only the writer thread logs this, so it has ended and was not abandoned.
     assert "no longer being recorded" in caplog.text
     (leftover,) = tmp_path.glob("statehouse-run-*.json")
     with cluster.client() as client:
@@ -595,13 +596,13 @@ def test_task_that_outlives_its_block(client, agent_id, travel_agent):
             return travel_agent.work("Oslo")
 
         async with record(agent_id, "trip", client=client):
-            late = asyncio.create_task(background())
+            task_after_record = asyncio.create_task(background())
         async with replay(Run.load(agent_id, "trip", client)):
-            too_late = asyncio.create_task(background())
+            task_after_replay = asyncio.create_task(background())
         finished.set()
-        await asyncio.wait([late, too_late])
-        assert late.result() == [4]
-        assert type(too_late.exception()).__name__ == "Stop"
+        await asyncio.wait([task_after_record, task_after_replay])
+        assert task_after_record.result() == [4]
+        assert type(task_after_replay.exception()).__name__ == "Stop"
 
     asyncio.run(main())
     assert travel_agent.calls == ["Oslo"]
@@ -637,8 +638,8 @@ def test_prices_are_corrected_afterwards(client, agent_id):
 def test_missing_run_and_newer_format_are_rejected(client, agent_id, tmp_path):
     with pytest.raises(NotFoundError, match="trip"):
         Run.load(agent_id, "trip", client)
-    later = {"agent_id": "a", "run_id": "r", "rows": {"": {"format": 99}}}
-    (tmp_path / "later.json").write_text(json.dumps(later))
+    newer_run = {"agent_id": "a", "run_id": "r", "rows": {"": {"format": 99}}}
+    (tmp_path / "later.json").write_text(json.dumps(newer_run))
     with pytest.raises(InvalidRequestError, match="newer release"):
         Run.read(tmp_path / "later.json")
 

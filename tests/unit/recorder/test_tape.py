@@ -22,6 +22,7 @@ def call(number, request, response=None, **summary):
 
 
 def recorded(*requests, **summary):
+    """These requests as recorded calls, numbered from 1."""
     return [call(number, request, **summary) for number, request in enumerate(requests, 1)]
 
 
@@ -66,23 +67,31 @@ def test_extra_or_missing_calls_diverge():
 
 
 def test_ignored_fields_may_differ():
-    before, now = model("a", metadata={"trace": 1}), model("a", metadata={"trace": 2})
-    assert Tape(recorded(before), ignore=["metadata"]).take(now).number == 1
+    recorded_request, actual_request = (
+        model("a", metadata={"trace": 1}),
+        model("a", metadata={"trace": 2}),
+    )
+    assert Tape(recorded(recorded_request), ignore=["metadata"]).take(actual_request).number == 1
     assert (
-        Tape(recorded(before), ignore=["messages[].content", "metadata"]).take(model("b")).number
+        Tape(recorded(recorded_request), ignore=["messages[].content", "metadata"])
+        .take(model("b"))
+        .number
         == 1
     )
     with pytest.raises(DivergenceError):
-        Tape(recorded(before), ignore=["meta", "messages[].role"]).take(now)
+        Tape(recorded(recorded_request), ignore=["meta", "messages[].role"]).take(actual_request)
 
 
 def test_sdk_retries_are_served_the_last_attempt():
-    limited = {"state": "failed", "status": 429}
-    calls = [call(1, model("a"), **limited), call(2, model("a"), retry=1), call(3, model("b"))]
+    rate_limited = {"state": "failed", "status": 429}
+    calls = [call(1, model("a"), **rate_limited), call(2, model("a"), retry=1), call(3, model("b"))]
     tape = Tape(calls)
     assert [tape.take(model("a")).number, tape.take(model("b")).number] == [2, 3]
 
-    failed_attempts = [call(1, model("a"), **limited), call(2, model("a"), retry=1, **limited)]
+    failed_attempts = [
+        call(1, model("a"), **rate_limited),
+        call(2, model("a"), retry=1, **rate_limited),
+    ]
     tape = Tape(failed_attempts)
     assert [tape.take(model("a"), retry).number for retry in (0, 1, 2)] == [2, 2, 2]
 

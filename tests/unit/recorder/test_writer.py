@@ -43,28 +43,28 @@ def test_resuming_takes_over_from_a_live_recorder(statehouse, monkeypatch, tmp_p
             other_context.run(lookup, "Paris")
         return result
 
-    first = record("scout", "trip", client=statehouse)
-    other_context.run(first.__enter__)
+    first_session = record("scout", "trip", client=statehouse)
+    other_context.run(first_session.__enter__)
     other_context.run(lookup, "Rome")
     monkeypatch.setattr(Run, "find", find_during_a_concurrent_call)
     with record("scout", "trip", client=statehouse):
         for city in ("Rome", "Paris", "Oslo"):
             lookup(city)
-    other_context.run(first.__exit__, None, None, None)
+    other_context.run(first_session.__exit__, None, None, None)
     assert lookups == ["Rome", "Paris", "Oslo"]
     assert len(Run.load("scout", "trip", statehouse).calls) == 3
 
 
 def test_recording_continues_after_a_permanently_unknown_outcome(statehouse, monkeypatch):
     """This happens after the machine has been suspended for hours."""
-    expired, commit = [], Transaction.commit
+    expired_transactions, commit = [], Transaction.commit
     lookup = tool(lambda city: city)
 
     def commit_with_unknown_outcome(tx):
-        if not expired:
+        if not expired_transactions:
             commit(tx)
-            expired.append(tx)
-        if tx in expired:
+            expired_transactions.append(tx)
+        if tx in expired_transactions:
             raise OutcomeUnknownError("forgotten", UnavailableError("expired"), is_final=True)
         return commit(tx)
 

@@ -162,7 +162,7 @@ def test_unreadable_response_does_not_count_as_quorum_loss(monkeypatch):
             check_lost(SimpleNamespace(identity=identity, members=members), None)
         members[2] = Member("c", "c", UNREACHABLE, "")
         check_lost(SimpleNamespace(identity=identity, members=members), None)
-    # This is how a node that was bootstrapped without a peer address gets one.
+    # A single node without a peer address can be recovered, which gives it one.
     check_lost(SimpleNamespace(identity=identity, members=[Member("a", "a", "", "")]), None)
 
 

@@ -134,15 +134,15 @@ def test_failed_restore_leaves_nothing_behind(backup, tmp_path):
     with pytest.raises(RecoveryError, match="is not empty"):
         restore(backup, target, **NODE_OPTIONS)
     assert [path.name for path in target.iterdir()] == ["mine"]
-    complete = tmp_path / "whole"
-    complete.write_bytes(backup.read_bytes())
-    backup.write_bytes(complete.read_bytes()[:-5000])
+    intact_backup = tmp_path / "whole"
+    intact_backup.write_bytes(backup.read_bytes())
+    backup.write_bytes(intact_backup.read_bytes()[:-5000])
     with pytest.raises(BackupError, match="not a complete backup"):
         restore(backup, tmp_path / "other", **NODE_OPTIONS)
     assert not (tmp_path / "other").exists()
     (target / "mine").unlink()
     with pytest.raises(StoreOpenError):
-        restore(complete, target, **NODE_OPTIONS, at=9)
+        restore(intact_backup, target, **NODE_OPTIONS, at=9)
     assert list(target.iterdir()) == []
 
 
@@ -217,7 +217,7 @@ def test_later_erasures_are_repeated(backup, tmp_path):
 
 @pytest.mark.parametrize("at", [None, 4])
 def test_data_lost_after_a_restore_is_not_mistaken_for_trimmed(tmp_path, at):
-    """This holds even if the restore ends before the rule that trimmed the earlier history."""
+    """This holds even when restoring to a point before the retention rule was set."""
     store, writer = OnRocksDB(tmp_path), Writer()
     operations = [write("beat"), write("beat"), write("goal", b"1"), write("goal", b"2")]
     rule = system_operation(system_records.Rule("", "beat", versions=1))
@@ -232,12 +232,12 @@ def test_data_lost_after_a_restore_is_not_mistaken_for_trimmed(tmp_path, at):
     files = NodeFiles(tmp_path / "new", "n1", now_us=lambda: START_US)
     try:
         assert faults(files.store) == []
-        rows = files.store._database
+        database = files.store._database
         for key, version in (("beat", 1), ("goal", 3)):
-            position = record_key(latest_key("default", "a", key), version, 1)
-            record = rows.get(Table.RECORDS, position)
+            row_key = record_key(latest_key("default", "a", key), version, 1)
+            record = database.get(Table.RECORDS, row_key)
             assert is_trimmed(record) == (key == "beat")
-        rows.write([(Table.RECORDS, position, trimmed_record(record, with_digest=True))], [])
+        database.write([(Table.RECORDS, row_key, trimmed_record(record, with_digest=True))], [])
         (fault,) = faults(files.store)
         assert fault == "version 1 of key 'goal' is trimmed, and no retention rule covers it"
     finally:
@@ -295,17 +295,26 @@ def test_erasure_in_the_backup_is_skipped_and_one_from_another_history_is_reject
     )
     backup = back_up(store, tmp_path / "n1", tmp_path / "backup")
     store.close()
-    known, diverged = (PastErasure("default", agent, 2, "k") for agent in ("a", "b"))
+    erasure_in_backup, foreign_erasure = (
+        PastErasure("default", agent, 2, "k") for agent in ("a", "b")
+    )
     with pytest.raises(RecoveryError, match="not an erasure of 'b'"):
-        restore(backup, tmp_path / "new", **NODE_OPTIONS, erasures=[known, diverged])
+        restore(
+            backup, tmp_path / "new", **NODE_OPTIONS, erasures=[erasure_in_backup, foreign_erasure]
+        )
     assert not (tmp_path / "new").exists()
-    assert restore(backup, tmp_path / "new", **NODE_OPTIONS, erasures=[known]).head.commit_ts == 3
+    assert (
+        restore(
+            backup, tmp_path / "new", **NODE_OPTIONS, erasures=[erasure_in_backup]
+        ).head.commit_ts
+        == 3
+    )
 
 
 def test_invalid_erasure_is_rejected(backup, tmp_path):
-    wrong = PastErasure("default", "a\x00", 9)
+    invalid_erasure = PastErasure("default", "a\x00", 9)
     with pytest.raises(RecoveryError, match="the erasure at commit_ts 9"):
-        restore(backup, tmp_path / "new", **NODE_OPTIONS, erasures=[wrong])
+        restore(backup, tmp_path / "new", **NODE_OPTIONS, erasures=[invalid_erasure])
     assert not (tmp_path / "new").exists()
 
 
@@ -324,12 +333,12 @@ def test_backup_of_release_0_1_0_is_rejected(tmp_path):
 def test_backup_of_a_later_release_is_rejected(tmp_path, overrides):
     """The check is shared with `statehousectl`, which does not depend on the server."""
     store = make_store(tmp_path, write("k"))
-    later = back_up(store, tmp_path / "n1", tmp_path / "later", **overrides)
+    newer_backup = back_up(store, tmp_path / "n1", tmp_path / "later", **overrides)
     (version,) = overrides.values()
     with pytest.raises(
         BackupError, match=f"{version}, but this release supports at most {version - 1}"
     ):
-        restore(later, tmp_path / "new", **NODE_OPTIONS)
+        restore(newer_backup, tmp_path / "new", **NODE_OPTIONS)
     assert not (tmp_path / "new").exists()
     store.close()
 

@@ -20,6 +20,7 @@ from statehouse_server.status import Phase
 
 
 def chain(commit_ts, branch=b"good"):
+    """A fake chain hash for this commit of the given history."""
     return (branch + commit_ts.to_bytes(4, "big")).ljust(32, b"\0")
 
 
@@ -73,7 +74,7 @@ class FakeNode:
 
 
 class FakeChannels:
-    """Peers by address, with their progress and branch. Other addresses do not respond."""
+    """Peers by name, each with its commit_ts and history. Other peers do not respond."""
 
     def __init__(self, **nodes):
         self.nodes = nodes
@@ -107,12 +108,12 @@ def run_rounds(node, channels, rounds=1):
     return outcomes
 
 
-GOOD, BAD, OTHER_CLUSTER = b"good", b"bad", b"else"
+SAME_HISTORY, DIVERGED_HISTORY, OTHER_CLUSTER = b"good", b"bad", b"else"
 
 
 def test_nodes_are_compared_at_their_last_common_commit():
     node = FakeNode(member(2), member(3))
-    channels = FakeChannels(n2=(7, GOOD), n3=(15, GOOD))
+    channels = FakeChannels(n2=(7, SAME_HISTORY), n3=(15, SAME_HISTORY))
     assert run_rounds(node, channels) == [True]
     assert sorted(channels.requests) == [("n2", "Status"), ("n3", "Resolve"), ("n3", "Status")]
     assert not node.faults
@@ -122,7 +123,10 @@ def test_nodes_are_compared_at_their_last_common_commit():
 @pytest.mark.parametrize("peer_commit_ts", [5, 10, 15])
 def test_diverged_node_stops_and_reports_the_commit(peer_commit_ts):
     node = FakeNode(member(2), member(3))
-    run_rounds(node, FakeChannels(n2=(peer_commit_ts, BAD), n3=(peer_commit_ts, BAD)))
+    run_rounds(
+        node,
+        FakeChannels(n2=(peer_commit_ts, DIVERGED_HISTORY), n3=(peer_commit_ts, DIVERGED_HISTORY)),
+    )
     (fault,) = node.faults
     assert f"commit_ts {min(peer_commit_ts, 10)}" in fault
     assert not node.confirmations
@@ -131,14 +135,17 @@ def test_diverged_node_stops_and_reports_the_commit(peer_commit_ts):
 def test_confirmed_node_continues_and_logs_the_diverged_peer_once(caplog):
     caplog.set_level("WARNING", "statehouse")
     node = FakeNode(member(2), member(3))
-    assert run_rounds(node, FakeChannels(n2=(10, GOOD), n3=(12, BAD)), rounds=5) == [True] * 5
+    assert (
+        run_rounds(node, FakeChannels(n2=(10, SAME_HISTORY), n3=(12, DIVERGED_HISTORY)), rounds=5)
+        == [True] * 5
+    )
     assert not node.faults
     assert [record.getMessage() for record in caplog.records] == ["A member's history has diverged"]
 
 
 def test_repeated_inconclusive_rounds_stop_the_node():
     node = FakeNode(member(2), member(3))
-    channels = FakeChannels(n3=(10, BAD))
+    channels = FakeChannels(n3=(10, DIVERGED_HISTORY))
     assert run_rounds(node, channels, rounds=INCONCLUSIVE_ROUNDS_MAX - 1) == [False] * (
         INCONCLUSIVE_ROUNDS_MAX - 1
     )
@@ -148,14 +155,14 @@ def test_repeated_inconclusive_rounds_stop_the_node():
 
 
 def test_conclusive_round_resets_the_inconclusive_count():
-    node, channels = FakeNode(member(2), member(3)), FakeChannels(n3=(10, BAD))
+    node, channels = FakeNode(member(2), member(3)), FakeChannels(n3=(10, DIVERGED_HISTORY))
     check = DivergenceCheck(node, channels, 10)
 
     async def rounds():
         for _ in range(INCONCLUSIVE_ROUNDS_MAX):
             for _ in range(INCONCLUSIVE_ROUNDS_MAX - 1):
                 assert not await check.round()
-            channels.nodes["n2"] = (10, GOOD)
+            channels.nodes["n2"] = (10, SAME_HISTORY)
             assert await check.round()
             del channels.nodes["n2"]
 
@@ -168,16 +175,21 @@ def test_silent_non_voting_and_foreign_nodes_are_ignored():
     assert run_rounds(silent, FakeChannels()) == [False]
     assert not silent.confirmations
     joining = FakeNode(member(2), member(3), member(4, voter=False))
-    assert run_rounds(joining, FakeChannels(n2=(10, GOOD), n3=(10, GOOD), n4=(10, BAD))) == [True]
+    assert run_rounds(
+        joining,
+        FakeChannels(n2=(10, SAME_HISTORY), n3=(10, SAME_HISTORY), n4=(10, DIVERGED_HISTORY)),
+    ) == [True]
     moved = FakeNode(member(2), member(3, address=""), member(4, address="n2:1"))
-    assert run_rounds(moved, FakeChannels(n2=(10, OTHER_CLUSTER), n3=(10, BAD))) == [False]
+    assert run_rounds(moved, FakeChannels(n2=(10, OTHER_CLUSTER), n3=(10, DIVERGED_HISTORY))) == [
+        False
+    ]
     for node in (silent, joining, moved):
         assert not node.faults
 
 
 @pytest.mark.parametrize("phase", [phase for phase in Phase if phase is not Phase.SERVING])
 def test_node_that_is_not_serving_skips_the_check(phase):
-    channels = FakeChannels(n2=(10, BAD), n3=(10, BAD))
+    channels = FakeChannels(n2=(10, DIVERGED_HISTORY), n3=(10, DIVERGED_HISTORY))
     assert run_rounds(FakeNode(member(2), member(3), phase=phase), channels) == [False]
     assert not channels.requests
 
@@ -188,15 +200,15 @@ def test_single_node_makes_no_calls():
     assert not channels.requests
 
 
-OWN, OTHER = b"\x01" * 32, b"\x02" * 32
+LOCAL_HASH, OTHER_HASH = b"\x01" * 32, b"\x02" * 32
 
 
 def agrees(name="n2", commit_ts=10):
-    return PeerChain(name, f"{name}:1", commit_ts, OWN, OWN)
+    return PeerChain(name, f"{name}:1", commit_ts, LOCAL_HASH, LOCAL_HASH)
 
 
 def differs(name="n3", commit_ts=10):
-    return PeerChain(name, f"{name}:1", commit_ts, OTHER, OWN)
+    return PeerChain(name, f"{name}:1", commit_ts, OTHER_HASH, LOCAL_HASH)
 
 
 @pytest.mark.parametrize(
@@ -206,10 +218,10 @@ def differs(name="n3", commit_ts=10):
         (3, [], Verdict.CONSISTENT),
         (3, [agrees()], Verdict.CONSISTENT),
         (3, [agrees(), agrees("n3")], Verdict.CONSISTENT),
-        # One of the three has diverged, and only it lacks a quorum.
+        # Of three nodes, the two that agree continue and the one that differs stops.
         (3, [agrees(), differs()], Verdict.CONFIRMED),
         (3, [differs("n2"), differs()], Verdict.DIVERGED),
-        # The third does not respond, and could confirm either.
+        # The third node does not respond, so neither history has a quorum yet.
         (3, [differs()], Verdict.INCONCLUSIVE),
         # With two nodes it is unknown which is right, so neither may continue.
         (2, [differs()], Verdict.DIVERGED),
@@ -227,7 +239,7 @@ def test_node_continues_after_a_difference_only_with_a_quorum(voters, reports, v
 def test_peer_lagging_behind_the_difference_confirms_nothing():
     assert evaluate(3, [agrees(commit_ts=9), differs(commit_ts=10)]) is Verdict.INCONCLUSIVE
     assert evaluate(3, [agrees(commit_ts=10), differs(commit_ts=10)]) is Verdict.CONFIRMED
-    # It agrees at the first difference, but the second is at a later commit.
+    # Two peers agree up to commit 20, which does not settle the difference at commit 30.
     comparisons = [agrees(commit_ts=20), differs("n3", 10), differs("n4", 30), agrees("n5", 20)]
     assert evaluate(5, comparisons) is Verdict.INCONCLUSIVE
 
@@ -250,8 +262,8 @@ def test_healthy_quorum_never_stops_and_a_diverged_node_always_does():
 def test_error_names_the_commit_both_hashes_the_peers_and_the_fix():
     text = str(divergence_of("n1", 3, [differs("n3", 12), differs("n2", 10)]))
     assert "commit_ts 10" in text
-    assert OWN.hex() in text
-    assert OTHER.hex() in text
+    assert LOCAL_HASH.hex() in text
+    assert OTHER_HASH.hex() in text
     assert "n2 at n2:1, n3 at n3:1 differ," in text
     assert "no quorum of the 3 members confirms n1" in text
     assert "remove n1 from the cluster and add a node with a new name" in text

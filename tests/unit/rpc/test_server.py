@@ -18,13 +18,13 @@ from tests.helpers.waiting import eventually
 
 
 def test_burst_of_pending_calls_is_served(tmp_path, monkeypatch):
-    # This tests the length of the queue. A slow machine would exceed its separate time limit.
+    # Only the queue length is under test, so raise the queue's time limit for slow machines.
     queue_time_limit = ("grpc.server_max_unrequested_time_in_server", 150)
     monkeypatch.setattr(server, "_OPTIONS", (*server._OPTIONS, queue_time_limit))
 
     async def scenario():
         async with serving(tmp_path) as node:
-            # gRPC itself would cancel some of more than a thousand.
+            # By default, gRPC starts cancelling calls once more than 1,000 are pending.
             calls = [node.call("cluster", "Status", timeout=150) for _ in range(2000)]
             responses = await asyncio.gather(*calls, return_exceptions=True)
             assert [response for response in responses if isinstance(response, Exception)] == []
@@ -90,10 +90,10 @@ def test_freed_memory_is_returned_to_the_os(tmp_path):
     async def scenario():
         async with serving(tmp_path):
             blocks = [bytes(100_000) for _ in range(1000)]
-            full_bytes = process.memory_bytes()
-            # malloc returns only the memory after the last block in use.
+            peak_bytes = process.memory_bytes()
+            # Keep the last block: by itself, malloc only releases memory at the top of the heap.
             del blocks[:-1]
-            while process.memory_bytes() > full_bytes - 60_000_000:
+            while process.memory_bytes() > peak_bytes - 60_000_000:
                 await asyncio.sleep(0.05)
 
     run(scenario)

@@ -9,14 +9,14 @@ from scripts.bench import pages, tables
 from scripts.bench.results import Report, Row, Target
 from scripts.bench.run import ROOT, Run
 
-COMMITS = Row(
+COMMITS_ROW = Row(
     "commits",
     "/s",
     {"Statehouse": [10, 40, 90], "etcd 3.4": [20, 20, 100], "PostgreSQL": [5, 20, 45]},
     Target(1, "etcd 3.4"),
     higher_is_better=True,
 )
-LATENCY = Row(
+LATENCY_ROW = Row(
     "latency",
     "ms",
     {"Statehouse": [2.5], "Statehouse with TLS": [1.25], "etcd 3.4": [5], "SQLite": [0.5]},
@@ -24,7 +24,7 @@ LATENCY = Row(
 )
 
 
-def _body(table):
+def _table_cells(table):
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines()[2:]]
 
 
@@ -46,18 +46,18 @@ def test_every_system_goes_first_in_turn_and_keeps_its_column():
 
 
 def test_ratios_are_computed_within_rounds_and_losses_are_bold():
-    table = tables.section(_report(COMMITS)).split("\n\n")[0]
-    assert _body(table) == [
+    table = tables.section(_report(COMMITS_ROW)).split("\n\n")[0]
+    assert _table_cells(table) == [
         ["commits", "40/s (10 to 90)", "20/s, **0.900x (0.500 to 2)**", "20/s, 2x"]
     ]
 
 
 def test_every_comparison_with_a_peer_is_either_a_win_or_a_loss():
-    assert _body(tables.comparisons([COMMITS, LATENCY], wins=False)) == [
+    assert _table_cells(tables.comparisons([COMMITS_ROW, LATENCY_ROW], wins=False)) == [
         ["commits", "40/s", "0.900x etcd 3.4"],
         ["latency", "2.50 ms", "5x SQLite"],
     ]
-    assert _body(tables.comparisons([COMMITS, LATENCY], wins=True)) == [
+    assert _table_cells(tables.comparisons([COMMITS_ROW, LATENCY_ROW], wins=True)) == [
         ["commits", "40/s", "2x PostgreSQL"],
         ["latency", "2.50 ms", "0.500x etcd 3.4"],
     ]
@@ -65,19 +65,21 @@ def test_every_comparison_with_a_peer_is_either_a_win_or_a_loss():
 
 def test_a_peer_below_the_clock_resolution_has_no_ratio():
     row = Row("CPU", "ms", {"Statehouse": [1], "PostgreSQL": [0]})
-    assert _body(tables.section(_report(row))) == [["CPU", "1 ms", "0 ms"]]
+    assert _table_cells(tables.section(_report(row))) == [["CPU", "1 ms", "0 ms"]]
     assert "PostgreSQL" not in tables.comparisons([row], wins=True)
 
 
 def test_targets_are_met_missed_or_not_measured():
     skipped = Row("pause", "ms", {"Statehouse": [1]}, Target(1.5, "etcd 3.4"))
-    results = [cells[-1] for cells in _body(tables.targets([LATENCY, COMMITS, skipped]))]
+    results = [
+        cells[-1] for cells in _table_cells(tables.targets([LATENCY_ROW, COMMITS_ROW, skipped]))
+    ]
     assert results == ["met", "**missed**", "**not measured**"]
 
 
 def test_environment_names_the_sections_that_differ():
     reports = {"a": _report(CPUs="2", Date="Monday"), "b": _report(CPUs="2", Date="Friday")}
-    assert _body(tables.environment(reports))[:3] == [
+    assert _table_cells(tables.environment(reports))[:3] == [
         ["CPUs", "2"],
         ["Date", "Monday (a)"],
         ["Date", "Friday (b)"],
@@ -89,8 +91,8 @@ def test_repeating_a_section_updates_the_summary_and_keeps_the_others(tmp_path, 
     page = tmp_path / "performance.md"
     blocks = [f"<!-- results: {name} -->\n<!-- end of results -->" for name in ("losses", "a", "b")]
     page.write_text("\nProse.\n".join(blocks))
-    _report(COMMITS).save(pages.results_file(tmp_path, "a"))
-    _report(LATENCY).save(pages.results_file(tmp_path, "b"))
+    _report(COMMITS_ROW).save(pages.results_file(tmp_path, "a"))
+    _report(LATENCY_ROW).save(pages.results_file(tmp_path, "b"))
     pages.update(tmp_path)
     assert "5x SQLite" in page.read_text()
 

@@ -11,13 +11,13 @@ def report(values):
 
 
 def test_figures_are_derived_from_the_results():
-    turn = {
+    turn_results = {
         "Leader CPU per LangGraph turn, alone": 12.0,
         "Leader CPU per LangGraph turn, busy": 4.0,
     }
     text = sizing.figures(
         {
-            "turn": report(turn),
+            "turn": report(turn_results),
             "watches": report({"5,000 idle watches: CPU of the busiest node": 11.2}),
             "chat": report({"Chat of 200 turns: storage per node": 1.5}),
         }

@@ -18,7 +18,7 @@ from tests.helpers.served_node import run, serving
 
 @pytest.fixture
 def fake(monkeypatch):
-    """Three fake nodes, with n1 as the leader. It also has the first turn to serve reads."""
+    """Three fake nodes. n1 is the leader, and comes first in the round robin for reads."""
     next_reader = Endpoints.next_reader
     monkeypatch.setattr(
         Endpoints, "next_reader", lambda self, now_s, _random: next_reader(self, now_s, lambda: 0.0)

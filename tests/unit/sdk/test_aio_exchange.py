@@ -16,12 +16,12 @@ from statehouse_proto.v2 import state_pb2 as state
 _END = object()
 
 
-class Wire:
+class FakeChannel:
     """A fake channel through which the test receives messages, replies and ends the stream."""
 
     def __init__(self):
         self.messages = asyncio.Queue()
-        self.taken = asyncio.Semaphore(0)
+        self.write_permits = asyncio.Semaphore(0)
         self.open = True
         self._replies = asyncio.Queue()
 
@@ -30,7 +30,7 @@ class Wire:
 
     async def write(self, message):
         self.messages.put_nowait(message)
-        await self.taken.acquire()
+        await self.write_permits.acquire()
         if not self.open:
             raise asyncio.InvalidStateError("the stream has ended")
 
@@ -50,13 +50,13 @@ class Wire:
 
     def end(self, code=None):
         self.open = False
-        self.taken.release()
+        self.write_permits.release()
         self._replies.put_nowait(_END if code is None else grpc.aio.AioRpcError(code, None, None))
 
     async def take(self):
         """Take the next sent message and return its calls."""
         message = await self.messages.get()
-        self.taken.release()
+        self.write_permits.release()
         return state.ExchangeRequest.FromString(message).calls
 
     def reply(self, *numbers):
@@ -70,7 +70,7 @@ class Stream:
     """A stream under test, and its fake channel."""
 
     def __init__(self):
-        self.wire = Wire()
+        self.wire = FakeChannel()
         self.exchange = AsyncExchange(self.wire)
 
     def start_get(self, key="k", timeout_s=20.0):
@@ -83,8 +83,12 @@ class Clock:
     def __init__(self, exchange, monkeypatch):
         loop = asyncio.get_running_loop()
         self._exchange, self._now_s = exchange, loop.time()
-        shared = {name: getattr(loop, name) for name in ("call_at", "create_future", "is_closed")}
-        monkeypatch.setattr(exchange, "_loop", SimpleNamespace(time=lambda: self._now_s, **shared))
+        loop_methods = {
+            name: getattr(loop, name) for name in ("call_at", "create_future", "is_closed")
+        }
+        monkeypatch.setattr(
+            exchange, "_loop", SimpleNamespace(time=lambda: self._now_s, **loop_methods)
+        )
 
     def advance(self, duration_s):
         self._now_s += duration_s
@@ -96,7 +100,7 @@ class Clock:
 
 
 def with_stream(scenario):
-    """Run an async test with a stream on a new event loop, with a 10 s timeout."""
+    """Run an async test with a stream on a new event loop, with a 60 s timeout."""
 
     def test(self, monkeypatch):
         async def main():
@@ -143,7 +147,7 @@ class TestMessages:
             pending.append(stream.start_get(f"k{number}"))
             await asyncio.sleep(0)
         assert stream.wire.messages.empty()
-        stream.wire.taken.release()
+        stream.wire.write_permits.release()
         assert len(await stream.wire.take()) == 4
 
     @with_stream
@@ -229,7 +233,7 @@ class TestTimeoutsAndCancellation:
         await stream.wire.messages.get()
         cancelled, active = stream.start_get("cancelled"), stream.start_get("active")
         cancelled.cancel()
-        stream.wire.taken.release()
+        stream.wire.write_permits.release()
         assert [call.get.key for call in await stream.wire.take()] == ["active"]
         assert not first.done()
         assert not active.done()

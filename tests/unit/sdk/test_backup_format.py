@@ -56,8 +56,8 @@ def test_round_trip(tmp_path):
         contents = {file.name: b"".join(reader.read(file)) for file in reader.manifest.files}
     assert contents == {"1.sst": b"rows" * 1000, "CURRENT": b"MANIFEST-1"}
     assert reader.manifest.commit_ts == 7
-    table = sha256(b"rows" * 1000).digest()
-    assert [file.fingerprint for file in reader.manifest.files] == [table, b""]
+    fingerprint = sha256(b"rows" * 1000).digest()
+    assert [file.fingerprint for file in reader.manifest.files] == [fingerprint, b""]
 
 
 def test_short_writes_are_completed(tmp_path):
@@ -163,8 +163,8 @@ def test_interrupted_backup_resumes_with_its_complete_tables(tmp_path):
 
 def test_resume_ignores_tables_torn_by_power_loss(tmp_path, monkeypatch):
     """After power loss, any part of the unsynced data may have been replaced by zeros."""
-    path, synced, complete_digests = tmp_path / "a", [b""], []
-    monkeypatch.setattr(backup_file, "sync", lambda _: synced.append(path.read_bytes()))
+    path, synced_contents, complete_digests = tmp_path / "a", [b""], []
+    monkeypatch.setattr(backup_file, "sync", lambda _: synced_contents.append(path.read_bytes()))
     with path.open("w+b") as file:
         writer, _ = resume(file)
         for content in (b"rows" * 10_000, b"more" * 10_000):
@@ -173,7 +173,7 @@ def test_resume_ignores_tables_torn_by_power_loss(tmp_path, monkeypatch):
             writer.write(content)
             file.flush()
             on_disk = bytearray(path.read_bytes())
-            lost_range = slice(len(synced[-1]) + 512, len(on_disk) - len(tail))
+            lost_range = slice(len(synced_contents[-1]) + 512, len(on_disk) - len(tail))
             on_disk[lost_range] = bytes(len(on_disk[lost_range]))
             (tmp_path / "b").write_bytes(on_disk)
             with (tmp_path / "b").open("r+b") as torn_file:

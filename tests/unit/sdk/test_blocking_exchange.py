@@ -35,11 +35,11 @@ class StreamError(grpc.RpcError, grpc.Call):
 StreamError.__abstractmethods__ = frozenset()
 
 
-class Wire:
+class FakeChannel:
     """A fake channel through which the test receives messages, replies and ends the stream."""
 
     def __init__(self):
-        self._ends = SimpleQueue()
+        self._end_signals = SimpleQueue()
 
     def stream_stream(self, path, serializer, deserializer):
         self.receive = deserializer
@@ -53,14 +53,14 @@ class Wire:
         return self
 
     def __next__(self):
-        end = self._ends.get()
+        end = self._end_signals.get()
         raise StopIteration if end is None else end
 
     def cancel(self):
-        self._ends.put(StreamError(grpc.StatusCode.CANCELLED))
+        self._end_signals.put(StreamError(grpc.StatusCode.CANCELLED))
 
     def end(self, code=None):
-        self._ends.put(None if code is None else StreamError(code))
+        self._end_signals.put(None if code is None else StreamError(code))
 
     def take(self):
         """The calls of the next message."""
@@ -73,7 +73,7 @@ class Wire:
 
 @pytest.fixture
 def wire():
-    return Wire()
+    return FakeChannel()
 
 
 @pytest.fixture

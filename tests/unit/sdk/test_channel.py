@@ -23,7 +23,7 @@ from statehouse.errors import DeadlineExceededError, UnavailableError
 from tests.fakes.fake_cluster import Break, FakeCluster, Stall
 from tests.helpers.relay import Relay
 
-NODE = """
+NODE_SCRIPT = """
 import sys
 from tests.fakes.fake_cluster import FakeCluster
 print(FakeCluster(1).url, flush=True)
@@ -34,7 +34,10 @@ sys.stdin.read()
 @pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="this system cannot stop a process")
 def test_watcher_detects_a_suspended_node(monkeypatch):
     node = subprocess.Popen(
-        [sys.executable, "-c", NODE], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        [sys.executable, "-c", NODE_SCRIPT],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
     )
     try:
         with Statehouse(node.stdout.readline().strip(), timeout=60) as client:
@@ -96,7 +99,7 @@ def test_check_before_a_stream_gets_more_time_after_a_timeout(fake, monkeypatch)
 
 
 def test_busy_node_is_not_reported_as_unreachable(fake):
-    """It is the client's first call to this node, and another call waits for the same check."""
+    """Two calls share the initial status check of a node that is slow to respond."""
     fake.nodes[1].script("Status", Stall())
 
     async def scenario():
@@ -134,11 +137,11 @@ def test_calls_succeed_when_two_threads_reload_credentials_concurrently(tmp_path
     pool = Pool(resolve(None, None, None, {}, file).credentials)
     old_channel = pool.channel("n1:1")
     file.write_text('url = "n1"\nca = ""\ntoken = "newer"\n')
-    read = Credentials.renewed
+    original_renewed = Credentials.renewed
 
     def read_while_another_thread_is_faster(credentials):
-        renewed = read(credentials)
-        monkeypatch.setattr(Credentials, "renewed", read)
+        renewed = original_renewed(credentials)
+        monkeypatch.setattr(Credentials, "renewed", original_renewed)
         other_thread = Thread(target=asyncio.run, args=(pool._reload_credentials(),))
         other_thread.start()
         other_thread.join()
@@ -157,10 +160,10 @@ def test_open_exchange_needs_no_check_after_a_pause(connect, monkeypatch):
     fake = FakeCluster(1)
     with connect(fake.url) as client:
         client.put("a", "k", 0)
-        checks = fake.nodes[0].count("Status")
+        status_calls = fake.nodes[0].count("Status")
         client.put("a", "k", 1)
         assert client.get("a", "k") == 1
-        assert fake.nodes[0].count("Status") == checks
+        assert fake.nodes[0].count("Status") == status_calls
     fake.stop()
 
 

@@ -24,7 +24,7 @@ txn_ids = st.binary(min_size=16, max_size=16).map(bytes.hex)
 op_ids = st.tuples(st.binary(min_size=16, max_size=16), numbers, numbers, numbers)
 
 
-def op_of(client_id, born_at, sequence):
+def fake_op_id(client_id, born_at, sequence):
     return SimpleNamespace(
         identity=SimpleNamespace(client_id=client_id, born_at=born_at), sequence=sequence
     )
@@ -58,7 +58,7 @@ def test_encoded_commit_matches_the_protobuf_message(
     )
     fields.append(commits.TXN_ID + txn_id.encode())
     encoded_request = commit.commit_request(
-        op_of(client_id, born_at, sequence), acknowledged, fields
+        fake_op_id(client_id, born_at, sequence), acknowledged, fields
     )
 
     expected = state.CommitRequest(txn_id=txn_id, metadata=metadata_fields)

@@ -1,4 +1,4 @@
-"""Excess calls wait in the client, and fail with a typed error if their turn does not come."""
+"""Excess calls wait in the client, and fail with a typed error if they get no slot in time."""
 
 import asyncio
 import time
@@ -25,7 +25,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from tests.fakes.scripted_session import ScriptedSession
 
 
-def full_limit(**options):
+def saturated_limit(**options):
     limit = ConcurrencyLimit(**options)
     assert all(limit.try_acquire() for _ in range(LIMIT_FIRST))
     assert not limit.try_acquire()
@@ -39,7 +39,7 @@ async def queued(limit, *timeouts_s):
 
 
 def test_limit_halves_once_per_round_trip_down_to_a_minimum():
-    limit = full_limit()
+    limit = saturated_limit()
     limit.record_response(0.0, 0.01)
     for _ in range(10):
         limit.record_response(0.0, 1.0)
@@ -61,7 +61,7 @@ def test_limit_drops_to_one_before_calls_wait_and_a_prompt_response_restores_it(
 
 def test_distant_cluster_is_not_mistaken_for_a_congested_one():
     async def scenario():
-        limit = full_limit()
+        limit = saturated_limit()
         await queued(limit, 60)
         for _ in range(LIMIT_FIRST):
             limit.record_response(0.0, 0.8)
@@ -80,7 +80,7 @@ def test_long_scan_on_an_idle_client_is_not_mistaken_for_congestion():
 
 def test_limit_recovers_after_latency_has_risen_for_good():
     async def scenario():
-        limit = full_limit(minimum=1)
+        limit = saturated_limit(minimum=1)
         await queued(limit, 60)
         limit.record_response(0.0, 0.01)
         for started_s in range(int(BASELINE_AGE_S_MAX)):
@@ -95,7 +95,7 @@ def test_limit_recovers_after_latency_has_risen_for_good():
 
 def test_calls_are_admitted_in_order_and_cancelled_ones_leak_no_slot():
     async def scenario():
-        limit = full_limit()
+        limit = saturated_limit()
         waiting, admitted, third, fourth = await queued(limit, 60, 60, 60, 60)
         waiting.cancel()
         await asyncio.wait([waiting])
@@ -113,7 +113,7 @@ def test_calls_are_admitted_in_order_and_cancelled_ones_leak_no_slot():
 
 def test_new_calls_share_the_slots_with_a_long_backlog():
     async def scenario():
-        limit = full_limit()
+        limit = saturated_limit()
         oldest, middle, newest = await queued(limit, 60, 60, 60)
         for waiter in limit._waiting:
             limit._waiting[waiter] = 0.0
@@ -128,7 +128,7 @@ def test_new_calls_share_the_slots_with_a_long_backlog():
 
 def test_slot_passes_to_another_event_loop():
     async def scenario():
-        limit = full_limit()
+        limit = saturated_limit()
         (waiter,) = await queued(limit, 60)
         await asyncio.to_thread(limit.release)
         assert await waiter
@@ -169,7 +169,7 @@ def test_lease_is_renewed_while_other_commits_wait():
     session = ScriptedSession(
         Commit=[state.CommitResponse(commit_ts=8, versions=[1])],
     )
-    session._limits["Commit"] = full_limit()
+    session._limits["Commit"] = saturated_limit()
     lease = HeldLease("n", "a", "lock", "me", 10**6)
     lease._set_held(7, 0.0)
     assert session.run(leases.renew(session, lease)) == 0.0
@@ -178,7 +178,7 @@ def test_lease_is_renewed_while_other_commits_wait():
 
 def test_wait_for_a_lease_does_not_queue_behind_waits_for_other_leases():
     session = ScriptedSession(WaitForLease=[state.WaitForLeaseResponse(ended=True)])
-    session._limits["WaitForLease"] = full_limit()
+    session._limits["WaitForLease"] = saturated_limit()
     lease = HeldLease("n", "a", "lock", "me", 10**6)
     session.run(leases._wait_for_end(session, lease, float("inf")))
     assert session.unused() == {}
@@ -212,7 +212,7 @@ def test_call_that_waits_for_a_resource_holds_no_slot(name, quota, response):
 def test_queued_commit_is_not_reported_as_aborted_if_a_concurrent_call_was_sent():
     async def scenario():
         session = ScriptedSession(Commit=[state.CommitResponse(commit_ts=8)])
-        session._limits["Commit"], session.timeout_s = full_limit(), 0.05
+        session._limits["Commit"], session.timeout_s = saturated_limit(), 0.05
         commit = PendingCommit(session, [])
         first = asyncio.create_task(commit.send())
         await asyncio.sleep(0)

@@ -4,18 +4,20 @@ import pytest
 from statehouse._conversations.prompts import prompt_of, response_messages
 
 TOOL = {"name": "look", "description": "Look around."}
-FUNCTION = {"name": "look", "arguments": '{"at": 1}'}
-USE = {"type": "tool_use", "id": "c", "name": "look", "input": {"at": 1}}
+OPENAI_FUNCTION = {"name": "look", "arguments": '{"at": 1}'}
+ANTHROPIC_TOOL_USE = {"type": "tool_use", "id": "c", "name": "look", "input": {"at": 1}}
+# The same tool call in Google's format.
 CALL = {"functionCall": {"name": "look", "args": {"at": 1}}}
-USER = {"role": "user", "content": "Where?"}
+USER_MESSAGE = {"role": "user", "content": "Where?"}
+# The text of the decoded tool call.
 CALLS = 'assistant: calls look({"at": 1})'
 
 REQUESTS = {
     "chat": {
         "messages": [
             {"role": "developer", "content": "Be brief."},
-            USER,
-            {"role": "assistant", "tool_calls": [{"id": "c", "function": FUNCTION}]},
+            USER_MESSAGE,
+            {"role": "assistant", "tool_calls": [{"id": "c", "function": OPENAI_FUNCTION}]},
             {"role": "tool", "tool_call_id": "c", "content": "north"},
         ],
         "tools": [{"type": "function", "function": TOOL}],
@@ -23,8 +25,8 @@ REQUESTS = {
     "responses": {
         "instructions": "Be brief.",
         "input": [
-            USER,
-            {"type": "function_call", **FUNCTION},
+            USER_MESSAGE,
+            {"type": "function_call", **OPENAI_FUNCTION},
             {"type": "function_call_output", "output": "north"},
         ],
         "tools": [{"type": "function", **TOOL}],
@@ -32,8 +34,8 @@ REQUESTS = {
     "anthropic": {
         "system": [{"type": "text", "text": "Be brief."}],
         "messages": [
-            USER,
-            {"role": "assistant", "content": [USE]},
+            USER_MESSAGE,
+            {"role": "assistant", "content": [ANTHROPIC_TOOL_USE]},
             {"role": "user", "content": [{"type": "tool_result", "content": "north"}]},
         ],
         "tools": [TOOL],
@@ -71,19 +73,28 @@ STREAMS = {
     "chat": [
         chunk(content="On"),
         chunk(content="e."),
-        chunk(tool_calls=[{"index": 0, "id": "c", "function": FUNCTION | {"arguments": '{"at'}}]),
+        chunk(
+            tool_calls=[
+                {"index": 0, "id": "c", "function": OPENAI_FUNCTION | {"arguments": '{"at'}}
+            ]
+        ),
         chunk(tool_calls=[{"index": 0, "function": {"arguments": '": 1}'}}]),
     ],
     "anthropic": [
         {"type": "message_start", "message": {"role": "assistant", "content": []}},
         block("start", 0, content_block={"type": "text", "text": "On"}),
         block("delta", 0, delta={"text": "e."}),
-        block("start", 1, content_block=USE | {"input": {}}),
+        block("start", 1, content_block=ANTHROPIC_TOOL_USE | {"input": {}}),
         *(block("delta", 1, delta={"partial_json": text}) for text in ('{"at', '": 1}')),
     ],
     "google": [
         {"candidates": [{"content": {"parts": [part]}}]}
-        for part in ({"text": "Hm", "thought": True}, {"text": "On"}, {"text": "e."}, CALL)
+        for part in (
+            {"text": "Hm", "thought": True},
+            {"text": "On"},
+            {"text": "e."},
+            CALL,
+        )
     ],
 }
 
@@ -94,7 +105,7 @@ def test_streamed_response_is_assembled(events):
 
 
 def test_responses_stream_with_or_without_its_last_event():
-    item = {"type": "function_call", **FUNCTION}
+    item = {"type": "function_call", **OPENAI_FUNCTION}
     done = {"type": "response.output_item.done", "item": item}
     for events in ([done], [done, {"response": {"output": [item]}}]):
         assert list(map(str, response_messages(events))) == [CALLS]

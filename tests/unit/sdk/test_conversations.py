@@ -19,8 +19,9 @@ from tests.helpers.conversations import EXPECTED, load_recording, outline
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 
-CHECKPOINTS = "langgraph/checkpoint//"
-CHATS = ["chat-list", "chat-delta", "chat-transcript"]
+CHECKPOINT_PREFIX = "langgraph/checkpoint//"
+CHAT_AGENTS = ["chat-list", "chat-delta", "chat-transcript"]
+# The agent IDs of the recorded sessions of frameworks other than LangGraph.
 SESSIONS = [
     "openai-agents/refund",
     "google-adk/shop/ada/refund",
@@ -97,7 +98,7 @@ def test_a_running_subgraph_is_nested_in_its_pending_step(recorded):
     assert texts(pending.subgraphs[0]) == ["look it up", "found it"]
 
 
-@pytest.mark.parametrize("agent", [*CHATS, *SESSIONS, "refund-delta"])
+@pytest.mark.parametrize("agent", [*CHAT_AGENTS, *SESSIONS, "refund-delta"])
 @pytest.mark.parametrize("limit", [1, 7])
 def test_pages_add_up_to_the_full_conversation(recorded, agent, limit):
     full_conversation, page = (
@@ -161,9 +162,9 @@ def test_missing_conversation_or_invalid_limit_is_an_error(recorded, client):
 )
 def test_an_erased_value_is_a_placeholder_at_every_point(client, agent, prefix):
     load_recording(client, agent)
-    before = client.head().commit_ts
+    before_ts = client.head().commit_ts
     client.erase(agent, key=client.list_keys(agent, prefix=prefix)[0])
-    for at in (before, None):
+    for at in (before_ts, None):
         first = texts(client.conversation(agent, at))[0]
         assert (first, first.reason) == ("<erased>", "erased")
 
@@ -176,7 +177,7 @@ def test_an_erased_thread_is_a_placeholder(client):
 
 def test_messages_of_deleted_checkpoints_are_not_credited_to_a_later_step(client):
     load_recording(client, "chat-list")
-    for key in client.list_keys("chat-list", prefix=CHECKPOINTS)[:-1]:
+    for key in client.list_keys("chat-list", prefix=CHECKPOINT_PREFIX)[:-1]:
         client.delete("chat-list", key)
     conversation = client.conversation("chat-list")
     earlier, reply = conversation.steps
@@ -190,7 +191,7 @@ def test_trimmed_history_leaves_the_current_messages(tmp_path):
     with ShiftedNode(tmp_path) as node:
         node.start()
         with Statehouse(node.url) as client:
-            load_recording(client, *CHATS)
+            load_recording(client, *CHAT_AGENTS)
             expected = texts(client.conversation("chat-list"))
             client.set_retention(versions=1)
         node.kill()
@@ -200,7 +201,7 @@ def test_trimmed_history_leaves_the_current_messages(tmp_path):
             client.put("other", "key", 1)
             eventually(lambda: not client.preview_retention(versions=1).versions)
             assert client.conversation("chat-list").steps[0].messages[0].text.reason == "trimmed"
-            for agent in CHATS:
+            for agent in CHAT_AGENTS:
                 assert texts(client.conversation(agent)) == expected
                 assert client.decode_commits(agent, client.replay(agent))
 
@@ -226,10 +227,10 @@ def test_data_of_commit_868b382c_decodes(tmp_path):
 
 def test_a_removed_session_has_no_conversation(client):
     load_recording(client, "openai-agents/refund")
-    before = client.head().commit_ts
+    before_ts = client.head().commit_ts
     client.remove_agent("openai-agents/refund")
     assert client.list_conversations("openai-agents/refund") == []
-    assert len(client.conversation("openai-agents/refund", before).messages) == 8
+    assert len(client.conversation("openai-agents/refund", before_ts).messages) == 8
 
 
 def test_large_items_are_reassembled(client):
@@ -262,7 +263,7 @@ def test_claude_follows_the_last_branch_and_nests_subagents(client):
 
 def test_parent_cycles_terminate(client):
     load_recording(client, "refund-delta", "pydantic-ai")
-    first, *_, last = client.scan_prefix("refund-delta", CHECKPOINTS)
+    first, *_, last = client.scan_prefix("refund-delta", CHECKPOINT_PREFIX)
     client.put("refund-delta", first.key, first.value | {"parent": last.value["id"]})
     assert "refund sent" in texts(client.conversation("refund-delta"))
     first, *_, last = client.scan_prefix("pydantic-ai", "line/")
@@ -270,8 +271,21 @@ def test_parent_cycles_terminate(client):
     assert len(client.conversation("pydantic-ai").messages) == 6
 
 
-ROUNDS = 6
-HOSTILE = [None, -1, 10**15, "", "x" * 2000, [], [[]], ["a", 10**15], {}, {"type": []}, 1.5, True]
+CORRUPTION_ROUNDS = 6
+HOSTILE_VALUES = [
+    None,
+    -1,
+    10**15,
+    "",
+    "x" * 2000,
+    [],
+    [[]],
+    ["a", 10**15],
+    {},
+    {"type": []},
+    1.5,
+    True,
+]
 
 
 def corrupted(value, random):
@@ -284,25 +298,29 @@ def corrupted(value, random):
         name = random.choice(list(value) if isinstance(value, dict) else range(len(value)))
         corrupt_copy[name] = corrupted(value[name], random)
         return corrupt_copy
-    return random.choice(HOSTILE)
+    return random.choice(HOSTILE_VALUES)
 
 
 @pytest.mark.parametrize("agent", ["refund-delta", "refund-transcript", "nested", *SESSIONS])
 def test_corrupt_data_never_raises(recorded, agent):
     rows, random = recorded.scan_prefix(agent, ""), Random(agent)
-    for number in range(ROUNDS):
+    for number in range(CORRUPTION_ROUNDS):
         prefix, _, name = agent.rpartition("/")
-        copy = f"{prefix}/{name}-{number}".lstrip("/")
+        corrupt_agent = f"{prefix}/{name}-{number}".lstrip("/")
         with recorded.begin_transaction() as tx:
             for row in rows:
                 is_intact = random.random() < 0.6 or row.key.startswith(
                     ("record/", "langgraph/new")
                 )
-                tx.write(copy, row.key, row.value if is_intact else corrupted(row.value, random))
-        conversation = recorded.conversation(copy)
+                tx.write(
+                    corrupt_agent, row.key, row.value if is_intact else corrupted(row.value, random)
+                )
+        conversation = recorded.conversation(corrupt_agent)
         assert json.dumps([run.to_dict() for run in conversation.runs], allow_nan=False)
         assert all(isinstance(line, str) for line in outline(conversation))
-        assert recorded.decode_commits(copy, recorded.replay(copy)).keys() == {tx.commit_ts}
+        assert recorded.decode_commits(corrupt_agent, recorded.replay(corrupt_agent)).keys() == {
+            tx.commit_ts
+        }
 
 
 def extension(code, content):

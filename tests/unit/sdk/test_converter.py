@@ -62,7 +62,7 @@ class Money:
 register_type(Money, encode=lambda money: money.cents, decode=Money)
 
 LETTERS = frozenset("hgfedcba")
-DIGITS = "0.12345678901234567890123456789012345678900"
+LONG_DECIMAL = "0.12345678901234567890123456789012345678900"
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ DIGITS = "0.12345678901234567890123456789012345678900"
         ((date(2031, 5, 1), time(9)), tuple[date, time], ["2031-05-01", "09:00:00"]),
         (timedelta(seconds=90), timedelta, "PT90S"),
         (UUID(int=1), UUID, "00000000-0000-0000-0000-000000000001"),
-        (Decimal(DIGITS), Decimal, DIGITS),
+        (Decimal(LONG_DECIMAL), Decimal, LONG_DECIMAL),
         ({"a": [Status.PAID]}, dict[str, list[Status]], {"a": ["paid"]}),
         (Box(Path("a")), Box[Path], {"item": "a"}),
         (Box(10**100), Box[int], {"item": 10**100}),

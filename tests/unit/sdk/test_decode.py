@@ -11,9 +11,9 @@ MODULES = (access_pb2, cluster_pb2, common_pb2, history_pb2, state_pb2)
 
 
 def test_every_nested_message_has_all_fields_of_its_model():
-    for name, read in decode._MODELS.items():
-        (kind,) = {vars(module)[name] for module in MODULES if name in vars(module)}
-        read(kind())
+    for name, decoder in decode._MODELS.items():
+        (message_class,) = {vars(module)[name] for module in MODULES if name in vars(module)}
+        decoder(message_class())
 
 
 def test_times_lists_and_nested_messages_are_decoded_by_name():

@@ -224,6 +224,7 @@ def test_leader_that_only_followers_reach_is_called_through_them():
 
 class TestReaders:
     def turns(self, endpoints, now_s=0.0):
+        """Count how many reads each node is chosen for."""
         return Counter(endpoints.next_reader(now_s, lambda: 0.5) for _ in range(6 * READS_PER_NODE))
 
     def test_configured_nodes_take_equal_turns_from_a_random_start(self):

@@ -9,8 +9,8 @@ import pytest
 
 from statehouse import errors
 
-PAGE = Path(__file__).parents[3] / "docs" / "sdk" / "errors.md"
-CLASSES = [
+DOCS_PAGE = Path(__file__).parents[3] / "docs" / "sdk" / "errors.md"
+ERROR_CLASSES = [
     kind
     for _, kind in inspect.getmembers(errors, inspect.isclass)
     if issubclass(kind, errors.StatehouseError)
@@ -19,24 +19,24 @@ CLASSES = [
 
 def documented_parents():
     """Map each class name to its parent's, as drawn in docs/sdk/errors.md."""
-    parents, trail = {}, []
-    for line in PAGE.read_text("utf-8").splitlines():
+    parents, ancestors = {}, []
+    for line in DOCS_PAGE.read_text("utf-8").splitlines():
         match = re.match(r"\| ([│├└ ]*)`(\w+Error)` \|", line)
         if match:
             depth = len(match[1]) // 2
-            trail[depth:] = [match[2]]
-            parents[match[2]] = trail[depth - 1] if depth else None
+            ancestors[depth:] = [match[2]]
+            parents[match[2]] = ancestors[depth - 1] if depth else None
     return parents
 
 
 def test_documented_hierarchy_matches_the_classes():
     parents = documented_parents()
-    assert set(parents) == {kind.__name__ for kind in CLASSES}
-    for kind in CLASSES:
+    assert set(parents) == {kind.__name__ for kind in ERROR_CLASSES}
+    for kind in ERROR_CLASSES:
         assert kind.__base__.__name__ == (parents[kind.__name__] or "Exception")
 
 
-@pytest.mark.parametrize("kind", CLASSES)
+@pytest.mark.parametrize("kind", ERROR_CLASSES)
 def test_every_error_is_a_statehouse_error_and_survives_pickling(kind):
     error = kind("what happened")
     error.add_note("a note")

@@ -133,7 +133,7 @@ def test_multi_agent_replay_shows_the_agent_of_each_operation():
     assert "agent=b" in repr(result)
 
 
-# -- The state after some events
+# -- Rebuilding state from events
 
 
 def event_at(commit_ts, *operations):
@@ -183,43 +183,43 @@ def test_no_events_give_an_empty_state():
 
 def test_state_hash_ignores_commit_times():
     state = replay_state(EVENTS)
-    later = {
+    later_records = {
         key: replace(record, commit_ts=99, served_at=99) for key, record in state.records.items()
     }
-    reordered = dict(reversed(later.items()))
+    reordered = dict(reversed(later_records.items()))
     assert state_hash(Snapshot("other", "b", 99, reordered)) == state_hash(state)
 
 
-def one_key(value, version=1, key="k"):
+def snapshot_with(value, version=1, key="k"):
     return Snapshot("n", "a", 1, {key: StateResult(value, version, 1, True, key)})
 
 
 def test_state_hash_is_stable():
     parts = [b"k", b"json", '{"a":"ü"}'.encode(), b"12"]
     encoded = b"".join(len(part).to_bytes(8, "big") + part for part in parts)
-    assert state_hash(one_key({"a": "ü"}, version=12)) == sha256(encoded).digest()
+    assert state_hash(snapshot_with({"a": "ü"}, version=12)) == sha256(encoded).digest()
 
 
 @pytest.mark.parametrize(
     "other",
     [
-        one_key("1"),
-        one_key(1.0),
-        one_key(True),
-        one_key(b"1"),
-        one_key(1, version=2),
-        one_key(1, key="l"),
+        snapshot_with("1"),
+        snapshot_with(1.0),
+        snapshot_with(True),
+        snapshot_with(b"1"),
+        snapshot_with(1, version=2),
+        snapshot_with(1, key="l"),
         Snapshot("n", "a", 1, {}),
     ],
 )
 def test_any_other_state_has_another_hash(other):
-    assert state_hash(other) != state_hash(one_key(1))
+    assert state_hash(other) != state_hash(snapshot_with(1))
 
 
 def test_state_hash_separates_keys_from_values():
-    ab = Snapshot("n", "a", 1, {key: StateResult("", 1, 1, True, key) for key in ("a", "b")})
-    assert state_hash(ab) != state_hash(one_key("", key="ab"))
+    two_keys = Snapshot("n", "a", 1, {key: StateResult("", 1, 1, True, key) for key in ("a", "b")})
+    assert state_hash(two_keys) != state_hash(snapshot_with("", key="ab"))
 
 
 def test_state_hash_accepts_unpaired_surrogates():
-    assert state_hash(one_key("\ud800"))
+    assert state_hash(snapshot_with("\ud800"))

@@ -148,8 +148,8 @@ class TestFindingTheLeader:
 
     def test_hints_to_an_unresponsive_leader_are_not_followed(self, client, fake):
         put(client)
-        silent, *followers = fake.nodes
-        silent.script("Get", Stall())
+        stalled_leader, *followers = fake.nodes
+        stalled_leader.script("Get", Stall())
         started_s = time.monotonic()
         assert client.get_state("a", "k").value == 1
         elapsed_s = time.monotonic() - started_s
@@ -223,9 +223,9 @@ class TestExactlyOnce:
     def test_overloaded_leader_is_retried_and_no_other_node(self, client, fake):
         put(client)
         fake.nodes[0].script("Commit", *[Reject(common.REASON_OVERLOADED)] * 3)
-        before = [len(node.calls) for node in fake.nodes[1:]]
+        call_counts = [len(node.calls) for node in fake.nodes[1:]]
         put(client)
-        assert [len(node.calls) for node in fake.nodes[1:]] == before
+        assert [len(node.calls) for node in fake.nodes[1:]] == call_counts
 
     def test_the_same_op_id_goes_to_the_next_leader(self, client, fake):
         put(client)
@@ -248,9 +248,9 @@ class TestExactlyOnce:
         script_repeatedly(fake.nodes[0], "Commit", Break())
         with pytest.raises(OutcomeUnknownError, match=r"call commit\(\) again"):
             tx.commit()
-        for use in (tx.abort, lambda: tx.write("a", "k", 2), lambda: tx.get_state("a", "k")):
+        for call in (tx.abort, lambda: tx.write("a", "k", 2), lambda: tx.get_state("a", "k")):
             with pytest.raises(OutcomeUnknownError):
-                use()
+                call()
         fake.nodes[0]._scripts.clear()
         assert tx.commit() == 2
         assert short_timeout_client.get_state("a", "k").version == 1
@@ -393,9 +393,9 @@ class TestExpiredIdentity:
         fake.nodes[0].script("Commit", DropResponse(), Reject(common.REASON_OP_ID_EXPIRED))
         with pytest.raises(OutcomeUnknownError):
             put(client)
-        before = {client_id for client_id, _ in fake.state.stored_results}
+        known_client_ids = {client_id for client_id, _ in fake.state.stored_results}
         put(client)
-        assert {client_id for client_id, _ in fake.state.stored_results} - before
+        assert {client_id for client_id, _ in fake.state.stored_results} - known_client_ids
 
     def test_identities_that_always_expire_are_an_error(self, client, fake):
         script_repeatedly(fake.nodes[0], "Commit", Reject(common.REASON_OP_ID_EXPIRED))

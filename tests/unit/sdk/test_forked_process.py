@@ -110,12 +110,12 @@ def test_fork_waits_for_grpc_threads_to_exit(tmp_path, monkeypatch, closes):
     monkeypatch.setattr(forked_process, "_SHUTDOWN_S_MAX", 60)
     monkeypatch.setattr(forked_process, "_users", WeakSet())
     monkeypatch.setattr(forked_process, "_last_closed_s", float("-inf"))
-    user = Exchange.__new__(Exchange)
-    forked_process.opened(user)
+    exchange = Exchange.__new__(Exchange)
+    forked_process.opened(exchange)
     if closes:
-        forked_process.closed(user)
+        forked_process.closed(exchange)
     else:
-        del user
+        del exchange
     with ThreadPoolExecutor() as pool:
         future = pool.submit(forked_process._before_fork)
         with pytest.raises(TimeoutError):

@@ -43,15 +43,15 @@ def test_a_summary_is_one_short_line(value, expected):
     assert "\n" not in expected
 
 
-HOSTILE = "<script>\x1b[2J\u202e"
+MALICIOUS_TEXT = "<script>\x1b[2J\u202e"
 
 
 @pytest.mark.parametrize(
     "result",
     [
-        Diff("n", "a", "a", 1, 2, (KeyChange("k", None, StateResult(HOSTILE, 1, 2, True)),)),
-        Explanation("n", "a", HOSTILE, None, {}, False, 1),
-        Run("a", "r", {"state": "failed", "error": HOSTILE}, ()),
+        Diff("n", "a", "a", 1, 2, (KeyChange("k", None, StateResult(MALICIOUS_TEXT, 1, 2, True)),)),
+        Explanation("n", "a", MALICIOUS_TEXT, None, {}, False, 1),
+        Run("a", "r", {"state": "failed", "error": MALICIOUS_TEXT}, ()),
     ],
     ids=["diff", "explanation", "run"],
 )

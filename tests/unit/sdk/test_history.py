@@ -111,6 +111,7 @@ def events(*numbers, served_at=None):
 
 
 def empty(served_at):
+    """A progress report: a response without events."""
     return state.ReplayResponse(served_at=served_at)
 
 
@@ -122,6 +123,7 @@ def watch_items(session, after, **options):
     return [item if isinstance(item, Progress) else item.commit_ts for item in items]
 
 
+# A non-retryable error that ends a scripted watch.
 END = rejected(PointOutOfRangeError("the end of the script"))
 
 
@@ -168,7 +170,11 @@ class TestWatch:
         assert session.requests["Resolve"][0].consistency == common.CONSISTENCY_STALE
 
     def test_last_is_resent_only_if_the_search_was_interrupted(self):
-        responses = [[empty(0), lost()], [empty(7), lost()], [events(8, 9), END]]
+        responses = [
+            [empty(0), lost()],
+            [empty(7), lost()],
+            [events(8, 9), END],
+        ]
         session = ScriptedSession(Resolve=[wire.ResolveResponse(commit_ts=9)], Replay=responses)
         stream = replay.events(session, requests.replay("n", "a", last=1, follow=True))
         items = session.collect(stream, final_errors=(PointOutOfRangeError,))
@@ -233,11 +239,12 @@ def chain(count):
     return links
 
 
-LINKS = chain(6)
+CHAIN_EVENTS = chain(6)
 
 
 def at(number):
-    return wire.ResolveResponse(commit_ts=number, chain_hash=LINKS[number - 1].hash)
+    """The response that resolves to this commit of the chain."""
+    return wire.ResolveResponse(commit_ts=number, chain_hash=CHAIN_EVENTS[number - 1].hash)
 
 
 def verify_consistency(session, old):
@@ -248,35 +255,36 @@ def messages(*links):
     return [state.ReplayResponse(events=[event]) for event in links]
 
 
-OLD = Head(2, LINKS[1].hash)
+OLD_HEAD = Head(2, CHAIN_EVENTS[1].hash)
 
 
 class TestVerifyConsistency:
     def test_a_longer_history_is_an_extension(self):
-        session = ScriptedSession(Resolve=[at(6)], Replay=[messages(*LINKS[2:])])
-        assert verify_consistency(session, OLD).commit_ts == 6
+        session = ScriptedSession(Resolve=[at(6)], Replay=[messages(*CHAIN_EVENTS[2:])])
+        assert verify_consistency(session, OLD_HEAD).commit_ts == 6
         (request,) = session.requests["Replay"]
         assert (request.start.commit_ts, request.end.commit_ts, request.proof_only) == (3, 6, True)
         assert (request.namespace, request.agent_id) == ("", "")
 
     def test_unchanged_history_fetches_nothing(self):
         session = ScriptedSession(Resolve=[at(2)], Replay=[])
-        assert verify_consistency(session, OLD).chain_hash == OLD.chain_hash
+        assert verify_consistency(session, OLD_HEAD).chain_hash == OLD_HEAD.chain_hash
 
     def test_resumes_an_interrupted_stream(self):
         session = ScriptedSession(
-            Resolve=[at(6)], Replay=[[*messages(*LINKS[2:4]), lost()], messages(*LINKS[4:])]
+            Resolve=[at(6)],
+            Replay=[[*messages(*CHAIN_EVENTS[2:4]), lost()], messages(*CHAIN_EVENTS[4:])],
         )
-        assert verify_consistency(session, OLD).commit_ts == 6
+        assert verify_consistency(session, OLD_HEAD).commit_ts == 6
         assert session.requests["Replay"][1].start.commit_ts == 5
 
     @pytest.mark.parametrize(
         ("items", "bad_commit_ts"),
         [
-            (messages(LINKS[2], link(4, b"\x09" * 32)), 4),
-            (messages(LINKS[3]), 3),
-            (messages(*LINKS[2:4]), 5),
-            (messages(LINKS[2], LINKS[4]), 4),
+            (messages(CHAIN_EVENTS[2], link(4, b"\x09" * 32)), 4),
+            (messages(CHAIN_EVENTS[3]), 3),
+            (messages(*CHAIN_EVENTS[2:4]), 5),
+            (messages(CHAIN_EVENTS[2], CHAIN_EVENTS[4]), 4),
             ([], 3),
         ],
         ids=["different history", "first missing", "truncated", "gap", "empty"],
@@ -284,11 +292,11 @@ class TestVerifyConsistency:
     def test_mismatch_names_the_first_bad_commit(self, items, bad_commit_ts):
         session = ScriptedSession(Resolve=[at(6)], Replay=[items])
         with pytest.raises(HistoryRewrittenError) as raised:
-            verify_consistency(session, OLD)
+            verify_consistency(session, OLD_HEAD)
         assert raised.value.commit_ts == bad_commit_ts
 
     def test_different_history_before_the_head_is_detected(self):
-        session = ScriptedSession(Resolve=[at(6)], Replay=[messages(*LINKS[2:])])
+        session = ScriptedSession(Resolve=[at(6)], Replay=[messages(*CHAIN_EVENTS[2:])])
         with pytest.raises(HistoryRewrittenError) as raised:
             verify_consistency(session, Head(2, b"\x05" * 32))
         assert raised.value.commit_ts == 3
@@ -301,24 +309,26 @@ class TestVerifyConsistency:
     def test_shorter_history_is_detected(self):
         session = ScriptedSession(Resolve=[at(2)])
         with pytest.raises(HistoryRewrittenError) as raised:
-            verify_consistency(session, Head(5, LINKS[4].hash))
+            verify_consistency(session, Head(5, CHAIN_EVENTS[4].hash))
         assert raised.value.commit_ts == 3
 
     def test_head_from_before_a_restore_reports_the_restore(self):
-        saved_head = Head(5, LINKS[4].hash, cluster_id="before")
+        saved_head = Head(5, CHAIN_EVENTS[4].hash, cluster_id="before")
         status = StatusResponse(lifecycle="serving", restored_from="before", restored_at=2)
         session = ScriptedSession(Resolve=[at(2)], Status=[status])
         with pytest.raises(HistoryReplacedError, match="restored from commit 2") as raised:
             verify_consistency(session, saved_head)
         assert (raised.value.restored_from, raised.value.at) == ("before", 2)
-        session = ScriptedSession(Resolve=[at(6)], Replay=[messages(*LINKS[2:])])
-        assert verify_consistency(session, replace(OLD, cluster_id="before")).cluster_id == "now"
+        session = ScriptedSession(Resolve=[at(6)], Replay=[messages(*CHAIN_EVENTS[2:])])
+        assert (
+            verify_consistency(session, replace(OLD_HEAD, cluster_id="before")).cluster_id == "now"
+        )
 
     def test_head_that_does_not_match_the_chain_is_detected(self):
         forged = wire.ResolveResponse(commit_ts=6, chain_hash=b"\x01" * 32)
-        session = ScriptedSession(Resolve=[forged], Replay=[messages(*LINKS[2:])])
+        session = ScriptedSession(Resolve=[forged], Replay=[messages(*CHAIN_EVENTS[2:])])
         with pytest.raises(HistoryRewrittenError) as raised:
-            verify_consistency(session, OLD)
+            verify_consistency(session, OLD_HEAD)
         assert raised.value.commit_ts == 6
 
 

@@ -51,16 +51,16 @@ def test_a_dropped_op_is_closed_with_the_next_call():
 
 def test_expired_identity_is_replaced_once():
     op_ids = started_op_ids()
-    old = op_ids.open()
-    op_ids.renew(old.identity)
+    old_op = op_ids.open()
+    op_ids.renew(old_op.identity)
     assert op_ids.open() is None
     op_ids.begin(7)
-    new = op_ids.open()
-    assert new.identity.client_id != old.identity.client_id
-    op_ids.renew(old.identity)
-    assert op_ids.open().identity is new.identity
-    op_ids.close(old)
-    assert op_ids.acknowledged_through(new) == 0
+    new_op = op_ids.open()
+    assert new_op.identity.client_id != old_op.identity.client_id
+    op_ids.renew(old_op.identity)
+    assert op_ids.open().identity is new_op.identity
+    op_ids.close(old_op)
+    assert op_ids.acknowledged_through(new_op) == 0
 
 
 def test_threads_never_share_a_sequence_nor_acknowledge_an_open_one():

@@ -172,7 +172,7 @@ def test_non_atomic_merge_resumes_after_an_interruption(merge_on, monkeypatch):
             with pytest.raises(KeyboardInterrupt):
                 await client.merge("s", "t", atomic=False)
         assert 2000 < len(await state_of(client, "t")) < 2100
-        # The merged keys now belong to the target, and the rest is still pending.
+        # The resumed merge must not restore a merged key that the target has since deleted.
         await write(client, "t", k0001=None)
         merge = await client.merge("s", "t", atomic=False)
         assert len(merge.written) < 1000

@@ -9,9 +9,9 @@ from statehouse._object_store import ObjectPath, ObjectStoreError
 
 from tests.unit.sdk.test_backup_format import MANIFEST_FIELDS
 
-TABLES = 50
-TABLE_BYTES = 5000
-PATH = "s3://bucket", "backup"
+SST_COUNT = 50
+SST_BYTES = 5000
+BUCKET_AND_KEY = "s3://bucket", "backup"
 
 
 @pytest.fixture
@@ -30,29 +30,29 @@ def ranges(monkeypatch):
 def upload(path):
     with path.upload() as file:
         writer, tables = Writer(file), []
-        for number in range(TABLES):
-            writer.begin(f"{number}.sst", os.urandom(32), TABLE_BYTES)
-            writer.write(os.urandom(TABLE_BYTES))
+        for number in range(SST_COUNT):
+            writer.begin(f"{number}.sst", os.urandom(32), SST_BYTES)
+            writer.write(os.urandom(SST_BYTES))
             tables.append(writer.end())
         writer.finish(Manifest(**MANIFEST_FIELDS, files=tuple(tables)))
 
 
 def test_upload_is_confirmed_with_one_read(ranges):
-    upload(ObjectPath(*PATH, MemoryStore()))
+    upload(ObjectPath(*BUCKET_AND_KEY, MemoryStore()))
     assert len(ranges) == 1
 
 
 def test_opening_takes_one_request_per_table(ranges):
-    path = ObjectPath(*PATH, MemoryStore())
+    path = ObjectPath(*BUCKET_AND_KEY, MemoryStore())
     upload(path)
     with Reader(path) as reader:
-        assert len(ranges) < TABLES + 10
-        assert sum(reader.check()) == TABLES * TABLE_BYTES
+        assert len(ranges) < SST_COUNT + 10
+        assert sum(reader.check()) == SST_COUNT * SST_BYTES
 
 
 def test_upload_that_is_replaced_by_one_of_the_same_size_fails(monkeypatch):
     store, other_store = MemoryStore(), MemoryStore()
-    upload(ObjectPath(*PATH, other_store))
+    upload(ObjectPath(*BUCKET_AND_KEY, other_store))
     open_object = ObjectPath.open
 
     def replace_and_open(path):
@@ -61,4 +61,4 @@ def test_upload_that_is_replaced_by_one_of_the_same_size_fails(monkeypatch):
 
     monkeypatch.setattr(ObjectPath, "open", replace_and_open)
     with pytest.raises(ObjectStoreError, match="another process has replaced"):
-        upload(ObjectPath(*PATH, store))
+        upload(ObjectPath(*BUCKET_AND_KEY, store))

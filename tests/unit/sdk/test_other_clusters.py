@@ -21,7 +21,7 @@ class TestReplacedCluster:
     """Another cluster responds at the same address, as after `statehoused recover`."""
 
     def test_calls_and_streams_are_rejected(self, connect, monkeypatch):
-        # Regardless of how quickly it is replaced.
+        # The replacement must be detected even if the connection was checked recently.
         monkeypatch.setattr(channel, "CONNECTED_S", 1000.0)
         fake = FakeCluster(1)
         with connect(fake.url) as client:

@@ -12,7 +12,7 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 
-ROUND_TRIP = """
+ROUND_TRIP_SCRIPT = """
 import asyncio
 import google.protobuf
 from statehouse_proto.v2 import common_pb2 as common, state_pb2 as state
@@ -64,7 +64,7 @@ def test_works_with_each_protobuf_release(version, tmp_path):
     # Takes precedence over this environment's protobuf.
     paths = [str(tmp_path), *(str(ROOT / directory) for directory in ("sdk", "proto"))]
     output = subprocess.run(
-        [sys.executable, "-W", "error", "-c", f"VERSION = {version!r}\n{ROUND_TRIP}"],
+        [sys.executable, "-W", "error", "-c", f"VERSION = {version!r}\n{ROUND_TRIP_SCRIPT}"],
         env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
         capture_output=True,
         text=True,
@@ -76,7 +76,7 @@ def test_works_with_each_protobuf_release(version, tmp_path):
 def test_works_with_the_installed_protobuf():
     import google.protobuf
 
-    code = f"VERSION = {google.protobuf.__version__!r}\n{ROUND_TRIP}"
+    code = f"VERSION = {google.protobuf.__version__!r}\n{ROUND_TRIP_SCRIPT}"
     output = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=False
     )

@@ -42,10 +42,10 @@ def test_batch_read_across_agents_uses_one_commit(run_with_client):
             await earlier.get_state("b", "episode/2"),
         ]
         await client.label("b", "half", at=3)
-        now, initial, half = await client.read(
+        now, initial, at_label = await client.read(
             Get("b", "episode/3"), Get("a", "goal", at=1), Scan("b", at="half")
         )
-        assert (now.value, initial.value, half) == (3, "water", early)
+        assert (now.value, initial.value, at_label) == (3, "water", early)
         assert (now.served_at, initial.served_at) == (7, 1)
         assert await client.read() == []
         with pytest.raises(InvalidRequestError, match="belongs to an agent"):
@@ -142,9 +142,12 @@ def test_replay_reports_reads_and_previous_values(run_with_client):
         ]
         assert last.operations[0].before.value == 3
         assert second.to_dict()["operations"][0]["before"]["value"] == 1
-        plain = [event async for event in client.replay("a")]
-        assert (plain[1].reads, plain[1].operations[0].before) == (None, None)
-        assert "reads" not in plain[1].to_dict()
+        events_without_context = [event async for event in client.replay("a")]
+        assert (
+            events_without_context[1].reads,
+            events_without_context[1].operations[0].before,
+        ) == (None, None)
+        assert "reads" not in events_without_context[1].to_dict()
 
     run_with_client(scenario)
 

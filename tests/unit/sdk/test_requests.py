@@ -12,11 +12,11 @@ from statehouse.models.events import MetadataFields, TransactionFields
 from statehouse.models.history import Head
 from statehouse_proto.v2 import state_pb2
 
-NAIVE = datetime(2024, 1, 1)
-BAD_POINTS = [NAIVE, -1, 1.5, True, b"label", "", "42", "2024-01-01T00:00:00Z", [1]]
+NAIVE_DATETIME = datetime(2024, 1, 1)
+BAD_POINTS = [NAIVE_DATETIME, -1, 1.5, True, b"label", "", "42", "2024-01-01T00:00:00Z", [1]]
 
 CLIENT = Statehouse("127.0.0.1:1", "n", timeout=0.1)
-"""Has no server, so any request that is sent fails with a different error."""
+"""No server listens here, so a request that passes validation raises a connection error."""
 
 
 @pytest.mark.parametrize("at", BAD_POINTS, ids=repr)
@@ -36,7 +36,7 @@ def test_invalid_point_is_rejected(at):
 
 def test_naive_datetime_error_gives_advice():
     with pytest.raises(InvalidRequestError, match=r"datetime.now\(timezone.utc\)"):
-        CLIENT.as_of(NAIVE)
+        CLIENT.as_of(NAIVE_DATETIME)
 
 
 def test_label_is_sent_as_a_label():

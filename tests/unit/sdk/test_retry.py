@@ -21,16 +21,16 @@ from statehouse_proto.services import methods
 
 from statehouse import errors
 
-BUSY = FailedAttempt(errors.OverloadedError("busy"), True, Certainty.NOT_APPLIED)
-LOST = FailedAttempt(errors.UnavailableError("lost"), True, Certainty.MAYBE_APPLIED)
-SILENT = FailedAttempt(
+OVERLOADED = FailedAttempt(errors.OverloadedError("busy"), True, Certainty.NOT_APPLIED)
+RESPONSE_LOST = FailedAttempt(errors.UnavailableError("lost"), True, Certainty.MAYBE_APPLIED)
+TIMED_OUT = FailedAttempt(
     errors.DeadlineExceededError("silent"), True, Certainty.MAYBE_APPLIED, timed_out=True
 )
 UNREACHABLE = FailedAttempt(
     errors.ConnectionError("away"), True, Certainty.NOT_APPLIED, reached=False
 )
 INVALID = FailedAttempt(errors.InvalidRequestError("wrong"), False, Certainty.NOT_APPLIED)
-BROKEN = FailedAttempt(errors.ServerError("broken"), False, Certainty.MAYBE_APPLIED)
+SERVER_ERROR = FailedAttempt(errors.ServerError("broken"), False, Certainty.MAYBE_APPLIED)
 CONFLICT = FailedAttempt(errors.ConflictError("conflict"), False, Certainty.NEVER_APPLIED)
 
 
@@ -53,7 +53,7 @@ def test_every_method_of_the_native_services_has_a_rule():
 
 def test_first_retry_is_immediate_and_backoff_grows_to_a_bound():
     retry = retry_state(Rule.READ)
-    delays = [retry.next_delay_s(BUSY, 0.0) for _ in range(9)]
+    delays = [retry.next_delay_s(OVERLOADED, 0.0) for _ in range(9)]
     assert delays[0] == 0.0
     assert delays[1:] == sorted(delays[1:])
     assert delays[-1] == BACKOFF_MAX_S
@@ -61,7 +61,7 @@ def test_first_retry_is_immediate_and_backoff_grows_to_a_bound():
 
 def test_waits_are_jittered_downwards_by_at_most_half():
     low, high = retry_state(Rule.READ, random=lambda: 0.0), retry_state(Rule.READ)
-    pairs = [(low.next_delay_s(BUSY, 0), high.next_delay_s(BUSY, 0)) for _ in range(5)]
+    pairs = [(low.next_delay_s(OVERLOADED, 0), high.next_delay_s(OVERLOADED, 0)) for _ in range(5)]
     assert all(shorter == longer / 2 for shorter, longer in pairs)
 
 
@@ -70,7 +70,7 @@ def test_attempt_timeout_grows_after_each_timeout():
     timeouts_s = []
     for _ in range(6):
         timeouts_s.append(retry.timeout_s(0.0))
-        retry.next_delay_s(SILENT, 0.0)
+        retry.next_delay_s(TIMED_OUT, 0.0)
     assert timeouts_s[:2] == [ATTEMPT_TIMEOUT_S, 2 * ATTEMPT_TIMEOUT_S]
     assert timeouts_s[-1] == ATTEMPT_TIMEOUT_MAX_S
 
@@ -85,56 +85,56 @@ def test_non_retryable_call_gets_the_full_timeout():
 
 
 def test_at_the_deadline_a_read_raises_its_last_error_with_the_count():
-    error = final_error(retry_state(Rule.READ), LOST, BUSY, now_s=30.0)
+    error = final_error(retry_state(Rule.READ), RESPONSE_LOST, OVERLOADED, now_s=30.0)
     assert isinstance(error, errors.OverloadedError)
     assert str(error) == "gave up after 30.0 s and 2 attempts; last: busy"
 
 
 def test_shortened_last_attempt_does_not_hide_the_previous_error():
     retry = retry_state(Rule.READ)
-    retry.next_delay_s(BUSY, 0.0)
+    retry.next_delay_s(OVERLOADED, 0.0)
     retry.timeout_s(29.9)
-    assert isinstance(final_error(retry, SILENT, now_s=30.0), errors.OverloadedError)
+    assert isinstance(final_error(retry, TIMED_OUT, now_s=30.0), errors.OverloadedError)
     retry = retry_state(Rule.READ)
-    retry.next_delay_s(BUSY, 0.0)
+    retry.next_delay_s(OVERLOADED, 0.0)
     retry.timeout_s(20.0)
-    assert isinstance(final_error(retry, SILENT, now_s=30.0), errors.DeadlineExceededError)
+    assert isinstance(final_error(retry, TIMED_OUT, now_s=30.0), errors.DeadlineExceededError)
 
 
 def test_invalid_request_is_not_retried():
     assert final_error(retry_state(Rule.READ), INVALID) is INVALID.error
 
 
-@pytest.mark.parametrize("failure", [LOST, SILENT])
+@pytest.mark.parametrize("failure", [RESPONSE_LOST, TIMED_OUT])
 def test_read_with_an_unknown_outcome_is_retried(failure):
     assert retry_state(Rule.READ).next_delay_s(failure, 0.0) >= 0
 
 
 class TestCommits:
     def test_unknown_attempts_make_an_unknown_outcome(self):
-        error = final_error(retry_state(Rule.OP_ID), LOST, BUSY, now_s=30.0)
+        error = final_error(retry_state(Rule.OP_ID), RESPONSE_LOST, OVERLOADED, now_s=30.0)
         assert isinstance(error, errors.OutcomeUnknownError)
 
     def test_only_definite_failures_make_a_definite_abort(self):
-        error = final_error(retry_state(Rule.OP_ID), BUSY, UNREACHABLE, now_s=30.0)
+        error = final_error(retry_state(Rule.OP_ID), OVERLOADED, UNREACHABLE, now_s=30.0)
         assert isinstance(error, errors.TransactionAbortedError)
         assert isinstance(error.cause, errors.ConnectionError)
 
     def test_no_short_last_attempt_puts_a_known_outcome_in_doubt(self):
         near_deadline_s = 30.0 - LAST_ATTEMPT_S / 2
-        error = final_error(retry_state(Rule.OP_ID), BUSY, now_s=near_deadline_s)
+        error = final_error(retry_state(Rule.OP_ID), OVERLOADED, now_s=near_deadline_s)
         assert type(error) is errors.TransactionAbortedError
 
     def test_commit_in_doubt_is_retried_until_the_deadline(self):
         near_deadline_s = 30.0 - LAST_ATTEMPT_S / 2
-        assert retry_state(Rule.OP_ID).next_delay_s(LOST, near_deadline_s) >= 0
+        assert retry_state(Rule.OP_ID).next_delay_s(RESPONSE_LOST, near_deadline_s) >= 0
 
     def test_conflict_resolves_an_unknown_outcome(self):
-        assert final_error(retry_state(Rule.OP_ID), LOST, CONFLICT) is CONFLICT.error
+        assert final_error(retry_state(Rule.OP_ID), RESPONSE_LOST, CONFLICT) is CONFLICT.error
 
     def test_rejection_does_not_resolve_an_unknown_outcome(self):
         assert isinstance(
-            final_error(retry_state(Rule.OP_ID), LOST, INVALID), errors.OutcomeUnknownError
+            final_error(retry_state(Rule.OP_ID), RESPONSE_LOST, INVALID), errors.OutcomeUnknownError
         )
 
     def test_immediate_rejection_is_an_abort_with_its_cause(self):
@@ -143,19 +143,21 @@ class TestCommits:
         assert error.cause is INVALID.error
 
     def test_unspecified_server_failure_is_an_unknown_outcome(self):
-        assert isinstance(final_error(retry_state(Rule.OP_ID), BROKEN), errors.OutcomeUnknownError)
+        assert isinstance(
+            final_error(retry_state(Rule.OP_ID), SERVER_ERROR), errors.OutcomeUnknownError
+        )
 
     def test_unknown_outcome_carries_over_from_an_earlier_call(self):
-        error = final_error(retry_state(Rule.OP_ID, uncertain=True), BUSY, now_s=30.0)
+        error = final_error(retry_state(Rule.OP_ID, uncertain=True), OVERLOADED, now_s=30.0)
         assert isinstance(error, errors.OutcomeUnknownError)
 
 
 class TestNonIdempotentCalls:
     def test_definite_rejection_is_retried_on_the_next_node(self):
-        assert retry_state(Rule.NEVER).next_delay_s(BUSY, 0.0) >= 0
+        assert retry_state(Rule.NEVER).next_delay_s(OVERLOADED, 0.0) >= 0
 
     def test_unknown_outcome_is_not_retried(self):
-        error = final_error(retry_state(Rule.NEVER), LOST)
+        error = final_error(retry_state(Rule.NEVER), RESPONSE_LOST)
         assert isinstance(error, errors.UnavailableError)
         assert "may or may not" in str(error)
 
@@ -170,7 +172,7 @@ class TestFirstContact:
 
     def test_any_contact_allows_the_full_timeout(self):
         retry = retry_state(Rule.READ, contacted=False)
-        retry.next_delay_s(BUSY, 1.0)
+        retry.next_delay_s(OVERLOADED, 1.0)
         assert retry.next_delay_s(UNREACHABLE, FIRST_CONTACT_S) >= 0
         assert retry.time_until_give_up_s(10.0) == 20.0
 
@@ -216,7 +218,7 @@ def test_redirect_to_a_slow_leader_is_not_reported_as_a_missing_leader():
     redirect = FailedAttempt(
         errors.NoLeaderError("ask n1"), True, Certainty.NOT_APPLIED, leader_address="n1:1"
     )
-    error = final_error(retry_state(Rule.READ), SILENT, redirect, now_s=30.0)
+    error = final_error(retry_state(Rule.READ), TIMED_OUT, redirect, now_s=30.0)
     assert isinstance(error, errors.DeadlineExceededError)
 
 

@@ -15,7 +15,9 @@ from tests.helpers.blocking_adapter import BlockingAdapter
 REASONS = [number for number in common.Reason.values() if number]
 
 # Both clients share the code that maps reasons. Only bare gRPC codes differ between them.
-ONE_CLIENT = pytest.mark.parametrize("connect", [Statehouse], indirect=True, ids=["threads"])
+BLOCKING_CLIENT_ONLY = pytest.mark.parametrize(
+    "connect", [Statehouse], indirect=True, ids=["threads"]
+)
 
 
 @pytest.fixture(scope="module")
@@ -62,7 +64,7 @@ def test_only_unavailability_and_unknown_outcomes_are_retried(table):
             )
 
 
-@ONE_CLIENT
+@BLOCKING_CLIENT_ONLY
 @pytest.mark.parametrize("reason", REASONS, ids=common.Reason.Name)
 def test_a_read_raises_the_class_of_the_reason(
     single_node, no_retry_client, retrying_client, reason
@@ -74,7 +76,7 @@ def test_a_read_raises_the_class_of_the_reason(
         client.get_state("a", "k")
 
 
-@ONE_CLIENT
+@BLOCKING_CLIENT_ONLY
 @pytest.mark.parametrize("reason", REASONS, ids=common.Reason.Name)
 def test_a_commit_raises_a_transaction_error_for_every_reason(
     single_node, no_retry_client, retrying_client, reason

@@ -20,7 +20,9 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from tests.fakes.scripted_session import ScriptedSession, lost, rejected
 
-MOVED = rejected(ConflictError("no", (Conflict("n", "", "cursor c", 1, actual_version=2),)))
+CURSOR_CONFLICT = rejected(
+    ConflictError("no", (Conflict("n", "", "cursor c", 1, actual_version=2),))
+)
 RESULT_EXPIRED = FailedAttempt(
     OutcomeUnknownError("too old"), False, Certainty.NOT_APPLIED, needs_new_op_id=True
 )
@@ -86,7 +88,7 @@ class TestStart:
         session = ScriptedSession(
             Status=INITIAL_STATUS * 9,
             GetCursor=[wire.GetCursorResponse(), cursor_response(through=2, version=1)],
-            Commit=[MOVED],
+            Commit=[CURSOR_CONFLICT],
         )
         assert started_reader(session, start=0).position == 2
 
@@ -114,7 +116,7 @@ class TestAcknowledging:
         assert session.requests["Commit"] == []
 
     def test_concurrent_subscriber_is_detected(self):
-        session, reader = existing_subscription(MOVED)
+        session, reader = existing_subscription(CURSOR_CONFLICT)
         with pytest.raises(CursorMovedError, match="'c'"):
             session.run(reader._acknowledge_event(session, 7))
         assert reader.position == 5
@@ -213,7 +215,7 @@ class TestInATransaction:
         assert positions == [7, 9]
 
     def test_concurrent_subscriber_is_detected(self):
-        session, reader = existing_subscription(MOVED)
+        session, reader = existing_subscription(CURSOR_CONFLICT)
         tx = BaseTransaction("n", None, None)
         tx.write("a", "k", 1)
         tx.acknowledge(reader, 7)

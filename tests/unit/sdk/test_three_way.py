@@ -10,6 +10,7 @@ from statehouse.errors import InvalidRequestError, MergeConflict
 from statehouse.models.diff import ABSENT, same
 
 leaves = st.sampled_from([ABSENT, None, 0, 1, True, 1.0, "a", [1], [1, 2], {"a": 1}])
+# The base, source and target values of one key, which may or may not conflict.
 sides = st.builds(MergeConflict, st.just("k"), leaves, leaves, leaves)
 items = st.lists(st.sampled_from([1, 2, 3, "a", {"b": 1}, True, 1.0]), max_size=6)
 

@@ -24,14 +24,14 @@ SECRET = "what-nobody-may-see"
 @pytest.fixture(scope="session")
 def exporter():
     """The span exporter. A process can set its tracer provider only once."""
-    memory = InMemorySpanExporter()
+    span_exporter = InMemorySpanExporter()
     provider = trace.get_tracer_provider()
     # Otherwise the documentation's example has already set one.
     if not isinstance(provider, TracerProvider):
         provider = TracerProvider()
         trace.set_tracer_provider(provider)
-    provider.add_span_processor(SimpleSpanProcessor(memory))
-    return memory
+    provider.add_span_processor(SimpleSpanProcessor(span_exporter))
+    return span_exporter
 
 
 @pytest.fixture
@@ -162,9 +162,9 @@ def test_retried_commit_is_identical(connect, fake, spans, no_retries):
         for node in fake.nodes:
             node._scripts.clear()
         assert tx.commit() == 2
-        lost, _ = spans()
+        first_commit_span, _ = spans()
         _, event = client.replay("scout")
-        assert f"{lost.context.span_id:016x}" in event.metadata.extra["traceparent"]
+        assert f"{first_commit_span.context.span_id:016x}" in event.metadata.extra["traceparent"]
 
 
 def test_concurrent_commit_calls_send_identical_requests(fake, spans):

@@ -256,7 +256,7 @@ class TestLifeCycle:
 
     def test_committed_transaction_rejects_all_calls(self, tx):
         tx.commit()
-        for use in (
+        for call in (
             tx.commit,
             tx.abort,
             lambda: tx.write("a", "k", 1),
@@ -265,7 +265,7 @@ class TestLifeCycle:
             lambda: tx.require("a", "k", absent=True),
         ):
             with pytest.raises(TransactionError, match="committed"):
-                use()
+                call()
 
     def test_abort_is_idempotent(self, tx):
         tx.abort()
@@ -275,9 +275,9 @@ class TestLifeCycle:
 
     def test_expired_transaction_raises_and_writes_nothing(self, client, fake):
         tx = client.begin_transaction(timeout_ms=0)
-        for use in (lambda: tx.write("a", "k", 1), tx.commit, tx.commit):
+        for call in (lambda: tx.write("a", "k", 1), tx.commit, tx.commit):
             with pytest.raises(TransactionExpiredError, match="expired"):
-                use()
+                call()
         assert fake.state.commit_ts == 0
 
     def test_block_that_expires_raises_on_exit(self, client):

@@ -61,9 +61,9 @@ def test_all_kinds_of_read_share_one_snapshot(run_with_client):
             ]
 
         await put(client, a=1)
-        for first in (by_list, by_scan, by_many):
+        for first_read in (by_list, by_scan, by_many):
             tx = client.begin_transaction()
-            assert await first(tx) == ["a"]
+            assert await first_read(tx) == ["a"]
             await put(client, b=2)
             for read in (by_list, by_scan, by_many):
                 assert await read(tx) == ["a"]

@@ -131,7 +131,7 @@ def test_bogus_length_allocates_nothing():
 
 # -- A short history, as the server writes it
 
-WRITTEN = [
+OPERATIONS_BY_COMMIT = [
     [
         Operation("goal", {"find": "water"}, 1, agent_id="a"),
         Operation("b", b"\x00", 1, agent_id="a"),
@@ -144,7 +144,7 @@ WRITTEN = [
     [Operation("", None, 2, agent_id="a", system_change=LabelChange("före", 0))],
     [],
 ]
-STORED = {0: (b'{"find":"water"}', b"\x00")}
+ENCODED_VALUES = {0: (b'{"find":"water"}', b"\x00")}
 
 
 def operation_row(operation, stored, salt):
@@ -177,8 +177,8 @@ def make_history(level=2):
     """All events with their proofs, in order."""
     salt = b"s" * 16 if level > 1 else b""
     events, previous = [], codec.GENESIS
-    for number, operations in enumerate(WRITTEN):
-        stored = STORED.get(number, (None,) * len(operations))
+    for number, operations in enumerate(OPERATIONS_BY_COMMIT):
+        stored = ENCODED_VALUES.get(number, (None,) * len(operations))
         metadata = Metadata(
             actor="x", caused_by=tuple(range(1, number)), extra={"b": "1", "a": "2"}
         )
@@ -242,7 +242,7 @@ def test_omitted_operation_is_detected():
     assert check_events(events, complete=True).bad_commit_ts == 1
 
 
-def first_operation(event, **changes):
+def replace_first_operation(event, **changes):
     first, *others = event.operations
     return replace(event, operations=[replace(first, **changes), *others])
 
@@ -251,13 +251,15 @@ FORGERIES = {
     "a value": lambda event: replace(
         event, proof=replace(event.proof, stored=(b'{"find":"gold"}', b"\x00"))
     ),
-    "a kind": lambda event: first_operation(event, value=b'{"find":"water"}'),
-    "a version": lambda event: first_operation(event, version=7),
-    "a key": lambda event: first_operation(event, key="other"),
-    "an agent": lambda event: first_operation(event, agent_id="b"),
-    "a namespace": lambda event: first_operation(event, namespace="elsewhere"),
-    "a delete": lambda event: first_operation(event, deleted=True, value=None),
-    "a system record": lambda event: first_operation(event, system_change=LabelChange("x", 1)),
+    "a kind": lambda event: replace_first_operation(event, value=b'{"find":"water"}'),
+    "a version": lambda event: replace_first_operation(event, version=7),
+    "a key": lambda event: replace_first_operation(event, key="other"),
+    "an agent": lambda event: replace_first_operation(event, agent_id="b"),
+    "a namespace": lambda event: replace_first_operation(event, namespace="elsewhere"),
+    "a delete": lambda event: replace_first_operation(event, deleted=True, value=None),
+    "a system record": lambda event: replace_first_operation(
+        event, system_change=LabelChange("x", 1)
+    ),
     "an actor": lambda event: replace(event, metadata=replace(event.metadata, actor="y")),
     "extra metadata": lambda event: replace(event, metadata=replace(event.metadata, extra={})),
     "a cause": lambda event: replace(event, metadata=replace(event.metadata, caused_by=(9,))),
@@ -290,7 +292,7 @@ def test_forged_system_record_is_detected(number):
     change = events[number].operations[0].system_change
     field = "parent_id" if isinstance(change, ForkChange) else "name"
     forged = replace(change, **{field: "other"})
-    events[number] = first_operation(events[number], system_change=forged, **changes)
+    events[number] = replace_first_operation(events[number], system_change=forged, **changes)
     assert check_events(events).bad_commit_ts == number + 1
 
 

@@ -44,20 +44,20 @@ def test_agents_and_groups_appear_once_ordered_by_last_commit(
 ):
     monkeypatch.setattr(activity, "EVENTS_MAX", events_max)
     random = Random(7)
-    last = {}
+    last_commits = {}
     for commit_ts in range(1, 61):
         names = random.sample(AGENTS, random.choice((1, 1, 2)))
-        if commit_ts % 20 == 0 and last.get(("default", names[0])):
+        if commit_ts % 20 == 0 and last_commits.get(("default", names[0])):
             commit(store, writer, system_operation(Removal(), agent=names[0]))
-            del last["default", names[0]]
+            del last_commits["default", names[0]]
             continue
         namespace = random.choice(("default", "default", "n"))
         commit(store, writer, *[write("k", agent=name, namespace=namespace) for name in names])
-        last |= {(namespace, name): commit_ts for name in names}
+        last_commits |= {(namespace, name): commit_ts for name in names}
     for prefix in ("", "chat/", "t", "none"):
         for delimiter in ("", "/"):
             expected = {}
-            for (namespace, agent), commit_ts in last.items():
+            for (namespace, agent), commit_ts in last_commits.items():
                 if namespace != "default" or not agent.startswith(prefix):
                     continue
                 rest = agent[len(prefix) :]

@@ -42,7 +42,7 @@ def fill(database, count=200):
 
 
 def on_disk(database, values):
-    """The numbers of the values that are in a file."""
+    """The keys of `values` whose bytes are still in an SST file."""
     eventually(lambda: not database.obsolete_files())
     content = b"".join(path.read_bytes() for path in database.path.glob("*.sst"))
     return {number for number, value in values.items() if value[100:132] in content}
@@ -95,7 +95,9 @@ def test_overwritten_values_are_removed_from_all_levels(database, seed):
     random, values, overwritten = Random(f"changes {seed}"), fill(database), {}
     for _ in range(6):
         changes = {number: random.randbytes(10 * KIB) for number in random.sample(range(200), 20)}
-        overwritten |= {len(overwritten) + at: values[number] for at, number in enumerate(changes)}
+        overwritten |= {
+            len(overwritten) + offset: values[number] for offset, number in enumerate(changes)
+        }
         values |= changes
         write(database, changes)
     compaction.compact(database, Table.RECORDS)
@@ -143,7 +145,7 @@ def test_a_compaction_that_leaves_its_input_is_reported(database, monkeypatch):
 
 
 def test_files_whose_last_user_was_a_get_are_deleted_without_a_write(database):
-    """A reader wins this race in some rounds; the result must be the same in all."""
+    """In some rounds a concurrent get holds the last reference to a compacted file."""
 
     def read(stop):
         while not stop.is_set():

@@ -76,10 +76,10 @@ def test_forward_scan_is_the_reverse_of_the_backward_scan(
         forwards, backwards = [
             [
                 event
-                for event in view.events("default", name, newest_first=newest, **options)
+                for event in view.events("default", name, newest_first=is_reversed, **options)
                 if event
             ]
-            for newest in (False, True)
+            for is_reversed in (False, True)
         ]
         assert forwards == backwards[::-1]
 
@@ -140,12 +140,12 @@ def test_event_missing_from_rocksdb_is_detected(database, missing):
 
 
 def test_few_large_events_are_held_in_memory_at_once(database):
-    large = 2_000_000
-    events = events_in(database, dict.fromkeys(range(1, 31), b"x" * large))
+    event_bytes = 2_000_000
+    events = events_in(database, dict.fromkeys(range(1, 31), b"x" * event_bytes))
     tracemalloc.start()
     try:
-        assert sum(map(len, events.scan_all(1, 30))) == 30 * large
+        assert sum(map(len, events.scan_all(1, 30))) == 30 * event_bytes
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak_bytes < 4 * large
+    assert peak_bytes < 4 * event_bytes

@@ -113,7 +113,7 @@ class TestExplain:
 
     @pytest.fixture
     def causal_store(self, store, writer):
-        """5 wrote k after reading j (2) and the missing n. Its cause is 4, caused by 1 and 3."""
+        """Commit 5 reads j (from 2) and n (absent). It is caused by 4, and 4 by 1 and 3."""
         store.commit(writer.submit(write("root")), writer.submit(write("j")))
         store.commit(writer.submit(write("x"), write("y")))
         causes = Metadata(caused_by=(1, 3))

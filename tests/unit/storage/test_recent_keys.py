@@ -17,7 +17,8 @@ AGENTS = "abc"
 PREFIXES = ["", "x/", "y/", "none/"]
 
 
-def without_pauses(rows):
+def without_yields(rows):
+    """Drop the None entries with which a long scan yields to other calls."""
     return [row for row in rows if row is not None]
 
 
@@ -54,16 +55,16 @@ def test_either_search_returns_the_newest_records_of_a_scan(
                 rng.randint(1, 30),
             )
             expected = sorted(
-                without_pauses(view.scan(*scope)), key=lambda row: -row.committed_at_us
+                without_yields(view.scan(*scope)), key=lambda row: -row.committed_at_us
             )
-            assert without_pauses(view.recent_keys(*scope, limit)) == expected[:limit], scope
+            assert without_yields(view.recent_keys(*scope, limit)) == expected[:limit], scope
 
 
 def test_a_replay_with_a_prefix_has_the_matching_events_of_a_full_replay(random_store):
     with random_store.view() as view:
         for agent in AGENTS:
             for last in (400, 650, view.commit_ts):
-                all_events = without_pauses(view.events("default", agent, 50, last))
+                all_events = without_yields(view.events("default", agent, 50, last))
                 for prefix in PREFIXES[1:]:
                     expected = [
                         event.commit_ts
@@ -72,7 +73,7 @@ def test_a_replay_with_a_prefix_has_the_matching_events_of_a_full_replay(random_
                     ]
                     for is_reversed in (False, True):
                         events = view.events("default", agent, 50, last, is_reversed, prefix=prefix)
-                        numbers = [event.commit_ts for event in without_pauses(events)]
+                        numbers = [event.commit_ts for event in without_yields(events)]
                         assert numbers == sorted(expected, reverse=is_reversed)
 
 
@@ -89,7 +90,7 @@ def test_trimmed_history_is_reported_and_not_skipped():
         with pytest.raises(RequestError) as caught:
             list(view.recent_keys("default", "a", "", at, 1))
         assert caught.value.reason is Reason.TRIMMED
-        assert without_pauses(view.events("default", "a", prefix="x/2"))[0].commit_ts == at + 1
+        assert without_yields(view.events("default", "a", prefix="x/2"))[0].commit_ts == at + 1
 
 
 def test_costs_do_not_grow_with_the_other_keys():

@@ -154,12 +154,14 @@ while True:
             if acknowledged >= 300:
                 break
         process.send_signal(signal.SIGKILL)
-        rest = process.stdout.read().split()
+        remaining_output = process.stdout.read().split()
         process.wait()
         process.stdout.close()
         with closing(open_store(tmp_path)) as store:
             # What the process wrote is in the page cache, and that survives a kill.
-            assert store.position().index >= int(rest[-1] if rest else acknowledged)
+            assert store.position().index >= int(
+                remaining_output[-1] if remaining_output else acknowledged
+            )
             assert store.head.commit_ts == store.position().index
             with store.view() as view:
                 check_chain(view)
@@ -408,13 +410,13 @@ class TestCrashDuringInstall:
 
     def _finishes(self, tmp_path, monkeypatch, step):
         """Whether an install completes before the step at which it would crash."""
-        old = StateStore(tmp_path / "other", now_us=lambda: 1)
-        remaining = [step]
+        crashing_store = StateStore(tmp_path / "other", now_us=lambda: 1)
+        steps_until_crash = [step]
 
         def crashing(call):
             def call_or_crash(*arguments, **options):
-                remaining[0] -= 1
-                if remaining[0] == 0:
+                steps_until_crash[0] -= 1
+                if steps_until_crash[0] == 0:
                     raise self.Crash
                 return call(*arguments, **options)
 
@@ -425,11 +427,11 @@ class TestCrashDuringInstall:
                 patch.setattr(os, name, crashing(getattr(os, name)))
             patch.setattr(shutil, "rmtree", crashing(shutil.rmtree))
             try:
-                old.install(tmp_path / "copy")
+                crashing_store.install(tmp_path / "copy")
                 finished = True
             except self.Crash:
                 finished = False
-        del old
+        del crashing_store
         with closing(StateStore(tmp_path / "other", now_us=lambda: 1)) as other:
             assert other.head.commit_ts in ([1] if finished else [0, 1])
             assert len(list((tmp_path / "other").glob("db-*"))) == 1
@@ -442,7 +444,7 @@ def test_readers_on_other_threads_never_see_half_a_commit(store):
     names = [f"k{n}" for n in range(30)]
     log = Log(store)
     stop = threading.Event()
-    faults = []
+    torn_reads = []
 
     def read():
         while not stop.is_set():
@@ -450,7 +452,7 @@ def test_readers_on_other_threads_never_see_half_a_commit(store):
                 values = {record.value for record in view.scan("default", "a")}
                 expected = {b"%d" % view.commit_ts} if view.commit_ts else set()
                 if values != expected or store.head.commit_ts < view.commit_ts:
-                    faults.append((view.commit_ts, values))
+                    torn_reads.append((view.commit_ts, values))
 
     readers = [threading.Thread(target=read) for _ in range(3)]
     for reader in readers:
@@ -460,7 +462,7 @@ def test_readers_on_other_threads_never_see_half_a_commit(store):
     stop.set()
     for reader in readers:
         reader.join()
-    assert not faults
+    assert not torn_reads
 
 
 def test_a_closed_store_gives_no_views(tmp_path):

@@ -69,7 +69,9 @@ def test_flip_at_the_start_of_the_last_manifest_record_is_rejected_or_harmless(
     """There, corruption looks most like a torn write."""
     (file,) = files(intact_store[0], "MANIFEST-*")
     content = file.read_bytes()
-    offset = max(at for at in range(len(content)) if manifest._is_record(content, at))
+    offset = max(
+        position for position in range(len(content)) if manifest._is_record(content, position)
+    )
     for bit in range(56):
         with failure_context(f"bit {bit}"):
             flip_and_open(intact_store, tmp_path, file.name, offset + bit // 8, 1 << bit % 8)

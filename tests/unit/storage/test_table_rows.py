@@ -16,7 +16,7 @@ from statehouse_server.storage.table_rows import (
 
 from tests.oracle.memory_store import MemoryRows
 
-OLD, NEW = (1, 1, 1, 5), (2, 9, 1, 7)
+OLD_VERSION, NEW_VERSION = (1, 1, 1, 5), (2, 9, 1, 7)
 
 
 class NoRows:
@@ -27,33 +27,33 @@ class NoRows:
 def test_written_version_is_cached():
     versions = LastVersions(NoRows())
     assert versions.get(b"k") is None
-    versions.update({b"k": OLD, b"other": OLD})
-    versions.update({b"k": NEW})
-    assert versions.get(b"k") == NEW
+    versions.update({b"k": OLD_VERSION, b"other": OLD_VERSION})
+    versions.update({b"k": NEW_VERSION})
+    assert versions.get(b"k") == NEW_VERSION
 
 
 def test_other_versions_come_from_the_database():
     rows = MemoryRows()
-    rows.write([(Table.LATEST, b"k", encode_latest(*OLD))], [])
-    assert LastVersions(rows).get(b"k") == OLD
+    rows.write([(Table.LATEST, b"k", encode_latest(*OLD_VERSION))], [])
+    assert LastVersions(rows).get(b"k") == OLD_VERSION
 
 
 def test_versions_that_are_read_stay_cached(monkeypatch):
     monkeypatch.setattr(table_rows, "VERSIONS_MAX", 4)
     versions = LastVersions(NoRows())
-    versions.update({b"hot": OLD, b"cold": OLD})
+    versions.update({b"hot": OLD_VERSION, b"cold": OLD_VERSION})
     for number in range(20):
-        versions.update({b"%d" % number: OLD})
-        assert versions.get(b"hot") == OLD
+        versions.update({b"%d" % number: OLD_VERSION})
+        assert versions.get(b"hot") == OLD_VERSION
     assert versions.get(b"cold") is None
 
 
 def test_newer_version_replaces_the_cached_one(monkeypatch):
     monkeypatch.setattr(table_rows, "VERSIONS_MAX", 2)
     versions = LastVersions(NoRows())
-    versions.update({b"k": OLD, b"other": OLD})
-    versions.update({b"k": NEW})
-    assert versions.get(b"k") == NEW
+    versions.update({b"k": OLD_VERSION, b"other": OLD_VERSION})
+    versions.update({b"k": NEW_VERSION})
+    assert versions.get(b"k") == NEW_VERSION
 
 
 def test_a_queue_is_read_in_order_while_it_grows_and_shrinks():
@@ -84,11 +84,11 @@ class CountedRows(MemoryRows):
 
     def __init__(self, commits):
         super().__init__()
-        self.looked_up = 0
+        self.lookup_count = 0
         self.write([(Table.EVENTS, u64(commit_ts), row(commit_ts)) for commit_ts in commits], [])
 
     def get(self, table, key):
-        self.looked_up += 1
+        self.lookup_count += 1
         return super().get(table, key)
 
 
@@ -116,11 +116,11 @@ def test_present_events_are_found_and_missing_ones_raise(newest_first, requested
 def test_nearby_events_are_reached_without_a_lookup():
     rows = CountedRows(range(1, COMMITS + 1))
     assert all(rows_of(rows, range(1, COMMITS + 1, 3), newest_first=False))
-    assert rows.looked_up == 1
+    assert rows.lookup_count == 1
 
 
 def test_events_far_apart_are_looked_up():
     rows = CountedRows(range(1, COMMITS + 1))
     requested = range(1, COMMITS + 1, NEAR_COMMITS + 1)
     assert all(rows_of(rows, requested, newest_first=False))
-    assert rows.looked_up == len(requested)
+    assert rows.lookup_count == len(requested)

@@ -127,13 +127,15 @@ def test_full_scan_distinguishes_trimmed_events_from_lost_ones(history):
     messages = state_pb2.ReplayResponse.FromString(fields).events
     events = [event_of(event, "", "", with_proof=True) for event in messages]
     assert [event.commit_ts for event in events] == [1, 7, 8, 9]
-    checked = check_events(events, complete=True)
-    assert checked.ok, checked
-    assert (checked.events, checked.trimmed) == (4, 5)
-    for lost in (1, 2):
+    result = check_events(events, complete=True)
+    assert result.ok, result
+    assert (result.events, result.trimmed) == (4, 5)
+    for lost_index in (1, 2):
         assert (
-            check_events(events[:lost] + events[lost + 1 :], complete=True).bad_commit_ts
-            == lost + 7
+            check_events(
+                events[:lost_index] + events[lost_index + 1 :], complete=True
+            ).bad_commit_ts
+            == lost_index + 7
         )
     events[1].proof = replace(events[1].proof, hash_before_trimmed=bytes(32))
     assert "do not follow" in check_events(events, complete=True).fault
@@ -213,12 +215,12 @@ def test_a_recently_removed_fork_can_be_forked(history):
     for value in b"2", b"3":
         history.commit(write("k", value))
     history.trim()
-    recent = history.commit(write("own", agent="f"))
+    recent_ts = history.commit(write("own", agent="f"))
     history.commit(system_operation(Removal(), agent="f"))
     history.trim(after_us=0)
-    history.commit(system_operation(Fork("f", recent), agent="g"))
+    history.commit(system_operation(Fork("f", recent_ts), agent="g"))
     history.commit(system_operation(Removal(), agent="g"))
-    history.commit(system_operation(Fork("f", recent), agent="g"))
+    history.commit(system_operation(Fork("f", recent_ts), agent="g"))
     with history.view() as view:
         assert view.get("default", "g", "k").value == b"1"
     history.commit(system_operation(Removal(), agent="g"))
@@ -230,16 +232,16 @@ def test_merge_base_is_kept_while_a_retained_state_references_it(history):
     history.commit(system_operation(Rule("", "", versions=1)))
     history.commit(write("k", agent="target"))
     base = history.commit(write("k", b"1"))
-    merged = history.commit(system_operation(Label("merged/a", base), agent="target"))
-    newer = history.commit(write("k", b"2"))
+    merged_ts = history.commit(system_operation(Label("merged/a", base), agent="target"))
+    newer_ts = history.commit(write("k", b"2"))
     history.trim()
-    history.commit(system_operation(Label("merged/a", newer), agent="target"))
+    history.commit(system_operation(Label("merged/a", newer_ts), agent="target"))
     history.trim(after_us=0)
     with history.view() as view:
         assert view.get("default", "a", "k", base).value == b"1"
     history.trim()
     with history.view() as view:
-        assert [row.commit_ts for row in view.labels("default", "target", merged)] == [base]
+        assert [row.commit_ts for row in view.labels("default", "target", merged_ts)] == [base]
         with pytest.raises(RequestError, match="no longer kept"):
             view.get("default", "a", "k", base)
 
@@ -405,16 +407,16 @@ def test_verification_passes_during_concurrent_trimming(history, scope, monkeypa
     monkeypatch.setattr("statehouse_server.storage.table_rows.YIELD_AFTER_ROWS", 1)
     history.commit(write("first"))
     history.commit(system_operation(Rule("", "", versions=1)))
-    for pause in range(0, 60, 3):
+    for steps_before_trim in range(0, 60, 3):
         for number in range(6):
             history.commit(write("k", str(number).encode()), write(f"l{number % 2}"))
         history.now_us += 2 * HOUR_US
         history.commit(write("now"))
         with history.view() as view:
-            checks = view.verify(*scope)
-            rows = [next(checks, None) for _ in range(pause)]
+            verification = view.verify(*scope)
+            rows = [next(verification, None) for _ in range(steps_before_trim)]
             history.trim()
-            last = [row for row in [*rows, *checks] if row is not None][-1]
+            last = [row for row in [*rows, *verification] if row is not None][-1]
             assert last.finished
             assert not last.fault
 
@@ -422,17 +424,17 @@ def test_verification_passes_during_concurrent_trimming(history, scope, monkeypa
 def test_verification_passes_when_a_rule_is_set_concurrently(history, monkeypatch):
     monkeypatch.setattr("statehouse_server.storage.table_rows.YIELD_AFTER_ROWS", 1)
     history.commit(system_operation(Rule("a", "k", versions=1)))
-    for pause in range(0, 24, 4):
-        new_key = f"l{pause}"
+    for steps_before_trim in range(0, 24, 4):
+        new_key = f"l{steps_before_trim}"
         for number in range(4):
             history.commit(write("k", str(number).encode()), write(new_key, str(number).encode()))
         history.trim()
         with history.view() as view:
-            checks = view.verify()
-            rows = [next(checks, None) for _ in range(pause)]
+            verification = view.verify()
+            rows = [next(verification, None) for _ in range(steps_before_trim)]
             history.commit(system_operation(Rule("a", new_key, versions=1)))
             history.trim()
-            last = [row for row in [*rows, *checks] if row is not None][-1]
+            last = [row for row in [*rows, *verification] if row is not None][-1]
             assert not last.fault
 
 

@@ -115,7 +115,7 @@ def test_fork_read_takes_one_more_seek_per_ancestor():
     store.apply(entry_body(writer.submit(system_operation(Fork("a", 40), agent="f"))))
     store.apply(entry_body(writer.submit(system_operation(Fork("f", 51), agent="g"))))
     rows, view = counting_view(store)
-    # The lineage, the erasures of both forks, then the segments.
+    # 3 reads for the lineage, 2 for the forks' erasures, and 3 seeks for the key.
     assert rows.rows_read_by(lambda: view.get("default", "g", "k00000")) == 3 + 2 + 3
     assert rows.rows_read_by(lambda: view.get("default", "g", "k00000")) == 3
 
@@ -126,7 +126,7 @@ def test_key_listing_cost_is_independent_of_versions():
         store, _ = store_of(50, versions)
         rows, view = counting_view(store)
         costs.add(rows.rows_read_by(lambda: view.keys("default", "a")))  # noqa: B023  # called at once
-    assert costs == {1 + 50 + 1}  # whether the agent was removed since; the keys; the end
+    assert costs == {1 + 50 + 1}  # the removal check, 50 keys, and the end of the range
 
 
 @pytest.mark.parametrize("reverse", [False, True])

@@ -132,7 +132,7 @@ class TestYields:
         return store.view()
 
     def yields(self, rows):
-        """Returns how often a scan yielded None, and how many rows."""
+        """Returns how often a scan yielded to other calls (None), and its number of rows."""
         rows_read = list(rows)
         return rows_read.count(None), len(rows_read) - rows_read.count(None)
 
@@ -165,8 +165,11 @@ class TestYields:
     def test_over_keys_that_do_not_differ(self, sparse_view):
         last = sparse_view.commit_ts
         assert self.yields(sparse_view.diff("default", "a", last, "a", 0)) == (3, 1)
-        half = self.ROWS
-        assert self.yields(sparse_view.diff("default", "a", half, "a", half)) == (3, 0)
+        midpoint_ts = self.ROWS
+        assert self.yields(sparse_view.diff("default", "a", midpoint_ts, "a", midpoint_ts)) == (
+            3,
+            0,
+        )
 
     def test_over_versions_that_resolve_no_field(self, writer):
         store = MemoryStore()

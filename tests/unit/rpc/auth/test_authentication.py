@@ -48,7 +48,7 @@ class Node:
     """The part of a node that the access controller uses."""
 
     def __init__(self, rules=RULES, is_leader=True):
-        self.rules, self.leading = rules, is_leader
+        self.rules, self.has_leadership = rules, is_leader
         self.silent_s = 0.0
         self.rejections = []
         self.counts = SimpleNamespace(count_quota_rejection=self.rejections.append)
@@ -57,13 +57,13 @@ class Node:
         return self.rules
 
     def is_leader(self):
-        return self.leading
+        return self.has_leadership
 
     def leader_silent_s(self):
         return self.silent_s
 
     def require_leading(self):
-        if not self.leading:
+        if not self.has_leadership:
             raise RequestError(Reason.NOT_LEADER, "not yet")
 
     async def wait_for_commit_after(self, commit_ts):
@@ -72,7 +72,7 @@ class Node:
 
 
 class Leader:
-    """The leader's last commit_ts. None means that it does not respond."""
+    """A fake leader that returns its last commit_ts, or hangs if `last` is None."""
 
     def __init__(self, last=1):
         self.last = last
@@ -110,6 +110,7 @@ def authenticate(controller, token):
 
 
 def reason(call, *arguments):
+    """The reason of the `RequestError` that this call raises."""
     with pytest.raises(RequestError) as error:
         call(*arguments)
     return error.value.reason
@@ -119,13 +120,13 @@ def test_leader_that_is_not_ready_authorizes_nothing():
     node = Node()
     ada = caller(node, "a")
     ada.charge_commit(CommitRequest())
-    node.leading = False
+    node.has_leadership = False
     assert reason(ada.charge_commit, CommitRequest()) is Reason.NOT_LEADER
 
 
 def test_increment_requires_read_permission():
-    drop = Role("drop", (Grant(("write",), "default"),))
-    eve = caller(Node(rules(1, drop, user("eve", "drop", "e"))), "e")
+    write_only_role = Role("drop", (Grant(("write",), "default"),))
+    eve = caller(Node(rules(1, write_only_role, user("eve", "drop", "e"))), "e")
     eve.authorize(transaction(write("k"), sequence=1))
     assert reason(eve.authorize, transaction(add("k", 0), sequence=2)) is Reason.NOT_PERMITTED
 
@@ -136,8 +137,8 @@ def test_authorizing_a_merge_is_bounded_regardless_of_labels():
     node = Node(rules(1, Role("own", (Grant(("read", "write"), "default", "a"),)), ADA, EVE))
     view = SimpleNamespace(lineage=lambda *_: (), labels=lambda *_, **__: labels)
     node.applied = lambda: nullcontext(view)
-    inherited = [system_operation(Label(f"merged/{name}", 1)) for name in ("hidden", "secret")]
-    txn = transaction(*inherited, sequence=1, metadata=Metadata(extra=(("merge.source", "a"),)))
+    merge_labels = [system_operation(Label(f"merged/{name}", 1)) for name in ("hidden", "secret")]
+    txn = transaction(*merge_labels, sequence=1, metadata=Metadata(extra=(("merge.source", "a"),)))
     assert reason(caller(node, "e").authorize, txn) is Reason.NOT_PERMITTED
     assert 0 < len(visited_labels) < 2000
 
@@ -229,19 +230,19 @@ def authorize_call(controller, token, request, path=LIST_RULES):
 def test_only_the_leader_denies_calls_that_it_would_serve():
     node = Node(is_leader=False)
 
-    def denied(**fields):
+    def denial_reason(**fields):
         request = ListRulesRequest(namespace="default", **fields)
         return reason(authorize_call, controller_for(node), "n", request)
 
     node.rules = rules(1, ROOT, ADA, User("new", (), (Token("n", digest_of("n").hex()),)))
     # The permission may have just been granted.
-    assert denied() is Reason.NOT_LEADER
-    remove = "/statehouse.v2.ClusterService/RemoveMember"
-    arguments = controller_for(node), "n", RemoveMemberRequest(), remove
+    assert denial_reason() is Reason.NOT_LEADER
+    remove_member_path = "/statehouse.v2.ClusterService/RemoveMember"
+    arguments = controller_for(node), "n", RemoveMemberRequest(), remove_member_path
     assert reason(authorize_call, *arguments) is Reason.NOT_LEADER
-    assert denied(consistency=common_pb2.CONSISTENCY_STALE) is Reason.NOT_PERMITTED
-    node.leading = True
-    assert denied() is Reason.NOT_PERMITTED
+    assert denial_reason(consistency=common_pb2.CONSISTENCY_STALE) is Reason.NOT_PERMITTED
+    node.has_leadership = True
+    assert denial_reason() is Reason.NOT_PERMITTED
 
 
 def test_stale_reads_stop_without_a_leader_if_rules_exist():

@@ -10,47 +10,49 @@ from statehouse_server.rpc.auth.permissions import digest_of
 from tests.helpers.served_node import run, serving
 
 
-def admins(served):
-    return [user for user in served.node.access().records.values() if user.name == "admin"]
+def admins(server):
+    return [user for user in server.node.access().records.values() if user.name == "admin"]
 
 
 def test_each_hash_is_used_once(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
+        async with serving(tmp_path) as server:
 
             async def run_once(token=""):
                 if token:
                     (tmp_path / FILE).write_text(digest_of(token).hex())
-                await BootstrapAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16)).poll()
+                await BootstrapAdmin(server.node, tmp_path / FILE, lambda: os.urandom(16)).poll()
 
             await run_once()
-            assert served.node.access().records == {}
+            assert server.node.access().records == {}
             await run_once("first")
-            (admin,) = admins(served)
+            (admin,) = admins(server)
             assert [token.digest for token in admin.tokens] == [digest_of("first").hex()]
             await run_once("second")
-            assert len(admins(served)[0].tokens) == 2
-            # The first one is revoked, and its file is still there.
-            remaining = [{"token_id": "t", "digest": digest_of("second").hex()}]
-            system_record = {"user": {"name": "admin", "roles": ["admin"], "tokens": remaining}}
-            await served.commit({"mark": system_record})
-            before = served.node.access()
+            assert len(admins(server)[0].tokens) == 2
+            # Revoke the first token. A file that still holds its hash must not restore it.
+            remaining_tokens = [{"token_id": "t", "digest": digest_of("second").hex()}]
+            system_record = {
+                "user": {"name": "admin", "roles": ["admin"], "tokens": remaining_tokens}
+            }
+            await server.commit({"mark": system_record})
+            before = server.node.access()
             await run_once("first")
             await run_once()
-            assert served.node.access() is before
+            assert server.node.access() is before
 
     run(scenario)
 
 
 def test_existing_admin_keeps_its_roles_and_tokens(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
+        async with serving(tmp_path) as server:
             root = {"user": {"name": "root", "roles": ["admin"]}}
-            await served.commit({"mark": root})
-            await served.commit({"mark": {"user": {"name": "admin", "roles": ["reader"]}}})
+            await server.commit({"mark": root})
+            await server.commit({"mark": {"user": {"name": "admin", "roles": ["reader"]}}})
             (tmp_path / FILE).write_text(digest_of("lost").hex() + "\n")
-            await BootstrapAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16)).poll()
-            (admin,) = admins(served)
+            await BootstrapAdmin(server.node, tmp_path / FILE, lambda: os.urandom(16)).poll()
+            (admin,) = admins(server)
             assert admin.roles == ("admin", "reader")
 
     run(scenario)
@@ -58,12 +60,12 @@ def test_existing_admin_keeps_its_roles_and_tokens(tmp_path):
 
 def test_invalid_file_is_proposed_once(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
+        async with serving(tmp_path) as server:
             (tmp_path / FILE).write_text("a token, not its digest")
-            bootstrap_admin = BootstrapAdmin(served.node, tmp_path / FILE, lambda: os.urandom(16))
+            bootstrap_admin = BootstrapAdmin(server.node, tmp_path / FILE, lambda: os.urandom(16))
             with pytest.raises(RequestError, match="is invalid"):
                 await bootstrap_admin.poll()
             await bootstrap_admin.poll()
-            assert served.node.access().records == {}
+            assert server.node.access().records == {}
 
     run(scenario)

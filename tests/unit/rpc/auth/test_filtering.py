@@ -130,7 +130,7 @@ def test_watcher_that_loses_permissions_sees_no_reads_of_other_agents(tmp_path):
     async def scenario():
         async with node_and_reads(tmp_path) as (node, reads):
             watchers = WatchHub(node.node, reads.pacer)
-            serve = asyncio.create_task(watchers.run())
+            hub_task = asyncio.create_task(watchers.run())
             restricted_caller = RestrictedCaller()
             restricted_caller.sees_all = True
             request = state_pb2.ReplayRequest(
@@ -155,7 +155,7 @@ def test_watcher_that_loses_permissions_sees_no_reads_of_other_agents(tmp_path):
                 restricted_caller.sees_all = False
                 await write()
                 assert not (await next_event()).reads
-            serve.cancel()
+            hub_task.cancel()
 
     run(scenario)
 

@@ -70,12 +70,14 @@ def test_requests_that_arrive_slowly_do_not_keep_others_waiting(monkeypatch):
 
     async def scenario():
         budget = RequestBudget(dict, pytest.fail)
-        slow = [asyncio.create_task(budget.large_request(name, SlowCall())) for name in "abcd"]
-        quick = SlowCall()
-        quick.end()
-        assert await budget.large_request("e", quick) == b"whole"
-        assert not any(task.done() for task in slow)
-        for task in slow:
+        slow_tasks = [
+            asyncio.create_task(budget.large_request(name, SlowCall())) for name in "abcd"
+        ]
+        complete_call = SlowCall()
+        complete_call.end()
+        assert await budget.large_request("e", complete_call) == b"whole"
+        assert not any(task.done() for task in slow_tasks)
+        for task in slow_tasks:
             task.cancel()
 
     run(scenario)
@@ -86,13 +88,15 @@ def test_client_with_many_idle_calls_blocks_no_other_client(monkeypatch):
 
     async def scenario():
         budget = RequestBudget(dict, pytest.fail)
-        idle = [asyncio.create_task(budget.large_request("idle", SlowCall())) for _ in range(100)]
+        idle_tasks = [
+            asyncio.create_task(budget.large_request("idle", SlowCall())) for _ in range(100)
+        ]
         await asyncio.sleep(0)
-        quick = SlowCall()
-        quick.end()
+        complete_call = SlowCall()
+        complete_call.end()
         async with asyncio.timeout(30):
-            assert await budget.large_request("other", quick) == b"whole"
-        for task in idle:
+            assert await budget.large_request("other", complete_call) == b"whole"
+        for task in idle_tasks:
             task.cancel()
 
     run(scenario)
@@ -100,25 +104,25 @@ def test_client_with_many_idle_calls_blocks_no_other_client(monkeypatch):
 
 def test_client_with_the_most_undelivered_bytes_is_disconnected(monkeypatch):
     monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 10_000)
-    received = {"busy": 50_000, "greedy": 9_000, "modest": 3_000}
+    received_bytes = {"busy": 50_000, "greedy": 9_000, "modest": 3_000}
     disconnected = []
-    budget = RequestBudget(lambda: received, disconnected.append)
+    budget = RequestBudget(lambda: received_bytes, disconnected.append)
     budget.record_delivery("busy", bytes(49_000))
     budget.sweep()
     assert disconnected == ["greedy"]
 
 
 def test_pings_of_long_lived_connections_do_not_exhaust_the_budget(monkeypatch):
-    now_s, received, disconnected = 0.0, {"idle": 0}, []
+    now_s, received_bytes, disconnected = 0.0, {"idle": 0}, []
     monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 10_000)
     monkeypatch.setattr(request_budget, "time", SimpleNamespace(monotonic=lambda: now_s))
-    budget = RequestBudget(lambda: received, disconnected.append)
+    budget = RequestBudget(lambda: received_bytes, disconnected.append)
     for _ in range(1000):
         now_s += 5
-        received["idle"] += 39  # the size of a ping over TLS
+        received_bytes["idle"] += 39  # the size of a ping over TLS
         budget.sweep()
     assert not disconnected
-    received["idle"] += 11_000
+    received_bytes["idle"] += 11_000
     now_s += 5
     budget.sweep()
     assert disconnected == ["idle"]
@@ -144,9 +148,11 @@ def test_partial_exchange_message_is_not_buffered_indefinitely(monkeypatch, tmp_
 def test_large_commit_is_freed_whether_accepted_or_rejected(tmp_path):
     def count_large_buffers():
         objects = gc.get_objects()
-        held = (gc.get_referents(obj) for obj in objects if obj is not objects)
+        referent_lists = (gc.get_referents(obj) for obj in objects if obj is not objects)
         return sum(
-            type(item) is bytes and len(item) > 900_000 for referents in held for item in referents
+            type(item) is bytes and len(item) > 900_000
+            for referents in referent_lists
+            for item in referents
         )
 
     async def scenario():
@@ -181,7 +187,7 @@ def test_pending_large_commit_is_held_only_by_the_queue(tmp_path):
             ]
             while len(node.consensus.held) < 8:
                 await asyncio.sleep(0.01)
-            # This process is the client, too, which holds two copies of each.
+            # The client runs in this process too, and holds two copies of each request.
             assert allocated_bytes() - before_bytes < 28_000_000
             node.consensus.release()
             await asyncio.gather(*commits, return_exceptions=True)

@@ -1,4 +1,4 @@
-"""Long reads take turns, and are throttled after a while if commits are in flight."""
+"""Long reads run in time slices (turns), and are throttled while commits are in flight."""
 
 import asyncio
 from types import SimpleNamespace
@@ -50,13 +50,13 @@ def pacer_of(clock, *, busy):
 
 async def read(pacer, clock, turns, cpu_used_s):
     """Run a read that uses `cpu_used_s` per turn; return how many waits for a turn timed out."""
-    long_read, waits = pacer.start(), 0
+    long_read, timeouts = pacer.start(), 0
     for _ in range(turns):
         while not await long_read.resume():
-            waits += 1
+            timeouts += 1
         clock.now_s += cpu_used_s
         long_read.pause()
-    return waits
+    return timeouts
 
 
 def test_read_that_fails_at_the_start_of_its_turn_releases_it(clock):
@@ -128,26 +128,26 @@ def test_waiting_read_times_out_so_that_it_can_send_a_keepalive(clock):
 
 def test_one_read_runs_per_event_loop_iteration():
     async def scenario():
-        rounds, work_rounds = 0, []
+        iterations, read_iterations = 0, []
 
-        async def count_rounds():
-            nonlocal rounds
+        async def count_iterations():
+            nonlocal iterations
             while True:
-                rounds += 1
+                iterations += 1
                 await asyncio.sleep(0)
 
         async def work(pacer):
-            turns = pacer.start()
+            long_read = pacer.start()
             for _ in range(20):
-                assert await turns.resume()
-                work_rounds.append(rounds)
-                turns.pause()
+                assert await long_read.resume()
+                read_iterations.append(iterations)
+                long_read.pause()
 
-        counter = asyncio.create_task(count_rounds())
+        counter = asyncio.create_task(count_iterations())
         pacer = Pacer(lambda: False, ResponseBudget(print))
         await asyncio.gather(*[work(pacer) for _ in range(10)])
         counter.cancel()
-        assert len(set(work_rounds)) == len(work_rounds) == 200
+        assert len(set(read_iterations)) == len(read_iterations) == 200
 
     asyncio.run(scenario())
 

@@ -17,7 +17,7 @@ def build(keys):
 
 
 def sent_chunks(rows):
-    """The keys in each message when streaming this many rows."""
+    """Stream these rows and return the keys in each message."""
 
     async def gather():
         pacer = Pacer(lambda: False, ResponseBudget(print))
@@ -47,13 +47,13 @@ def test_a_message_ends_with_the_row_that_fills_it():
 
 
 def test_read_yields_by_time_regardless_of_row_count():
-    now_s, rounds = 0.0, 0
+    now_s, iterations = 0.0, 0
 
     async def scenario():
         async def other_task():
-            nonlocal rounds
+            nonlocal iterations
             while True:
-                rounds += 1
+                iterations += 1
                 await asyncio.sleep(0)
 
         def slow_rows():
@@ -69,7 +69,7 @@ def test_read_yields_by_time_regardless_of_row_count():
         task.cancel()
 
     asyncio.run(scenario())
-    assert rounds >= 100
+    assert iterations >= 100
 
 
 def test_oversized_row_is_encoded_in_a_thread():

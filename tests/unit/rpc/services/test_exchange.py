@@ -218,11 +218,11 @@ def test_reads_of_a_message_share_a_barrier_and_commits_one_wakeup(tmp_path):
             )
             await stream.round_trip(*[commit(n) for n in range(1, 21)])
             assert batch_sizes == [20]
-            before = node.consensus.barriers
+            barriers_before = node.consensus.barriers
             await stream.round_trip(*[get(n) for n in range(1, 21)])
-            assert node.consensus.barriers == before + 1
+            assert node.consensus.barriers == barriers_before + 1
             await stream.round_trip(get(1, consistency="CONSISTENCY_STALE"))
-            assert node.consensus.barriers == before + 1
+            assert node.consensus.barriers == barriers_before + 1
 
     run(scenario)
 
@@ -531,13 +531,13 @@ def test_verified_reads_share_a_view_and_a_slow_one_blocks_no_other(tmp_path, mo
                     yield None
 
             monkeypatch.setattr(StateView, "verify_agent", verify_agent)
-            before = node.consensus.barriers
+            barriers_before = node.consensus.barriers
             slow_call = get(2, agent_id="long", verified={})
             await stream.send(slow_call, get(3, verified={}), get(4, verified={}))
             replies = await stream.replies(2)
             assert [replies[n].get.record.version for n in (3, 4)] == [1, 1]
             assert replies[3].get.verified
-            assert node.consensus.barriers <= before + 2
+            assert node.consensus.barriers <= barriers_before + 2
             may_end.set()
             assert not (await stream.replies(1))[2].get.record.version
 
@@ -580,10 +580,10 @@ def test_commit_replies_with_many_versions_are_split(tmp_path, monkeypatch):
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
             node.consensus.hold = True
-            keys = [operation("a", key, "1") for key in "xyz"]
+            operations = [operation("a", key, "1") for key in "xyz"]
             calls = [commit(n) for n in range(1, 8)]
             for call in calls:
-                call["commit"]["operations"] = keys
+                call["commit"]["operations"] = operations
             await stream.send(*calls, get(8))
             while len(node.consensus.held) < 8:
                 await asyncio.sleep(0)
@@ -673,12 +673,12 @@ def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
             reads = Reads(node.node, Pacer(lambda: False, response_budget), lambda: 0)
             budgets = RequestBudget(dict, print), response_budget
             exchange = Exchange(reads, *budgets, Forwarder(node.node, Channels(), *budgets))
-            serve = asyncio.create_task(exchange._serve(None, context))
-            while not serve.done():
+            serve_task = asyncio.create_task(exchange._serve(None, context))
+            while not serve_task.done():
                 response_budget.sweep()
                 await asyncio.sleep(0)
             with pytest.raises(grpc.aio.AbortError):
-                await serve
+                await serve_task
             assert context.abort_code is grpc.StatusCode.DEADLINE_EXCEEDED
             assert response_budget.unsent_bytes == 0
 

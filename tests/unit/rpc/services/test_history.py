@@ -66,9 +66,9 @@ def test_resolve_returns_the_commit_and_its_chain_hash(tmp_path):
             second = await node.commit(label("a", "x", 1))
             (page,) = await node.call("state", "Replay")
             hashes = [event.hash for event in page.events]
-            now = await query(node, "Resolve")
-            assert (now.commit_ts, now.chain_hash, now.served_at) == (2, hashes[1], 2)
-            assert now.committed_at_us == second.committed_at_us
+            latest = await query(node, "Resolve")
+            assert (latest.commit_ts, latest.chain_hash, latest.served_at) == (2, hashes[1], 2)
+            assert latest.committed_at_us == second.committed_at_us
             for at in (
                 {"commit_ts": 1},
                 {"time_us": first.committed_at_us},
@@ -119,8 +119,8 @@ def test_a_page_of_versions_begins_in_the_middle_of_a_commit(tmp_path):
             await node.commit(("a", "k", "2"), ("a", "k", "3"), ("a", "k", "4"))
             await node.commit(("a", "k", "5"))
             for newest_first, expected in ((False, [1, 2, 3, 4, 5]), (True, [5, 4, 3, 2, 1])):
-                for position, after in enumerate(expected, 1):
-                    fields = {**KEY, "after_version": after, "newest_first": newest_first}
+                for position, after_version in enumerate(expected, 1):
+                    fields = {**KEY, "after_version": after_version, "newest_first": newest_first}
                     rest = (await query(node, "Versions", **fields)).versions
                     assert [row.record.version for row in rest] == expected[position:]
                     first = (await query(node, "Versions", **fields, limit=1)).versions
@@ -141,7 +141,7 @@ def test_version_pages_stay_in_one_generation(tmp_path):
             await node.commit({"namespace": "ns", "agent_id": "a", "mark": {"removal": {}}})
             await node.commit(fork("a", "p", 4))
             for end, commits in ({}, [4, 3]), ({"end": {"commit_ts": 2}}, [2, 1]):
-                commit_timestamps, after = [], 0
+                commit_timestamps, after_version = [], 0
                 while page := (
                     await query(
                         node,
@@ -150,11 +150,11 @@ def test_version_pages_stay_in_one_generation(tmp_path):
                         **end,
                         newest_first=True,
                         limit=1,
-                        after_version=after,
+                        after_version=after_version,
                     )
                 ).versions:
                     commit_timestamps.append(page[0].record.commit_ts)
-                    after = page[0].record.version
+                    after_version = page[0].record.version
                 assert commit_timestamps == commits
 
     run(scenario)
@@ -329,8 +329,8 @@ def test_diff_reports_added_removed_and_changed_keys(tmp_path):
             ]
             assert (response.keys[2].a.value.json, response.keys[2].b.value.json) == (b"1", b"2")
             assert (response.keys[2].a.version, response.keys[2].b.commit_ts) == (1, 2)
-            others = await query(node, "Diff", **AGENT, other_agent_id="b", prefix="n")
-            assert [(key.key, key.b.value.json) for key in others.keys] == [("new", b"9")]
+            cross_agent_diff = await query(node, "Diff", **AGENT, other_agent_id="b", prefix="n")
+            assert [(key.key, key.b.value.json) for key in cross_agent_diff.keys] == [("new", b"9")]
             empty = await query(node, "Diff", **AGENT, a={"commit_ts": 2}, b={"commit_ts": 2})
             assert not empty.keys
 

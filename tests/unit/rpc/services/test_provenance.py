@@ -1,4 +1,4 @@
-"""What a node accepts as provenance, and how far one call scans for readers."""
+"""Validation of provenance fields, and the scan limit of `impact`."""
 
 import time
 from dataclasses import replace

@@ -11,7 +11,7 @@ from statehouse_server.rpc.services import reads
 from statehouse_server.rpc.services.reads import Reads
 
 
-class Values:
+class FakeView:
     """A view in which each key holds a thousand bytes."""
 
     commit_ts = 7
@@ -28,7 +28,7 @@ def test_few_concurrent_large_reads_hold_memory(monkeypatch):
     monkeypatch.setattr(reads, "TURN_S", 0.0)
     monkeypatch.setattr(limits, "UNSENT_BYTES_MAX", 5_000)
     request = state_pb2.GetManyRequest(namespace="ns", agent_id="a", keys=["k"] * 9)
-    view, responses, peak_bytes = Values(), [], 0
+    view, responses, peak_bytes = FakeView(), [], 0
 
     async def read(reader):
         nonlocal peak_bytes

@@ -18,7 +18,7 @@ def commit_timestamps(pages):
 
 
 async def write_history(node):
-    """Six commits: of a, b, a and b, empty, a, and of another namespace."""
+    """Six commits: to agent a, to b, to both, an empty one, to a, and to another namespace."""
     await node.commit(("a", "k", "1"), metadata={"actor": "me", "extra": {"z": "1", "y": "2"}})
     await node.commit(("b", "k", "2"))
     await node.commit(("a", "x", "3"), ("b", "x", None), ("a", "k", b"raw"))
@@ -283,14 +283,14 @@ def test_watcher_started_before_a_fork_gets_inherited_events(tmp_path, monkeypat
         async with serving(tmp_path) as node:
             for number in range(3):
                 await node.commit(("a", f"k{number}", "1"))
-            early = node.stream("state", "Replay", **scope, start={"commit_ts": after})
+            early_watcher = node.stream("state", "Replay", **scope, start={"commit_ts": after})
             # Its position is unchanged, so resuming from there would not miss any event.
-            assert (await early.read()).served_at == after - 1
+            assert (await early_watcher.read()).served_at == after - 1
             await node.commit(("b", "k", "1"))
             await node.commit(fork("f", "a", 2))
             await node.commit(("f", "k", "1"))
-            late = node.stream("state", "Replay", **scope, start={"commit_ts": after})
-            for stream in (early, late):
+            late_watcher = node.stream("state", "Replay", **scope, start={"commit_ts": after})
+            for stream in (early_watcher, late_watcher):
                 received = []
                 while 6 not in received:
                     message = await stream.read()
@@ -348,7 +348,7 @@ def test_linearizable_watcher_is_redirected_on_leadership_loss(tmp_path):
 
 
 async def write_runs(node):
-    """Five commits: three of run r1, one of r2, one of none; 3 and 4 had causes."""
+    """Five commits: three in run r1, one in r2, one without a run. 3 and 4 have causes."""
     await node.commit(("a", "x/1", "1"), metadata={"run_id": "r1"})
     await node.commit(("a", "y/1", "2"), ("b", "x/1", "2"), metadata={"run_id": "r1"})
     await node.commit(("b", "x/2", "3"), metadata={"run_id": "r1", "caused_by": [1]})

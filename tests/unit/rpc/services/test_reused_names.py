@@ -1,4 +1,4 @@
-"""Reads of a removed agent fail as preconditions on a fork that reuses its name."""
+"""A transaction that read a removed agent conflicts, even if a fork reuses the name."""
 
 import pytest
 

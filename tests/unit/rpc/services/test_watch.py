@@ -20,7 +20,7 @@ WATCHERS = 40
 
 
 async def read_through(stream, commit_ts):
-    """The commit_ts of all events up to the given one."""
+    """Read events until `commit_ts` arrives, and return the commit_ts of each."""
     received = []
     while not received or received[-1] < commit_ts:
         received += [event.commit_ts for event in (await stream.read()).events]
@@ -134,10 +134,10 @@ def test_watchers_at_many_positions_use_bounded_memory():
     feed = watch._Feed(EventScope(), 0)
     for commit_ts in range(1, 101):
         feed.add(commit_ts, b"\x0a\x00")
-    for through in range(100):
-        message, reached = feed.message_after(through)
+    for position in range(100):
+        message, new_position = feed.message_after(position)
         response = state_pb2.ReplayResponse.FromString(message)
-        assert (len(response.events), reached) == (100 - through, 100)
+        assert (len(response.events), new_position) == (100 - position, 100)
     assert len(feed._messages) <= 16
 
 
@@ -203,7 +203,7 @@ def test_unreadable_events_end_only_the_affected_streams(tmp_path, monkeypatch):
 
 
 def test_watchers_are_throttled_by_cpu_time_and_bytes_under_write_load(tmp_path, monkeypatch):
-    slept_s, sleep, calls = [], asyncio.sleep, iter(range(1_000_000))
+    slept_s, sleep, ticks_ms = [], asyncio.sleep, iter(range(1_000_000))
 
     async def spy(seconds):
         slept_s.append(round(seconds, 6))
@@ -213,7 +213,7 @@ def test_watchers_are_throttled_by_cpu_time_and_bytes_under_write_load(tmp_path,
         async with serving(tmp_path / str(size_bytes)) as node:
             # This clock advances a millisecond on each call.
             pacer = Pacer(
-                lambda: True, ResponseBudget(print), cpu_time_s=lambda: next(calls) / 1000
+                lambda: True, ResponseBudget(print), cpu_time_s=lambda: next(ticks_ms) / 1000
             )
             hub = watch.WatchHub(node.node, pacer)
             hub_task = asyncio.create_task(hub.run())

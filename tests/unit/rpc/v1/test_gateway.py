@@ -350,10 +350,10 @@ def test_invalid_write_is_rejected_at_once_and_keeps_the_transaction(tmp_path, k
 
 
 def length_prefixed(payload):
-    length, head = len(payload), b""
+    length, prefix = len(payload), b""
     while length > 127:
-        head, length = head + bytes([length & 127 | 128]), length >> 7
-    return head + bytes([length]) + payload
+        prefix, length = prefix + bytes([length & 127 | 128]), length >> 7
+    return prefix + bytes([length]) + payload
 
 
 def struct_bytes(levels):

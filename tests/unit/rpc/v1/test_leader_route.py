@@ -87,8 +87,8 @@ def test_stalled_leader_is_abandoned_for_the_next_one(tmp_path, monkeypatch):
         async with pair(tmp_path) as (leader, follower):
             await stage_write(follower, {"n": 0})
             txn_id = await stage_write(follower, {"n": 1})
-            first = await stage_write(follower, {"n": 0})
-            await follower.call("v1", "Commit", txn_id=first)
+            first_txn_id = await stage_write(follower, {"n": 0})
+            await follower.call("v1", "Commit", txn_id=first_txn_id)
             leader.consensus.hold = True
             commit = asyncio.create_task(follower.call("v1", "Commit", txn_id=txn_id))
             while not leader.consensus.held:
@@ -102,8 +102,8 @@ def test_stalled_leader_is_abandoned_for_the_next_one(tmp_path, monkeypatch):
 def test_dead_leader_is_an_unknown_outcome_after_the_retry_timeout(tmp_path, monkeypatch):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
-            first = await stage_write(follower, {"n": 0})
-            await follower.call("v1", "Commit", txn_id=first)
+            first_txn_id = await stage_write(follower, {"n": 0})
+            await follower.call("v1", "Commit", txn_id=first_txn_id)
             txn_id = await stage_write(follower, {"n": 1})
             monkeypatch.setattr(leader_route, "_GIVE_UP_S", 0.3)
             leader.consensus.hold = True

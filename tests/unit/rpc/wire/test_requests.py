@@ -61,8 +61,8 @@ def test_request_that_would_exhaust_memory_is_rejected(kind, tags):
 
 @pytest.mark.parametrize("end", [b"", b"\x12\xff\xff\xff\x7f", b"\xff" * 99, b"\x13", b"\x12\x01"])
 def test_garbage_of_any_length_is_rejected(end):
-    for start in (b"", b"\x2a\x80\x80\x10" + bytes(1 << 18)):  # a txn_id
-        payload = start + end
+    for prefix in (b"", b"\x2a\x80\x80\x10" + bytes(1 << 18)):  # a txn_id
+        payload = prefix + end
         if end:
             with pytest.raises(RequestError) as failure:
                 decoded(COMMIT, payload)

@@ -36,6 +36,7 @@ def flush(database):
 
 
 def records(content):
+    """The offset of each record in a manifest."""
     return [offset for offset in range(len(content)) if manifest._is_record(content, offset)]
 
 
@@ -66,6 +67,7 @@ def test_records_span_blocks(file):
 
 
 def part(record_bytes):
+    """A valid first fragment of a record, of exactly this size."""
     content = b"\x02" + b"x" * (record_bytes - 7)
     checksum = manifest._masked(google_crc32c.value(content))
     return manifest._HEADER.pack(checksum, record_bytes - 7, 2) + content[1:]
@@ -73,19 +75,19 @@ def part(record_bytes):
 
 def test_truncated_last_record_is_torn(file):
     content = file.read_bytes()
-    last = records(content)[-1]
-    for length in range(last + 1, len(content)):
+    last_offset = records(content)[-1]
+    for length in range(last_offset + 1, len(content)):
         file.write_bytes(content[:length])
         assert not manifest_is_complete(file.parent)
-    file.write_bytes(content[:last] + bytes(len(content) - last))
+    file.write_bytes(content[:last_offset] + bytes(len(content) - last_offset))
     assert not manifest_is_complete(file.parent)
 
 
 def test_every_flip_before_the_last_record_is_corruption(file):
     content = file.read_bytes()
-    last = records(content)[-1]
+    last_offset = records(content)[-1]
     random = Random(1)
-    for offset in random.sample(range(last), 200):
+    for offset in random.sample(range(last_offset), 200):
         corrupt = bytearray(content)
         corrupt[offset] ^= 1 << random.randrange(8)
         file.write_bytes(corrupt)

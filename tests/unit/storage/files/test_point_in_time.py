@@ -111,10 +111,10 @@ def test_rewind_reproduces_the_earlier_rows(tmp_path):
     for seed in SEEDS:
         directory = tmp_path / f"seed-{seed}"
         states = make_history(directory, Random(seed))
-        (source,) = (directory / "state").glob("db-*")
+        (database_dir,) = (directory / "state").glob("db-*")
         for commit_ts in Random(seed).sample(sorted(states.keys() - {0}), 3):
             copy = directory / str(commit_ts)
-            shutil.copytree(source, copy)
+            shutil.copytree(database_dir, copy)
             rewind(copy, commit_ts)
             check(copy, *states[commit_ts])
 
@@ -126,11 +126,15 @@ def make_history(directory, random):
     states = {}
     for index in range(1, 90):
         time_us += random.choice((0, 0, 1, SECOND_US))
-        head = store.head.commit_ts
-        causes = (random.randrange(1, head + 1),) if head and random.random() < 0.3 else ()
+        last_commit_ts = store.head.commit_ts
+        causes = (
+            (random.randrange(1, last_commit_ts + 1),)
+            if last_commit_ts and random.random() < 0.3
+            else ()
+        )
         metadata = Metadata(run_id=random.choice(["", "r1"]), caused_by=causes)
         commands = [
-            writer.submit(random_operation(random, head), metadata=metadata)
+            writer.submit(random_operation(random, last_commit_ts), metadata=metadata)
             for _ in range(random.randrange(1, 4))
         ]
         if random.random() < 0.2:
@@ -143,6 +147,7 @@ def make_history(directory, random):
 
 
 def check(copy, head, expected_state):
+    """Asserts that a rewound database has this head and these rows."""
     database = Database(copy)
     actual_rows, state = rows(database), codec.decode_state(database.get(Table.META, META_STATE))
     database.release()
@@ -168,10 +173,10 @@ def test_ttls_and_skipped_writes_are_restored(tmp_path):
         states[index] = store.head, rows(store._database)
     assert store.head.commit_ts == len(transactions)
     store.close()
-    (source,) = (tmp_path / "state").glob("db-*")
+    (database_dir,) = (tmp_path / "state").glob("db-*")
     for commit_ts in (2, 1):
-        rewind(source, commit_ts)
-        check(source, *states[commit_ts])
+        rewind(database_dir, commit_ts)
+        check(database_dir, *states[commit_ts])
 
 
 def test_moved_label_pins_its_earlier_point_again(tmp_path):
@@ -186,9 +191,9 @@ def test_moved_label_pins_its_earlier_point_again(tmp_path):
         )
         states[index] = store.head, rows(store._database)
     store.close()
-    (source,) = (tmp_path / "state").glob("db-*")
-    rewind(source, 2)
-    check(source, *states[2])
+    (database_dir,) = (tmp_path / "state").glob("db-*")
+    rewind(database_dir, 2)
+    check(database_dir, *states[2])
 
 
 def test_erasures_are_never_rolled_back(tmp_path):
@@ -203,10 +208,10 @@ def test_erasures_are_never_rolled_back(tmp_path):
         )
     assert store.head.erased[0] == 3
     store.close()
-    (source,) = (tmp_path / "state").glob("db-*")
+    (database_dir,) = (tmp_path / "state").glob("db-*")
     with pytest.raises(StoreOpenError, match=r"after commit 2 .* commit 3 or a later"):
-        rewind(source, 2)
-    rewind(source, 4)
+        rewind(database_dir, 2)
+    rewind(database_dir, 4)
 
 
 def test_retention_rules_are_rolled_back(tmp_path):
@@ -221,10 +226,10 @@ def test_retention_rules_are_rolled_back(tmp_path):
             None,
         )
     store.close()
-    (source,) = (tmp_path / "state").glob("db-*")
+    (database_dir,) = (tmp_path / "state").glob("db-*")
     for commit_ts, expected in ((4, 1), (3, 2), (2, 1), (1, 0)):
-        assert rewind(source, commit_ts) == []
-        database = Database(source)
+        assert rewind(database_dir, commit_ts) == []
+        database = Database(database_dir)
         state = codec.decode_state(database.get(Table.META, META_STATE))
         database.release()
         assert state.head.rules == expected
@@ -247,10 +252,10 @@ def test_commits_that_wrote_nothing_may_be_trimmed(tmp_path):
     with store.view() as view:
         assert [event.commit_ts for event in view.events() if event] == [1, 2, 5, 6]
     store.close()
-    (source,) = (tmp_path / "state").glob("db-*")
+    (database_dir,) = (tmp_path / "state").glob("db-*")
     for number, at in enumerate((5, 4, datetime.fromtimestamp(START_US / 1e6 + 2.5, UTC))):
         copy = tmp_path / str(number)
-        shutil.copytree(source, copy)
+        shutil.copytree(database_dir, copy)
         rewind(copy, at)
         database = Database(copy)
         head = codec.decode_state(database.get(Table.META, META_STATE)).head
@@ -267,10 +272,10 @@ def test_admins_are_rolled_back(tmp_path):
         store.apply([Entry(index, 1, payload)], Position(index, 1), None)
     assert store.head.access == (4, 1, 1)
     store.close()
-    (source,) = (tmp_path / "state").glob("db-*")
+    (database_dir,) = (tmp_path / "state").glob("db-*")
     for commit_ts, expected in ((3, (3, 2, 1)), (2, (2, 1, 1)), (1, (0, 0, 0))):
-        rewind(source, commit_ts)
-        database = Database(source)
+        rewind(database_dir, commit_ts)
+        database = Database(database_dir)
         state = codec.decode_state(database.get(Table.META, META_STATE))
         database.release()
         assert state.head.access == expected
@@ -282,7 +287,7 @@ TRIMMED_SEEDS = range(2)
 
 
 def sweep(store, time_us):
-    """Applies enough steps of trimming for several passes over a short history."""
+    """Runs enough trim steps to pass over a short history several times."""
     for _ in range(4):
         store.apply(entry_body(at_us=time_us, trims=True))
 
@@ -306,23 +311,23 @@ def make_trimmed_history(directory, random):
     store.commit(Writer().submit(system_operation(system_records.Rule(versions=1))))
     expected = {}
     for client in range(2, 70):
-        head = store.store.head.commit_ts
+        last_commit_ts = store.store.head.commit_ts
         agent = random.choice("abc")
         removal, erasure = (
             system_operation(system_records.Removal(), agent=agent),
             system_operation(system_records.Erasure(), agent=agent),
         )
         choices = [
-            [random_operation(random, head)],
+            [random_operation(random, last_commit_ts)],
             [create("k", agent=agent)],
             [removal],
             [system_operation(system_records.Erasure("k"), agent=agent)],
             [erasure, removal],
         ]
-        # No point before an erasure can be restored, so they come early.
-        early = client < 40
-        (operations,) = random.choices(choices, (16, 2, 2, early, early))
-        command = Writer(client).submit(*operations, born_at=head)
+        # Points before an erasure cannot be restored, so erase only early in the history.
+        erasure_weight = client < 40
+        (operations,) = random.choices(choices, (16, 2, 2, erasure_weight, erasure_weight))
+        command = Writer(client).submit(*operations, born_at=last_commit_ts)
         if random.random() < 0.1:
             with store.view() as view:
                 command = due_expirations(view, random)
@@ -341,8 +346,8 @@ def make_trimmed_history(directory, random):
 @contextmanager
 def rewound(directory, at):
     """Opens a rewound copy of the store."""
-    (source,) = (directory / "state").glob("db-*")
-    copy = shutil.copytree(source, directory / f"copy-{at}")
+    (database_dir,) = (directory / "state").glob("db-*")
+    copy = shutil.copytree(database_dir, directory / f"copy-{at}")
     rewind(copy, at)
     restored = OnRocksDB(directory / f"restored-{at}")
     try:

@@ -24,6 +24,7 @@ from statehouse_server.storage.integrity.verification import Verification
 from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import START_US, Writer, entry_body, system_operation, write
 
+# The key prefix of the retention rule records.
 RULES = agent_key("default", RULES_AGENT)
 DAY_US = 24 * 60 * 60 * 1_000_000
 
@@ -160,7 +161,7 @@ def test_current_value_cannot_pass_as_trimmed(history, with_digest):
 
 @pytest.mark.parametrize("with_digest", [True, False])
 def test_value_without_a_rule_cannot_pass_as_trimmed(history, with_digest):
-    """Even though others were trimmed: `a` has the same keys as `ab`."""
+    """The rule covers agent `ab`, so it must not excuse a missing value of agent `a`."""
     history.commit(write("k", b"1", agent="ab"))
     history.commit(write("k", b"2", agent="ab"))
     history.commit(system_operation(Rule("ab", "", versions=1)))

@@ -18,7 +18,7 @@ from tests.oracle.writing import START_US, Writer, delete, system_operation, wri
 
 @pytest.fixture(params=[InMemory, OnRocksDB])
 def store(request, tmp_path):
-    """1: a; 2: b; 3: both; 4: a fork of a at 1; 5: a delete."""
+    """Commits: 1 writes agent a, 2 writes b, 3 both, 4 forks a at 1 as f, 5 deletes in f."""
     with closing(request.param(tmp_path)) as store:
         writer = Writer()
         store.commit(writer.submit(write("k", b"1")))
@@ -41,11 +41,11 @@ def agent_report(view, agent):
 
 def test_intact_history_verifies(store):
     with store.view() as view:
-        head, third = view.chain_head, view.chain_hash_at(3)
+        head, hash_at_3 = view.chain_head, view.chain_hash_at(3)
         assert final_report(view.verify()) == VerifyRow(5, 5, head, finished=True, records=6)
         assert final_report(view.verify(after=3)) == VerifyRow(2, 5, head, finished=True)
         assert final_report(view.verify(after=5)) == VerifyRow(0, 5, head, finished=True)
-        assert agent_report(view, "a") == VerifyRow(2, 3, third, finished=True, records=2)
+        assert agent_report(view, "a") == VerifyRow(2, 3, hash_at_3, finished=True, records=2)
         assert agent_report(view, "f") == VerifyRow(3, 5, head, finished=True, records=3)
         assert agent_report(view, "nobody") == VerifyRow(0, 0, bytes(32), finished=True)
 
@@ -182,7 +182,7 @@ def test_a_record_without_an_event_is_detected(store):
         assert report.fault == "there is a version 3 without an event"
         assert agent_report(view, "a").bad_commit_ts == 4
         assert not agent_report(view, "b").fault
-        # It came after the fork.
+        # The stray record is after the fork point, so the fork does not inherit it.
         assert not agent_report(view, "f").fault
 
 
@@ -239,12 +239,12 @@ def test_verification_reports_progress(store, monkeypatch):
             None if row is None else (row.events, row.through, row.finished) for row in rows
         ]
         # Five events, then the records of six operations.
-        chain = [None, (2, 2, False), None, (4, 4, False), None]
-        assert progress[:5] == chain
+        event_progress = [None, (2, 2, False), None, (4, 4, False), None]
+        assert progress[:5] == event_progress
         assert progress[5:] == [(5, 5, False), None] * 3 + [(5, 5, True)]
         assert [row.records for row in rows if row] == [0, 0, 1, 3, 5, 6]
-        agent = list(view.verify(namespace="default", agent_id="a"))
-        assert [row is None for row in agent] == [True, False, True, False, False]
+        agent_rows = list(view.verify(namespace="default", agent_id="a"))
+        assert [row is None for row in agent_rows] == [True, False, True, False, False]
 
 
 def test_large_values_cause_yields_like_many_rows(store, monkeypatch):

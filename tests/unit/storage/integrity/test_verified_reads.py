@@ -68,8 +68,8 @@ def test_altered_value_is_rejected_on_read(store, is_confirmed):
     if is_confirmed:
         read(store)
     tamper_with_value(store)
-    at, text = fault(store)
-    assert at == 4
+    bad_commit_ts, text = fault(store)
+    assert bad_commit_ts == 4
     assert "agent 'a'" in text
     assert "version 4 of key 'k' is not what was committed" in text
     assert read(store, "b") == {"k": b"5"}
@@ -118,8 +118,8 @@ def test_rewritten_event_breaks_the_link_to_the_next(store):
     body = row[32:].replace(*digests)
     event = codec.event_hash(before[:32], body) + body
     store.rows.write([(Table.EVENTS, u64(5), event), (Table.RECORDS, key, forged)], [])
-    at, text = fault(store, agent="b")
-    assert at == 6
+    bad_commit_ts, text = fault(store, agent="b")
+    assert bad_commit_ts == 6
     assert "commit_ts 6 has the wrong hash" in text
 
 
@@ -130,8 +130,8 @@ def test_history_must_contain_the_commit_that_a_client_has_seen(store):
     assert (
         "differs from the commit that the client has seen" in fault(store, known=(4, bytes(32)))[1]
     )
-    at, text = fault(store, known=(7, bytes(32)))
-    assert at == 7
+    bad_commit_ts, text = fault(store, known=(7, bytes(32)))
+    assert bad_commit_ts == 7
     assert "ends at commit_ts 6, but the client has seen 7" in text
 
 
@@ -155,7 +155,7 @@ def test_removed_past_version_is_detected(store, is_confirmed):
     store.rows.write([], [(Table.RECORDS, record_key(LATEST, 3, 3))])
     assert read(store) == {"k": b"4", "once": b"2"}
     assert read(store, at=1)["k"] == b"1"
-    for at in (2, 3):  # The start of the missing version is unknown.
+    for at in (2, 3):  # The commit of the missing version is unknown, so both points fail.
         assert "version 3 of key 'k' is missing" in fault(store, at=at)[1]
     store.rows.write([], [(Table.RECORDS, record_key(LATEST, 4, 4))])
     assert "version 4 of key 'k' is missing" in fault(store)[1]

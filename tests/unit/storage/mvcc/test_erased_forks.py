@@ -1,4 +1,4 @@
-"""Erasing a fork hides what it inherited from every read through it, and leaves the ancestor."""
+"""Erasing a fork hides its inherited values from all reads, but not in its ancestor."""
 
 import pytest
 from msgspec import structs

@@ -68,8 +68,13 @@ def test_no_row_contains_the_erased_value(store, writer):
         assert keys(view) == ["other"]
         assert keys(view, at=1) == ["other"]
         assert view.get("default", "a", "k", 1).erased
-        now = view.get("default", "a", "k")
-        assert (now.kind, now.version, now.commit_ts, now.erased) == (0, 3, 3, False)
+        current_record = view.get("default", "a", "k")
+        assert (
+            current_record.kind,
+            current_record.version,
+            current_record.commit_ts,
+            current_record.erased,
+        ) == (0, 3, 3, False)
         values = [event.values for event in view.events("default", "a") if event]
         assert values[1][0] is ERASED
 

@@ -237,9 +237,11 @@ def random_history(random, store, writer):
             del live_generations[agent]
         else:
             operation = system_operation(Fork(parent, point), agent=agent)
-            origin = generations[point].get(parent)
+            parent_generation = generations[point].get(parent)
             is_rejected = (
-                agent in next_state or parent not in states[point] or origin.reused_at > point
+                agent in next_state
+                or parent not in states[point]
+                or parent_generation.reused_at > point
             )
             next_state[agent] = dict(states[point].get(parent, {}))
         (result,) = store.commit(writer.submit(operation))
@@ -249,15 +251,15 @@ def random_history(random, store, writer):
             continue
         assert step in ("write", "delete") or not is_rejected, (step, agent, parent, point)
         if step == "fork":
-            generation.reused_at = max(origin.removed_at, origin.reused_at)
+            generation.reused_at = max(parent_generation.removed_at, parent_generation.reused_at)
             for at in range(len(states)):
-                if min(at, point) in origin.past:
-                    generation.past[at] = origin.past[min(at, point)]
+                if min(at, point) in parent_generation.past:
+                    generation.past[at] = parent_generation.past[min(at, point)]
                     if at >= generation.removed_at:
                         states[at][agent] = dict(generation.past[at])
                         generations[at][agent] = generation
-        for name, incarnation in live_generations.items():
-            incarnation.past[len(states)] = dict(next_state[name])
+        for name, live_generation in live_generations.items():
+            live_generation.past[len(states)] = dict(next_state[name])
         states.append(next_state)
         generations.append(live_generations)
         if step == "remove":

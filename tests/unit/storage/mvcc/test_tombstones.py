@@ -36,7 +36,7 @@ def list_keys(view, agent, prefix="", **page):
     return [key for key in view.keys("default", agent, prefix, **page) if key is not None]
 
 
-class Steps:
+class RandomHistory:
     """Random writes, forks and removals, with the expected state of each agent."""
 
     def __init__(self, store, seed):
@@ -47,7 +47,7 @@ class Steps:
         self.past = [{"p": {}, "f": {}, "g": {}}]
         """The state after each commit."""
         self.generations = {agent: [(0, 0, "", 0)] for agent in "pfg"}
-        """The preceding removal, and for a fork its commit, parent and fork point."""
+        """Per agent and generation: (previous removal, fork commit, parent, fork point)."""
 
     def step(self):
         agent = self.random.choice("pffgg")
@@ -57,9 +57,9 @@ class Steps:
                 system_operation(Fork(parent, self.store.store.head.commit_ts), agent=agent)
             ]
             self.live_keys[agent] = dict(self.live_keys[parent])
-            since, *_ = self.generations[agent].pop()
+            removed_at, *_ = self.generations[agent].pop()
             point = len(self.past) - 1
-            self.generations[agent].append((since, point + 1, parent, point))
+            self.generations[agent].append((removed_at, point + 1, parent, point))
         elif agent in self.exists and agent != "p" and self.random.random() < 0.04:
             operations = [system_operation(Removal(), agent=agent)]
             self.live_keys[agent] = {}
@@ -108,18 +108,18 @@ class Steps:
 @pytest.mark.parametrize("deleted_max", [1, 3])
 def test_every_scan_returns_exactly_the_live_keys(store, monkeypatch, deleted_max):
     monkeypatch.setattr(records, "_DELETED_MAX", deleted_max)
-    steps = Steps(store, deleted_max)
+    history = RandomHistory(store, deleted_max)
     for _ in range(150):
-        steps.step()
-        live_keys = {agent: dict(keys) for agent, keys in steps.live_keys.items()}
-        steps.views.append((store.view(), live_keys))
-        for view, expected_state in steps.views:
-            steps.check(view, expected_state)
-            steps.check(view, expected_state)
-        steps.check_past(steps.views[-1][0])
-        if len(steps.views) > 3:
-            steps.views.pop(0)[0].close()
-    for view, _ in steps.views:
+        history.step()
+        live_keys = {agent: dict(keys) for agent, keys in history.live_keys.items()}
+        history.views.append((store.view(), live_keys))
+        for view, expected_state in history.views:
+            history.check(view, expected_state)
+            history.check(view, expected_state)
+        history.check_past(history.views[-1][0])
+        if len(history.views) > 3:
+            history.views.pop(0)[0].close()
+    for view, _ in history.views:
         view.close()
 
 
