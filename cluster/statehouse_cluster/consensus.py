@@ -379,8 +379,10 @@ def _status(components: Components, is_lagging: bool, lagging_members: set[str])
     if standalone:
         # No peer relies on the recorded address, so it may change with every start.
         members = (replace(members[0], client_address=components.settings.client_address),)
-    known = [(member, True) for member in members]
-    known += [(m, False) for m in learners.values() if configuration.get(m.name) is None]
+    members_and_learners = [(member, True) for member in members]
+    members_and_learners += [
+        (m, False) for m in learners.values() if configuration.get(m.name) is None
+    ]
     leader = raft.leader_name()
     return Status(
         name=raft.name,
@@ -388,7 +390,7 @@ def _status(components: Components, is_lagging: bool, lagging_members: set[str])
         cluster_id=components.identity.cluster_id,
         role=raft.role(),
         term=raft.term(),
-        leader=next((member for member, _ in known if member.name == leader), None),
+        leader=next((member for member, _ in members_and_learners if member.name == leader), None),
         ready=raft.is_ready(),
         members=tuple(
             MemberStatus(
@@ -402,7 +404,7 @@ def _status(components: Components, is_lagging: bool, lagging_members: set[str])
                 client_listen=raft.client_listen_of(member.name),
                 is_lagging=member.name in lagging_members,
             )
-            for member, voter in known
+            for member, voter in members_and_learners
         ),
         log_first_index=raft.log.first_index,
         log_last_index=raft.log.last_index,

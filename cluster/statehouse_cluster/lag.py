@@ -7,7 +7,7 @@ class LagTimer:
     """Decides whether a log index keeps up with an advancing target index. No I/O.
 
     It samples the target, and takes the next sample once the index has reached it. A member is
-    lagging from when it misses a sample's deadline until it meets a later one's.
+    lagging once it takes too long to reach a sample, and until it reaches a later one in time.
 
     Args:
         limit_s: How long reaching a sample may take.

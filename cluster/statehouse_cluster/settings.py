@@ -27,8 +27,8 @@ class Timing:
     was heard from within this time cannot be deposed."""
     election_max_s: float = 1.6
     early_election_max_s: float = 0.3
-    """The longest random delay before a follower campaigns, once its connection to the leader
-    has closed. The shortest is 0.05 s."""
+    """When its connection to the leader closes, a follower campaigns after a random delay between
+    0.05 s and this value."""
     prevote_retry_s: float = 0.1
     """Interval between PreVote retries."""
     leader_fallback_s: float = 2.0

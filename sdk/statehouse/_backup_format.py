@@ -32,11 +32,11 @@ STALE: Final = (
     "before it began"
 )
 """The warning that commands print for a backup labelled as stale."""
-_KIND: Final = "statehouse backup"
+_MANIFEST_KIND: Final = "statehouse backup"
 MANIFEST_ENTRY: Final = "backup.json"
 SUMS_ENTRY: Final = "SHA256SUMS"
-_TABLES: Final = "tables/"
-_STATE: Final = "state/"
+_TABLES_PREFIX: Final = "tables/"
+_STATE_PREFIX: Final = "state/"
 BLOCK_BYTES: Final = 512
 FINGERPRINTED_BYTES: Final = 16 * 1024
 """A table's fingerprint is the SHA-256 of this many trailing bytes. Nodes compute it too."""
@@ -63,8 +63,8 @@ class StoredFile:
     @property
     def fingerprint(self) -> bytes:
         """The fingerprint of a table, or empty for other files."""
-        is_table = self.entry.startswith(_TABLES)
-        return bytes.fromhex(self.entry.removeprefix(_TABLES)) if is_table else b""
+        is_table = self.entry.startswith(_TABLES_PREFIX)
+        return bytes.fromhex(self.entry.removeprefix(_TABLES_PREFIX)) if is_table else b""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,7 +95,7 @@ class Writer:
         self._file = file
         self._is_seekable = is_seekable(file)
         self._resumable = resumable
-        self._sums: dict[str, str] = {}
+        self._checksums: dict[str, str] = {}
         self._extents: dict[str, tuple[int, int]] = {}
         """The offset and size of each entry's content, if the file is seekable."""
         self._entry = ""
@@ -114,20 +114,20 @@ class Writer:
     def begin(self, name: str, fingerprint: bytes, size_bytes: int) -> None:
         """Start the entry for a file. A table's entry is named after its fingerprint."""
         self._name = name
-        self._entry = _TABLES + fingerprint.hex() if fingerprint else _STATE + name
+        self._entry = _TABLES_PREFIX + fingerprint.hex() if fingerprint else _STATE_PREFIX + name
         header = _header(self._entry, size_bytes)
         # A zeroed header marks the end of a tar archive, hiding the entry until it is complete.
         _write_all(self._file, bytes(len(header)) if self._resumable else header)
         if self._is_seekable:
             self._extents[self._entry] = self._file.tell(), size_bytes
-        self._sum, self._size_bytes, self.remaining_bytes = sha256(), size_bytes, size_bytes
+        self._checksum, self._size_bytes, self.remaining_bytes = sha256(), size_bytes, size_bytes
 
     def write(self, data: bytes) -> None:
         """Append to the current entry. Raises ValueError if that exceeds its declared size."""
         if len(data) > self.remaining_bytes:
             raise ValueError(f"{self._name} has more than {self._size_bytes} bytes")
         _write_all(self._file, data)
-        self._sum.update(data)
+        self._checksum.update(data)
         self.remaining_bytes -= len(data)
 
     def end(self) -> StoredFile:
@@ -140,7 +140,7 @@ class Writer:
             self._file.seek(self._extents[self._entry][0] - len(header))
             _write_all(self._file, header)
             self._file.seek(end)
-        digest = self._sums[self._entry] = self._sum.hexdigest()
+        digest = self._checksums[self._entry] = self._checksum.hexdigest()
         return StoredFile(self._name, self._entry, self._size_bytes, digest)
 
     def abandon(self) -> None:
@@ -158,14 +158,14 @@ class Writer:
         self._zero_entries(
             self._extents.keys() - {file.entry for file in manifest.files if not file.backup}
         )
-        document = {"kind": _KIND, "format": FORMAT} | asdict(manifest)
+        document = {"kind": _MANIFEST_KIND, "format": FORMAT} | asdict(manifest)
         if not manifest.stale:
             # Earlier releases reject unknown fields, so they can read all but stale backups.
             del document["stale"]
         text = json.dumps(document, indent=1).encode()
         self._write_entry(MANIFEST_ENTRY, text)
-        self._sums[MANIFEST_ENTRY] = sha256(text).hexdigest()
-        lines = [_sum_line(entry, digest) for entry, digest in self._sums.items()]
+        self._checksums[MANIFEST_ENTRY] = sha256(text).hexdigest()
+        lines = [_checksum_line(entry, digest) for entry, digest in self._checksums.items()]
         self._write_entry(SUMS_ENTRY, "\n".join([*lines, ""]).encode())
         _write_all(self._file, bytes(2 * BLOCK_BYTES))
 
@@ -176,7 +176,7 @@ class Writer:
             offset, size_bytes = self._extents[entry]
             self._file.seek(offset)
             _write_zeros(self._file, size_bytes)
-            self._sums.pop(entry, None)
+            self._checksums.pop(entry, None)
         if self._extents:
             self._file.seek(end)
 
@@ -190,13 +190,13 @@ def resume(file: IO[bytes]) -> tuple[Writer, list[StoredFile]]:
     try:
         with tarfile.open(fileobj=file, mode="r:") as archive:
             for member in archive:
-                if not member.name.startswith(_TABLES):
+                if not member.name.startswith(_TABLES_PREFIX):
                     break
-                digest, fingerprint = _sums_of(file, member)
-                if member.name != _TABLES + fingerprint:
+                digest, fingerprint = _checksums_of(file, member)
+                if member.name != _TABLES_PREFIX + fingerprint:
                     break
                 tables.append(StoredFile("", member.name, member.size, digest))
-                writer._sums[member.name] = digest
+                writer._checksums[member.name] = digest
                 writer._extents[member.name] = member.offset_data, member.size
                 end = member.offset_data + member.size + len(_padding(member.size))
     except (tarfile.TarError, EOFError):
@@ -313,17 +313,17 @@ def check_supported(name: str, manifest: Manifest) -> None:
 def parse_manifest(name: str, text: bytes, sums: bytes) -> Manifest:
     """Parse a backup's manifest and check it against its checksums. Raises BackupError."""
     lines = set(sums.decode(errors="replace").splitlines())
-    if _sum_line(MANIFEST_ENTRY, sha256(text).hexdigest()) in lines:
+    if _checksum_line(MANIFEST_ENTRY, sha256(text).hexdigest()) in lines:
         manifest = _manifest_of(name, json.loads(text))
         own_files = [file for file in manifest.files if not file.backup]
-        if lines.issuperset(_sum_line(file.entry, file.sha256) for file in own_files):
+        if lines.issuperset(_checksum_line(file.entry, file.sha256) for file in own_files):
             return manifest
     raise BackupError(f"{name} is corrupt: its checksums do not match; {ADVICE}")
 
 
 def _manifest_of(path: str, document: dict[str, Any]) -> Manifest:
     kind, version = document.pop("kind", None), document.pop("format", None)
-    if kind != _KIND or version != FORMAT:
+    if kind != _MANIFEST_KIND or version != FORMAT:
         raise BackupError(
             f"{path} has format {version}, but this release reads {FORMAT}: use the release that "
             "wrote it, or a later one"
@@ -360,11 +360,11 @@ def _padding(size_bytes: int) -> bytes:
     return bytes(-size_bytes % BLOCK_BYTES)
 
 
-def _sum_line(entry: str, digest: str) -> str:
+def _checksum_line(entry: str, digest: str) -> str:
     return f"{digest}  {entry}"
 
 
-def _sums_of(file: IO[bytes], member: tarfile.TarInfo) -> tuple[str, str]:
+def _checksums_of(file: IO[bytes], member: tarfile.TarInfo) -> tuple[str, str]:
     """Return the SHA-256 of an entry and that of its tail, which is a table's fingerprint."""
     digest, tail = sha256(), b""
     for data in _read_chunks(file, member):

@@ -1,7 +1,7 @@
 """Reads a backup from a pipe, in one pass and with bounded memory.
 
-The backups that an incremental backup requires follow it in the same stream, in any order. The
-newest comes first so that a stream that ends early cannot pass for an older, complete backup.
+An incremental backup must be followed by the backups that it requires, in any order. Because the
+newest comes first, a truncated stream cannot be mistaken for an older, complete backup.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from statehouse._backup_format import (
 )
 from statehouse._object_store import ObjectPath
 
-_TEXT_BYTES_MAX: Final = 64 * 1024 * 1024
+_METADATA_BYTES_MAX: Final = 64 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ class StreamReader:
                 text = self._text(member)
             else:
                 self._store(member)
-        raise self._incomplete()
+        raise self._incomplete_error()
 
     def read_bases(self, manifest: Manifest) -> None:
         """Read the rest of the stream, which must have every table that the first backup omits."""
@@ -122,7 +122,7 @@ class StreamReader:
             )
         self._check(list(inherited.values()))
         if self._directory is not None:
-            self._name_files(self._directory, manifest)
+            self._rename_files(self._directory, manifest)
 
     def drain(self) -> None:
         """Discard the rest of the stream, so that its writer does not fail with a broken pipe."""
@@ -136,12 +136,12 @@ class StreamReader:
                 "backup first, then those it requires"
             )
 
-    def _name_files(self, directory: Path, manifest: Manifest) -> None:
+    def _rename_files(self, directory: Path, manifest: Manifest) -> None:
         # An entry that the manifest does not list may hold values that were erased since.
         for entry in self._digests.keys() - {file.entry for file in manifest.files}:
-            _temporary(directory, entry).unlink()
+            _temporary_path(directory, entry).unlink()
         for file in manifest.files:
-            _temporary(directory, file.entry).rename(directory / file.name)
+            _temporary_path(directory, file.entry).rename(directory / file.name)
 
     def _check(self, files: list[StoredFile]) -> None:
         for file in files:
@@ -157,13 +157,17 @@ class StreamReader:
             try:
                 member = tarfile.TarInfo.frombuf(block, "utf-8", "replace")
             except tarfile.TarError:
-                raise self._incomplete() from None
+                raise self._incomplete_error() from None
             yield member
 
     def _store(self, member: tarfile.TarInfo) -> None:
         digest, directory = sha256(), self._directory
         self._reserve(member.size)
-        with _temporary(directory, member.name).open("wb") if directory else nullcontext() as out:
+        with (
+            _temporary_path(directory, member.name).open("wb")
+            if directory
+            else nullcontext() as out
+        ):
             for data in self._content(member):
                 digest.update(data)
                 if out is not None:
@@ -175,8 +179,8 @@ class StreamReader:
             pass
 
     def _text(self, member: tarfile.TarInfo) -> bytes:
-        if member.size > _TEXT_BYTES_MAX:
-            raise self._incomplete()
+        if member.size > _METADATA_BYTES_MAX:
+            raise self._incomplete_error()
         return b"".join(self._content(member))
 
     def _content(self, member: tarfile.TarInfo) -> Iterator[bytes]:
@@ -187,17 +191,17 @@ class StreamReader:
     def _read(self, size_bytes: int) -> bytes:
         data = self._file.read(size_bytes)
         if len(data) < size_bytes:
-            raise self._incomplete()
+            raise self._incomplete_error()
         self._advance(size_bytes)
         return data
 
-    def _incomplete(self) -> BackupError:
+    def _incomplete_error(self) -> BackupError:
         return BackupError(
             f"{self._name} is not a complete backup: it is truncated, encrypted or in another "
             f"format; {ADVICE}"
         )
 
 
-def _temporary(directory: Path, entry: str) -> Path:
+def _temporary_path(directory: Path, entry: str) -> Path:
     """Where an entry is kept until the manifest names it. Entry names are untrusted."""
     return directory / f"{sha256(entry.encode()).hexdigest()}.entry"

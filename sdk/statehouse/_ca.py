@@ -44,12 +44,12 @@ class CertificateAuthority:
         self._now = now
         self._days = days
         try:
-            key, self._trusted = (
+            key, self._trusted_pem = (
                 (directory / "ca.key").read_bytes(),
                 (directory / "ca.crt").read_bytes(),
             )
             trusted_pairs = [
-                KeyPair(certificate, key) for certificate in _x509.split(self._trusted)
+                KeyPair(certificate, key) for certificate in _x509.split(self._trusted_pem)
             ]
         except OSError as error:
             raise CAError(
@@ -134,7 +134,7 @@ class CertificateAuthority:
         """Create or replace the certificate directory of a node."""
         names = list(dict.fromkeys([*hosts, *LOOPBACK_HOSTS]))
         pair = self._issue(f"node/{name}", names)
-        _write(self.directory / name / "ca.crt", self._trusted)
+        _write(self.directory / name / "ca.crt", self._trusted_pem)
         _write(self.directory / name / "node.key", pair.key, secret=True)
         _write(self.directory / name / "node.crt", pair.certificate)
         if (self.directory / FIRST_ADMIN).exists():
@@ -154,7 +154,7 @@ class CertificateAuthority:
         """Create or replace a user's credentials. Without `token`, an existing token is kept."""
         pair = self._issue(f"user/{name}", [])
         token = token or self._token_of(name)
-        texts = {"ca": self._trusted, "certificate": pair.certificate, "key": pair.key}
+        texts = {"ca": self._trusted_pem, "certificate": pair.certificate, "key": pair.key}
         url = (self.directory / "url").read_text("utf-8")
         expires_at = self._now + timedelta(days=self._days)
         lines = [f"# Credentials of {name}, valid until {expires_at:%Y-%m-%d}. Keep secret."]
@@ -199,10 +199,10 @@ class CertificateAuthority:
 
     def finish_rotation(self) -> None:
         """Reissue all files without the previous CA, so that it is no longer trusted."""
-        self._trusted, self.is_rotating = self._pair.certificate, False
+        self._trusted_pem, self.is_rotating = self._pair.certificate, False
         self.renew_all()
         # Written last, so that an interrupted run can be repeated.
-        _write(self.directory / "ca.crt", self._trusted)
+        _write(self.directory / "ca.crt", self._trusted_pem)
         (self.directory / "vouched.crt").unlink(missing_ok=True)
 
     def _token_of(self, name: str) -> str:

@@ -10,11 +10,11 @@ from typing import Final
 
 from statehouse.config import Credentials
 
-_NOTICE: Final = timedelta(days=14)
-_PEM: Final = re.compile(r"-----BEGIN CERTIFICATE-----(.*?)-----END", re.DOTALL)
+_WARNING_PERIOD: Final = timedelta(days=14)
+_PEM_CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----(.*?)-----END", re.DOTALL)
 _VERSION_TAG: Final = 0xA0
 _UTC_TIME_TAG: Final = 0x17
-_RENEW: Final = "get a new one from `statehousectl cert renew`, and replace the file"
+_RENEWAL_ADVICE: Final = "get a new one from `statehousectl cert renew`, and replace the file"
 
 _log = logging.getLogger("statehouse")
 
@@ -25,7 +25,7 @@ def warn_if_expiring(credentials: Credentials) -> None:
         return
     not_before, not_after = validity
     remaining = not_after - _now()
-    if timedelta(0) < remaining < min(_NOTICE, (not_after - not_before) / 3):
+    if timedelta(0) < remaining < min(_WARNING_PERIOD, (not_after - not_before) / 3):
         _warn_once(_describe(credentials, "expires", not_after), remaining.days)
 
 
@@ -42,7 +42,7 @@ def _now() -> datetime:
 
 def _describe(credentials: Credentials, verb: str, not_after: datetime) -> str:
     date = f"{not_after:%Y-%m-%d %H:%M} UTC"
-    return f"the client certificate in {credentials.file} {verb} on {date}: {_RENEW}"
+    return f"the client certificate in {credentials.file} {verb} on {date}: {_RENEWAL_ADVICE}"
 
 
 @lru_cache(maxsize=64)
@@ -57,21 +57,21 @@ def _validity(pem: str) -> tuple[datetime, datetime] | None:
     The SDK does not depend on `cryptography`, and `ssl` decodes only a peer's certificate. The
     dates are used for messages only.
     """
-    if (match := _PEM.search(pem)) is None:
+    if (match := _PEM_CERTIFICATE.search(pem)) is None:
         return None
     try:
-        certificate = _elements(b64decode(match[1]))[0][1]
-        to_be_signed = _elements(certificate)[0][1]
+        certificate = _der_elements(b64decode(match[1]))[0][1]
+        to_be_signed = _der_elements(certificate)[0][1]
         _serial, _algorithm, _issuer, validity, *_ = [
-            content for tag, content in _elements(to_be_signed) if tag != _VERSION_TAG
+            content for tag, content in _der_elements(to_be_signed) if tag != _VERSION_TAG
         ]
-        not_before, not_after = [_time(*element) for element in _elements(validity)]
+        not_before, not_after = [_parse_time(*element) for element in _der_elements(validity)]
     except (ValueError, IndexError):
         return None
     return not_before, not_after
 
 
-def _elements(der: bytes) -> list[tuple[int, bytes]]:
+def _der_elements(der: bytes) -> list[tuple[int, bytes]]:
     """Split consecutive DER elements into their tags and contents."""
     elements = []
     while der:
@@ -84,6 +84,6 @@ def _elements(der: bytes) -> list[tuple[int, bytes]]:
     return elements
 
 
-def _time(tag: int, content: bytes) -> datetime:
+def _parse_time(tag: int, content: bytes) -> datetime:
     year = "%y" if tag == _UTC_TIME_TAG else "%Y"
     return datetime.strptime(content.decode("ascii"), f"{year}%m%d%H%M%S%z")

@@ -26,9 +26,9 @@ FORMAT_VERSION: Final = 2
 IDENTITY_FILE: Final = "identity.json"
 LOCK_FILE: Final = "LOCK"
 
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
-_DATA: Final = ("journal", "state")
-LAYOUT: Final = (*_DATA, "incoming", "outgoing")
+_NODE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_DATA_SUBDIRECTORIES: Final = ("journal", "state")
+LAYOUT: Final = (*_DATA_SUBDIRECTORIES, "incoming", "outgoing")
 CORRUPT_IDENTITY_ADVICE: Final = (
     "do not repair it: remove this member from the cluster, start it with --join and a new data "
     "directory, and add it again. If it is the only member, restore a backup"
@@ -89,7 +89,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     """What this node last saw of the other members' data directories."""
 
 
-class _Stored(msgspec.Struct, frozen=True):
+class _IdentityFile(msgspec.Struct, frozen=True):
     format_version: int
     identity: msgspec.Raw
     sha256: str
@@ -104,7 +104,7 @@ def new_identity(name: str) -> Identity:
 
 def check_name(name: str) -> None:
     """Raise ValueError unless the name is safe to use in addresses, file names and logs."""
-    if not _NAME.fullmatch(name):
+    if not _NODE_NAME.fullmatch(name):
         raise ValueError(
             f"{name!r} is not a valid node name: use 1 to 63 letters, digits, dots, dashes or "
             "underscores, starting with a letter or digit"
@@ -133,11 +133,11 @@ class DataDirectory:
         try:
             # Check only our own files: the root of a volume may also contain lost+found.
             own_paths = [path / name for name in (IDENTITY_FILE, *LAYOUT)]
-            for file in chain(own_paths, *(part.rglob("*") for part in own_paths)):
+            for file in chain(own_paths, *(subdirectory.rglob("*") for subdirectory in own_paths)):
                 if file.exists() and not os.access(file, os.R_OK | os.W_OK):
                     raise DirectoryPermissionError(path, file)
-            for part in LAYOUT:
-                files.make_directory(path / part)
+            for subdirectory in LAYOUT:
+                files.make_directory(path / subdirectory)
             files.sync_directory(path)
             files.sync_directory(path.parent)
         except (OSError, DirectoryPermissionError):
@@ -194,7 +194,10 @@ class DataDirectory:
             return _decode(path, read_file(self.files, path))
         except FileNotFoundError:
             pass
-        if any(self.files.list_directory(self.path / part) for part in _DATA):
+        if any(
+            self.files.list_directory(self.path / subdirectory)
+            for subdirectory in _DATA_SUBDIRECTORIES
+        ):
             raise IdentityCorruptError(
                 path,
                 "is missing, but the directory contains data. If a restore was interrupted, run it "
@@ -234,7 +237,7 @@ def _take_lock(path: Path) -> int:
 
 def _encode(identity: Identity) -> bytes:
     encoded = msgspec.json.encode(identity)
-    stored = _Stored(FORMAT_VERSION, msgspec.Raw(encoded), _digest(encoded))
+    stored = _IdentityFile(FORMAT_VERSION, msgspec.Raw(encoded), _digest(encoded))
     return msgspec.json.format(msgspec.json.encode(stored), indent=2) + b"\n"
 
 
@@ -251,7 +254,7 @@ def _decode(path: Path, data: bytes) -> Identity:
                 f"{path} has format version {version!r}, but this release reads {FORMAT_VERSION}; "
                 "start the node with the release that wrote it"
             )
-        stored = msgspec.json.decode(data, type=_Stored)
+        stored = msgspec.json.decode(data, type=_IdentityFile)
         identity = msgspec.json.decode(stored.identity, type=Identity)
     except (msgspec.MsgspecError, KeyError, ValueError, RecursionError) as error:
         raise IdentityCorruptError(path, f"cannot be read ({error})") from error

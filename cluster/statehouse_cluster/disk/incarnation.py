@@ -61,8 +61,8 @@ class LastSeen(msgspec.Struct, frozen=True):
     """The last index that the peer acknowledged in `term`, or committed as its leader."""
     first: int = 0
     first_boot: str = ""
-    """The oldest boot ID that the peer presented, that of start number `first`. Only members see
-    boot IDs, so it proves to the peer that this record comes from a member."""
+    """The oldest boot ID that the peer presented; `first` is the number of that start. Only members
+    see boot IDs, so this proves to the peer that the record comes from a member."""
 
 
 def detect_rollback(boots: BootHistory, seen: LastSeen) -> str:

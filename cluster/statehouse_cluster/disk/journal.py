@@ -361,22 +361,26 @@ def _open_directory(
     files.sync_directory(directory.parent)
     files.sync_directory(directory)
     names = files.list_directory(directory)
-    on_disk = {name: parsed for name in names if (parsed := parse_segment_name(name)) is not None}
-    if on_disk:
+    segment_files = {
+        name: parsed for name in names if (parsed := parse_segment_name(name)) is not None
+    }
+    if segment_files:
         if VOTE_NAME not in names:
             raise JournalCorruptError(directory / VOTE_NAME, 0, "the file is missing")
         vote = load_vote(files, directory)
-        generation = max(parsed[0] for parsed in on_disk.values())
-        bases = sorted(
-            base for file_generation, base in on_disk.values() if file_generation == generation
+        generation = max(parsed[0] for parsed in segment_files.values())
+        base_indexes = sorted(
+            base
+            for file_generation, base in segment_files.values()
+            if file_generation == generation
         )
-        segments = _load(directory, generation, bases, files, report)
+        segments = _load(directory, generation, base_indexes, files, report)
     else:
         vote = _initial_vote(directory, names, files)
         generation = _FIRST_GENERATION
         segments = [Segment(directory, generation, 0)]
         segments[0].create(files, [LogEntry(BASE_PAYLOAD, 0, 0)])
-    replaced = [name for name, parsed in on_disk.items() if parsed[0] != generation]
+    replaced = [name for name, parsed in segment_files.items() if parsed[0] != generation]
     _remove_leftovers(directory, replaced, files, report)
     return generation, segments, vote
 
@@ -392,11 +396,15 @@ def _initial_vote(directory: Path, names: list[str], files: Files) -> Vote:
 
 
 def _load(
-    directory: Path, generation: int, bases: list[int], files: Files, report: Callable[[str], None]
+    directory: Path,
+    generation: int,
+    base_indexes: list[int],
+    files: Files,
+    report: Callable[[str], None],
 ) -> list[Segment]:
     segments: list[Segment] = []
     term, content = 0, b""
-    for base_index in bases:
+    for base_index in base_indexes:
         segment = Segment(directory, generation, base_index)
         if segments and segments[-1].last_index + 1 != base_index:
             reason = (
@@ -404,9 +412,9 @@ def _load(
                 f"{segments[-1].last_index}"
             )
             raise JournalCorruptError(segment.path, 0, reason)
-        last = base_index == bases[-1]
-        content, torn = segment.load(files, last=last)
-        if len(segment) == 0 and not (last and segments):
+        is_last = base_index == base_indexes[-1]
+        content, torn_tail = segment.load(files, last=is_last)
+        if len(segment) == 0 and not (is_last and segments):
             raise JournalCorruptError(
                 segment.path, segment.size_bytes, "the segment has no entries"
             )
@@ -415,8 +423,8 @@ def _load(
             raise JournalCorruptError(segment.path, segment.size_bytes, reason)
         if len(segment):
             term = segment.term_at(segment.last_index)
-        if torn:
-            report(f"truncated a torn write left by a crash: {torn}")
+        if torn_tail:
+            report(f"truncated a torn write left by a crash: {torn_tail}")
         segments.append(segment)
     segments[-1].rewrite(files, content)
     return segments

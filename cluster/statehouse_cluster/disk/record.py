@@ -119,8 +119,8 @@ def read_record(buffer: bytes, start: int, *, offset: int, seed: int) -> Record 
         crc32(buffer[payload_start:payload_stop]) != payload_crc
         or buffer[payload_stop:stop] != _TRAILER
     ):
-        missing = _zero_sectors(buffer, offset, start, stop) > zero_sectors
-        return Fault.UNWRITTEN if missing else Fault.CORRUPT
+        has_unwritten_sector = _zero_sectors(buffer, offset, start, stop) > zero_sectors
+        return Fault.UNWRITTEN if has_unwritten_sector else Fault.CORRUPT
     return Record(index, term, batch, payload_start, payload_stop, stop)
 
 
@@ -147,9 +147,9 @@ def _classify_header(buffer: bytes, start: int, offset: int) -> Fault:
     first = (offset + start) // SECTOR_BYTES
     last = (offset + start + HEADER_BYTES - 1) // SECTOR_BYTES
     for sector in range(first, last + 1):
-        left = max(start, sector * SECTOR_BYTES - offset)
-        right = min((sector + 1) * SECTOR_BYTES - offset, len(buffer))
-        if not any(buffer[left:right]):
+        slice_start = max(start, sector * SECTOR_BYTES - offset)
+        slice_stop = min((sector + 1) * SECTOR_BYTES - offset, len(buffer))
+        if not any(buffer[slice_start:slice_stop]):
             return Fault.UNWRITTEN
     return Fault.CORRUPT
 
@@ -157,9 +157,9 @@ def _classify_header(buffer: bytes, start: int, offset: int) -> Fault:
 def _zero_sectors(buffer: bytes, offset: int, start: int, stop: int) -> int:
     """Count the sectors in which buffer[start:stop] contains only zeros."""
     count = 0
-    left = start
-    while left < stop:
-        right = min(left + SECTOR_BYTES - (offset + left) % SECTOR_BYTES, stop)
-        count += buffer[left:right] == bytes(right - left)
-        left = right
+    slice_start = start
+    while slice_start < stop:
+        slice_stop = min(slice_start + SECTOR_BYTES - (offset + slice_start) % SECTOR_BYTES, stop)
+        count += buffer[slice_start:slice_stop] == bytes(slice_stop - slice_start)
+        slice_start = slice_stop
     return count

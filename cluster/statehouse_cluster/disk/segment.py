@@ -35,7 +35,7 @@ _FORMAT_VERSION = 1
 _HEADER = struct.Struct("<8sIQQ")
 """Magic, format version, generation, index of the first entry."""
 _HEADER_BYTES: Final = _HEADER.size + 4
-_NAME = re.compile(r"(\d{10})-(\d{20})\.log", re.ASCII)
+_FILE_NAME = re.compile(r"(\d{10})-(\d{20})\.log", re.ASCII)
 
 
 def segment_name(generation: int, base_index: int) -> str:
@@ -45,7 +45,7 @@ def segment_name(generation: int, base_index: int) -> str:
 
 def parse_segment_name(name: str) -> tuple[int, int] | None:
     """Return the generation and first index, or None if this is not a segment's name."""
-    match = _NAME.fullmatch(name)
+    match = _FILE_NAME.fullmatch(name)
     return (int(match[1]), int(match[2])) if match else None
 
 
@@ -103,7 +103,7 @@ class Segment:
         is_slow: bool = False,
     ) -> None:
         """Append entries durably."""
-        handle = self._writable()
+        handle = self._writable_handle()
         data, offsets = self._encode(entries)
         run = run_long if is_slow or len(data) >= LONG_BYTES else run_inline
         run(partial(_append, files, handle, self.size_bytes, data))
@@ -120,7 +120,7 @@ class Segment:
 
     def truncate_from(self, files: Files, index: int) -> None:
         """Durably remove entry `index` and all later entries."""
-        handle = self._writable()
+        handle = self._writable_handle()
         slot = index - self.base_index
         size_bytes = self._offsets[slot]
         files.truncate(handle, size_bytes)
@@ -150,13 +150,13 @@ class Segment:
         data = self._read_range(files, start, stop - start)
         entries: list[LogEntry] = []
         while slot < len(self._offsets) and self._stop_of(slot) <= stop:
-            relative = self._offsets[slot] - start
-            record = read_record(data, relative, offset=start, seed=self._seed)
+            relative_offset = self._offsets[slot] - start
+            record = read_record(data, relative_offset, offset=start, seed=self._seed)
             expected = (self.base_index + slot, self._terms[slot])
             if isinstance(record, Fault) or (record.index, record.term) != expected:
                 raise JournalCorruptError(
                     self.path,
-                    start + relative,
+                    start + relative_offset,
                     f"entry {expected[0]} was valid earlier but is not now",
                 )
             payload = data[record.payload_start : record.payload_stop]
@@ -261,7 +261,7 @@ class Segment:
         finally:
             files.close(handle)
 
-    def _writable(self) -> int:
+    def _writable_handle(self) -> int:
         if self._handle is None:
             raise RuntimeError(f"{self.path} is not open for writing")
         return self._handle

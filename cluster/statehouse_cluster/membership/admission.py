@@ -89,9 +89,9 @@ class Admission:
         self._rollback_detector = RollbackDetector(
             seen, send_probe, lambda peers: update(peers=peers)
         )
-        self._confirmed: dict[str, Member] = {}
+        self._confirmed_members: dict[str, Member] = {}
         """Members that peers have confirmed but that are not in this node's log yet, by name."""
-        self._unverified: set[str] = set()
+        self._unverified_peers: set[str] = set()
         """Peers that were admitted without verification while this node was joining."""
         self._next_member_query_at = float("-inf")
 
@@ -119,13 +119,13 @@ class Admission:
         if hello.uuid in raft.applied_configuration().removed and hello.purpose != "probe":
             text = f"{hello.name} was removed from the cluster {me.cluster_id}"
             return rejected(me, "removed", text, rejected_uuid=hello.uuid)
-        known = self._known_members()
-        reply = check_hello(hello, me, known)
+        known_members = self._known_members()
+        reply = check_hello(hello, me, known_members)
         if reply.code in ("unknown-member", "wrong-uuid"):
             self._query_members(hello)
         if not reply.ok or hello.purpose == "probe":
             return reply
-        member = next((member for member in known if member.uuid == hello.uuid), None)
+        member = next((member for member in known_members if member.uuid == hello.uuid), None)
         if member is None:
             return self._admit_while_joining(hello, reply)
         if hello.peer_address != member.peer_address:
@@ -144,7 +144,7 @@ class Admission:
             raft.set_peer_level(hello.name, hello.level)
             raft.set_client_listen(hello.name, hello.client_listen)
             raft.set_serves_read_index(hello.name, is_supported=hello.serves_read_index)
-            self._unverified.discard(hello.name)
+            self._unverified_peers.discard(hello.name)
         return reply
 
     def _reject_outdated(self, hello: Hello, reply: HelloReply) -> HelloReply:
@@ -156,8 +156,8 @@ class Admission:
 
     def on_message(self, name: str, message: dict[str, object]) -> None:
         raft = self._raft()
-        if name in self._unverified and raft.is_member():
-            self._unverified.discard(name)
+        if name in self._unverified_peers and raft.is_member():
+            self._unverified_peers.discard(name)
             self._disconnect(name)
         else:
             raft.received(name, message)
@@ -167,7 +167,7 @@ class Admission:
         # The peer may return with a shorter log, under a leader that never saw its progress.
         self.record_progress()
         raft.peer_closed(name)
-        self._unverified.discard(name)
+        self._unverified_peers.discard(name)
         has_peers = raft.applied_configuration().members or raft.non_members()
         if self.me.cluster_id and not has_peers:
             self._set_cluster_id("")
@@ -221,14 +221,17 @@ class Admission:
 
     def _known_members(self) -> list[Member]:
         raft = self._raft()
-        known = [*raft.configuration().members, *raft.learners().values()]
-        uuids = {member.uuid for member in known}
+        known_members = [*raft.configuration().members, *raft.learners().values()]
+        uuids = {member.uuid for member in known_members}
         # Includes members removed by an uncommitted entry: one may become leader and revert it.
-        return [*known, *(m for m in self._confirmed.values() if m.uuid not in uuids)]
+        return [
+            *known_members,
+            *(m for m in self._confirmed_members.values() if m.uuid not in uuids),
+        ]
 
     def _relocated(self, member: Member, hello: Hello) -> Member:
         """Return the member at its new address, if a peer confirms a move that our log lacks."""
-        confirmed = self._confirmed.get(member.name, member)
+        confirmed = self._confirmed_members.get(member.name, member)
         if (confirmed.uuid, confirmed.peer_address) == (hello.uuid, hello.peer_address):
             return confirmed
         self._query_members(hello)
@@ -240,7 +243,7 @@ class Admission:
             return rejected(reply, "not-ready", f"{self.me.name!r} has no snapshot to send")
         if not self.me.cluster_id:
             self._set_cluster_id(hello.cluster_id)
-        self._unverified.add(hello.name)
+        self._unverified_peers.add(hello.name)
         peer = Member(hello.name, hello.uuid, hello.peer_address, hello.client_address)
         self._raft().accept_peer(peer)
         return reply
@@ -270,7 +273,7 @@ class Admission:
                     ask(hello.name, hello.peer_address)
             elif reply.ok and reply.state == "member" and reply.cluster_id == self.me.cluster_id:
                 matches = [member for member in reply.members if member.uuid == hello.uuid]
-                self._confirmed.update({member.name: member for member in matches})
+                self._confirmed_members.update({member.name: member for member in matches})
 
         def ask(name: str, address: str) -> None:
             request = msgspec.structs.replace(

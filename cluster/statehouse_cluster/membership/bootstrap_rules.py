@@ -34,12 +34,12 @@ from statehouse_cluster.network.handshake import HelloReply
 
 _CLUSTER_ID_LENGTH = 32
 
-_WRONG_DATA_DIRECTORY = (
+_WRONG_DATA_DIRECTORY_ERROR = (
     "a cluster with this member already exists, but it knows a different data directory. If that "
     "volume is not mounted, mount it; if it is lost, remove the member, then start this node with "
     "--join and add it"
 )
-_START_OVER = (
+_START_OVER_ADVICE = (
     "no cluster was bootstrapped and no data is stored yet: stop all listed nodes, empty their "
     "data directories and start them again"
 )
@@ -117,7 +117,7 @@ def decide(
             f"no response yet from {_names(missing)}" + (f", and {conflict}" if conflict else "")
         )
     if conflict:
-        raise BootstrapError(f"{conflict}; {_START_OVER}")
+        raise BootstrapError(f"{conflict}; {_START_OVER_ADVICE}")
     if not prepared:
         return Prepare(_initial_configuration(me, replies))
     unprepared = [name for name, reply in replies.items() if not reply.cluster_id]
@@ -169,7 +169,7 @@ def _check_member(me: Member, prepared: tuple[Member, ...], reply: HelloReply) -
             f"{reply.name} is a member of cluster {reply.cluster_id}, which does not include "
             f"{me.name}; start this node with --join and add it"
         )
-    raise BootstrapError(_WRONG_DATA_DIRECTORY)
+    raise BootstrapError(_WRONG_DATA_DIRECTORY_ERROR)
 
 
 def _prepared_conflict(me: Member, prepared: tuple[Member, ...], reply: HelloReply) -> str:
@@ -193,13 +193,13 @@ def _initial_configuration(me: Member, replies: Mapping[str, HelloReply]) -> tup
     if len({member.uuid for member in members}) < len(members):
         raise BootstrapError(
             f"two of {_names(m.name for m in members)} have the same UUID: a data directory was "
-            f"copied; {_START_OVER}"
+            f"copied; {_START_OVER_ADVICE}"
         )
     for name, reply in replies.items():
         if reply.cluster_id not in ("", cluster_id_of(members)):
             raise BootstrapError(
                 f"{name} has agreed to a different initial configuration, because a data directory "
-                f"or an address changed during bootstrap; {_START_OVER}"
+                f"or an address changed during bootstrap; {_START_OVER_ADVICE}"
             )
     return members
 

@@ -84,8 +84,8 @@ def add_member(
         # After a timeout the Raft thread still runs the queued calls, in order: `start`, `end`.
         with suppress(TimeoutError):
             consensus.call(end)
-    _, sent, total = components.snapshots.progress(member.name)
-    progress(AddProgress("voting", sent, total, 0, member))
+    _, sent_bytes, total_bytes = components.snapshots.progress(member.name)
+    progress(AddProgress("voting", sent_bytes, total_bytes, 0, member))
     return member
 
 
@@ -145,9 +145,9 @@ def _probe_candidate(
 def _can_join(reply: HelloReply, cluster_id: str, configuration: Configuration) -> bool:
     """Return whether the node is waiting to be added, or wrongly considers itself a member.
 
-    The latter happens if the leader fails after replicating the addition only to the new node. Most
-    members that the node knows are then in this configuration. If they are not, it may belong to a
-    copy of this cluster with a different log.
+    The latter happens if the leader fails after replicating the addition only to the new node. In
+    that case, a majority of the members that the node knows are in this configuration. Otherwise,
+    the node may belong to a copy of this cluster with a different log.
     """
     if reply.state == "joining":
         return reply.cluster_id in ("", cluster_id)
@@ -204,10 +204,10 @@ def _catch_up(
     progressed_at = time.monotonic()
     while True:
         lag, match_index = consensus.call(lambda raft: _replication_lag(raft, member.name))
-        phase, sent, total = components.snapshots.progress(member.name)
+        phase, sent_bytes, total_bytes = components.snapshots.progress(member.name)
         if match_index > 0:
             phase = "catching up"
-        progress(AddProgress(phase, sent, total, lag, member))
+        progress(AddProgress(phase, sent_bytes, total_bytes, lag, member))
         if lag <= _PROMOTION_LAG_MAX and match_index > 0:
             return
         if problem := components.snapshots.problem(member.name):
@@ -216,8 +216,8 @@ def _catch_up(
                 "it again"
             )
         # Time that the leader spends preparing a snapshot is not the learner's fault.
-        if (match_index, sent) != last_progress or phase == "preparing":
-            last_progress, progressed_at = (match_index, sent), time.monotonic()
+        if (match_index, sent_bytes) != last_progress or phase == "preparing":
+            last_progress, progressed_at = (match_index, sent_bytes), time.monotonic()
         elif time.monotonic() > progressed_at + timeout_s:
             raise MembershipRejectedError(
                 f"{member.name} made no progress for {timeout_s} s and was not added; see its log"

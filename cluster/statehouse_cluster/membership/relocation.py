@@ -1,6 +1,6 @@
 """Records the new addresses of a member that has moved. Runs on the caller's thread.
 
-An operator must ask for this, because a node at an unknown address may as well be a copy of a
+An operator must request this, because a node at an unknown address could also be a copy of a
 member that is still running. Rollback detection verifies the data directory afterwards, as it does
 after any restart.
 """

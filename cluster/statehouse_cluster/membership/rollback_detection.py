@@ -44,7 +44,7 @@ class RollbackDetector:
     ) -> None:
         self._seen = {peer.uuid: peer for peer in seen}
         self._send_probe = send_probe
-        self._remember = remember
+        self._persist = remember
         self._probing: set[str] = set()
         """UUIDs of the members with a probe in flight."""
         self._probe_results: dict[str, tuple[str, bool]] = {}
@@ -109,7 +109,7 @@ class RollbackDetector:
             self._seen.pop(peer.uuid, None)
             self._seen[peer.uuid] = peer
         self._seen = dict(list(self._seen.items())[-PEERS_MAX:])
-        self._remember(tuple(self._seen.values()))
+        self._persist(tuple(self._seen.values()))
 
     def _verify_boot_id(self, member: Member, boot: str, me: Hello) -> None:
         if member.uuid in self._probing:

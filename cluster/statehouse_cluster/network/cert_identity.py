@@ -10,9 +10,9 @@ DEFAULT_PATTERNS: Final = "statehouse://node/{node},statehouse://user/{user}"
 """The names in certificates issued by `statehousectl cert`."""
 
 _PLACEHOLDER: Final = re.compile(r"\{(node|user)\}")
-_KINDS: Final = {"dns": "DNS", "cn": "CN"}
-_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
-_LABEL: Final = r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}"
+_FIELD_BY_PREFIX: Final = {"dns": "DNS", "cn": "CN"}
+_NAME_PATTERN: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
+_DNS_LABEL_PATTERN: Final = r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}"
 """A name in a DNS pattern is a single label, so n1.db.corp cannot identify a node "n1.db"."""
 
 
@@ -28,7 +28,7 @@ class _Pattern(NamedTuple):
 
     def name_in(self, text: str) -> str:
         """Return the name that `text` contains, or "" if it does not match."""
-        name = _LABEL if self.kind == "DNS" else _NAME
+        name = _DNS_LABEL_PATTERN if self.kind == "DNS" else _NAME_PATTERN
         match = re.fullmatch(f"{re.escape(self.before)}({name}){re.escape(self.after)}", text)
         return "" if match is None else match[1]
 
@@ -92,7 +92,7 @@ def names_in(certificate: dict[str, Any]) -> Iterator[tuple[str, str]]:
 
 def _parse_pattern(text: str) -> _Pattern:
     prefix, colon, rest = text.partition(":")
-    kind = _KINDS.get(prefix, "URI")
+    kind = _FIELD_BY_PREFIX.get(prefix, "URI")
     parts = _PLACEHOLDER.split(text if kind == "URI" else rest)
     if not colon or len(parts) != 3 or (kind == "URI" and "://" not in parts[0]):
         raise ValueError(

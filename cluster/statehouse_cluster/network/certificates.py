@@ -15,7 +15,7 @@ from statehouse_cluster.network.cert_identity import IdentityPatterns, names_in
 
 VALIDITY_ERROR_CODES: Final = (9, 10)
 """OpenSSL's verification codes for "not yet valid" and "expired"."""
-_FILES: Final = ("ca.crt", "node.crt", "node.key")
+_FILE_NAMES: Final = ("ca.crt", "node.crt", "node.key")
 _CHECK_INTERVAL_S: Final = 1.0
 """Minimum interval between checks for changed files."""
 _DAY_S: Final = 86_400
@@ -30,11 +30,12 @@ Pem = tuple[bytes, bytes, bytes]
 """The CA certificate, the node's certificate and its private key."""
 
 
-class _Loaded(NamedTuple):
+class _LoadedCertificates(NamedTuple):
     pem: Pem
     contexts: dict[bool, ssl.SSLContext]
     """Keyed by `server_side`."""
     web: ssl.SSLContext
+    """The server context for HTTPS, in which client certificates are optional."""
     cas: frozenset[bytes]
     info: CertificateInfo
 
@@ -66,7 +67,7 @@ class NodeCertificates:
         """
         self._report, self._warn = report, warn
         self.ca_removals = 0
-        self._paths = [directory / file for file in _FILES]
+        self._paths = [directory / file for file in _FILE_NAMES]
         self.revocations = Revocations(frozenset(), {})
         self._name = name
         self.owner_of = (patterns or IdentityPatterns()).owner_of
@@ -105,7 +106,7 @@ class NodeCertificates:
         """
         return self._current().info
 
-    def _current(self) -> _Loaded:
+    def _current(self) -> _LoadedCertificates:
         with self._lock:
             now_s = time.monotonic()
             if now_s < self._checked_at_s + _CHECK_INTERVAL_S:
@@ -157,7 +158,7 @@ class NodeCertificates:
             ) from None
         return [(stat.st_ino, stat.st_size, stat.st_mtime_ns) for stat in stats]
 
-    def _load(self) -> _Loaded:
+    def _load(self) -> _LoadedCertificates:
         ca, certificate, key = self._paths
         try:
             stat = key.stat()
@@ -168,12 +169,12 @@ class NodeCertificates:
             contexts = {server_side: self._context(server_side) for server_side in (True, False)}
             decoded = handshake_in_memory(contexts[True], contexts[False])
         except ssl.SSLCertVerificationError as error:
-            clock = "check the clocks here and where it was issued, then " * (
+            clock_advice = "check the clocks here and where it was issued, then " * (
                 error.verify_code in VALIDITY_ERROR_CODES
             )
             raise CertificateError(
                 f"{certificate} failed verification against {ca}: {error.verify_message}; "
-                f"{clock}renew it: statehousectl cert renew"
+                f"{clock_advice}renew it: statehousectl cert renew"
             ) from error
         except PermissionError as error:
             raise _permission_error(error) from None
@@ -186,9 +187,9 @@ class NodeCertificates:
         expires_at_s = ssl.cert_time_to_seconds(decoded["notAfter"])
         cas = frozenset(contexts[True].get_ca_certs(binary_form=True))
         info = CertificateInfo(issuer.get("commonName", ""), expires_at_s)
-        web = self._context(True)
-        web.verify_mode = ssl.CERT_OPTIONAL
-        return _Loaded(pem, contexts, web, cas, info)
+        web_context = self._context(True)
+        web_context.verify_mode = ssl.CERT_OPTIONAL
+        return _LoadedCertificates(pem, contexts, web_context, cas, info)
 
     def _context(self, server_side: bool) -> ssl.SSLContext:
         ca, certificate, key = self._paths

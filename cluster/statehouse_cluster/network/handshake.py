@@ -128,7 +128,7 @@ def encode_hello(hello: Hello) -> bytes:
 
 def decode_hello(payload: bytes) -> Hello:
     """Decode a hello. Raises ProtocolVersionError or another WireError."""
-    return _decode(1, payload, _HELLO)
+    return _decode(1, payload, _HELLO_DECODER)
 
 
 def encode_reply(reply: HelloReply) -> bytes:
@@ -138,7 +138,7 @@ def encode_reply(reply: HelloReply) -> bytes:
 
 def decode_reply(payload: bytes) -> HelloReply:
     """Decode a reply. Raises ProtocolVersionError or another WireError."""
-    reply = _decode(2, payload, _REPLY)
+    reply = _decode(2, payload, _REPLY_DECODER)
     if reply.ok != (reply.code == ""):
         raise WireError("a hello reply's `ok` flag contradicts its code")
     return reply
@@ -238,8 +238,8 @@ def verify(reply: HelloReply, name: str, uuid: str, cluster_id: str) -> HelloRep
 
 
 _T = TypeVar("_T", bound=msgspec.Struct)
-_HELLO: Final = msgspec.msgpack.Decoder(Hello)
-_REPLY: Final = msgspec.msgpack.Decoder(HelloReply)
+_HELLO_DECODER: Final = msgspec.msgpack.Decoder(Hello)
+_REPLY_DECODER: Final = msgspec.msgpack.Decoder(HelloReply)
 
 
 def _encode(kind: int, message: msgspec.Struct) -> bytes:

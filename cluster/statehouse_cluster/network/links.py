@@ -25,7 +25,7 @@ REPORTS_MAX: Final = 60
 REPEAT_S: Final = 600.0
 """How long duplicates of a log line are suppressed."""
 
-_KEYS_MAX: Final = 256
+_TRACKED_KEYS_MAX: Final = 256
 
 
 class LinkCallbacks(OutgoingCallbacks, IncomingCallbacks, Protocol):
@@ -178,26 +178,26 @@ class RateLimitedReport:
         self._report = report
         self._clock = clock
         self._minute_start = clock()
-        self._logged = 0
-        self._suppressed = 0
+        self._logged_count = 0
+        self._suppressed_count = 0
         self._reported_at: dict[str, float] = {}
         """When each key was last logged, oldest first."""
 
     def __call__(self, text: str, key: str = "") -> None:
         now = self._clock()
         if now - self._minute_start >= 60.0:
-            self._minute_start, self._logged = now, 0
+            self._minute_start, self._logged_count = now, 0
         key = key or text
         is_repeated = now - self._reported_at.get(key, float("-inf")) < REPEAT_S
-        if is_repeated or self._logged >= REPORTS_MAX:
-            self._suppressed += 1
+        if is_repeated or self._logged_count >= REPORTS_MAX:
+            self._suppressed_count += 1
             return
-        self._logged += 1
+        self._logged_count += 1
         self._reported_at.pop(key, None)
         self._reported_at[key] = now
-        if len(self._reported_at) > _KEYS_MAX:
+        if len(self._reported_at) > _TRACKED_KEYS_MAX:
             del self._reported_at[next(iter(self._reported_at))]
-        if self._suppressed:
-            text += f" ({self._suppressed} more lines about peers were suppressed)"
-            self._suppressed = 0
+        if self._suppressed_count:
+            text += f" ({self._suppressed_count} more lines about peers were suppressed)"
+            self._suppressed_count = 0
         self._report(text)

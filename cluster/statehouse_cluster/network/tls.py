@@ -17,7 +17,7 @@ from statehouse_cluster.network.cert_identity import names_in
 
 _RECEIVE_BYTES: Final = 64 * 1024
 _LINGER_S: Final = 0.5
-_NODE: Final = "node/"
+_NODE_OWNER_PREFIX: Final = "node/"
 
 _ERROR_MESSAGES: Final = {
     "CERTIFICATE_VERIFY_FAILED": "the peer's certificate failed verification",
@@ -53,22 +53,22 @@ class Tls:
         self._certificates = certificates
         context = certificates.context(server_side=server_side)
         self._received, self._unsent = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._object = context.wrap_bio(self._received, self._unsent, server_side=server_side)
+        self._ssl_object = context.wrap_bio(self._received, self._unsent, server_side=server_side)
         self.peer = ""
         """After the handshake, the owner of the peer's certificate: "node/n1" or "user/ada"."""
         self._serial = ""
         self._not_before_s = 0
-        self._checked: Revocations | None = None
+        self._checked_revocations: Revocations | None = None
         """The revocations against which the peer was last successfully checked."""
 
     @property
     def node(self) -> str:
         """The peer's node name. Raises TlsError if the peer is not a node."""
-        if not self.peer.startswith(_NODE):
+        if not self.peer.startswith(_NODE_OWNER_PREFIX):
             raise TlsError(
                 f"the peer's certificate belongs to {self.peer or 'an unknown owner'}, not a node"
             )
-        return self.peer.removeprefix(_NODE)
+        return self.peer.removeprefix(_NODE_OWNER_PREFIX)
 
     def feed_handshake(self, data: bytes) -> bool:
         """Process received handshake data, and return whether the handshake is complete.
@@ -77,12 +77,12 @@ class Tls:
         """
         self._received.write(data)
         try:
-            self._object.do_handshake()
+            self._ssl_object.do_handshake()
         except ssl.SSLWantReadError:
             return False
         except ssl.SSLError as error:
             raise TlsError(_describe(error)) from None
-        certificate: dict[str, Any] = self._object.getpeercert() or {}
+        certificate: dict[str, Any] = self._ssl_object.getpeercert() or {}
         self.peer = self._certificates.owner_of(names_in(certificate))
         self._serial = str(certificate.get("serialNumber", "")).lower().lstrip("0")
         self._not_before_s = (
@@ -100,7 +100,7 @@ class Tls:
         self._check_revocation()
         rest = memoryview(data)
         while rest:
-            rest = rest[self._object.write(rest) :]
+            rest = rest[self._ssl_object.write(rest) :]
         return self._unsent.read()
 
     def decrypt(self, data: bytes | memoryview) -> bytes:
@@ -109,7 +109,7 @@ class Tls:
         self._received.write(data)
         parts = []
         try:
-            while part := self._object.read(_RECEIVE_BYTES):
+            while part := self._ssl_object.read(_RECEIVE_BYTES):
                 parts.append(part)
         except (ssl.SSLWantReadError, ssl.SSLZeroReturnError):
             pass  # The caller detects the end of the stream on the socket.
@@ -119,14 +119,14 @@ class Tls:
 
     def _check_revocation(self) -> None:
         revocations = self._certificates.revocations
-        if revocations is self._checked:
+        if revocations is self._checked_revocations:
             return
         if (
             self._serial in revocations.serials
             or self._not_before_s < revocations.issued_before_s.get(self.peer, 0)
         ):
             raise TlsError(f"the peer's certificate (serial {self._serial}) is revoked")
-        self._checked = revocations
+        self._checked_revocations = revocations
 
 
 class TlsStream:

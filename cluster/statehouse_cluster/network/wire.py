@@ -19,9 +19,9 @@ FRAME_BYTES_MAX: Final = 16 * 1024 * 1024
 SNAPSHOT_ID: Final = re.compile(r"[0-9]{1,20}-[0-9]{1,20}-[0-9a-f]{8}", re.ASCII)
 """Index, term and a random suffix. Strictly validated, because it becomes a directory name."""
 
-_FRAME: Final = struct.Struct("!II")
-_APPEND: Final = struct.Struct("!BQQQQBQQI")
-_ENTRY: Final = struct.Struct("!IQQ")
+_FRAME_HEADER: Final = struct.Struct("!II")
+_APPEND_HEADER: Final = struct.Struct("!BQQQQBQQI")
+_ENTRY_HEADER: Final = struct.Struct("!IQQ")
 _APPEND_NUMBER: Final = 1
 _APPEND_TYPE: Final = "append_entries"
 _APPEND_FIELD_COUNT: Final = 8
@@ -81,8 +81,8 @@ SCHEMAS: Final = (
     _schema(11, "x_read_index", "request_id", "commit_index"),
     _schema(12, "x_read_index_ok", "request_id", "index"),
 )
-_BY_TYPE: Final = {schema.type: schema for schema in SCHEMAS}
-_BY_NUMBER: Final = {schema.number: schema for schema in SCHEMAS}
+_SCHEMAS_BY_TYPE: Final = {schema.type: schema for schema in SCHEMAS}
+_SCHEMAS_BY_NUMBER: Final = {schema.number: schema for schema in SCHEMAS}
 
 
 def encode(message: Mapping[str, Any]) -> bytes:
@@ -90,7 +90,7 @@ def encode(message: Mapping[str, Any]) -> bytes:
     try:
         if message["type"] == _APPEND_TYPE:
             return _encode_append(message)
-        return _encode_plain(_BY_TYPE[message["type"]], message)
+        return _encode_plain(_SCHEMAS_BY_TYPE[message["type"]], message)
     except (KeyError, TypeError, ValueError, struct.error) as error:
         raise WireError(f"cannot encode a message: {error!r}") from error
 
@@ -102,7 +102,7 @@ def decode(payload: bytes) -> dict[str, object]:
     try:
         if payload[0] == _APPEND_NUMBER:
             return _decode_append(payload)
-        schema = _BY_NUMBER.get(payload[0])
+        schema = _SCHEMAS_BY_NUMBER.get(payload[0])
         if schema is None:
             raise WireError(f"unknown message kind {payload[0]}")
         return _decode_plain(schema, payload)
@@ -114,7 +114,7 @@ def frame(payload: bytes) -> bytes:
     """Wrap a payload in a frame. Raises WireError if it exceeds FRAME_BYTES_MAX."""
     if len(payload) > FRAME_BYTES_MAX:
         raise WireError(f"a payload of {len(payload)} bytes exceeds the limit of {FRAME_BYTES_MAX}")
-    return _FRAME.pack(len(payload), zlib.crc32(payload)) + payload
+    return _FRAME_HEADER.pack(len(payload), zlib.crc32(payload)) + payload
 
 
 class FrameReader:
@@ -139,15 +139,15 @@ class FrameReader:
         buffer += data
         payloads = []
         start = 0
-        while len(buffer) - start >= _FRAME.size:
-            size, checksum = _FRAME.unpack_from(buffer, start)
+        while len(buffer) - start >= _FRAME_HEADER.size:
+            size, checksum = _FRAME_HEADER.unpack_from(buffer, start)
             if size > self.bytes_max:
                 raise WireError(f"a frame of {size} bytes exceeds the limit of {self.bytes_max}")
-            end = start + _FRAME.size + size
+            end = start + _FRAME_HEADER.size + size
             if len(buffer) < end:
                 break
             with memoryview(buffer) as view:
-                payload = bytes(view[start + _FRAME.size : end])
+                payload = bytes(view[start + _FRAME_HEADER.size : end])
             if zlib.crc32(payload) != checksum:
                 raise WireError(f"a frame of {size} bytes has a wrong checksum")
             payloads.append(payload)
@@ -197,7 +197,7 @@ def _encode_append(message: Mapping[str, Any]) -> bytes:
         raise _malformed("only one of prevLogIdx and prevLogTerm is set")
     entries: Sequence[WireEntry] = message["entries"]
     parts = [
-        _APPEND.pack(
+        _APPEND_HEADER.pack(
             _APPEND_NUMBER,
             message["x_term"],
             message["term"],
@@ -212,7 +212,7 @@ def _encode_append(message: Mapping[str, Any]) -> bytes:
     index_before, term_before = previous_index, previous_term or 0
     for payload, index, term in entries:
         _check_order(index_before, term_before, index, term)
-        parts.append(_ENTRY.pack(len(payload), index, term))
+        parts.append(_ENTRY_HEADER.pack(len(payload), index, term))
         parts.append(payload)
         index_before, term_before = index, term
     return b"".join(parts)
@@ -220,7 +220,7 @@ def _encode_append(message: Mapping[str, Any]) -> bytes:
 
 def _decode_append(payload: bytes) -> dict[str, object]:
     _, x_term, term, commit_index, x_round, has_previous, index, previous_term, count = (
-        _APPEND.unpack_from(payload)
+        _APPEND_HEADER.unpack_from(payload)
     )
     if has_previous not in (0, 1):
         raise _malformed("the previous-entry flag is neither 0 nor 1")
@@ -242,14 +242,14 @@ def _decode_append(payload: bytes) -> dict[str, object]:
 def _decode_entries(
     payload: bytes, count: int, index_before: int | None, term_before: int
 ) -> list[WireEntry]:
-    offset = _APPEND.size
-    if count * _ENTRY.size > len(payload) - offset:
+    offset = _APPEND_HEADER.size
+    if count * _ENTRY_HEADER.size > len(payload) - offset:
         raise _malformed("the entry count exceeds the payload")
     entries = []
     for _ in range(count):
-        size, index, term = _ENTRY.unpack_from(payload, offset)
+        size, index, term = _ENTRY_HEADER.unpack_from(payload, offset)
         _check_order(index_before, term_before, index, term)
-        offset += _ENTRY.size
+        offset += _ENTRY_HEADER.size
         content = payload[offset : offset + size]
         if len(content) != size:
             raise _malformed("truncated entry")

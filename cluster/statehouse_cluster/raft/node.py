@@ -148,7 +148,7 @@ _PREVOTE_TYPES: Final = frozenset({"x_prevote", "x_prevote_ok"})
 _NON_MEMBERS_MAX: Final = 8
 """The limit on connected peers that are not in our log. Beyond it, the oldest is evicted."""
 _HELD_BYTES_MAX: Final = 8 * 1024 * 1024
-"""During a disk write, the node stops reading from peers once it holds this much."""
+"""During a disk write, the node stops reading from peers once it has buffered this many bytes."""
 _VOTE_TIMEOUT_FRACTION: Final = 0.4
 """A candidate's first wait for votes is at most this fraction of the minimum election timeout."""
 _VOTE_BACKOFF_DOUBLINGS_MAX: Final = 8

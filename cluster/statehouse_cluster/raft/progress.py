@@ -68,7 +68,7 @@ class Progress:
         return self.next_index > 0
 
 
-_UNKNOWN: Final = Progress()
+_DEFAULT_PROGRESS: Final = Progress()
 
 
 class ProgressTable(dict[str, Progress]):
@@ -81,14 +81,14 @@ class ProgressTable(dict[str, Progress]):
 
     def peek(self, name: str) -> Progress:
         """Return a record for reading only, without creating it."""
-        return self.get(name, _UNKNOWN)
+        return self.get(name, _DEFAULT_PROGRESS)
 
     def reset(self, name: str, *fields: str) -> None:
         """Reset fields to their defaults, and delete the record if that leaves it empty."""
         progress = self[name]
         for field in fields:
-            setattr(progress, field, getattr(_UNKNOWN, field))
-        if progress == _UNKNOWN:
+            setattr(progress, field, getattr(_DEFAULT_PROGRESS, field))
+        if progress == _DEFAULT_PROGRESS:
             del self[name]
 
 

@@ -13,8 +13,8 @@ from statehouse_cluster.settings import Timing
 
 _SLOWDOWN_MIN: Final = 4
 """The leader's sync must take this many times as long as a follower's, with its round trip."""
-_WRITES_MIN: Final = 5
-_DOUBLINGS_MAX: Final = 6
+_SLOW_WRITES_MIN: Final = 5
+_BACKOFF_DOUBLINGS_MAX: Final = 6
 
 
 class SlowLeaderDetector:
@@ -46,14 +46,16 @@ class SlowLeaderDetector:
         """Record the end of the sync, and return whether it was slow in absolute terms."""
         duration_s, acks = now - self._started_at, self._acked_after_s
         is_slow = duration_s >= self._timing.slow_sync_s
-        faster = [name for name in acks if is_slow and acks[name] * _SLOWDOWN_MIN < duration_s]
-        if len(faster) >= quorum:
+        faster_voters = [
+            name for name in acks if is_slow and acks[name] * _SLOWDOWN_MIN < duration_s
+        ]
+        if len(faster_voters) >= quorum:
             self._slow_since = min(self._slow_since, self._started_at)
             self._slow_writes += 1
             # Doubling prevents flapping if every leader becomes slow, as under CPU load.
-            wait_s = self._timing.slow_leader_s * 2 ** min(self._transfers, _DOUBLINGS_MAX)
-            if self._slow_writes >= _WRITES_MIN and now - self._slow_since >= wait_s:
-                self._successors = faster
+            wait_s = self._timing.slow_leader_s * 2 ** min(self._transfers, _BACKOFF_DOUBLINGS_MAX)
+            if self._slow_writes >= _SLOW_WRITES_MIN and now - self._slow_since >= wait_s:
+                self._successors = faster_voters
         elif self._slow_writes:
             self.reset()
         return is_slow

@@ -21,7 +21,7 @@ FILES_MAX: Final = 65_536
 REQUEST_BYTES_MAX: Final = 4096
 PROBLEM_LENGTH_MAX: Final = 300
 _FILE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}", re.ASCII)
-_BYTES_MAX: Final = 2**60
+_SIZE_BYTES_MAX: Final = 2**60
 
 
 class SnapshotFile(msgspec.Struct, frozen=True, array_like=True):
@@ -66,7 +66,7 @@ def decode_manifest(payload: bytes) -> Manifest:
     for file in manifest.files:
         if not _FILE_NAME.fullmatch(file.name):
             raise WireError(f"invalid file name in a snapshot: {file.name[:50]!r}")
-        if not 0 <= file.size_bytes <= _BYTES_MAX:
+        if not 0 <= file.size_bytes <= _SIZE_BYTES_MAX:
             raise WireError(f"{file.name} in a snapshot has {file.size_bytes} bytes")
     if len({file.name for file in manifest.files}) != len(manifest.files):
         raise WireError("duplicate file name in a snapshot")
@@ -76,7 +76,7 @@ def decode_manifest(payload: bytes) -> Manifest:
 def decode_request(payload: bytes) -> Request:
     """Decode a request. Raises WireError for an invalid offset or error message."""
     request = _decode(payload, Request)
-    if not 0 <= request.offset_bytes <= _BYTES_MAX:
+    if not 0 <= request.offset_bytes <= _SIZE_BYTES_MAX:
         raise WireError(f"invalid snapshot offset {request.offset_bytes}")
     if len(request.problem) > PROBLEM_LENGTH_MAX or not request.problem.isprintable():
         raise WireError("a follower's error message is not a short, printable line")

@@ -142,14 +142,14 @@ class _Follower:
 
     offered_at: float = _NEVER
     used_at: float = _NEVER
-    """When it last needed a snapshot that it may be able to store."""
+    """When it last needed or received the snapshot. Reset if it cannot store the snapshot."""
     sent_bytes: int = 0
     problem: str = ""
     problem_at: float = _NEVER
 
 
 @dataclass
-class _Incoming:
+class _IncomingSnapshot:
     leader: str
     download: Download
     offered_at: float = _NEVER
@@ -202,11 +202,11 @@ class SnapshotTransfer:
         self._next_checkpoint_at = _NEVER
         self._problem = ""
         """Why this node cannot offer a snapshot."""
-        self._incoming: _Incoming | None = None
-        self._superseded: Path | None = None
-        """A partial download. The next one removes it, but only if its leader responds."""
+        self._incoming: _IncomingSnapshot | None = None
+        self._superseded_directory: Path | None = None
+        """A replaced partial download. The next download removes it once its leader responds."""
         self._download_count = 0
-        self._taken: _Incoming | None = None
+        self._installing: _IncomingSnapshot | None = None
         self._pending_removals: dict[Path, float] = {}
         """Directories whose removal failed, and when to retry."""
         for directory in (outgoing, incoming):
@@ -281,11 +281,11 @@ class SnapshotTransfer:
             incoming = None
         if incoming is None:
             if self._incoming is not None and self._incoming.download.received_bytes:
-                self._superseded = self._incoming.download.directory
+                self._superseded_directory = self._incoming.download.directory
             self._download_count += 1
             directory = self._incoming_root / str(self._download_count)
             download = Download(self._files, directory, offer, self._reserve_bytes)
-            incoming = self._incoming = _Incoming(leader, download)
+            incoming = self._incoming = _IncomingSnapshot(leader, download)
             self._report(f"fetching snapshot {offer.snapshot_id} from {leader}")
         incoming.offered_at = now
         is_waiting = not (
@@ -309,12 +309,12 @@ class SnapshotTransfer:
         if incoming is None or incoming.is_connected or not incoming.download.is_complete:
             return None
         self._incoming = None
-        self._taken = incoming
+        self._installing = incoming
         return DownloadedSnapshot(incoming.download.directory, incoming.download.offer.position)
 
     def reject(self, reason: str) -> None:
         """Discard the last taken snapshot as not installable. The next offer reports why."""
-        incoming, self._taken = self._taken, None
+        incoming, self._installing = self._installing, None
         if incoming is not None:
             incoming.download.abort(f"it cannot be installed: {reason}")
             self._report(f"snapshot {incoming.download.offer.snapshot_id}: {reason}")
@@ -326,9 +326,9 @@ class SnapshotTransfer:
     def tick(self) -> None:
         """Remove snapshots that are no longer needed."""
         now = self._clock()
-        if self._taken is not None:
-            self._remove(self._taken.download.directory)
-            self._taken = None
+        if self._installing is not None:
+            self._remove(self._installing.download.directory)
+            self._installing = None
         for directory, retry_at in list(self._pending_removals.items()):
             if now >= retry_at:
                 del self._pending_removals[directory]
@@ -343,9 +343,9 @@ class SnapshotTransfer:
             return
         self._incoming = None
         self._remove(incoming.download.directory)
-        if self._superseded is not None:
-            self._remove(self._superseded)
-            self._superseded = None
+        if self._superseded_directory is not None:
+            self._remove(self._superseded_directory)
+            self._superseded_directory = None
 
     def close(self) -> None:
         """Cancel the current download."""
@@ -411,7 +411,7 @@ class SnapshotTransfer:
         follower.problem = ""
         _log.debug("sent snapshot %s to %s (%d bytes)", snapshot_id, name, sent_bytes)
 
-    def _on_download_ended(self, incoming: _Incoming, error: Exception | None) -> None:
+    def _on_download_ended(self, incoming: _IncomingSnapshot, error: Exception | None) -> None:
         """Handle a closed download connection. If data is missing, the next offer reconnects."""
         download = incoming.download
         _log.debug(

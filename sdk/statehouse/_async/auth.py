@@ -189,7 +189,7 @@ class AsyncAuth:
         """
 
         def change(user: User | None) -> UserChange:
-            return UserChange(_existing(user, name).name, deleted=True)
+            return UserChange(_require_user(user, name).name, deleted=True)
 
         return await self._change_user(name, change, metadata)
 
@@ -219,7 +219,7 @@ class AsyncAuth:
         record = AccessToken(token_id, sha256(token.encode()).hexdigest(), expires_at_us)
 
         def change(current: User | None) -> UserChange:
-            current = _existing(current, user)
+            current = _require_user(current, user)
             return UserChange(user, current.roles, (*current.tokens, record))
 
         await self._change_user(user, change, metadata)
@@ -259,7 +259,7 @@ class AsyncAuth:
         name = await self._session.run(auth.owner_of, token_id)
 
         def change(user: User | None) -> UserChange:
-            user = _existing(user, name)
+            user = _require_user(user, name)
             remaining = tuple(token for token in user.tokens if token.token_id != token_id)
             return UserChange(name, user.roles, remaining)
 
@@ -282,7 +282,7 @@ class AsyncAuth:
             PermissionDeniedError: The caller is not an admin.
             OutcomeUnknownError: The change may or may not have been committed.
         """
-        return await self._commit_revocation(RevocationChange(_normalized(serial)), metadata)
+        return await self._commit_revocation(RevocationChange(_normalize_serial(serial)), metadata)
 
     async def unrevoke_certificate(self, serial: str, **metadata: Unpack[MetadataFields]) -> int:
         """Undo `revoke_certificate`.
@@ -300,7 +300,7 @@ class AsyncAuth:
             OutcomeUnknownError: The change may or may not have been committed.
         """
         return await self._commit_revocation(
-            RevocationChange(_normalized(serial), deleted=True), metadata
+            RevocationChange(_normalize_serial(serial), deleted=True), metadata
         )
 
     async def revoke_certificates_before(
@@ -361,11 +361,11 @@ class AsyncAuth:
         return await self._session.run(auth.change_user, begin, checked_name(name, "name"), change)
 
 
-def _normalized(serial: str) -> str:
+def _normalize_serial(serial: str) -> str:
     return checked_name(serial, "serial").replace(":", "").lower().lstrip("0")
 
 
-def _existing(user: User | None, name: str) -> User:
+def _require_user(user: User | None, name: str) -> User:
     if user is None:
         raise NotFoundError(f"there is no user {name!r}; `statehousectl user list` shows all users")
     return user

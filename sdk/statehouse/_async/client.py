@@ -1237,7 +1237,7 @@ class AsyncStatehouse:
         async with self.begin_transaction(namespace=namespace, **metadata) as tx:
             if claim is not None:
                 tx.require(claim)
-            # Erasing a deleted key creates no new version, but it conflicts with any range read.
+            # Erasing a deleted key creates no new version. This range read detects such an erasure.
             await tx.list_keys(agent_id, prefix=min(versions), limit=1)
             before = await self.get_many(
                 agent_id, versions, namespace=namespace, at=commit_ts - 1, verified=True
@@ -1245,8 +1245,8 @@ class AsyncStatehouse:
             current = await self.get_many(agent_id, versions, namespace=namespace, preview_bytes=0)
             for key, version in versions.items():
                 if current[key].version == version and current[key].commit_ts != commit_ts:
-                    # A fork under a reused name inherited the same version number. The removal
-                    # makes this condition fail.
+                    # The agent was removed, and a fork with its id inherited the same version
+                    # number. This condition fails because of the removal.
                     tx.require(agent_id, key, unchanged_since=commit_ts)
                 else:
                     tx.require(agent_id, key, version=version)
@@ -2209,8 +2209,8 @@ class AsyncStatehouse:
             after: Start after this commit_ts; 0 means the beginning. By default it starts when
                 iteration begins.
             progress: Also yield `Progress` items between events, with the commit_ts up to which
-                everything has been delivered. They come several times a second while others
-                commit, which makes the watch more expensive for its node.
+                everything has been delivered. While the cluster is committing, they arrive several
+                times a second, which increases the load on the node.
             stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
         Yields:
@@ -2578,9 +2578,11 @@ class AsyncStatehouse:
             ]
             effect_state = event.metadata.extra.get(STATE_METADATA, BEGUN)
             states |= dict.fromkeys(filter(Effect.is_record_key, keys), effect_state)
-        leased = {lease.name for lease in await self.list_leases(agent_id, namespace=namespace)}
+        leased_keys = {
+            lease.name for lease in await self.list_leases(agent_id, namespace=namespace)
+        }
         store = self._effects(agent_id, namespace)
-        candidates = [key for key in sorted(states.keys() - leased) if states[key] == BEGUN]
+        candidates = [key for key in sorted(states.keys() - leased_keys) if states[key] == BEGUN]
         effects = [(await store.find(Effect.from_record_key(key)))[0] for key in candidates]
         return [effect for effect in effects if effect is not None and effect.state == BEGUN]
 
@@ -2784,9 +2786,9 @@ class AsyncStatehouse:
     ) -> ErasureStatus:
         """Erase values permanently: from all history and all disks, even if the id was reused.
 
-        Forks lose what they inherited from the agent. What the agent itself inherited can no longer
-        be read through it, but stays in its ancestor. Key names and metadata are not erased. Check
-        `remaining` in the result for agents that may hold copies.
+        Values that forks inherited from the agent are erased too. Values that the agent inherited
+        become unreadable through it, but stay in its ancestor. Key names and metadata are not
+        erased. Check `remaining` in the result for agents that may hold copies.
 
         Pass exactly one of `key`, `prefix` and `everything`.
 

@@ -120,7 +120,7 @@ class EffectStore:
         if not record.commit_ts:
             return None
         if record.exists and (recorded := Effect.of(record)).state == DONE:
-            # Any other outcome may have been merged in from a fork, hiding this agent's.
+            # Trust only this agent's own success. A record merged from a fork may hide its outcome.
             own_effect = effect.in_agent(self._namespace, self._agent_id)
             if recorded.idempotency_key == own_effect.idempotency_key and not recorded.error:
                 return recorded
@@ -154,7 +154,7 @@ class EffectStore:
                     return recorded
                 best_record = _more_definite(recorded, best_record)
                 if is_attempt:
-                    break  # That attempt had searched everything before it.
+                    break  # That attempt already took all earlier versions into account.
         return best_record
 
     async def _previous_generation_end(self, at: int) -> int:
@@ -190,7 +190,9 @@ class EffectStore:
                 callable(on_unknown)
                 and (recovered_result := await self._call(on_unknown, context)) is not None
             ):
-                return await self._write(_done(effect, recovered_result), read_at), recovered_result
+                return await self._write(
+                    _completed_record(effect, recovered_result), read_at
+                ), recovered_result
             if on_unknown is None or recorded.state == LOST:
                 raise _outcome_unknown(recorded)
         intent = await self._write(effect, read_at, lease)
@@ -200,7 +202,7 @@ class EffectStore:
         except failures as error:
             await self._finish(replace(intent, state=FAILED, error=str(error)))
             raise
-        return await self._finish(_done(intent, result)), result
+        return await self._finish(_completed_record(intent, result)), result
 
     async def _call(self, function: Action, context: EffectContext) -> Any:
         return await self._session.outcome_of(context.call(function))
@@ -257,7 +259,7 @@ def _check_arguments(recorded: Effect, effect: Effect) -> None:
         )
 
 
-def _done(effect: Effect, result: Any) -> Effect:
+def _completed_record(effect: Effect, result: Any) -> Effect:
     """Return the record of an effect that happened, even if its result cannot be stored."""
     done = replace(effect, state=DONE, result=result)
     try:

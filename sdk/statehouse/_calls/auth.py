@@ -11,7 +11,7 @@ from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.session import Session
 from statehouse.models.auth import Access, RoleChange, User, UserChange
 
-_PAUSE_S: Final = 0.25
+_RETRY_DELAY_S: Final = 0.25
 _ATTEMPTS_MAX: Final = 8
 
 
@@ -46,7 +46,7 @@ async def change_user(
     last_version = 0
     for attempt in range(_ATTEMPTS_MAX):
         if attempt:
-            await session.sleep(_PAUSE_S * session.jitter())
+            await session.sleep(_RETRY_DELAY_S * session.jitter())
         user = next((user for user in (await access(session)).users if user.name == name), None)
         tx = begin()
         tx._buffer_system_change(

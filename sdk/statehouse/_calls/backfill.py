@@ -43,7 +43,7 @@ class BackfillJob:
     async def run(
         self, session: Session, on_progress: Callable[[Backfill], object] | None
     ) -> Backfill:
-        """Embed every record that has no embedding from this model, so a rerun resumes the work."""
+        """Embed every record that has no embedding from this model. Rerun it to resume."""
         request = self._request(state.ListKeysRequest, prefix=self.prefix)
         keys = await reads.items(session, request, "keys")
         check_unmanaged("edit", self.agent_id, keys)

@@ -56,14 +56,14 @@ class PendingCommit:
                     # Later commits need a new identity, regardless of this one's outcome.
                     session.op_ids.renew(op.identity)
                     if self._response is not None:
-                        # A concurrent call has already committed this transaction. This request was
-                        # not recognized as its retry, because the two differ in their traceparent.
+                        # A concurrent call has already committed this transaction. Its traceparent
+                        # differed, so the server did not recognize this request as a retry.
                         self.uncertain = False
                         return self._response
                     if retry.uncertain:
                         await session.pause_or_raise(retry, expired)
                     if renewals == RENEWALS_MAX:
-                        raise _always_expired(expired) from None
+                        raise _renewals_exhausted_error(expired) from None
                     renewals += 1
                     self.uncertain = False
                     self.finish()
@@ -132,7 +132,7 @@ async def _reached_commit_ts(session: Session) -> int:
     return status.commit_ts
 
 
-def _always_expired(failure: FailedAttempt) -> StatehouseError:
+def _renewals_exhausted_error(failure: FailedAttempt) -> StatehouseError:
     cause = failure.error
     if isinstance(cause, OutcomeUnknownError):
         cause = StatehouseError(str(cause))

@@ -16,15 +16,15 @@ from statehouse._wire import requests
 from statehouse.models.events import ErasureChange, RemovalChange
 from statehouse.models.retention import ErasureStatus, RemainingCopy
 
-_REMAINING_MAX: Final = 100
-_ADVICE: Final = {
+_REMAINING_COPIES_MAX: Final = 100
+_ADVICE_BY_RELATION: Final = {
     "ancestor": "the erased agent inherited these values; erase them in this agent, too",
     "fork": "this fork wrote values of its own; erase them there, or use the `forks` option",
     "merge": "a merge may have copied the values to or from this agent; erase them there",
     "newer": "these versions are too new for the `before` option, and may be restored or reverted "
     "copies; erase without it",
 }
-_REUSED_ADVICE: Final = (
+_REUSED_NAME_ADVICE: Final = (
     "this fork wrote values of its own, and its name was also used by an unrelated agent; an "
     "erasure covers both, so check its history before you erase it"
 )
@@ -43,6 +43,8 @@ class ErasureRequest(NamedTuple):
 
 
 class _Preview(NamedTuple):
+    """What an erasure would cover in the agent itself, and the copies in related agents."""
+
     own: wire.ErasureReach
     related: Sequence[wire.ErasureReach]
 
@@ -56,8 +58,8 @@ async def dry_run(session: Session, request: ErasureRequest) -> ErasureStatus:
         fork_preview = await _preview(session, request._replace(agent_id=fork.agent_id))
         forks.append(replace(_result(request, fork_preview.own, 0), dry_run=True))
         remaining += [_as_fork(copy) for copy in fork_preview.related if copy.relation == "newer"]
-    erased = {fork.agent for fork in forks}
-    remaining += [copy for copy in preview.related if copy.agent_id not in erased]
+    erased_forks = {fork.agent for fork in forks}
+    remaining += [copy for copy in preview.related if copy.agent_id not in erased_forks]
     result = replace(_result(request, preview.own, 0), dry_run=True, forks=tuple(forks))
     return _with_remaining(result, _Preview(preview.own, remaining))
 
@@ -155,29 +157,31 @@ async def _erase_fork(
 ) -> list[ErasureStatus]:
     """Erase one fork. If permission is denied, return nothing, so it is reported as a copy."""
     request = request._replace(agent_id=fork.agent_id)
-    own = (await _preview(session, request)).own
+    agent_preview = (await _preview(session, request)).own
     try:
-        return [await _erase_agent(session, request, own)]
+        return [await _erase_agent(session, request, agent_preview)]
     except errors.PermissionDeniedError:
         return []
 
 
 async def _erase_agent(
-    session: Session, request: ErasureRequest, own: wire.ErasureReach
+    session: Session, request: ErasureRequest, agent_preview: wire.ErasureReach
 ) -> ErasureStatus:
     """Erase the selected keys of one agent, and the chunks (parts) of their large values."""
     parts = await _preview_parts(session, request)
     # Parts first: a write that loses its parts then conflicts, and cannot commit without them.
-    for change, reach in parts:
-        if reach.key_count:
-            await _commit(session, request._replace(change=change, remove=False), reach)
-    result = _result(request, own, await _commit(session, request, own))
+    for change, part_preview in parts:
+        if part_preview.key_count:
+            await _commit(session, request._replace(change=change, remove=False), part_preview)
+    result = _result(request, agent_preview, await _commit(session, request, agent_preview))
     # Parts with no remaining values are reported too, because a backup may still have them.
     return replace(result, parts=tuple(change for change, _ in parts))
 
 
-async def _commit(session: Session, request: ErasureRequest, own: wire.ErasureReach) -> int:
-    agent_id, removes = request.agent_id, request.remove and not own.removed
+async def _commit(
+    session: Session, request: ErasureRequest, agent_preview: wire.ErasureReach
+) -> int:
+    agent_id, removes = request.agent_id, request.remove and not agent_preview.removed
     tx = BaseTransaction(request.namespace, None, request.metadata)
     tx._buffer_system_change(agent_id, request.change)
     if removes:
@@ -189,7 +193,7 @@ async def _commit(session: Session, request: ErasureRequest, own: wire.ErasureRe
         if not removes:
             raise
     # Another client has already removed the agent.
-    return await _commit(session, request._replace(remove=False), own)
+    return await _commit(session, request._replace(remove=False), agent_preview)
 
 
 async def _preview_parts(
@@ -198,27 +202,29 @@ async def _preview_parts(
     """Return the erasures that cover all chunks ever stored for the selected keys."""
     erasures = []
     for change in await part_erasures(session, request.namespace, request.agent_id, request.change):
-        own = (await _preview(session, request._replace(change=change))).own
-        if own.found:
-            erasures.append((change, own))
+        agent_preview = (await _preview(session, request._replace(change=change))).own
+        if agent_preview.found:
+            erasures.append((change, agent_preview))
     return erasures
 
 
-def _result(request: ErasureRequest, own: wire.ErasureReach, commit_ts: int) -> ErasureStatus:
+def _result(
+    request: ErasureRequest, agent_preview: wire.ErasureReach, commit_ts: int
+) -> ErasureStatus:
     return ErasureStatus(
         commit_ts,
         cleared=(),
         waiting=(),
         namespace=request.namespace,
-        agent=own.agent_id,
+        agent=agent_preview.agent_id,
         key=request.change.key,
         prefix=request.change.prefix,
         before=request.change.before,
         reason=request.reason,
         removed=request.remove,
-        key_count=own.key_count,
-        version_count=own.version_count,
-        keys=tuple(own.keys),
+        key_count=agent_preview.key_count,
+        version_count=agent_preview.version_count,
+        keys=tuple(agent_preview.keys),
     )
 
 
@@ -236,9 +242,11 @@ def _with_remaining(result: ErasureStatus, preview: _Preview) -> ErasureStatus:
             copy.key_count,
             tuple(copy.keys),
             copy.removed,
-            _REUSED_ADVICE if copy.reused else _ADVICE.get(copy.relation, "erase them there"),
+            _REUSED_NAME_ADVICE
+            if copy.reused
+            else _ADVICE_BY_RELATION.get(copy.relation, "erase them there"),
         )
-        for copy in copies[:_REMAINING_MAX]
+        for copy in copies[:_REMAINING_COPIES_MAX]
     ]
-    incomplete = preview.own.incomplete or len(copies) > _REMAINING_MAX
+    incomplete = preview.own.incomplete or len(copies) > _REMAINING_COPIES_MAX
     return replace(result, remaining=tuple(remaining), incomplete=incomplete)

@@ -19,31 +19,36 @@ async def part_erasures(
 ) -> list[ErasureChange]:
     """Return the erasures of the parts. Some may select nothing.
 
-    Parts are written before their value. If `before` keeps a current value, its parts are kept too.
+    Parts are written before their value. If `before` excludes a current value, its parts are
+    excluded too.
     """
     key, prefix = change.key, change.prefix
-    scope = parts.parts_of_key(key) if key else prefix and parts.parts_of_prefix(prefix)
-    if not scope or (key or prefix).startswith(parts.PARTS):
+    parts_prefix = parts.parts_of_key(key) if key else prefix and parts.parts_of_prefix(prefix)
+    if not parts_prefix or (key or prefix).startswith(parts.PARTS):
         return []
-    change = replace(change, key="", prefix=scope)
-    starts = await _retained_uploads(session, namespace, agent_id, change) if change.before else {}
-    if not starts:
+    change = replace(change, key="", prefix=parts_prefix)
+    upload_starts = (
+        await _retained_uploads(session, namespace, agent_id, change) if change.before else {}
+    )
+    if not upload_starts:
         return [change]
-    start = min(starts.values())
+    start = min(upload_starts.values())
     request = requests.replay(
-        namespace, agent_id, start, change.before - 1, prefix=scope, preview_bytes=0
+        namespace, agent_id, start, change.before - 1, prefix=parts_prefix, preview_bytes=0
     )
     async with aclosing(replay.events(session, request)) as batches:
         events = [event async for batch in batches for event in batch]
-    keys = [op.key for event in events for op in event.operations if op.key.startswith(scope)]
-    uploads = sorted(set(map(parts.upload_of, keys)) - starts.keys())
+    keys = [
+        op.key for event in events for op in event.operations if op.key.startswith(parts_prefix)
+    ]
+    uploads = sorted(set(map(parts.upload_of, keys)) - upload_starts.keys())
     return [replace(change, before=start), *(replace(change, prefix=name) for name in uploads)]
 
 
 async def _retained_uploads(
     session: Session, namespace: str, agent_id: str, change: ErasureChange
 ) -> dict[str, int]:
-    """Return the first commit of each upload that straddles `before`."""
+    """Return the first commit of each upload that was in progress at the `before` cutoff."""
 
     async def read(query: Get | Scan, **options: Any) -> Any:
         queries = [requests.query(namespace, query)]

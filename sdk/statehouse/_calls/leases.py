@@ -26,7 +26,7 @@ RENEWAL_DELAY_S: Final = 0.2
 _RESPONSE_GRACE_S: Final = 0.2
 """How late the response to a wait may arrive."""
 
-_LOST: Final = (errors.LeaseLostError, errors.StaleOwnerError)
+_LEASE_LOST_ERRORS: Final = (errors.LeaseLostError, errors.StaleOwnerError)
 
 
 async def acquire(session: Session, lease: HeldLease, wait_s: float) -> None:
@@ -70,7 +70,7 @@ async def _wait_for_end(session: Session, lease: HeldLease, until_s: float) -> N
         # Leave half of the timeout for finding a new leader.
         request = _wait_request(lease, min(remaining_s, session.timeout_s / 2))
         retry = session.retry_state("WaitForLease")
-        # A long poll adds no load, and would hold its slot while other leases become free.
+        # A long poll adds no load, and must not occupy a queue slot that other calls need.
         retry.skips_queue = True
         response = await session.unary("WaitForLease", request, retry=retry, attempt=attempt)
         if response.ended:
@@ -105,7 +105,7 @@ async def renew(session: Session, lease: HeldLease) -> float | None:
     tx._operations.append(commits.renewal(lease, token))
     try:
         await committed(session, tx, f"renewing {lease}", "renew it again")
-    except _LOST as error:
+    except _LEASE_LOST_ERRORS as error:
         if lease.commit_ts == token:
             lease._set_ended(error)
         return None
@@ -149,7 +149,7 @@ async def release(session: Session, lease: HeldLease) -> None:
         tx._require(commits.expects_lease(lease))
         tx._buffer_system_change(lease.agent_id, LeaseChange(lease.name, "", 0))
         await committed(session, tx, f"releasing {lease}", "wait until it expires")
-    except _LOST as error:
+    except _LEASE_LOST_ERRORS as error:
         lease._set_ended(error)
         raise
     except (errors.UnavailableError, errors.OutcomeUnknownError):

@@ -233,11 +233,10 @@ class _MergeState:
     async def _point_before(self, side: Ancestry, agent_id: str, commit_ts: int, key: str) -> int:
         """Return an agent's last commit before `commit_ts` that is in a side's ancestry, or 0."""
         point = side.point_before(agent_id, commit_ts, key)
-        # Merging a later agent with the same name has moved the label that records the merge, here
-        # and in agents that were merged into this one. At `commit_ts` they still had the old label.
+        # The label that records a merge moves when a later agent with the same name is merged. So
+        # also read the labels as of `commit_ts`, in this agent and in those merged into it.
         for other_id, through in side.points(key).items():
-            # A merge's label covers only the latest agent with a name, so also search the merged
-            # states.
+            # A label covers only the latest agent with a name, so search the merged states too.
             contained = await self._ancestry(State(other_id, through))
             point = max(point, contained.point_before(agent_id, commit_ts, key))
             if other_id == agent_id:
@@ -309,10 +308,10 @@ class _MergeState:
             for change in changes
             if change.target is ABSENT and change.source is not ABSENT
         ]
-        erased_keys = {key for base in bases for key in await self._erased(base, added_keys)}
+        erased_keys = {key for base in bases for key in await self._erased_keys(base, added_keys)}
         return [change._replace(is_erased=change.key in erased_keys) for change in changes]
 
-    async def _erased(self, at: State, keys: list[str]) -> set[str]:
+    async def _erased_keys(self, at: State, keys: list[str]) -> set[str]:
         """Return the keys whose value in this state has since been erased."""
         erased: set[str] = set()
         for start in range(0, len(keys), GET_MANY_KEYS_MAX):

@@ -11,7 +11,7 @@ from statehouse._wire import commits, decode
 from statehouse.errors import TooLargeError, UpgradeNeededError
 from statehouse.models.state import StateResult
 
-_VERIFIED: Final = state.GetRequest(verified=common.Verified()).SerializeToString()
+_VERIFIED_FIELD: Final = state.GetRequest(verified=common.Verified()).SerializeToString()
 """Appended to an encoded request. If `verified` is already set, protobuf keeps its fields."""
 
 
@@ -28,7 +28,7 @@ async def get_by_address(
     """
     request = address if at is None else address + commits.read_at(at)
     if verified:
-        request += _VERIFIED
+        request += _VERIFIED_FIELD
     response: state.GetResponse = await session.unary("Get", request)
     if verified:
         check_verified(response)

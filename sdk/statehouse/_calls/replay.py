@@ -21,17 +21,17 @@ class _ReplayPosition:
         self._request = request
         self._remaining = request.limit or math.inf
         self._progress = progress
-        self._through = 0
+        self._delivered_through = 0
         """Every event in scope up to this commit_ts was delivered."""
         self.head_at_start = 0
         """For a watch from the oldest retained event: the latest commit when it began."""
 
     def next_request(self) -> state.ReplayRequest | None:
         request = self._request
-        if self._through:
-            request.start.commit_ts = self._through + 1
+        if self._delivered_through:
+            request.start.commit_ts = self._delivered_through + 1
             request.last = 0
-            if request.follow and self._through >= self.head_at_start:
+            if request.follow and self._delivered_through >= self.head_at_start:
                 # From here on, events that were trimmed before they were read must be an error.
                 request.what_is_left = False
         if request.limit:
@@ -39,18 +39,18 @@ class _ReplayPosition:
         return request if self._remaining else None
 
     def new_items(self, response: state.ReplayResponse) -> Iterable[Any] | None:
-        events = [event for event in response.events if event.commit_ts > self._through]
+        events = [event for event in response.events if event.commit_ts > self._delivered_through]
         if events:
-            self._through = events[-1].commit_ts
+            self._delivered_through = events[-1].commit_ts
             self._remaining -= len(events)
             decoded = self._decode(events)
             if not self._progress:
                 return decoded
-            return chain(decoded, (Progress(max(self._through, response.served_at)),))
+            return chain(decoded, (Progress(max(self._delivered_through, response.served_at)),))
         if response.events or not self._is_progress(response.served_at):
             return None
-        self._through = max(self._through, response.served_at)
-        return (Progress(self._through),) if self._progress else None
+        self._delivered_through = max(self._delivered_through, response.served_at)
+        return (Progress(self._delivered_through),) if self._progress else None
 
     def _decode(self, events: Iterable[state.Event]) -> Iterator[ReplayEvent]:
         """Decode events lazily, as the caller iterates."""
@@ -67,12 +67,12 @@ class _ReplayPosition:
 
     def _is_progress(self, served_at: int) -> bool:
         request = self._request
-        if self._through or not request.last:
+        if self._delivered_through or not request.last:
             return request.follow
-        # While the node is still searching for the last N events, it reports the commit before the
-        # range. For a range that starts at a time, that commit is not known here.
-        is_found = served_at >= max(request.start.commit_ts, 1)
-        return request.follow and is_found and not request.start.time_us
+        # While searching for the last N events, the node reports the commit before the range, which
+        # is not progress. If the range starts at a time, the client cannot recognize that commit.
+        is_search_done = served_at >= max(request.start.commit_ts, 1)
+        return request.follow and is_search_done and not request.start.time_us
 
 
 async def events(

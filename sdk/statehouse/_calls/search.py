@@ -1,9 +1,8 @@
 """Searches an agent at one commit, with an index that the session caches.
 
-A cached index is used only if the cluster has just confirmed that it is still valid: the history
-that it was built from is still there, and the events since contain nothing but writes that it can
-apply. After anything else, such as an erasure or trimming, it is dropped and built again. The hits
-are then read from the cluster, which checks the caller's permission.
+Before each use of a cached index, the cluster must confirm that the history it was built from is
+unchanged, and that all later events are plain writes. Otherwise, as after an erasure or trimming,
+the index is rebuilt. The hits are then read from the cluster, which checks the caller's permission.
 """
 
 import threading
@@ -30,11 +29,11 @@ from statehouse.models.search import SearchHit, SearchMode
 from statehouse.models.state import At, StateResult
 
 _PAGE_RECORDS: Final = 2000
-_EVENTS_MAX: Final = 2000
+_CATCH_UP_EVENTS_MAX: Final = 2000
 """An index that lags by this many events is rebuilt."""
 _IMPLICIT_CHANGES: Final = frozenset(("erasure", "removal", "fork"))
 """The system records that change keys without listing them."""
-_ATTEMPTS: Final = 5
+_ATTEMPTS_MAX: Final = 5
 
 
 @dataclass(frozen=True)
@@ -83,7 +82,7 @@ class Search:
 
 @dataclass
 class _CachedIndex:
-    """An index that holds the state of every commit from `since` to `through`."""
+    """An index that is valid for every commit from `since` to `through`."""
 
     index: Index
     since: int
@@ -106,19 +105,19 @@ async def search(session: Session, query: Search, at: At | None) -> tuple[list[S
     """Return the hits, and the commit_ts that was searched."""
     vector = await _query_vector(session, query)
     try:
-        for _ in range(_ATTEMPTS):
+        for _ in range(_ATTEMPTS_MAX):
             pinned = None if at is None else (await _resolve(session, query, at)).commit_ts
             head = await _resolve(session, query, None)
             ranked, commit_ts = await _rank(session, query, vector, head, pinned)
             hits = await _read_hits(session, query, ranked, commit_ts)
             if hits is not None:
                 return hits, commit_ts
-            session.search_cache.discard(query.cache_key)  # A hit was erased just now.
+            session.search_cache.discard(query.cache_key)  # A hit was erased concurrently.
     except Exception:
         # A client that has lost its read permission must not keep the indexed text.
         session.search_cache.discard(query.cache_key)
         raise
-    raise StatehouseError(f"the hits changed during each of {_ATTEMPTS} searches; search again")
+    raise StatehouseError(f"the hits changed during each of {_ATTEMPTS_MAX} searches; search again")
 
 
 async def _query_vector(session: Session, query: Search) -> bytes:
@@ -185,7 +184,7 @@ async def _catch_up(session: Session, query: Search, cached: _CachedIndex, head:
     except TrimmedError:
         return False
     operations = (operation for event in events for operation in event.operations)
-    if len(events) == _EVENTS_MAX or any(map(_needs_rebuild, operations)):
+    if len(events) == _CATCH_UP_EVENTS_MAX or any(map(_needs_rebuild, operations)):
         return False
     with cached.lock:
         for event in events:
@@ -200,7 +199,7 @@ async def _events(session: Session, query: Search, start: int, end: int) -> list
     if start > end:
         return []
     request = requests.replay(
-        query.namespace, query.agent_id, start, end, limit=_EVENTS_MAX, prefix=query.prefix
+        query.namespace, query.agent_id, start, end, limit=_CATCH_UP_EVENTS_MAX, prefix=query.prefix
     )
     return [event for response in await session.collect(request) for event in response.events]
 

@@ -47,10 +47,10 @@ ReadCall = Callable[[Session, Any], Awaitable[tuple[list[Any], int]]]
 _INT64_MAX: Final = 2**63 - 1
 
 _APPEND_SUFFIX: Final = "0000000000000000-0000"
-"""As long as the suffix that the commit adds to the prefix of an append."""
+"""A placeholder, for length checks, of the suffix that the commit adds to an appended key."""
 
 _OWN_COMMIT: Final = 2**64 - 1
-"""As the target of a label: the commit that sets the label."""
+"""A label target that stands for the commit that sets the label."""
 
 _OPEN, _COMMITTED, _ABORTED, _EXPIRED = "open", "committed", "aborted", "expired"
 
@@ -552,8 +552,8 @@ class BaseTransaction:
         self, session: Session, key: IdempotencyKey, rejection: errors.TransactionError | None
     ) -> state.CommitResponse:
         record = self._original or await key.read(session)
-        # If the original committed after our first read, it may have read something else. The
-        # conflict makes the caller start again, and then it reads what the original read.
+        # If the original committed after our first read, its snapshot may differ from ours. Raise
+        # the conflict, so that the caller retries with the original's snapshot.
         if rejection is not None and (not record.exists or self._read_at is not None):
             raise rejection
         if not key.matches(record, self._operations):
@@ -685,8 +685,8 @@ class BaseTransaction:
         self._acknowledged += ((len(self._operations) - 1, subscription, change),)
 
     def _check_operation_limit(self) -> None:
-        reserved = self._idempotency_key is not None
-        if len(self._operations) + reserved >= limits.TRANSACTION_OPERATIONS_MAX:
+        reserved_operations = self._idempotency_key is not None
+        if len(self._operations) + reserved_operations >= limits.TRANSACTION_OPERATIONS_MAX:
             raise _too_many("operations", limits.TRANSACTION_OPERATIONS_MAX)
 
     def _add_conditions(
@@ -883,17 +883,17 @@ class BaseTransaction:
         request: RangeRequest,
         limit: int | None,
         own_writes: list[StateResult],
-        committed: list[StateResult],
+        committed_records: list[StateResult],
     ) -> list[StateResult]:
         """Apply buffered writes to a page, and add the range that it covers to the read set."""
         reverse = request.page.reverse
-        if limit is not None and len(committed) == request.page.limit:
+        if limit is not None and len(committed_records) == request.page.limit:
             # Buffered writes after the end of this page belong to the next page.
-            end = committed[-1].key
+            end = committed_records[-1].key
             own_writes = [write for write in own_writes if not _is_after(write.key, end, reverse)]
-        by_key = {result.key: result for result in (*committed, *own_writes)}
-        live = [result for result in by_key.values() if result.exists]
-        page = sorted(live, key=lambda result: result.key, reverse=reverse)[:limit]
+        by_key = {result.key: result for result in (*committed_records, *own_writes)}
+        live_records = [result for result in by_key.values() if result.exists]
+        page = sorted(live_records, key=lambda result: result.key, reverse=reverse)[:limit]
         last = page[-1].key if len(page) == limit else ""
         self._record_range(request, last)
         return page

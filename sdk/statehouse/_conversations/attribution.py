@@ -21,7 +21,7 @@ from statehouse.models.impact import AgentCommit, Impact
 
 Progress = Callable[[int, int], object]
 
-_EXPLAINED_MAX: Final = 64
+_LINKED_COMMITS_MAX: Final = 64
 """The maximum number of linked commits to fetch. Each attempt of a step may make several."""
 
 
@@ -86,7 +86,12 @@ async def written_by(
             f"retention has removed the write of version {origin.requested} of key {key.key!r}",
             origin.commit_ts,
         )
-    fields = {**key._asdict(), "version": origin.first, "limit": _EXPLAINED_MAX, "stale": stale}
+    fields = {
+        **key._asdict(),
+        "version": origin.first,
+        "limit": _LINKED_COMMITS_MAX,
+        "stale": stale,
+    }
     explanation = await history.explain(session, requests.build(wire.ExplainRequest, **fields))
     write = explanation.root
     if write is None:
@@ -102,6 +107,8 @@ async def written_by(
 
 
 class _Origin(NamedTuple):
+    """The write that set the value of the requested version."""
+
     requested: int
     first: int
     """The version that wrote the value. Those after it, up to `requested`, only refresh its TTL."""
@@ -182,7 +189,7 @@ def _readers(responses: Sequence[wire.ImpactResponse], key: Key) -> list[AgentCo
 
 
 def _agent_commit(commit: ReplayEvent | ExplainedCommit, key: Key) -> AgentCommit:
-    """Pick a commit's main agent: one with a conversation, else preferably not the key's owner."""
+    """Attribute a commit to one agent. Prefer conversations, then agents other than the key's."""
     # Operations on agents that the caller may not read have no namespace.
     visible = [operation for operation in commit.operations if operation.namespace]
     main = max(

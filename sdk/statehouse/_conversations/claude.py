@@ -21,8 +21,8 @@ from statehouse._layouts.names import name_or_segment
 from statehouse._layouts.sessions import claude_subpath, claude_subpath_of
 from statehouse.models.conversation import Conversation, Framework, Message, ResumePoint, Step
 
-_AGENTS: Final = "claude/"
-_SUBPATHS: Final = "subpath/"
+_AGENT_PREFIX: Final = "claude/"
+_SUBPATH_PREFIX: Final = "subpath/"
 
 
 class ClaudeDecoder(SessionDecoder):
@@ -31,14 +31,16 @@ class ClaudeDecoder(SessionDecoder):
     framework: Framework = "claude-agent-sdk"
 
     def owns(self, agent_id: str, key: str) -> bool:
-        is_layout = key == "summary" or key.startswith(("entry/", "uuid/", "part/", _SUBPATHS))
-        return is_layout and agent_id.startswith(_AGENTS)
+        is_session_key = key == "summary" or key.startswith(
+            ("entry/", "uuid/", "part/", _SUBPATH_PREFIX)
+        )
+        return is_session_key and agent_id.startswith(_AGENT_PREFIX)
 
     async def paths(self, source: Source) -> list[str]:
-        if not source.agent_id.startswith(_AGENTS):
+        if not source.agent_id.startswith(_AGENT_PREFIX):
             return []
         main = [""] if await source.has_or_had("summary") else []
-        (rows,) = await source.read(source.prefix(_SUBPATHS))
+        (rows,) = await source.read(source.prefix(_SUBPATH_PREFIX))
         return main + list(map(claude_subpath_of, rows))
 
     def items_prefix(self, path: str) -> str:
@@ -84,7 +86,7 @@ class ClaudeDecoder(SessionDecoder):
         """Leave out the branches that were abandoned by resuming at an earlier message."""
         entries, earlier = await super().page(source, path, limit, before)
         positions: dict[str, int] = {}
-        previous: list[int] = []
+        parent_positions: list[int] = []
         has_reply = False
         for position, (_, stored) in enumerate(entries):
             item = as_dict(stored)
@@ -94,26 +96,26 @@ class ClaudeDecoder(SessionDecoder):
             parent = as_text(item.get("parentUuid")) if is_prompt else ""
             if parent and parent not in positions and earlier and has_reply:
                 return await self.page(source, path, None, before)
-            previous.append(positions.get(parent, position - 1) if parent else position - 1)
+            parent_positions.append(positions.get(parent, position - 1) if parent else position - 1)
             positions[as_text(item.get("uuid"))] = position
             has_reply = has_reply or item.get("type") == "assistant"
         branch, position = [], len(entries) - 1
         while position >= 0:
             branch.append(entries[position])
-            position = previous[position]
+            position = parent_positions[position]
         return branch[::-1], earlier
 
     async def complete(
         self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
     ) -> Conversation:
         """Add each subagent's transcript to the step that has its result."""
-        agents = {
+        subagent_ids = {
             row.key: as_dict(as_dict(item).get("toolUseResult")).get("agentId")
             for row, item in entries
         }
         steps = []
         for step in conversation.steps:
-            path = f"subagents/agent-{agents[step.id]}"
+            path = f"subagents/agent-{subagent_ids[step.id]}"
             if path in paths:
                 # Pass no paths, so that subagents that refer to each other cannot recurse forever.
                 step = replace(step, subgraphs=(await self.read(source, [], path, None, None),))
@@ -125,7 +127,9 @@ def _messages_of(entry: dict[str, Any]) -> list[Message]:
     body = as_dict(entry.get("message"))
     content, usage = body.get("content"), as_dict(body.get("usage"))
     results = tool_results_of(content)
-    cached = [count_of(usage.get(f"cache_{use}_input_tokens")) for use in ("read", "creation")]
+    cache_token_counts = [
+        count_of(usage.get(f"cache_{use}_input_tokens")) for use in ("read", "creation")
+    ]
     is_generated = entry.get("isMeta") or entry.get("isCompactSummary")
     message = Message(
         "system" if is_generated else role_of(entry["type"]),
@@ -137,7 +141,9 @@ def _messages_of(entry: dict[str, Any]) -> list[Message]:
         reasoning=reasoning_of(content),
         model=as_text(body.get("model")),
         usage=usage_of(
-            count_of(usage.get("input_tokens")) + sum(cached), usage.get("output_tokens"), *cached
+            count_of(usage.get("input_tokens")) + sum(cache_token_counts),
+            usage.get("output_tokens"),
+            *cache_token_counts,
         ),
     )
     return results if results and not message.text else [*results, message]

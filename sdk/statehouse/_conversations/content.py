@@ -83,7 +83,7 @@ def role_of(name: Any) -> Role:
 
 
 def unreadable(placeholder: Placeholder, message_id: str = "") -> Message:
-    """Return the message that stands for one or more unreadable ones."""
+    """Return a placeholder message for one or more unreadable messages."""
     return Message("unknown", placeholder, message_id)
 
 

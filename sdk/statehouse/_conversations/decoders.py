@@ -18,10 +18,10 @@ from statehouse.errors import NotFoundError
 from statehouse.models.conversation import Conversation, DecodedCommit, Framework, Step
 from statehouse.models.state import At
 
-_PATHS_SHOWN: Final = 5
+_PATHS_IN_ERROR_MAX: Final = 5
 
 _DECODED_ONLY_WITH_STEPS: Final = ("google-adk", "pydantic-ai")
-"""For these frameworks, a commit without steps sets state or a title, or is unrelated."""
+"""For these frameworks, commits without steps, such as changes of state or title, are omitted."""
 
 
 class Decoder(Protocol):
@@ -108,7 +108,7 @@ async def read(
     if path not in paths:
         raise NotFoundError(
             f"agent {agent_id!r} has no conversation {path!r}; pass one of list_conversations() as"
-            f" path, such as {', '.join(map(repr, paths[:_PATHS_SHOWN]))}"
+            f" path, such as {', '.join(map(repr, paths[:_PATHS_IN_ERROR_MAX]))}"
         )
     return await decoder.read(source, paths, path, limit, before)
 

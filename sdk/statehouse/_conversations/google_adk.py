@@ -27,8 +27,8 @@ from statehouse.models.conversation import (
     Step,
 )
 
-_AGENTS: Final = "google-adk/"
-_MEDIA: Final = ("inline_data", "file_data", "executable_code", "code_execution_result")
+_AGENT_PREFIX: Final = "google-adk/"
+_MEDIA_FIELDS: Final = ("inline_data", "file_data", "executable_code", "code_execution_result")
 
 
 class GoogleAdkDecoder(SessionDecoder):
@@ -37,8 +37,10 @@ class GoogleAdkDecoder(SessionDecoder):
     framework: Framework = "google-adk"
 
     def owns(self, agent_id: str, key: str) -> bool:
-        is_layout = key == "session" or key.startswith(("event/", "part/", "stored/", ADK_STATE))
-        return is_layout and _is_session(agent_id)
+        is_session_key = key == "session" or key.startswith(
+            ("event/", "part/", "stored/", ADK_STATE)
+        )
+        return is_session_key and _is_session(agent_id)
 
     async def paths(self, source: Source) -> list[str]:
         return [""] if _is_session(source.agent_id) and await source.has_or_had("session") else []
@@ -56,8 +58,13 @@ class GoogleAdkDecoder(SessionDecoder):
 
     def step(self, item: dict[str, Any], base_step: Step) -> Step:
         author, messages = as_text(item.get("author")), _messages_of(item)
-        pending = as_list(item.get("long_running_tool_ids"))
-        calls = [call for message in messages for call in message.tool_calls if call.id in pending]
+        pending_call_ids = as_list(item.get("long_running_tool_ids"))
+        calls = [
+            call
+            for message in messages
+            for call in message.tool_calls
+            if call.id in pending_call_ids
+        ]
         error = ": ".join(
             filter(None, map(as_text, map(item.get, ("error_code", "error_message"))))
         )
@@ -107,7 +114,7 @@ class GoogleAdkDecoder(SessionDecoder):
 
 
 def _is_session(agent_id: str) -> bool:
-    return agent_id.startswith(_AGENTS) and agent_id.count("/") == 3
+    return agent_id.startswith(_AGENT_PREFIX) and agent_id.count("/") == 3
 
 
 def _messages_of(event: dict[str, Any]) -> list[Message]:
@@ -149,4 +156,6 @@ def _messages_of(event: dict[str, Any]) -> list[Message]:
 
 
 def _text_of(part: dict[str, Any]) -> str:
-    return as_text(part.get("text")) or " ".join(f"[{name}]" for name in _MEDIA if name in part)
+    return as_text(part.get("text")) or " ".join(
+        f"[{name}]" for name in _MEDIA_FIELDS if name in part
+    )

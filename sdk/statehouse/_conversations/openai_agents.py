@@ -15,7 +15,7 @@ from statehouse.models.conversation import (
     Step,
 )
 
-_AGENTS: Final = "openai-agents/"
+_AGENT_PREFIX: Final = "openai-agents/"
 
 
 class OpenAIAgentsDecoder(SessionDecoder):
@@ -24,10 +24,10 @@ class OpenAIAgentsDecoder(SessionDecoder):
     framework: Framework = "openai-agents"
 
     def owns(self, agent_id: str, key: str) -> bool:
-        return agent_id.startswith(_AGENTS) and key.startswith(("item/", "part/"))
+        return agent_id.startswith(_AGENT_PREFIX) and key.startswith(("item/", "part/"))
 
     async def paths(self, source: Source) -> list[str]:
-        if not source.agent_id.startswith(_AGENTS):
+        if not source.agent_id.startswith(_AGENT_PREFIX):
             return []
         entries, _ = await self.scan(source, "item/", 1, None)
         return [""] if entries else []
@@ -37,7 +37,7 @@ class OpenAIAgentsDecoder(SessionDecoder):
 
     def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
         code = "await Runner.run(agent, new_input, session=StatehouseSession(", ", client))"
-        return ResumePoint(entry.row.commit_ts, agent_prefix=_AGENTS, code_parts=code)
+        return ResumePoint(entry.row.commit_ts, agent_prefix=_AGENT_PREFIX, code_parts=code)
 
     def step(self, item: dict[str, Any], base_step: Step) -> Step:
         message = replace(message_of(item), id=as_text(item.get("id")))

@@ -24,8 +24,8 @@ from statehouse.models.conversation import Message
 _SYSTEM_FIELDS: Final = ("system", "instructions", "systemInstruction", "system_instruction")
 _MESSAGE_FIELDS: Final = ("messages", "input", "contents", "prompt")
 _MEDIA_PARTS: Final = ("inlineData", "fileData", "executableCode", "codeExecutionResult")
-_ITEM_DONE: Final = "response.output_item.done"
-_TEXT_DELTAS: Final = ("text", "thinking", "partial_json")
+_ITEM_DONE_EVENT: Final = "response.output_item.done"
+_TEXT_DELTA_FIELDS: Final = ("text", "thinking", "partial_json")
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ def response_messages(items: list[Any]) -> list[Message]:
             return _messages(output)
         if "role" in result:
             return _messages([result])
-    return _messages(event["item"] for event in events if event.get("type") == _ITEM_DONE)
+    return _messages(event["item"] for event in events if event.get("type") == _ITEM_DONE_EVENT)
 
 
 def _tools(entry: Any) -> list[Tool]:
@@ -204,7 +204,7 @@ def _streamed_blocks(events: list[dict[str, Any]]) -> list[dict[str, Any]]:
         if event.get("type") == "content_block_start":
             blocks[event["index"]] = dict(event["content_block"])
         elif event.get("type") == "content_block_delta":
-            _append(blocks[event["index"]], event["delta"], _TEXT_DELTAS)
+            _append(blocks[event["index"]], event["delta"], _TEXT_DELTA_FIELDS)
     return [
         block | {"input": block.get("partial_json") or block.get("input")}
         for block in blocks.values()

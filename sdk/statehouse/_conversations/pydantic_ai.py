@@ -31,7 +31,7 @@ from statehouse.models.conversation import (
 from statehouse.models.state import StateResult
 
 _ENTRY_KEY: Final = re.compile(r"line/[^/]+/\d{12}")
-_LAYOUT: Final = re.compile(
+_STORE_KEY: Final = re.compile(
     rf"{_ENTRY_KEY.pattern}|entry/[0-9a-f-]{{36}}|part/[0-9a-f]{{64}}/\d{{5}}|record/[^/]+"
 )
 
@@ -42,7 +42,7 @@ class PydanticAIDecoder(SessionDecoder):
     framework: Framework = "pydantic-ai"
 
     def owns(self, agent_id: str, key: str) -> bool:
-        return _LAYOUT.fullmatch(key) is not None
+        return _STORE_KEY.fullmatch(key) is not None
 
     async def paths(self, source: Source) -> list[str]:
         # The agent can have any name, so it is recognized by its content.
@@ -102,12 +102,14 @@ class PydanticAIDecoder(SessionDecoder):
         visited: set[str] = set()
         while head_id and head_id not in visited and (limit is None or len(entries) < limit):
             visited.add(head_id)
-            line = await self._line(source, head_id, limit and limit - len(entries))
+            line = await self._read_branch_segment(source, head_id, limit and limit - len(entries))
             entries = line + entries
             head_id = as_text(as_dict(line[0].item).get("parent_id"))
         return entries, head_id if head_id and head_id not in visited else None
 
-    async def _line(self, source: Source, head_id: str, limit: int | None) -> list[Entry]:
+    async def _read_branch_segment(
+        self, source: Source, head_id: str, limit: int | None
+    ) -> list[Entry]:
         """Return the entries of a branch segment up to this one."""
         key = f"entry/{quote(head_id, safe='')}"
         (location,) = await source.get([source.key(key)])

@@ -133,16 +133,20 @@ class SessionDecoder(ABC):
         entries = [Entry(row, await self.item(source, row)) for row in rows]
         entries += [
             Entry(row, Placeholder.of("erased"))
-            for row in await _erased(source, prefix, boundary)
+            for row in await _erased_rows(source, prefix, boundary)
             if before is None or row.key < before
         ]
         return sorted(entries, key=lambda entry: entry.row.key), boundary is not None
 
     async def item(self, source: Source, row: StateResult) -> Any:
         """Return the item in a row, which may be stored in parts."""
-        return await self._joined(source, row) if is_large(row) else await read_value(source, row)
+        return (
+            await self._read_legacy_parts(source, row)
+            if is_large(row)
+            else await read_value(source, row)
+        )
 
-    async def _joined(self, source: Source, row: StateResult) -> Any:
+    async def _read_legacy_parts(self, source: Source, row: StateResult) -> Any:
         """Return a large item that an earlier release wrote."""
         try:
             prefix = parts_prefix(self.parts_prefix(row.key), row)
@@ -198,7 +202,7 @@ async def read_value(source: Source, row: StateResult) -> Any:
         return Placeholder.of("malformed")
 
 
-async def _erased(source: Source, prefix: str, boundary: StateResult | None) -> Rows:
+async def _erased_rows(source: Source, prefix: str, boundary: StateResult | None) -> Rows:
     """Return the erased rows after the row `boundary`. Scans skip them, so read the events."""
     events = await source.events(prefix, boundary.commit_ts if boundary else None)
     events_by_key = {

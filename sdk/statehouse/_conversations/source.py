@@ -51,13 +51,19 @@ class Source:
         """Read keys. A key that was erased or trimmed yields a placeholder."""
         results = await self._read_each(queries)
         # An erasure also deletes the key, and only the version before that is flagged.
-        deleted = [
+        deleted_indexes = [
             index
             for index, row in enumerate(results)
-            if isinstance(row, StateResult) and not (row.exists or _loss(row)) and row.commit_ts > 1
+            if isinstance(row, StateResult)
+            and not (row.exists or _loss_placeholder(row))
+            and row.commit_ts > 1
         ]
-        earlier = [self.key(queries[index].key, results[index].commit_ts - 1) for index in deleted]
-        for index, row in zip(deleted, await self._read_each(earlier), strict=True):
+        previous_queries = [
+            self.key(queries[index].key, results[index].commit_ts - 1) for index in deleted_indexes
+        ]
+        for index, row in zip(
+            deleted_indexes, await self._read_each(previous_queries), strict=True
+        ):
             if isinstance(row, StateResult) and row.erased:
                 results[index] = row
         return list(map(_or_placeholder, results))
@@ -145,10 +151,10 @@ class Source:
 
 
 def _or_placeholder(row: StateResult | Placeholder) -> StateResult | Placeholder:
-    return row if isinstance(row, Placeholder) else _loss(row) or row
+    return row if isinstance(row, Placeholder) else _loss_placeholder(row) or row
 
 
-def _loss(row: StateResult) -> Placeholder | None:
+def _loss_placeholder(row: StateResult) -> Placeholder | None:
     if row.erased or row.trimmed:
         return Placeholder.of("erased" if row.erased else "trimmed")
     return None

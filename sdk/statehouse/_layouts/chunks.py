@@ -17,10 +17,10 @@ CHUNK_BYTES_MAX: Final = 960_000
 CHUNK_BYTES_MIN: Final = 2048
 """A shorter last chunk is merged with the data that follows it, to keep reads fast."""
 
-_NUMBERS: Final = frozenset(range(0xCA, 0xD4))
+_NUMBER_TYPE_BYTES: Final = frozenset(range(0xCA, 0xD4))
 """The first bytes of msgpack's multi-byte numbers."""
 
-_LENGTH_BYTES: Final = {0xC4: 2, 0xC5: 3, 0xC6: 5, 0xD9: 2, 0xDA: 3, 0xDB: 5} | {
+_HEADER_SIZES: Final = {0xC4: 2, 0xC5: 3, 0xC6: 5, 0xD9: 2, 0xDA: 3, 0xDB: 5} | {
     0xDC: 3,
     0xDD: 5,
     0xDE: 3,
@@ -68,10 +68,10 @@ def split(
 
     `before` is the channel's current layout. `suffix` is appended to the keys of new chunks.
     """
-    if len(data) < 2 or (kind == "msgpack" and data[0] in _NUMBERS):
-        # Numbers and empty values are inlined. Anything that might need erasing is not.
+    if len(data) < 2 or (kind == "msgpack" and data[0] in _NUMBER_TYPE_BYTES):
+        # Numbers and empty values are inlined. Other values go in chunks, which can be erased.
         return Layout(kind, data, ()), []
-    length_bytes = _LENGTH_BYTES.get(data[0], 0) if kind == "msgpack" else 0
+    length_bytes = _HEADER_SIZES.get(data[0], 0) if kind == "msgpack" else 0
     rest, offset = memoryview(data)[length_bytes:], 0
     chunks: list[Chunk] = []
     for chunk in () if before is None else before.chunks:
@@ -105,16 +105,18 @@ def chunk_keys(channel: str, descriptor: list[Any], start: int = 0) -> list[str]
 
 def chunk_prefixes(channel: str) -> set[str]:
     """Return the key prefixes that a channel's chunks can have."""
-    return {f"{channel}/", f"{_shortened(channel)}/"}
+    return {f"{channel}/", f"{_shortened_channel(channel)}/"}
 
 
 def _chunk_key(channel: str, index: int, suffix: str) -> str:
-    """A channel whose name only just fits is shortened in the keys that have a suffix."""
+    """Return a chunk's key, shortening the channel's name if the key would be too long."""
     name = f"/{index:06}{suffix}"
-    return (channel if len(channel) + len(name) <= NAME_BYTES_MAX else _shortened(channel)) + name
+    return (
+        channel if len(channel) + len(name) <= NAME_BYTES_MAX else _shortened_channel(channel)
+    ) + name
 
 
-def _shortened(channel: str) -> str:
+def _shortened_channel(channel: str) -> str:
     graph, _, name = channel.rpartition("/")
     return f"{graph}/{fit_name(name, SUFFIX_BYTES)}"
 

@@ -1,6 +1,7 @@
 """Decodes JSON items, including large ones in the legacy layout.
 
-There, the value is `[name, count]` of the item's parts. See `parts` for the current layout.
+In that layout, a large item's value is `[name, count]`, which identifies its parts. See `parts` for
+the current layout.
 """
 
 import json

@@ -86,8 +86,8 @@ class GraphKeys:
     @property
     def shortened_names(self) -> list[str] | None:
         """The "names" field of a checkpoint's record, if its agent id or key is shortened."""
-        is_whole = self.thread == self.thread_id and not is_shortened(self.segment)
-        return None if is_whole else [self.thread_id, self.ns]
+        is_unshortened = self.thread == self.thread_id and not is_shortened(self.segment)
+        return None if is_unshortened else [self.thread_id, self.ns]
 
     def named(self, names: list[str] | None) -> Self:
         """Return the same graph with the unshortened names from a checkpoint's record.

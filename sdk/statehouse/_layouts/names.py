@@ -1,7 +1,7 @@
 """Fits a framework's names, of any length and in any script, into keys and agent ids.
 
-A name that the server accepts is never changed, so data of earlier releases stays where it is. Any
-other name is truncated, and `%%` and a hash are appended. That is irreversible: an integration that
+A name that the server accepts is never changed, so earlier releases' data keeps its keys. Any other
+name is truncated, and `%%` and a hash are appended. That is irreversible, so an integration that
 lists such names also stores them in a value.
 """
 
@@ -20,35 +20,39 @@ NAMES: Final = f"{RESERVED}names"
 """The key that stores the names which are shortened in its agent's id."""
 
 SUFFIX_BYTES: Final = 34
-"""What `fit_name` appends to a truncated name: `%%` and 128 bits in hexadecimal."""
+"""The length of the suffix that `fit_name` appends: `%%` and 128 bits in hexadecimal."""
 
-_SEGMENT_BYTES: Final = 200
-_SUFFIX: Final = re.compile(r"%%[0-9a-f]{32}\Z")
-_REJECTED: Final = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")
+_SHORTENED_SEGMENT_BYTES: Final = 200
+_HASH_SUFFIX: Final = re.compile(r"%%[0-9a-f]{32}\Z")
+_INVALID_CHARACTERS: Final = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")
 
 
 def fit_name(name: str, bytes_max: int = NAME_BYTES_MAX) -> str:
     """Return the name if it is valid and at most this long, and otherwise a shortened form."""
     data = name.encode(errors="surrogatepass")
-    if len(data) <= bytes_max and not _REJECTED.search(name):
+    if len(data) <= bytes_max and not _INVALID_CHARACTERS.search(name):
         return name
     return f"{fit_prefix(name, bytes_max)}%%{sha256(data).hexdigest()[:32]}"
 
 
 def fit_prefix(prefix: str, bytes_max: int = NAME_BYTES_MAX) -> str:
     """Return a prefix of `fit_name(name)` for each name with this prefix. Others may share it."""
-    data = _REJECTED.sub("_", prefix[:bytes_max]).encode()
+    data = _INVALID_CHARACTERS.sub("_", prefix[:bytes_max]).encode()
     return data[: bytes_max - SUFFIX_BYTES].decode(errors="ignore")
 
 
 def is_shortened(name: str) -> bool:
     """Return whether a name has the suffix that `fit_name` appends."""
-    return _SUFFIX.search(name) is not None
+    return _HASH_SUFFIX.search(name) is not None
 
 
 def fit_segment(quoted: str, bytes_max: int) -> str:
-    """Like `fit_name`, for a quoted key segment. It is shortened enough for the rest of the key."""
-    return quoted if len(quoted) <= bytes_max else fit_name(quoted, min(bytes_max, _SEGMENT_BYTES))
+    """Like `fit_name`, for a quoted key segment. Shortening leaves room for the rest of the key."""
+    return (
+        quoted
+        if len(quoted) <= bytes_max
+        else fit_name(quoted, min(bytes_max, _SHORTENED_SEGMENT_BYTES))
+    )
 
 
 def name_or_segment(segment: str) -> str:

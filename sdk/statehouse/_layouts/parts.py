@@ -20,7 +20,7 @@ PARTS: Final = f"{RESERVED}part/"
 REFERENCE: Final = "$statehouse_parts"
 OWNER: Final = "owner"
 
-_OWNER_BYTES_MAX: Final = 960
+_OWNER_KEY_BYTES_MAX: Final = 960
 
 
 def is_reference(value: Any) -> bool:
@@ -30,12 +30,12 @@ def is_reference(value: Any) -> bool:
 
 def parts_of_key(key: str) -> str:
     """Return the key prefix of the parts of all versions of a key."""
-    return f"{PARTS}{fit_name(key, _OWNER_BYTES_MAX)}%%/"
+    return f"{PARTS}{fit_name(key, _OWNER_KEY_BYTES_MAX)}%%/"
 
 
 def parts_of_prefix(prefix: str) -> str | None:
     """Return the key prefix of the parts of exactly the keys with a prefix, if there is one."""
-    return PARTS + prefix if fit_prefix(prefix, _OWNER_BYTES_MAX) == prefix else None
+    return PARTS + prefix if fit_prefix(prefix, _OWNER_KEY_BYTES_MAX) == prefix else None
 
 
 def parts_of_token(key: str, token: str) -> str:

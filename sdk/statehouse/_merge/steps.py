@@ -59,7 +59,7 @@ def merge_steps(
     for chunk, next_chunk in zip_longest(chunks, chunks[1:]):
         if next_chunk:
             end = _separator(chunk[-1].key, next_chunk[0].key)
-            current_ancestors = _within(ancestors.values(), KeyRange(keys.start, end))
+            current_ancestors = _clip_ancestors(ancestors.values(), KeyRange(keys.start, end))
             obsolete = [name for name in previous_ancestors if name not in current_ancestors]
         else:
             current_ancestors = ancestors
@@ -79,7 +79,7 @@ def merge_steps(
 def _new_ancestors(source: Ancestry, target: Ancestry, keys: KeyRange) -> dict[str, Ancestor]:
     """Return the ancestors that only the source contains, by the name of the label to set."""
     target_id = target.ancestors[0].state.agent_id
-    ancestors = _within(source.ancestors, keys).items()
+    ancestors = _clip_ancestors(source.ancestors, keys).items()
     return {
         name: ancestor
         for name, ancestor in ancestors
@@ -87,7 +87,7 @@ def _new_ancestors(source: Ancestry, target: Ancestry, keys: KeyRange) -> dict[s
     }
 
 
-def _within(ancestors: Iterable[Ancestor], keys: KeyRange) -> dict[str, Ancestor]:
+def _clip_ancestors(ancestors: Iterable[Ancestor], keys: KeyRange) -> dict[str, Ancestor]:
     """Clip the ancestors to a range. If two have the same label, keep the later one."""
     clipped: dict[str, Ancestor] = {}
     for state, ancestor_keys in ancestors:

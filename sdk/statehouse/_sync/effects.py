@@ -121,7 +121,7 @@ class EffectStore:
         if not record.commit_ts:
             return None
         if record.exists and (recorded := Effect.of(record)).state == DONE:
-            # Any other outcome may have been merged in from a fork, hiding this agent's.
+            # Trust only this agent's own success. A record merged from a fork may hide its outcome.
             own_effect = effect.in_agent(self._namespace, self._agent_id)
             if recorded.idempotency_key == own_effect.idempotency_key and not recorded.error:
                 return recorded
@@ -155,7 +155,7 @@ class EffectStore:
                     return recorded
                 best_record = _more_definite(recorded, best_record)
                 if is_attempt:
-                    break  # That attempt had searched everything before it.
+                    break  # That attempt already took all earlier versions into account.
         return best_record
 
     def _previous_generation_end(self, at: int) -> int:
@@ -191,7 +191,9 @@ class EffectStore:
                 callable(on_unknown)
                 and (recovered_result := self._call(on_unknown, context)) is not None
             ):
-                return self._write(_done(effect, recovered_result), read_at), recovered_result
+                return self._write(
+                    _completed_record(effect, recovered_result), read_at
+                ), recovered_result
             if on_unknown is None or recorded.state == LOST:
                 raise _outcome_unknown(recorded)
         intent = self._write(effect, read_at, lease)
@@ -201,7 +203,7 @@ class EffectStore:
         except failures as error:
             self._finish(replace(intent, state=FAILED, error=str(error)))
             raise
-        return self._finish(_done(intent, result)), result
+        return self._finish(_completed_record(intent, result)), result
 
     def _call(self, function: Action, context: EffectContext) -> Any:
         return self._session.outcome_of(context.call(function))
@@ -258,7 +260,7 @@ def _check_arguments(recorded: Effect, effect: Effect) -> None:
         )
 
 
-def _done(effect: Effect, result: Any) -> Effect:
+def _completed_record(effect: Effect, result: Any) -> Effect:
     """Return the record of an effect that happened, even if its result cannot be stored."""
     done = replace(effect, state=DONE, result=result)
     try:

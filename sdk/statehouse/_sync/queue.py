@@ -30,14 +30,14 @@ from statehouse.models.queue import DeadLetter
 
 _LOG: Final = logging.getLogger("statehouse")
 
-_READY: Final = "tasks/"
-_DELAYED: Final = "delayed/"
-_FAILED: Final = "failed/"
+_READY_PREFIX: Final = "tasks/"
+_DELAYED_PREFIX: Final = "delayed/"
+_FAILED_PREFIX: Final = "failed/"
 
 _PAGE_SIZE: Final = 32
 _POLL_INTERVAL_S: Final = 0.25
 _ERROR_CHARACTERS_MAX: Final = 2000
-_DOUBLINGS_MAX: Final = 64
+_BACKOFF_DOUBLINGS_MAX: Final = 64
 """Keeps the backoff of a task with thousands of attempts from overflowing a float."""
 
 
@@ -103,7 +103,7 @@ class Queue(Generic[Value]):
             attempts: How many times a task is handed out before it becomes a dead letter.
             backoff: The longest wait after a task's first error, in seconds or as a timedelta. It
                 doubles with each attempt. The actual wait is random, and at least half of it.
-            backoff_max: The limit of that doubling.
+            backoff_max: The upper limit of the wait, in seconds or as a timedelta.
 
         Raises:
             InvalidRequestError: A duration is invalid, or the type is not supported.
@@ -135,7 +135,7 @@ class Queue(Generic[Value]):
         """
         prefix = _prefix_after(checked_wait_s(delay, "delay"))
         record = {"task": task, "attempts": 0}
-        key = self.client.append(self.agent_id, prefix + _READY, record)
+        key = self.client.append(self.agent_id, prefix + _READY_PREFIX, record)
         return key.removeprefix(prefix)
 
     def claim(self, timeout: float | timedelta = 0.0) -> Task[Value] | None:
@@ -171,11 +171,14 @@ class Queue(Generic[Value]):
             UnavailableError: The cluster did not respond within the client's timeout.
         """
         records = self.client.scan_prefix(
-            self.agent_id, _FAILED + _READY, limit=limit, after=after and _FAILED + after
+            self.agent_id,
+            _FAILED_PREFIX + _READY_PREFIX,
+            limit=limit,
+            after=after and _FAILED_PREFIX + after,
         )
         return [
             DeadLetter(
-                key=record.key.removeprefix(_FAILED),
+                key=record.key.removeprefix(_FAILED_PREFIX),
                 value=record.value["task"],
                 attempts=record.value["attempts"],
                 error=record.value.get("error", ""),
@@ -195,7 +198,7 @@ class Queue(Generic[Value]):
             OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
             TransactionError: The commit failed for another reason. Nothing was written.
         """
-        if not self._move(_FAILED + key, key, "requeue a dead letter", attempts=0):
+        if not self._move(_FAILED_PREFIX + key, key, "requeue a dead letter", attempts=0):
             raise NotFoundError(f"queue {self.agent_id!r} has no dead letter {key!r}")
 
     def _move(self, source: str, target: str, reason: str, *leases: Lease, **changes: Any) -> bool:
@@ -217,7 +220,7 @@ class Queue(Generic[Value]):
 
     def _promote_due_tasks(self) -> None:
         now = _prefix_at(time.time_ns() // 1000)
-        for key in self.client.list_keys(self.agent_id, prefix=_DELAYED, limit=_PAGE_SIZE):
+        for key in self.client.list_keys(self.agent_id, prefix=_DELAYED_PREFIX, limit=_PAGE_SIZE):
             if key > now:
                 break
             self._move(key, key[len(now) :], "a delayed task is due")
@@ -226,10 +229,10 @@ class Queue(Generic[Value]):
         """Store the error, and delay the task or make it a dead letter, unless it is done."""
         # "Equal jitter", from Marc Brooker's "Exponential Backoff and Jitter" (AWS, 2015).
         ceiling_s = min(
-            self._backoff_s * 2 ** min(attempt - 1, _DOUBLINGS_MAX), self._backoff_max_s
+            self._backoff_s * 2 ** min(attempt - 1, _BACKOFF_DOUBLINGS_MAX), self._backoff_max_s
         )
         wait_s = SystemRandom().uniform(ceiling_s / 2, ceiling_s)
-        prefix = _FAILED if attempt >= self._attempts else _prefix_after(wait_s)
+        prefix = _FAILED_PREFIX if attempt >= self._attempts else _prefix_after(wait_s)
         text = "".join(format_exception_only(error)).strip()[:_ERROR_CHARACTERS_MAX]
         text = text.encode(errors="backslashreplace").decode()
         try:
@@ -243,7 +246,7 @@ class Queue(Generic[Value]):
         leased_keys = {lease.name for lease in self.client.list_leases(self.agent_id)}
         after = ""
         while page := self.client.list_keys(
-            self.agent_id, prefix=_READY, limit=_PAGE_SIZE, after=after
+            self.agent_id, prefix=_READY_PREFIX, limit=_PAGE_SIZE, after=after
         ):
             for key in page:
                 if key not in leased_keys and (task := self._try_claim(key)) is not None:
@@ -277,7 +280,7 @@ class Queue(Generic[Value]):
             tx.require(lease)
             if attempts > self._attempts:
                 tx.delete(self.agent_id, key)
-                tx.put(self.agent_id, _FAILED + key, record)
+                tx.put(self.agent_id, _FAILED_PREFIX + key, record)
             else:
                 tx.put(self.agent_id, key, record | {"attempts": attempts})
         if attempts > self._attempts:
@@ -352,4 +355,4 @@ def _prefix_after(delay_s: float) -> str:
 
 
 def _prefix_at(due_us: int) -> str:
-    return f"{_DELAYED}{due_us:016}/"
+    return f"{_DELAYED_PREFIX}{due_us:016}/"

@@ -1,7 +1,7 @@
 """Finds how a message list changed between two checkpoints, reading as little of it as possible.
 
-A list is stored in one of three ways: whole, in chunks; as a pointer into a transcript; or, for a
-`DeltaChannel`, as an occasional snapshot and the writes since.
+A list is stored in one of three ways: as a complete value split into chunks; as a pointer into a
+transcript; or, for a `DeltaChannel`, as periodic snapshots plus the writes after each.
 """
 
 from collections.abc import Sequence
@@ -26,7 +26,7 @@ from statehouse.errors import LostValueError
 from statehouse.models.conversation import Message, Placeholder
 
 _REMOVE_ALL: Final = "__remove_all__"
-_ARRAY_HEADERS: Final = ("9", "dc", "dd")
+_ARRAY_HEADER_PREFIXES: Final = ("9", "dc", "dd")
 """How the header of a msgpack array begins, in hex."""
 
 Edge = tuple[Checkpoint | None, Checkpoint]
@@ -49,17 +49,19 @@ class MessageChannel:
     def __init__(self, reader: GraphReader, name: str) -> None:
         self.name = name
         self._reader = reader
-        self._decoded: dict[bytes, Message] = {}
+        self._decoded_messages: dict[bytes, Message] = {}
         self._known_ids: set[str] = set()
-        """Writing one of these messages again edits it."""
+        """The ids of the messages seen so far. A later write with such an id is an edit."""
 
     async def changes(self, edges: Sequence[Edge]) -> list[Change]:
         """Return the change between each checkpoint and its parent."""
-        changed = [item for edge in edges if self._has_changed(*edge) for item in edge if item]
+        changed_checkpoints = [
+            item for edge in edges if self._has_changed(*edge) for item in edge if item
+        ]
         await self._reader.chunks(
             [
                 (key, checkpoint.commit_ts)
-                for checkpoint in changed
+                for checkpoint in changed_checkpoints
                 if self.name in checkpoint.descriptors
                 for key in self._reader.chunk_keys(
                     checkpoint, self.name, max(self._chunk_count(checkpoint) - 3, 0)
@@ -88,9 +90,9 @@ class MessageChannel:
         return parent is None or version is None or version != parent.versions.get(self.name)
 
     async def _change(self, parent: Checkpoint | None, child: Checkpoint) -> Change:
-        if placeholder := child.loss or await self._trimmed(child):
+        if placeholder := child.loss or await self._trimmed_placeholder(child):
             return Change([], [unreadable(placeholder, child.id)], is_reset=True)
-        if parent is not None and (parent.loss or await self._trimmed(parent)):
+        if parent is not None and (parent.loss or await self._trimmed_placeholder(parent)):
             return Change([], await self._all_messages(child), is_reset=True)
         change = None
         if parent is not None:
@@ -102,7 +104,7 @@ class MessageChannel:
                 change = await self._transcript_change(parent, child)
         return change or Change(await self._all_messages(parent), await self._all_messages(child))
 
-    async def _trimmed(self, checkpoint: Checkpoint) -> Placeholder | None:
+    async def _trimmed_placeholder(self, checkpoint: Checkpoint) -> Placeholder | None:
         """Return a placeholder if retention removed the end of a checkpoint's list."""
         if self.name not in checkpoint.descriptors:
             return None
@@ -120,7 +122,7 @@ class MessageChannel:
         (value,) = await self._reader.values([(checkpoint, self.name)])
         if isinstance(value, Placeholder):
             return [unreadable(value, f"{checkpoint.versions.get(self.name, checkpoint.id)}")]
-        if pointer := _pointer(value):
+        if pointer := _transcript_pointer(value):
             return await self._transcript(*pointer, after=0, at=checkpoint.commit_ts)
         items = value if isinstance(value, list) else written_items(value)
         return [message_of(item) for item in items]
@@ -129,7 +131,7 @@ class MessageChannel:
 
     def _is_array(self, checkpoint: Checkpoint) -> bool:
         kind, header, _ = checkpoint.descriptors.get(self.name, ("", "", ()))
-        return bool(kind == "msgpack" and header.startswith(_ARRAY_HEADERS))
+        return bool(kind == "msgpack" and header.startswith(_ARRAY_HEADER_PREFIXES))
 
     def _chunk_count(self, checkpoint: Checkpoint) -> int:
         return chunk_count(checkpoint.descriptors[self.name])
@@ -144,7 +146,7 @@ class MessageChannel:
         while True:
             start = max(end - width, 0)
             old, new = await self._chunks(parent, start), await self._chunks(child, start)
-            shared = [
+            shared_chunk_ends = [
                 index + 1
                 for index, (before, after) in enumerate(zip(old, new, strict=False))
                 if not isinstance(before, Placeholder)
@@ -152,9 +154,11 @@ class MessageChannel:
                 and (before.key, before.commit_ts) == (after.key, after.commit_ts)
                 and len(before.value) != CHUNK_BYTES_MAX
             ]
-            if shared or not start:
-                skipped = max(shared, default=0)
-                return Change(self._items(old[skipped:], parent), self._items(new[skipped:], child))
+            if shared_chunk_ends or not start:
+                shared_count = max(shared_chunk_ends, default=0)
+                return Change(
+                    self._items(old[shared_count:], parent), self._items(new[shared_count:], child)
+                )
             width *= 8
 
     async def _chunks(self, checkpoint: Checkpoint, start: int) -> list[Any]:
@@ -168,9 +172,9 @@ class MessageChannel:
         messages = []
         try:
             for item in split_items(b"".join(chunk.value for chunk in readable)):
-                if item not in self._decoded:
-                    self._decoded[item] = message_of(loads("msgpack", item))
-                messages.append(self._decoded[item])
+                if item not in self._decoded_messages:
+                    self._decoded_messages[item] = message_of(loads("msgpack", item))
+                messages.append(self._decoded_messages[item])
         except IndexError:
             placeholder = placeholder or Placeholder.of("malformed")
         return messages + ([unreadable(placeholder, checkpoint.id)] if placeholder else [])
@@ -183,7 +187,7 @@ class MessageChannel:
         if WHOLE_CHECKPOINT in child.descriptors:
             return None
         values = await self._reader.values([(parent, self.name), (child, self.name)])
-        old, new = map(_pointer, values)
+        old, new = map(_transcript_pointer, values)
         if not (old and new and old[0] == new[0] and old[1] <= new[1]):
             return None
         return Change([], await self._transcript(*new, after=old[1], at=child.commit_ts))
@@ -262,7 +266,7 @@ def _apply_writes(by_id: dict[Any, Message], tasks: Sequence[Task], channel: str
                 by_id.pop(message.id, None)
 
 
-def _pointer(value: Any) -> tuple[str, int] | None:
+def _transcript_pointer(value: Any) -> tuple[str, int] | None:
     match as_dict(value).get(TRANSCRIPT):
         case [str(name), int(head)]:
             return name, head

@@ -27,12 +27,12 @@ from statehouse.models.conversation import Placeholder
 from statehouse.models.state import StateResult
 
 _CHUNKS_MAX: Final = 50_000
-"""Per checkpoint. A record that claims more is malformed."""
+"""The most chunks per checkpoint. A record that declares more is malformed."""
 
 _ANCESTOR_BATCH_SIZE: Final = 200
 
 
-class _Record(msgspec.Struct):
+class _CheckpointRecord(msgspec.Struct):
     """The fields of a checkpoint's record that decoding relies on."""
 
     values: dict[str, tuple[str, str, list[tuple[str, int]]]]
@@ -110,7 +110,7 @@ class GraphReader:
             self.source.prefix(self.keys.checkpoints, limit=count, reverse=True),
             self.source.key(self.keys.newest),
         )
-        self._remember(rows)
+        self._cache_checkpoints(rows)
         latest = (await self.checkpoints([(self._id_of(rows[0].key), 0)]))[0] if rows else None
         if isinstance(newest.value, str) and (latest is None or newest.value > latest.id):
             (erased,) = await self.checkpoints([(newest.value, self.source.commit_ts)])
@@ -129,9 +129,9 @@ class GraphReader:
         queries = [self.source.key(self.keys.checkpoint(name), at) for name, at in missing]
         for (name, _), row in zip(missing, await self.source.get(queries), strict=True):
             self._checkpoints[name] = _checkpoint_of(name, row)
-        return await self._expanded([self._checkpoints[name] for name, _ in references])
+        return await self._expand_imported([self._checkpoints[name] for name, _ in references])
 
-    async def _expanded(self, checkpoints: list[Checkpoint]) -> list[Checkpoint]:
+    async def _expand_imported(self, checkpoints: list[Checkpoint]) -> list[Checkpoint]:
         """Fill in the fields of imported checkpoints that are stored as one value."""
         for checkpoint in checkpoints:
             if WHOLE_CHECKPOINT in checkpoint.descriptors and checkpoint.whole is None:
@@ -168,12 +168,12 @@ class GraphReader:
                 (rows,) = await self.source.scan(
                     [self.source.prefix(self.keys.checkpoints, **page)]
                 )
-                self._remember([] if isinstance(rows, Placeholder) else rows)
+                self._cache_checkpoints([] if isinstance(rows, Placeholder) else rows)
             (head,) = await self.checkpoints([(head.parent_id, self.source.commit_ts)])
             chain[head.id] = head
         return list(reversed(chain.values()))
 
-    def _remember(self, rows: Rows) -> None:
+    def _cache_checkpoints(self, rows: Rows) -> None:
         for row in rows:
             checkpoint_id = self._id_of(row.key)
             self._checkpoints[checkpoint_id] = _checkpoint_of(checkpoint_id, row)
@@ -274,7 +274,7 @@ def _checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkp
     if not row.exists:
         return Checkpoint(checkpoint_id, loss=Placeholder.of("trimmed", "deleted checkpoints"))
     try:
-        record = msgspec.convert(row.value, _Record)
+        record = msgspec.convert(row.value, _CheckpointRecord)
         _check_descriptors(record)
         return Checkpoint(
             id=checkpoint_id,
@@ -290,7 +290,7 @@ def _checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkp
         return Checkpoint(checkpoint_id, row.commit_ts, loss=Placeholder.of("malformed"))
 
 
-def _check_descriptors(record: _Record) -> None:
+def _check_descriptors(record: _CheckpointRecord) -> None:
     counts: list[int] = []
     for _, header, groups in record.values.values():
         bytes.fromhex(header)

@@ -38,11 +38,12 @@ _NUMPY_ARRAY: Final = 6
 _DELTA_SNAPSHOT: Final = 7
 _TRANSCRIPT_REF: Final = 8
 
-# From the msgpack specification, by first byte: the size of values that have a fixed size, and for
-# strings, binaries and extensions the size of the length field and of the type field.
+# Tables from the msgpack specification, keyed by a value's first byte.
+# The total size of each fixed-size value:
 _FIXED_SIZES: Final = dict(
     zip(range(0xCA, 0xD9), (5, 9, 2, 3, 5, 9, 2, 3, 5, 9, 3, 4, 6, 10, 18), strict=True)
 )
+# For strings, binaries and extensions, the sizes of the length field and of the type field:
 _LENGTH_FIELDS: Final = {
     first + index: (2**index, type_size)
     for first, type_size in ((0xC4, 0), (0xC7, 1), (0xD9, 0))
@@ -79,7 +80,7 @@ def _parse(kind: str, data: bytes) -> Any:
 
 
 class _Nested:
-    """A serialized value inside another, which is parsed only if it is not nested too deeply."""
+    """A serialized value inside another. It is parsed lazily, so that the depth limit applies."""
 
     def __init__(self, value: Serialized) -> None:
         self.value = value

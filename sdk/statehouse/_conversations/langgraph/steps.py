@@ -23,11 +23,11 @@ from statehouse.models.conversation import (
     Step,
 )
 
-_START: Final = "__start__"
-_NULL_TASK: Final = "00000000-0000-0000-0000-000000000000"
+_START_NODE: Final = "__start__"
+_NULL_TASK_ID: Final = "00000000-0000-0000-0000-000000000000"
 _SEND_PATH: Final = re.compile(r"~__pregel_push, (\d{10})")
-_CALL_PATH: Final = "~__pregel_push, ~"
-_SOURCE_NAMES: Final = {"input": INPUT, "update": "update_state", "fork": "fork"}
+_CALL_PATH_PREFIX: Final = "~__pregel_push, ~"
+_STEP_NAMES_BY_SOURCE: Final = {"input": INPUT, "update": "update_state", "fork": "fork"}
 
 
 def is_state(channel: str, checkpoint: Checkpoint) -> bool:
@@ -200,13 +200,13 @@ class StepBuilder:
             return Step(child.id, child.commit_ts, path=self._path)
         nodes = [] if transition.tasks else _nodes_run(parent, child)
         # With LangGraph's `durability="exit"`, a run stores only one checkpoint.
-        is_whole_run = parent is None or _START in nodes
-        name = ", ".join(node for node in nodes if node != _START) or (INPUT if nodes else "")
-        starts_run = is_whole_run or source in _SOURCE_NAMES
+        is_whole_run = parent is None or _START_NODE in nodes
+        name = ", ".join(node for node in nodes if node != _START_NODE) or (INPUT if nodes else "")
+        starts_run = is_whole_run or source in _STEP_NAMES_BY_SOURCE
         return Step(
             id=child.id,
             commit_ts=child.commit_ts,
-            name=_SOURCE_NAMES.get(source, name),
+            name=_STEP_NAMES_BY_SOURCE.get(source, name),
             started_at=parent.created_at if parent and not starts_run else child.created_at,
             ended_at=child.created_at,
             updates=transition.updates,
@@ -221,17 +221,17 @@ class StepBuilder:
     ) -> list[Step]:
         """Apply a change, and give each message to the step that wrote it.
 
-        The first step gets the messages that may be older, if the parent's are unreadable. The last
-        one gets those that no task wrote.
+        If the parent's messages are unreadable, messages that may predate this transition go to the
+        first step. Any other message that no task wrote goes to the last step.
         """
         old, new = transition.change.old, transition.change.new
         if transition.change.is_reset:
             self._tail = []
         self._tail = [None] * (len(old) - len(self._tail)) + self._tail
         start = len(self._tail) - len(old)
-        lookup: dict[str, deque[tuple[Message, Message | None]]] = defaultdict(deque)
+        old_by_fingerprint: dict[str, deque[tuple[Message, Message | None]]] = defaultdict(deque)
         for message, attributed in zip(old, self._tail[start:], strict=True):
-            lookup[_fingerprint(message)].append((message, attributed))
+            old_by_fingerprint[_fingerprint(message)].append((message, attributed))
         del self._tail[start:]
         authors = _Authors(transition.tasks, self._channel)
         is_parent_unreadable = transition.change.is_reset or any(map(_is_unreadable, old))
@@ -239,7 +239,9 @@ class StepBuilder:
         added, removed = defaultdict(list), defaultdict(list)
         for message in new:
             # A message that was written without an id gets one in a DeltaChannel's next snapshot.
-            matches = lookup.get(_fingerprint(message)) or lookup.get(_fingerprint(message, ""))
+            matches = old_by_fingerprint.get(_fingerprint(message)) or old_by_fingerprint.get(
+                _fingerprint(message, "")
+            )
             if matches:
                 self._tail.append(matches.popleft()[1])
                 continue
@@ -247,7 +249,9 @@ class StepBuilder:
             step_id = authors.of(message) or (steps[0].id if is_earlier else writer)
             added[step_id].append(replace(message, commit_ts=child.commit_ts, step_id=step_id))
             self._tail.append(added[step_id][-1])
-        for message, attributed in (match for matches in lookup.values() for match in matches):
+        for message, attributed in (
+            match for matches in old_by_fingerprint.values() for match in matches
+        ):
             if not (_is_unreadable(message) or any(map(_is_unreadable, new[-1:]))):
                 removed[authors.of(message) or writer].append(attributed or message)
         return [
@@ -305,8 +309,8 @@ class StepBuilder:
         """Return how to continue from a checkpoint.
 
         With LangGraph's `durability="async"`, the results of the next nodes can be committed before
-        the checkpoint, so a fork has them. LangGraph reuses them unless the call names the
-        checkpoint.
+        the checkpoint, so a fork inherits them. LangGraph reuses those results unless the call
+        passes the checkpoint's id.
         """
         _, sends, _ = checkpoint.descriptors.get(SENDS, ("", "", ()))
         has_work = self._path or next_nodes(checkpoint) or sends not in ("", "90")
@@ -314,8 +318,8 @@ class StepBuilder:
             argument = "Command(resume=...)"
         else:
             argument = "None" if has_work or status == "failed" else "new_input"
-        names_checkpoint = reruns and has_work and not self._path
-        option = f', "checkpoint_id": {json.dumps(checkpoint.id)}' if names_checkpoint else ""
+        passes_checkpoint_id = reruns and has_work and not self._path
+        option = f', "checkpoint_id": {json.dumps(checkpoint.id)}' if passes_checkpoint_id else ""
         code = f'graph.invoke({argument}, {{"configurable": {{"thread_id": ', option + "}})"
         return ResumePoint(commit_ts, checkpoint.id, code_parts=code)
 
@@ -346,7 +350,9 @@ def next_nodes(checkpoint: Checkpoint) -> list[str]:
     names = [
         name.removeprefix(BRANCH) for name in checkpoint.descriptors if name.startswith(BRANCH)
     ]
-    return [INPUT] if checkpoint.source == "input" and _START in checkpoint.descriptors else names
+    return (
+        [INPUT] if checkpoint.source == "input" and _START_NODE in checkpoint.descriptors else names
+    )
 
 
 def _is_unreadable(message: Message) -> bool:
@@ -372,15 +378,15 @@ def _name_of(task: Task, transition: Transition) -> str:
     name = node_of_path(task.path)
     if (match := _SEND_PATH.match(task.path)) and int(match[1]) < len(transition.sends):
         name = as_text(as_dict(transition.sends[int(match[1])]).get("node"))
-    elif task.path.startswith(_CALL_PATH):
+    elif task.path.startswith(_CALL_PATH_PREFIX):
         name = "task"
-    elif task.id == _NULL_TASK:
+    elif task.id == _NULL_TASK_ID:
         name = INPUT
     elif not task.path and transition.child is not None:
         # Earlier releases of LangGraph did not store paths.
         nodes = _nodes_run(transition.parent, transition.child)
         name = nodes[0] if len(nodes) == 1 else ""
-    return INPUT if name == _START else name
+    return INPUT if name == _START_NODE else name
 
 
 def _nodes_run(parent: Checkpoint | None, child: Checkpoint) -> list[str]:

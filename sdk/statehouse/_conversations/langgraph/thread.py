@@ -20,10 +20,10 @@ from statehouse._layouts.langgraph import CHECKPOINTS, NEWEST, THREAD_KEYS, WRIT
 from statehouse._layouts.names import is_shortened, name_or_segment
 from statehouse.models.conversation import Conversation, Framework, Message, Placeholder, Step
 
-_MESSAGES: Final = "messages"
+_MESSAGES_CHANNEL: Final = "messages"
 _PREFETCH_CHECKPOINTS: Final = 200
 _PREFETCH_SUBGRAPH_CHECKPOINTS: Final = 10
-_NESTING_MAX: Final = 16
+_SUBGRAPH_DEPTH_MAX: Final = 16
 
 _Subgraphs = dict[tuple[str, str], list[str]]
 """The paths of subgraphs, by their parent's path and the task or node that runs them."""
@@ -83,7 +83,7 @@ class _ThreadReader:
     async def read(
         self, path: str, limit: int | None, before: str | None, since: int = 0
     ) -> Conversation:
-        """Read the page that ends at the checkpoint `before`, without commits up to `since`."""
+        """Read the page that ends at the checkpoint `before`, with only commits after `since`."""
         source, reader = self._source, GraphReader(self._source, path)
         conversation = Conversation("langgraph", source.agent_id, path, source.commit_ts)
         count = None if limit is None else limit + 1
@@ -124,7 +124,7 @@ class _ThreadReader:
         self, step: Step, siblings: list[Step], start: int, limit: int | None
     ) -> Step:
         """Add the subgraphs of a step, each with the part that ran during this attempt."""
-        if not self._subgraphs or step.path.count("|") >= _NESTING_MAX:
+        if not self._subgraphs or step.path.count("|") >= _SUBGRAPH_DEPTH_MAX:
             return step
         task_id = step.id.partition("@")[0]
         stateful_paths = self._subgraphs.get((step.path, step.name), [])
@@ -147,7 +147,7 @@ class _ThreadReader:
         return replace(step, subgraphs=tuple(subgraphs))
 
     async def _running_subgraphs(self, step: Step, siblings: list[Step]) -> list[str]:
-        """Return the subgraphs of a task without a result, whose id is stored nowhere else."""
+        """Return the subgraphs of a running task. Its id is stored only in their paths."""
         pending_steps = [
             other for other in siblings if (other.name, other.status) == (step.name, "pending")
         ]
@@ -181,7 +181,7 @@ def _subgraphs_of(paths: list[str]) -> _Subgraphs:
 
 
 async def _path_of(source: Source, segment: str) -> str:
-    """Return the checkpoint namespace of a key segment. A shortened one is in its records."""
+    """Return the checkpoint namespace of a key segment. If it is shortened, read the full name."""
     if is_shortened(segment):
         checkpoints = GraphKeys(source.agent_id, segment).checkpoints
         (rows,) = await source.read(source.prefix(checkpoints, limit=1, reverse=True))
@@ -209,7 +209,7 @@ def _page(chain: list[Checkpoint], limit: int | None, since: int) -> tuple[list[
 async def _state(reader: GraphReader, checkpoint: Checkpoint) -> tuple[str, dict[str, Any]]:
     """Return the name of the message channel, and the values of the other channels."""
     channels = dict.fromkeys([*checkpoint.versions, *checkpoint.descriptors])
-    names = [name for name in channels if name != _MESSAGES and is_state(name, checkpoint)]
+    names = [name for name in channels if name != _MESSAGES_CHANNEL and is_state(name, checkpoint)]
     values = await reader.values([(checkpoint, name) for name in names])
     state = {
         name: value
@@ -218,9 +218,11 @@ async def _state(reader: GraphReader, checkpoint: Checkpoint) -> tuple[str, dict
     }
     placeholder = Placeholder.of("unsupported", "rebuilt by the application's reducer")
     state |= dict.fromkeys(checkpoint.deltas.intersection(names), placeholder)
-    if _MESSAGES in channels:
-        return _MESSAGES, state
-    name = next((name for name, value in state.items() if is_message_list(value)), _MESSAGES)
+    if _MESSAGES_CHANNEL in channels:
+        return _MESSAGES_CHANNEL, state
+    name = next(
+        (name for name, value in state.items() if is_message_list(value)), _MESSAGES_CHANNEL
+    )
     state.pop(name, None)
     return name, state
 
@@ -264,7 +266,7 @@ async def _steps_by_commit(
         ]
     )
     candidates = [item for item in (*by_commit.values(), *task_checkpoints) if not item.loss]
-    channel_name = (await _state(reader, candidates[-1]))[0] if candidates else _MESSAGES
+    channel_name = (await _state(reader, candidates[-1]))[0] if candidates else _MESSAGES_CHANNEL
     edges = [(parents.get(child.parent_id or ""), child) for child in by_commit.values()]
     channel = MessageChannel(reader, channel_name)
     transitions = await read_transitions(reader, channel, edges)
@@ -276,11 +278,11 @@ async def _steps_by_commit(
         ]
         for at, transition in zip(by_commit, transitions, strict=True)
     }
-    applied = {step.commit_ts: [step] for group in steps.values() for step in group}
+    steps_by_task_commit = {step.commit_ts: [step] for group in steps.values() for step in group}
     for at, checkpoint in zip(writes, task_checkpoints, strict=True):
         if at in by_commit:
             continue  # The results were committed with the checkpoint that applied them.
-        steps[at] = applied.get(at, [])
+        steps[at] = steps_by_task_commit.get(at, [])
         if not steps[at]:
             pending = await read_pending(reader, channel, checkpoint)
             # Writes outside any node, as by `update_state`, are shown with the next checkpoint.
