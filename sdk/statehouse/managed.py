@@ -45,7 +45,7 @@ class ManagedKeys:
 PENDING_WRITES: Final = "langgraph/write/"
 CHECKPOINTS: Final = "langgraph/checkpoint/"
 
-_WHOLE_AGENT: Final[frozenset[Operation]] = frozenset({"rollback", "load"})
+_WHOLE_AGENT_OPERATIONS: Final[frozenset[Operation]] = frozenset({"rollback", "load"})
 _LARGE_VALUE_ALTERNATIVE: Final = (
     "fork the agent at that point, or write the value again through the integration"
 )
@@ -67,42 +67,42 @@ MANAGED_KEYS: Final = (
         owner="an OpenAI Agents SDK session",
         agents=r"openai-agents/.*",
         keys=r"(item|part)/.*",
-        allowed=_WHOLE_AGENT,
+        allowed=_WHOLE_AGENT_OPERATIONS,
         alternative="fork or roll back the whole agent, or use the session's pop_item/add_items",
     ),
     ManagedKeys(
         owner="a Google ADK session",
         agents=r"google-adk/[^/]*/[^/]*/[^/]*",
         keys=r"session|(digest|event|part|state|stored)/.*",
-        allowed=_WHOLE_AGENT,
+        allowed=_WHOLE_AGENT_OPERATIONS,
         alternative="fork or roll back the whole agent, or append an event with a state_delta",
     ),
     ManagedKeys(
         owner="a Claude Agent SDK session",
         agents=r"claude/[^/]*/[^/]*",
         keys=r"summary|(entry|part|subpath|uuid)/.*",
-        allowed=_WHOLE_AGENT,
+        allowed=_WHOLE_AGENT_OPERATIONS,
         alternative="fork or roll back the whole agent, or use the SDK's fork_session",
     ),
     # Its agent may have any name. A save that adds messages writes keys under `line/`.
     ManagedKeys(
         owner="a Pydantic AI conversation",
         keys=rf"line/{_UUID}/\d{{12}}|entry/{_UUID}|part/[0-9a-f]{{64}}/\d{{5}}",
-        allowed=_WHOLE_AGENT,
+        allowed=_WHOLE_AGENT_OPERATIONS,
         alternative="fork or roll back the whole agent, or use the store's branch and fork",
     ),
     # The chunks (parts) of a large value are committed separately from its key.
     ManagedKeys(
         owner="a large value",
         keys=r"\.statehouse/part/.*",
-        allowed=_WHOLE_AGENT,
+        allowed=_WHOLE_AGENT_OPERATIONS,
         alternative=_LARGE_VALUE_ALTERNATIVE,
     ),
     # The names of all entries are derived from this secret.
     ManagedKeys(
         owner="a LangChain cache or store",
         keys=r"\.statehouse/secret",
-        allowed=_WHOLE_AGENT,
+        allowed=_WHOLE_AGENT_OPERATIONS,
         alternative="fork or roll back the whole agent, or copy values with mget and mset",
     ),
     # An erasure job erases what is older than its own commit, so a copy would erase newer values.
@@ -121,7 +121,7 @@ MANAGED_KEYS: Final = (
             "select your own keys with prefix=, roll back the whole agent, or continue from a call"
             " with the recorder's fork()"
         ),
-        allowed=_WHOLE_AGENT,
+        allowed=_WHOLE_AGENT_OPERATIONS,
     ),
 )
 
@@ -154,7 +154,7 @@ def check_no_references(operation: Operation, agent_id: str, values: Mapping[str
         ManagedKeyError: One of the values, given by key, is such a reference.
     """
     for key, value in values.items():
-        if operation not in _WHOLE_AGENT and is_reference(value):
+        if operation not in _WHOLE_AGENT_OPERATIONS and is_reference(value):
             raise ManagedKeyError(
                 f"key {key!r} of agent {agent_id!r} refers to the parts of a large value, which"
                 f" this {operation} would not copy; nothing was written. Instead:"
@@ -169,13 +169,15 @@ def check_erasable(agent_id: str, key_or_prefix: str) -> None:
         ManagedKeyError: It selects integration data whose loss a reader could not detect.
     """
     for layout in MANAGED_KEYS:
-        part = layout.erased_with_owner
-        if not part or not _is_agent_of(layout, agent_id):
+        protected_prefix = layout.erased_with_owner
+        if not protected_prefix or not _is_agent_of(layout, agent_id):
             continue
-        # A prefix that extends into the last segment of `part` would erase only that part.
-        parent_prefix = part.rstrip("/").rpartition("/")[0] + "/"
-        is_narrow = part.startswith(key_or_prefix) and len(key_or_prefix) > len(parent_prefix)
-        if is_narrow or key_or_prefix.startswith(part):
+        # A prefix that is longer than the parent prefix would erase only the protected keys.
+        parent_prefix = protected_prefix.rstrip("/").rpartition("/")[0] + "/"
+        is_narrow_prefix = protected_prefix.startswith(key_or_prefix) and len(key_or_prefix) > len(
+            parent_prefix
+        )
+        if is_narrow_prefix or key_or_prefix.startswith(protected_prefix):
             raise ManagedKeyError(
                 f"{key_or_prefix!r} of agent {agent_id!r} is part of {layout.owner}, which would"
                 " read a different state without it; nothing was erased. Instead: erase the whole"

@@ -51,7 +51,7 @@ def _reject_constant(name: str) -> None:
     raise ValueError(f"{name} is not JSON")
 
 
-_RAW: Final = (bytes, bytearray, memoryview)
+_BYTES_TYPES: Final = (bytes, bytearray, memoryview)
 
 # Built once, because that takes longer than decoding a short value.
 _DECODER = json.JSONDecoder(parse_constant=_reject_constant)
@@ -100,8 +100,8 @@ def encode(value: Any) -> Encoded:
         InvalidValueError: The value cannot be stored exactly.
         TooLargeError: The encoding exceeds VALUE_BYTES_MAX.
     """
-    if isinstance(value, _RAW):
-        return _bounded(Encoded(bytes(value), False))
+    if isinstance(value, _BYTES_TYPES):
+        return _check_size(Encoded(bytes(value), False))
     is_plain = _is_plain(value, _PLAIN_LEVELS)
     if not is_plain and isinstance(value, embedding.Embedded):
         return _encode_embedded(value)
@@ -124,7 +124,7 @@ def encode(value: Any) -> Encoded:
     except ValueError as error:
         # The interpreter's limit on integer digits is below INTEGER_DIGITS_MAX.
         raise InvalidValueError(f"$: cannot be encoded as JSON: {error}") from None
-    return _bounded(Encoded(data, True))
+    return _check_size(Encoded(data, True))
 
 
 def _encode_embedded(embedded: embedding.Embedded) -> Encoded:
@@ -169,7 +169,7 @@ def as_stored(value: Any) -> StateValue:
     return decode(*encode(value))
 
 
-def _bounded(encoded: Encoded) -> Encoded:
+def _check_size(encoded: Encoded) -> Encoded:
     size = len(encoded.data)
     if size > VALUE_BYTES_MAX:
         description, advice = f"the value is {size} bytes", "split it, or store a reference"
@@ -179,6 +179,7 @@ def _bounded(encoded: Encoded) -> Encoded:
 
 _SIMPLE_TYPES: Final = frozenset((str, bool, type(None)))
 _PLAIN_LEVELS: Final = 16
+"""The deepest nesting that `_is_plain` checks. Deeper values use the standard encoder."""
 _PLAIN_INTEGER_MAX: Final = 2**64
 
 
@@ -264,7 +265,7 @@ def _check(root: _Node) -> dict[int, Any]:
                 raise _invalid(node, f"{part!r} is not JSON; store None or a string instead")
         elif isinstance(part, dict | list | tuple):
             _check_container(node)
-        elif isinstance(part, _RAW):
+        elif isinstance(part, _BYTES_TYPES):
             problem = "bytes can only be the entire value, not part of JSON; encode them as base64"
             raise _invalid(node, problem)
         elif isinstance(part, set | frozenset):

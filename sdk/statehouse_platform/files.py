@@ -11,6 +11,7 @@ from typing import IO, Any, Final
 from statehouse_platform import IS_POSIX
 
 _system: Final[Any] = import_module("fcntl" if IS_POSIX else "msvcrt")
+"""The operating system's module for file locks and control calls."""
 
 _NOT_SUPPORTED: Final = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY)
 

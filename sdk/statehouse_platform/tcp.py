@@ -4,11 +4,11 @@ import socket
 import struct
 from typing import Any, Final
 
-_options: Final[Any] = socket
+_untyped_socket: Final[Any] = socket
 
-_LINUX_INFO: Final = struct.Struct("=120xQQ")
+_LINUX_TCP_INFO: Final = struct.Struct("=120xQQ")
 """The fields tcpi_bytes_acked and tcpi_bytes_received of Linux's tcp_info."""
-_MACOS_INFO: Final = struct.Struct("=64xQ16xQ")
+_MACOS_TCP_INFO: Final = struct.Struct("=64xQ16xQ")
 """The fields tcpi_txbytes and tcpi_rxbytes of macOS's tcp_connection_info."""
 _TCP_RXT_CONNDROPTIME: Final = 0x80
 """From macOS's netinet/tcp.h. Python does not export it."""
@@ -16,9 +16,13 @@ _TCP_RXT_CONNDROPTIME: Final = 0x80
 
 def enable_keepalive(connection: socket.socket, idle_s: int, interval_s: int, count: int) -> None:
     """Probe a connection after `idle_s` of silence, and drop it after `count` lost probes."""
-    idle = _options.TCP_KEEPIDLE if hasattr(socket, "TCP_KEEPIDLE") else _options.TCP_KEEPALIVE
+    idle_option = (
+        _untyped_socket.TCP_KEEPIDLE
+        if hasattr(socket, "TCP_KEEPIDLE")
+        else _untyped_socket.TCP_KEEPALIVE
+    )
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    connection.setsockopt(socket.IPPROTO_TCP, idle, idle_s)
+    connection.setsockopt(socket.IPPROTO_TCP, idle_option, idle_s)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval_s)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, count)
 
@@ -33,7 +37,7 @@ def limit_retransmission(connection: socket.socket, timeout_s: float) -> None:
 
 def transferred_bytes(connection: socket.socket) -> tuple[int, int] | None:
     """Return the bytes sent and received, or None if the system does not report them."""
-    for option, layout in (("TCP_CONNECTION_INFO", _MACOS_INFO), ("TCP_INFO", _LINUX_INFO)):
+    for option, layout in (("TCP_CONNECTION_INFO", _MACOS_TCP_INFO), ("TCP_INFO", _LINUX_TCP_INFO)):
         if hasattr(socket, option):
             info = connection.getsockopt(socket.IPPROTO_TCP, getattr(socket, option), layout.size)
             return layout.unpack(info) if len(info) == layout.size else None

@@ -16,14 +16,14 @@ def _varint(number: int) -> bytes:
 
 
 # Lengths and versions are usually small, and a timestamp's high bits stay the same for minutes.
-_SMALL = tuple([_varint(number) for number in range(2048)])
+_SMALL_VARINTS = tuple([_varint(number) for number in range(2048)])
 _cached_varint = lru_cache(maxsize=64)(_varint)
 
 
 def varint(number: int) -> bytes:
     """Encode an integer from 0 to 2**64 - 1."""
     if number < 2048:
-        return _SMALL[number]
+        return _SMALL_VARINTS[number]
     if number < 1 << 14:
         return bytes((number & 0x7F | 0x80, number >> 7))
     if number < 1 << 21:

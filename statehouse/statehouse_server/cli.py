@@ -137,11 +137,11 @@ def certificates(settings: config.NodeConfig) -> NodeCertificates | None:
     address = addresses.parse(settings.advertise or settings.listen, port_zero=True)
     hosts = [] if address.is_wildcard() else [address.host]
     try:
-        names = IdentityPatterns(settings.cert_name_patterns)
+        patterns = IdentityPatterns(settings.cert_name_patterns)
     except ValueError as error:
         raise config.ConfigError(f"cert_name_patterns: {error}") from None
     directory = Path(settings.certs_dir)
-    return NodeCertificates(directory, settings.name, hosts, _log.info, _log.warning, names)
+    return NodeCertificates(directory, settings.name, hosts, _log.info, _log.warning, patterns)
 
 
 _after_epoch_option = click.option(
@@ -186,11 +186,11 @@ def recover(
     """
     process.prepare()
     try:
-        survivor = _examine(source, without_log)
+        survivor = _inspect_survivor(source, without_log)
         if flags.get("name") is None and file is None:
             flags["name"] = survivor.identity.name
         settings = load(file, flags).config
-        _check_lost(survivor, settings)
+        _check_cluster_is_lost(survivor, settings)
         if new_cluster:
             _check_removed(survivor, allow_removed)
             _make_cluster(source, settings, without_log, after_epoch)
@@ -204,7 +204,7 @@ def recover(
         raise click.ClickException(str(error)) from None
 
 
-def _examine(source: Path, without_log: bool) -> force_new_cluster.Survivor:
+def _inspect_survivor(source: Path, without_log: bool) -> force_new_cluster.Survivor:
     """Print a summary of a member's data directory."""
     survivor = force_new_cluster.examine(source, without_log=without_log)
     identity, names = survivor.identity, ", ".join(member.name for member in survivor.members)
@@ -214,7 +214,9 @@ def _examine(source: Path, without_log: bool) -> force_new_cluster.Survivor:
     return survivor
 
 
-def _check_lost(survivor: force_new_cluster.Survivor, settings: config.NodeConfig) -> None:
+def _check_cluster_is_lost(
+    survivor: force_new_cluster.Survivor, settings: config.NodeConfig
+) -> None:
     """Raise RecoveryError if the old cluster may still be running."""
     if warning := force_new_cluster.check_lost(survivor, certificates(settings)):
         click.echo(warning)

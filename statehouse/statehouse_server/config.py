@@ -21,7 +21,7 @@ from statehouse_cluster.settings import HEARTBEATS_PER_ELECTION_MIN
 from statehouse_server.core import limits
 from statehouse_server.logs import FORMATS, LEVELS
 
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_NODE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _SECONDS_MIN, _SECONDS_MAX = 0.1, 86_400.0
 _DEFAULT_DATA_DIR = Path("data")
 # Ignoring a former name could start the node without TLS, or with weaker checks than intended.
@@ -39,7 +39,7 @@ class ConfigError(Exception):
 
 
 def _name(text: str) -> str:
-    if not _NAME.fullmatch(text):
+    if not _NODE_NAME.fullmatch(text):
         raise ValueError(
             f"{text!r} is not a node name; use up to 63 letters, digits, dots, dashes, underscores"
         )
@@ -411,8 +411,8 @@ def _read(file: Path) -> dict[str, Any]:
 def _convert(setting: dataclasses.Field[Any], raw: object) -> object:
     if setting.name == "peers" and isinstance(raw, Mapping):
         return _peer_table(raw.items())
-    is_scalar = isinstance(setting.default, int | float)
-    if not is_scalar and not isinstance(raw, str | Path):
+    is_number = isinstance(setting.default, int | float)
+    if not is_number and not isinstance(raw, str | Path):
         raise ValueError(f"{raw!r} is not a string")
     # As text, so that `true` is not accepted as a number, nor 0.5 as an integer.
     return setting.metadata["type"](str(raw).strip())
@@ -461,8 +461,8 @@ def _check_exposure(effective: EffectiveConfig) -> None:
             f"insecure ({effective.sources['insecure']}) and certs_dir are mutually exclusive"
         )
     is_safe = config.certs_dir or config.insecure or config.generates_certificates
-    listening = {"listen": config.listen, "peer_listen": config.peer_address}
-    for name, address in {**listening, "http_listen": config.http_listen}.items():
+    listen_addresses = {"listen": config.listen, "peer_listen": config.peer_address}
+    for name, address in {**listen_addresses, "http_listen": config.http_listen}.items():
         if address and not is_safe and not addresses.is_local(address):
             fallback = "peer_advertise" if config.peer_advertise else "peers"
             source = effective.sources[name if getattr(config, name) else fallback]

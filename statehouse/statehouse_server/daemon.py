@@ -60,7 +60,7 @@ _CALLS_GRACE_S = 2.0
 _BIND_S = 30.0
 """How long to wait for a port, which another process's outgoing connection may hold."""
 _BIND_PAUSE_S = 0.5
-_PARENT_CHECK_S = 0.5
+_PARENT_CHECK_INTERVAL_S = 0.5
 _BANNER_WIDTH = 62
 
 _COMMAND_LINE = click.core.ParameterSource.COMMANDLINE
@@ -89,7 +89,7 @@ _TRANSIENT_ERRNOS = frozenset(
         errno.ENFILE,
     }
 )
-_NO_SPACE = os.strerror(errno.ENOSPC)
+_NO_SPACE_MESSAGE = os.strerror(errno.ENOSPC)
 
 
 @click.group(
@@ -160,7 +160,7 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
         cluster,
         files.store,
         consensus=Consensus,
-        on_fatal=_fault,
+        on_fatal=_exit_on_fatal_error,
     )
     await server.start(
         node,
@@ -193,7 +193,7 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
         files.close()
     except StoreFailedError as error:
         # The journal has every acknowledged commit, but this is not a clean shutdown.
-        _fault(error)
+        _exit_on_fatal_error(error)
     _log.info("Stopped")
 
 
@@ -216,8 +216,8 @@ def banner(config: NodeConfig, bound_address: str, version: str, git_sha: str) -
         f"peers    {config.peer_address or 'none'}",
         f"data     {storage}",
     ]
-    rule = "+" + "-" * _BANNER_WIDTH + "+"
-    return "\n".join([rule, *(_boxed(line) for line in lines), rule]) + "\n"
+    border = "+" + "-" * _BANNER_WIDTH + "+"
+    return "\n".join([border, *(_boxed(line) for line in lines), border]) + "\n"
 
 
 def _membership(config: NodeConfig) -> str:
@@ -306,7 +306,7 @@ def _stop_signal(parent: int | None) -> asyncio.Future[str]:
     def check_parent() -> None:
         # PR_SET_PDEATHSIG would fire when the thread that started the node exits, so poll.
         if os.getppid() == parent:
-            loop.call_later(_PARENT_CHECK_S, check_parent)
+            loop.call_later(_PARENT_CHECK_INTERVAL_S, check_parent)
         else:
             handle("none, the parent process exited")
 
@@ -338,7 +338,7 @@ def _cluster_settings(
     )
 
 
-def _fault(error: BaseException) -> NoReturn:
+def _exit_on_fatal_error(error: BaseException) -> NoReturn:
     """Exit immediately, so that data that cannot be trusted is never served."""
     if isinstance(error, _STARTUP_ERRORS):
         _print_error(str(error))
@@ -365,7 +365,7 @@ def exit_code_of(error: BaseException) -> int:
             unavailable
             or not_valid_now
             or isinstance(cause, DirectoryInUseError)
-            or _NO_SPACE in str(cause)
+            or _NO_SPACE_MESSAGE in str(cause)
         ):
             return EXIT_TRY_LATER
         cause = cause.__cause__

@@ -65,7 +65,7 @@ def printable(text: str) -> str:
     """Escape line breaks, control characters and bidi marks, so that `text` is one line."""
     if text.isprintable():
         return text
-    return "".join([c if c.isprintable() else ascii(c)[1:-1] for c in text])
+    return "".join([char if char.isprintable() else ascii(char)[1:-1] for char in text])
 
 
 class TextFormatter(logging.Formatter):

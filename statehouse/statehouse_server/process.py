@@ -13,9 +13,9 @@ from statehouse_platform.process import raise_descriptor_limit
 _UMASK = 0o077
 """Only the node's user can access the files it creates."""
 _CONNECTIONS_MAX = 65_536
-_FILES_RESERVED = 1024
-_OPEN_FILES = 65_536
-_SWITCH_S = 0.001
+_RESERVED_DESCRIPTORS = 1024
+_DESCRIPTOR_LIMIT = 65_536
+_GIL_SWITCH_INTERVAL_S = 0.001
 """The GIL switch interval. The Raft thread needs the GIL after each message and fsync, so with
 Python's default of 5 ms a busy event loop delays every commit."""
 _GC_THRESHOLDS = 4000, 0, 250
@@ -48,8 +48,8 @@ def prepare() -> None:
     """Call once, before the node opens files or connections."""
     os.umask(_UMASK)
     # Each client uses a descriptor, and the usual limit would leave none for the database.
-    raise_descriptor_limit(_OPEN_FILES)
-    sys.setswitchinterval(_SWITCH_S)
+    raise_descriptor_limit(_DESCRIPTOR_LIMIT)
+    sys.setswitchinterval(_GIL_SWITCH_INTERVAL_S)
     _make_garbage_collection_rare()
     # gRPC logs every failed connection, so unauthenticated clients could fill the disk.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
@@ -73,7 +73,7 @@ def connections_max() -> int:
     files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if files_max == resource.RLIM_INFINITY:
         return _CONNECTIONS_MAX
-    return min(_CONNECTIONS_MAX, max(files_max // 2, files_max - _FILES_RESERVED))
+    return min(_CONNECTIONS_MAX, max(files_max // 2, files_max - _RESERVED_DESCRIPTORS))
 
 
 def memory_bytes() -> int:

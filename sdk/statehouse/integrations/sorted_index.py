@@ -33,9 +33,9 @@ CACHED_ENTRIES_MAX: Final = 200_000
 
 _INDEX_OVERHEAD_ENTRIES: Final = 50
 _SMALL_SCAN_ROWS: Final = 64
-"""One scan of fewer rows costs less than the four calls that update an index."""
+"""A smaller index is rebuilt: one scan costs less than the four calls of an update."""
 _EVENTS_MIN: Final = 1000
-"""This many events are replayed even for a small index."""
+"""An index is rebuilt if the events to replay exceed its size by more than this."""
 _CHANGED_KEYS_MAX: Final = 20_000
 _AGENTS_PER_READ: Final = 100
 _ROWS_PER_READ_MAX: Final = 1000
@@ -97,7 +97,7 @@ class SortedIndex:
     Attributes:
         head: That commit.
         ordered: The entries in ascending order.
-        by_agent: The same entries.
+        by_agent: The same entries, by agent id.
         scan_cost: The number of queries and rows that it took to build the index.
     """
 
@@ -143,7 +143,7 @@ class Indexes:
         cached = self._indexes.get(source)
         try:
             head = await client.head()
-            index = cached and await _updated(client, source, cached, head)
+            index = cached and await _update_index(client, source, cached, head)
             is_cacheable = index is not None or await _may_replay(client, source)
             index = index or await _build(client, source, head)
         except Exception:
@@ -228,7 +228,7 @@ def _add(source: Source, entries: Entries, entry: Entry) -> tuple[Entry | None, 
     return old, entry
 
 
-async def _updated(
+async def _update_index(
     client: AsyncStatehouse, source: Source, index: SortedIndex, head: Head
 ) -> SortedIndex | None:
     """Return the index at `head`, or None if it has to be built again."""
@@ -240,7 +240,7 @@ async def _updated(
     try:
         if (await client.head(index.head.commit_ts)).chain_hash != index.head.chain_hash:
             return None
-        changes = await _changes(client, source, index, head)
+        changes = await _read_changes(client, source, index, head)
     except (PermissionDeniedError, TrimmedError):
         return None
     if changes is None:
@@ -250,7 +250,7 @@ async def _updated(
     return await _apply(client, source, index, changes, head)
 
 
-async def _changes(
+async def _read_changes(
     client: AsyncStatehouse, source: Source, index: SortedIndex, head: Head
 ) -> _Changes | None:
     """Return what changed after the index's commit, or None if a scan is needed or cheaper."""

@@ -212,7 +212,7 @@ class ResumePoint(_Part):
         Args:
             name: The new thread, session or store.
         """
-        name = self._accepted(name)
+        name = self._valid_name(name)
         return self.agent_prefix + (quote(name, safe="") if self.escapes_name else name)
 
     def code(self, name: str) -> str:
@@ -221,9 +221,9 @@ class ResumePoint(_Part):
         Args:
             name: The new thread, session or store.
         """
-        return json.dumps(self._accepted(name), ensure_ascii=False).join(self.code_parts)
+        return json.dumps(self._valid_name(name), ensure_ascii=False).join(self.code_parts)
 
-    def _accepted(self, name: str) -> str:
+    def _valid_name(self, name: str) -> str:
         if not self.requires_uuid:
             return name
         try:
@@ -406,17 +406,17 @@ class Conversation(_Part):
         Args:
             other: The second conversation.
         """
-        shared = 0
+        common_count = 0
         for first, second in zip(self.messages, other.messages, strict=False):
             # Two placeholders may stand for different messages.
             is_unknown = isinstance(first.text, Placeholder) and first.commit_ts != second.commit_ts
             if is_unknown or replace(first, id=second.id) != second:
                 break
-            shared += 1
+            common_count += 1
         state = json_diff(dict(self.state), dict(other.state))
         messages = self.messages
         return ConversationDiff(
-            messages[:shared], messages[shared:], other.messages[shared:], state
+            messages[:common_count], messages[common_count:], other.messages[common_count:], state
         )
 
     def __str__(self) -> str:
@@ -440,16 +440,18 @@ class DecodedCommit(_Part):
 
 
 def _run_of(steps: list[Step], *, has_earlier: bool) -> ConversationRun:
-    # Parallel steps share their start, and any of them can be the one that stopped the run.
-    last = {step.status for step in steps if step.started_at == steps[-1].started_at}
-    stops: tuple[Status, ...] = ("failed", "interrupted", "pending")
+    # Parallel steps have the same start time, and any of them may have stopped the run.
+    last_statuses = {step.status for step in steps if step.started_at == steps[-1].started_at}
+    unfinished_statuses: tuple[Status, ...] = ("failed", "interrupted", "pending")
     usage: dict[str, TokenUsage] = {}
     for message in _responses(steps):
         if message.usage is not None:
             usage[message.model] = usage.get(message.model, TokenUsage()) + message.usage
     return ConversationRun(
         id=steps[0].run_id or steps[0].id,
-        status=next((status for status in stops if status in last), "completed"),
+        status=next(
+            (status for status in unfinished_statuses if status in last_statuses), "completed"
+        ),
         steps=tuple(steps),
         started_at=steps[0].started_at,
         ended_at=max((step.ended_at for step in steps if step.ended_at), default=None),
@@ -460,15 +462,15 @@ def _run_of(steps: list[Step], *, has_earlier: bool) -> ConversationRun:
 
 def _responses(steps: Iterable[Step]) -> tuple[Message, ...]:
     # A subgraph's messages also appear in its parent.
-    unique = {message.id or id(message): message for message in _generated(steps)}
+    unique = {message.id or id(message): message for message in _generated_messages(steps)}
     return tuple(message for message in unique.values() if message.usage is not None)
 
 
-def _generated(steps: Iterable[Step]) -> Iterator[Message]:
+def _generated_messages(steps: Iterable[Step]) -> Iterator[Message]:
     """Yield the messages that these steps created, as opposed to received or edited."""
     for step in steps:
         for subgraph in step.subgraphs:
-            yield from _generated(subgraph.steps)
+            yield from _generated_messages(subgraph.steps)
         edited = {message.id for message in step.removed if message.id}
         if step.name not in (INPUT, EARLIER):
             yield from (message for message in step.messages if message.id not in edited)

@@ -506,10 +506,10 @@ def format_event_pretty(event: ReplayEvent) -> Iterator[str]:
 
     Names are never truncated.
     """
-    cause = format_metadata(event.metadata)
+    metadata_fields = format_metadata(event.metadata)
     if event.reads:
         keys = [one_line(f"{read.agent_id}/{read.key}") for read in event.reads]
-        cause.append(f"read {', '.join(keys)}")
+        metadata_fields.append(f"read {', '.join(keys)}")
     for operation in event.operations:
         fields = _header(event, operation)
         if operation.system_change is not None:
@@ -521,12 +521,12 @@ def format_event_pretty(event: ReplayEvent) -> Iterator[str]:
             if operation.before is not None and operation.before.exists:
                 fields.append(f"was {format_value_summary(operation.before.value)}")
             fields += [f"by={operation.action}"] if operation.action else []
-        yield "  ".join([*fields, *cause])
+        yield "  ".join([*fields, *metadata_fields])
 
 
 def format_event_verbose(event: ReplayEvent) -> Iterator[str]:
     """Yield one string per operation: a header line, then the full value, indented."""
-    cause = format_metadata(event.metadata)
+    metadata_fields = format_metadata(event.metadata)
     for index, operation in enumerate(event.operations):
         fields = _header(event, operation)
         if operation.system_change is not None:
@@ -535,7 +535,12 @@ def format_event_verbose(event: ReplayEvent) -> Iterator[str]:
             kind = "DELETE" if operation.deleted else "WRITE"
             fields += [kind, f"key={one_line(operation.key)}"]
         fields += [f"by={operation.action}"] if operation.action else []
-        fields += [f"v={operation.version}", f"txn={event.txn_id}", f"event={index}", *cause]
+        fields += [
+            f"v={operation.version}",
+            f"txn={event.txn_id}",
+            f"event={index}",
+            *metadata_fields,
+        ]
         line = "  ".join(fields)
         is_absent = operation.deleted or operation.erased or operation.trimmed
         has_value = operation.system_change is None and not is_absent

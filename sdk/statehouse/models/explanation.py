@@ -158,8 +158,8 @@ def _lines(explanation: Explanation, descriptions: Mapping[int, Sequence[str]]) 
         else:
             expanded.add(commit.commit_ts)
             description = descriptions.get(commit.commit_ts)
-            listed = commit if description is None else replace(commit, operations=())
-            yield line + _commit_line(listed, explanation)
+            shown_commit = commit if description is None else replace(commit, operations=())
+            yield line + _commit_line(shown_commit, explanation)
             branches = _branches(commit, branch.child_indent)
             indent = branch.child_indent + ("│  " if branches else "   ")
             yield from (indent + text for text in description or ())
@@ -173,15 +173,16 @@ def _branches(commit: ExplainedCommit, child_indent: str) -> list[_Branch]:
         ("caused by ", cause) for cause in commit.metadata.caused_by
     ]
     edges += [(one_line(f"scanned {scan} at {scan.commit_ts}"), None) for scan in commit.ranges]
-    # Reads recorded by `observe` come first, or the earlier steps of a conversation bury them.
+    # List the reads recorded by `observe` first. The other edges lead to all earlier steps of the
+    # conversation, whose long subtrees would make these reads hard to find.
     edges += _read_edges([read for read in commit.reads if read.observed])
     edges += [("caused by ", cause) for cause in commit.linked]
     edges += _read_edges([read for read in commit.reads if not read.observed])
-    last = len(edges) - 1
+    last_index = len(edges) - 1
     return [
         _Branch(
-            child_indent + ("└─ " if index == last else "├─ "),
-            child_indent + ("   " if index == last else "│  "),
+            child_indent + ("└─ " if index == last_index else "├─ "),
+            child_indent + ("   " if index == last_index else "│  "),
             label,
             commit_ts,
         )

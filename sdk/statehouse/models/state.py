@@ -51,8 +51,8 @@ def value_to_dict(value: StateValue) -> dict[str, Any]:
     """Return `{"value": ...}`, with extra fields for bytes and previews, which JSON lacks."""
     if isinstance(value, Preview):
         start = value_to_dict(value.start)
-        renamed = {name.replace("value", "preview"): part for name, part in start.items()}
-        return {"value": None, **renamed, "size_bytes": value.size_bytes}
+        preview_fields = {name.replace("value", "preview"): part for name, part in start.items()}
+        return {"value": None, **preview_fields, "size_bytes": value.size_bytes}
     if isinstance(value, bytes):
         return {"value": None, "value_base64": base64.b64encode(value).decode("ascii")}
     return {"value": value}

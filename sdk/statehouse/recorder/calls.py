@@ -39,9 +39,11 @@ class CallRequest:
         """The request as `ignore=` paths address it, with the body's fields at the top level."""
         fields = {name: value for name, value in self.request.items() if name not in ANNOTATIONS}
         body = fields.pop("body", None)
-        inner = body if isinstance(body, dict) else {"body": body} if body is not None else {}
+        body_fields = body if isinstance(body, dict) else {"body": body} if body is not None else {}
         fields = {"call": self.kind, "name": self.name, **fields}
-        return fields | {f"body.{name}" if name in fields else name: inner[name] for name in inner}
+        return fields | {
+            f"body.{name}" if name in fields else name: body_fields[name] for name in body_fields
+        }
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}".strip()

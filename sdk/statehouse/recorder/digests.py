@@ -11,7 +11,7 @@ from typing import Any, Final
 PLACEHOLDER: Final = re.compile(r"<redacted:[a-z]{14}>")
 """Letters only, so that a `redact=` function does not mistake it for a number."""
 
-_LETTERS: Final = 14
+_PLACEHOLDER_LETTERS: Final = 14
 _SCRYPT_COST: Final = 2**13
 """Costs 8 MiB and about 20 ms per distinct secret in a run, and per guess by an attacker."""
 
@@ -42,6 +42,6 @@ class Digests:
         key = self.of_bytes(json.dumps(secret, sort_keys=True).encode())
         if key not in self._placeholders:
             digest = scrypt(key.encode(), salt=self._salt, n=_SCRYPT_COST, r=8, p=1)
-            letters = "".join(ascii_lowercase[byte % 26] for byte in digest[:_LETTERS])
+            letters = "".join(ascii_lowercase[byte % 26] for byte in digest[:_PLACEHOLDER_LETTERS])
             self._placeholders[key] = f"<redacted:{letters}>"
         return self._placeholders[key]

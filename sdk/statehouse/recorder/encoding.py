@@ -51,7 +51,7 @@ class Encoder:
         self.opaque: dict[str, str] = {}
         self.placeholders: set[str] = set()
         self.has_secret = False
-        self._unserialized: list[Any] = []
+        self._unserialized_fields: list[Any] = []
 
     def encode(self, value: Any, path: str) -> Any:
         """Return the value as JSON. Never raises: recording must not break the application."""
@@ -61,7 +61,7 @@ class Encoder:
         except Exception:  # A reference cycle, or the value's own code raised.
             return self._opaque(value, path)
         self.types |= inner.types
-        self._include(inner)
+        self._merge_from(inner)
         return encoded
 
     def encode_argument(self, value: Any, path: str) -> Any:
@@ -70,26 +70,26 @@ class Encoder:
         One digest covers the whole argument, because each takes tens of milliseconds.
         """
         encoded = self.encode(value, path)
-        if self._unserialized:
+        if self._unserialized_fields:
             hide = self._digests.placeholder
-            digest = hide(without_credentials(self._unserialized, hide))
+            digest = hide(without_credentials(self._unserialized_fields, hide))
             self.types[path] = f"{type(value).__qualname__} {digest}"
-            self._unserialized = []
+            self._unserialized_fields = []
         return encoded
 
-    def _include(self, inner: Encoder) -> None:
+    def _merge_from(self, inner: Encoder) -> None:
         self.opaque |= inner.opaque
         self.placeholders |= inner.placeholders
         self.has_secret |= inner.has_secret
-        self._unserialized += inner._unserialized
+        self._unserialized_fields += inner._unserialized_fields
 
     def _encode(self, value: Any, path: str) -> Any:
         if type(value) not in _JSON_TYPES:
             self.types[path] = type(value).__qualname__
         if isinstance(value, Enum):
-            label = self.types[path]
+            type_name = self.types[path]
             encoded = self._encode(value.value, path)
-            self.types[path] = label
+            self.types[path] = type_name
             return encoded
         if isinstance(value, float) and not math.isfinite(value):
             self.types[path] = "float"
@@ -107,24 +107,26 @@ class Encoder:
         return self._object(value, path)
 
     def _object(self, value: Any, path: str) -> Any:
-        kind = type(value)
-        if hooks := converter.hooks_for(kind):
+        value_type = type(value)
+        if hooks := converter.hooks_for(value_type):
             encoded = self._encode(hooks.encode(value), path)
-            self.types[path] = kind.__qualname__
+            self.types[path] = value_type.__qualname__
             return encoded
         if isinstance(value, _MSGSPEC_SCALARS):
             try:
                 return msgspec.to_builtins(value)
             except TypeError:  # A subclass, such as the Timestamp of pandas.
                 return value.isoformat() if isinstance(value, date | time) else str(value)
-        if isinstance(value, _TEXT_SCALARS) or kind.__module__.startswith(_PYDANTIC_URL_MODULES):
+        if isinstance(value, _TEXT_SCALARS) or value_type.__module__.startswith(
+            _PYDANTIC_URL_MODULES
+        ):
             return str(value)
-        if hasattr(kind, "get_secret_value"):
+        if hasattr(value_type, "get_secret_value"):
             self.has_secret = True
             return self._digests.placeholder(self._encode(value.get_secret_value(), path))
-        if hasattr(kind, "model_dump"):
+        if hasattr(value_type, "model_dump"):
             return self._model(value, path)
-        if (names := _field_names(kind)) is not None:
+        if (names := _field_names(value_type)) is not None:
             return self._mapping({name: getattr(value, name) for name in names}, path)
         return self._opaque(value, path)
 
@@ -133,12 +135,14 @@ class Encoder:
         for key, item in mapping.items():
             name = key
             if type(key) is not str:
-                keys = Encoder(self._digests)
-                encoded = keys.encode(key, "")
+                key_encoder = Encoder(self._digests)
+                encoded = key_encoder.encode(key, "")
                 name = str(encoded) if isinstance(encoded, str) else dumps(encoded)
                 key_path = f"{_field_path(path, name)}.(key)"
-                self.types[key_path] = " ".join(keys.types.values()) or type(key).__qualname__
-                if keys.opaque:
+                self.types[key_path] = (
+                    " ".join(key_encoder.types.values()) or type(key).__qualname__
+                )
+                if key_encoder.opaque:
                     self._opaque(key, key_path)
             fields[name] = self._encode(item, _field_path(path, name))
         return fields if len(fields) == len(mapping) else self._opaque(mapping, path)
@@ -150,11 +154,11 @@ class Encoder:
         private = getattr(model, "__pydantic_private__", None) or {}
         inner = Encoder(self._digests)
         fields = inner._encode({**vars(model), **extra, **private}, path)
-        self._include(inner)
+        self._merge_from(inner)
         if fields == dumped:
             self.types |= inner.types
         else:
-            self._unserialized.append([path, fields, sorted(inner.types.items())])
+            self._unserialized_fields.append([path, fields, sorted(inner.types.items())])
         return dumped
 
     def _opaque(self, value: Any, path: str) -> str:
@@ -162,14 +166,14 @@ class Encoder:
         return f"<{type(value).__qualname__}>"
 
 
-def _field_names(kind: type[Any]) -> list[str] | None:
+def _field_names(value_type: type[Any]) -> list[str] | None:
     """The fields of a dataclass, an attrs class or a msgspec struct."""
-    if hasattr(kind, "__attrs_attrs__"):
-        return [field.name for field in kind.__attrs_attrs__]
-    if issubclass(kind, msgspec.Struct):
-        return list(kind.__struct_fields__)
-    if dataclasses.is_dataclass(kind):
-        return [field.name for field in dataclasses.fields(kind)]
+    if hasattr(value_type, "__attrs_attrs__"):
+        return [field.name for field in value_type.__attrs_attrs__]
+    if issubclass(value_type, msgspec.Struct):
+        return list(value_type.__struct_fields__)
+    if dataclasses.is_dataclass(value_type):
+        return [field.name for field in dataclasses.fields(value_type)]
     return None
 
 

@@ -17,7 +17,7 @@ from statehouse.recorder import providers
 from statehouse.recorder.calls import MODEL, TOOL, CallRequest
 from statehouse.recorder.redaction import HIDDEN, without_credentials, without_keys
 
-_OMITTED: Final = re.compile(rf'{HIDDEN}|"<[\w.<>]+>"|"\*{{10}}"')
+_OMITTED_VALUE: Final = re.compile(rf'{HIDDEN}|"<[\w.<>]+>"|"\*{{10}}"')
 
 
 def tool_request(name: str, arguments: Mapping[str, Any]) -> CallRequest:
@@ -43,7 +43,7 @@ def model_request(request: Any, content: bytes) -> CallRequest:
 
 def is_complete(call_request: CallRequest) -> bool:
     """Whether the request holds all of its values."""
-    return not _OMITTED.search(json.dumps(call_request.request))
+    return not _OMITTED_VALUE.search(json.dumps(call_request.request))
 
 
 def _without_credentials(body: Any) -> Any:
@@ -73,6 +73,6 @@ def _plain(value: Any) -> Any:
         return {name: _plain(getattr(value, name)) for name in names}
     if callable(dump := getattr(value, "model_dump", None)) and not isinstance(value, type):
         return _plain(dump(mode="json"))
-    if callable(text := getattr(value, "isoformat", None)):
-        return text()
+    if callable(isoformat := getattr(value, "isoformat", None)):
+        return isoformat()
     return f"<{type(value).__qualname__}>"

@@ -38,10 +38,10 @@ SEED_BITS: Final = 52
 """Small enough for every JSON parser to read the seed exactly."""
 
 
-CONTEXTS: Final = {
+CONTEXT_CLASS_NAMES: Final = {
     *("Context", "RunContext", "RunContextWrapper", "Runtime", "ToolContext", "ToolRuntime")
 }
-FRAMEWORKS: Final = {"agents", "google", "langchain", "langgraph", "pydantic_ai"}
+FRAMEWORK_PACKAGES: Final = {"agents", "google", "langchain", "langgraph", "pydantic_ai"}
 
 
 class RecordedError(StatehouseError):
@@ -271,7 +271,7 @@ class _Tool:
         """Return the recorded result, or raise the recorded exception."""
         response = call.response or {}
         if "error" in response:
-            raise _error(response["error"])
+            raise _rebuild_error(response["error"])
         if self.load is None and response.get("typed"):
             subject = f"the recorded result of {self.name}"
             return converter.from_json(response["result"], self.result_type, subject)
@@ -290,10 +290,15 @@ def _bind_arguments(function: Callable[..., Any], args: Any, kwargs: Any) -> dic
 def _is_context(value: Any) -> bool:
     """Return whether the value is a framework's context object, which differs on every call."""
     if isinstance(value, dict):  # LangChain's RunnableConfig
-        names = value.get("configurable")
-        return isinstance(names, dict) and any(str(name).startswith("__pregel") for name in names)
-    kind = type(value)
-    return kind.__name__ in CONTEXTS and kind.__module__.partition(".")[0] in FRAMEWORKS
+        configurable = value.get("configurable")
+        return isinstance(configurable, dict) and any(
+            str(name).startswith("__pregel") for name in configurable
+        )
+    value_type = type(value)
+    return (
+        value_type.__name__ in CONTEXT_CLASS_NAMES
+        and value_type.__module__.partition(".")[0] in FRAMEWORK_PACKAGES
+    )
 
 
 def _is_equal(stored: Any, result: Any) -> bool:
@@ -304,20 +309,23 @@ def _is_equal(stored: Any, result: Any) -> bool:
 
 
 def _record_failure(pending: PendingCall, error: BaseException) -> Future[None] | None:
-    kind = type(error)
+    error_type = type(error)
     encode = partial(Encoder(pending.recorder.digests).encode, path="")
     args = [without_keys(arg) if isinstance(arg, str) else encode(arg) for arg in error.args]
-    info = {"type": f"{kind.__module__}.{kind.__qualname__}", "text": without_keys(str(error))}
+    info = {
+        "type": f"{error_type.__module__}.{error_type.__qualname__}",
+        "text": without_keys(str(error)),
+    }
     return pending.end({"error": info | {"args": args}}, described(error))
 
 
-def _error(info: dict[str, Any]) -> Exception:
+def _rebuild_error(info: dict[str, Any]) -> Exception:
     """Rebuild a recorded exception. Only classes that are already imported are instantiated."""
     module, _, name = info["type"].rpartition(".")
-    kind = getattr(sys.modules.get(module), name, None)
-    if isinstance(kind, type) and issubclass(kind, Exception):
+    error_type = getattr(sys.modules.get(module), name, None)
+    if isinstance(error_type, type) and issubclass(error_type, Exception):
         # Skip __init__, whose parameters may differ from the exception's args.
-        error: Exception = kind.__new__(kind, *info["args"])
+        error: Exception = error_type.__new__(error_type, *info["args"])
         error.args = tuple(info["args"])
         return error
     return RecordedError(f"{info['type']}: {info['text']}", info["type"])

@@ -25,9 +25,9 @@ from statehouse.recorder.sessions import current
 
 Client = TypeVar("Client")
 
-RETRIES: Final = "x-stainless-retry-count"
+RETRY_COUNT_HEADER: Final = "x-stainless-retry-count"
 """The header in which OpenAI's and Anthropic's SDKs send the number of earlier attempts."""
-REQUEST_IDS: Final = ("x-request-id", "request-id")
+REQUEST_ID_HEADERS: Final = ("x-request-id", "request-id")
 
 
 def wrap(client: Client) -> Client:
@@ -46,13 +46,13 @@ def wrap(client: Client) -> Client:
     """
     original: Any = client
     if hasattr(original, "build_request"):
-        recorded: Client = _recorded_http(original)
-        return recorded
+        recording_client: Client = _recording_http_client(original)
+        return recording_client
     if hasattr(original, "_api_client"):
         _record_google(original._api_client)
         return client
     if hasattr(original, "_client") and hasattr(original, "copy"):
-        copied: Client = original.copy(http_client=_recorded_http(original._client))
+        copied: Client = original.copy(http_client=_recording_http_client(original._client))
         return copied
     raise InvalidRequestError(
         f"{type(client).__name__} is not an OpenAI, Anthropic, Google or httpx client: decorate "
@@ -64,14 +64,14 @@ def _record_google(api: Any) -> None:
     """Patch Google's client in place, because it cannot be copied with another HTTP client."""
     if not hasattr(api, "_httpx_client"):
         raise InvalidRequestError("google-genai is too old to be recorded: install 1.10 or later")
-    api._httpx_client = _recorded_http(api._httpx_client)
-    api._async_httpx_client = _recorded_http(api._async_httpx_client)
+    api._httpx_client = _recording_http_client(api._httpx_client)
+    api._async_httpx_client = _recording_http_client(api._async_httpx_client)
     if hasattr(api._http_options, "httpx_async_client"):
         # Without an explicit client, it would use aiohttp if that is installed.
         api._http_options.httpx_async_client = api._async_httpx_client
 
 
-def _recorded_http(inner: Any) -> Any:
+def _recording_http_client(inner: Any) -> Any:
     """Return a recording HTTP client of the same library, which sends through `inner`."""
     if inner is None or isinstance(
         getattr(inner, "_transport", None), _Transport | _AsyncTransport
@@ -188,11 +188,11 @@ class _ResponseBuffer:
             "status": response.status_code,
             "content_type": headers.get("content-type", ""),
         }
-        if request_id := next(filter(None, map(headers.get, REQUEST_IDS)), None):
+        if request_id := next(filter(None, map(headers.get, REQUEST_ID_HEADERS)), None):
             self._response["request_id"] = request_id
-        if upload := uploads.stored_headers(headers, self.recorder.digests.placeholder):
-            self._response["headers"] = upload
-        if uploads.must_repeat_on_resume(request, upload):
+        if upload_headers := uploads.stored_headers(headers, self.recorder.digests.placeholder):
+            self._response["headers"] = upload_headers
+        if uploads.must_repeat_on_resume(request, upload_headers):
             self._pending_call.note(incomplete=True)
         self._pending_call.note(status=response.status_code, host=request.url.host)
 
@@ -226,8 +226,8 @@ class _ResponseBuffer:
         if not (error_text or is_abandoned) and providers.is_cut_short(response):
             error_text = "the stream ended before its last event"
         if error is not None:
-            kind = f"{type(error).__module__}.{type(error).__name__}"
-            response["error"] = {"type": kind, "text": without_keys(str(error))}
+            error_type = f"{type(error).__module__}.{type(error).__name__}"
+            response["error"] = {"type": error_type, "text": without_keys(str(error))}
             error_text = described(error)
         return self._pending_call.end(response, error_text)
 
@@ -319,7 +319,7 @@ def _begin_call(recorder: Recorder, request: Any, content: bytes) -> Call | Pend
 
 
 def _retry_count(request: Any) -> int:
-    count = request.headers.get(RETRIES, "")
+    count = request.headers.get(RETRY_COUNT_HEADER, "")
     return int(count) if count.isdecimal() else 0
 
 
@@ -346,9 +346,11 @@ def _substitute_model(library: Any, request: Any, content: bytes, models: Mappin
 
 def _decoded_response(library: Any, response: Any, stream: Any) -> Any:
     """Return the response with its content decoded, as it is recorded."""
-    dropped = ("content-encoding", "content-length", "transfer-encoding")
+    encoding_headers = ("content-encoding", "content-length", "transfer-encoding")
     headers = [
-        (name, value) for name, value in response.headers.multi_items() if name not in dropped
+        (name, value)
+        for name, value in response.headers.multi_items()
+        if name not in encoding_headers
     ]
     return library.Response(
         response.status_code, headers=headers, stream=stream, extensions=response.extensions
@@ -383,10 +385,10 @@ def _replayed_response(library: Any, request: Any, call: Call, recorder: Recorde
         content = base64.b64decode(response["base64"])
     error = None
     if "error" in response:
-        kind = getattr(library, response["error"]["type"].rpartition(".")[2], None)
-        if not (isinstance(kind, type) and issubclass(kind, library.RequestError)):
-            kind = library.ConnectError
-        error = kind(response["error"]["text"], request=request)
+        error_type = getattr(library, response["error"]["type"].rpartition(".")[2], None)
+        if not (isinstance(error_type, type) and issubclass(error_type, library.RequestError)):
+            error_type = library.ConnectError
+        error = error_type(response["error"]["text"], request=request)
     if call.info.get("left"):
         error = library.ReadError("the recorded run stopped reading here", request=request)
     if "status" not in response:
@@ -395,7 +397,7 @@ def _replayed_response(library: Any, request: Any, call: Call, recorder: Recorde
     headers = {"content-type": response["content_type"], "x-should-retry": "false"}
     headers |= response.get("headers", {})
     if "request_id" in response:
-        headers |= dict.fromkeys(REQUEST_IDS, response["request_id"])
+        headers |= dict.fromkeys(REQUEST_ID_HEADERS, response["request_id"])
     if error is None:
         return library.Response(response["status"], headers=headers, content=content)
     stream = _stream_type(_BrokenStream, library.ByteStream)(content, error, call, recorder)

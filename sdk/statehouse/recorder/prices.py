@@ -61,9 +61,9 @@ def cost_of(prices: Prices, model: str, tokens: Mapping[str, int] | None) -> flo
     price = prices.get(model)
     if price is None or tokens is None:
         return None
-    cached = sum(tokens.get(name, 0) for name in TOKEN_TYPES[2:])
+    cache_tokens = sum(tokens.get(name, 0) for name in TOKEN_TYPES[2:])
     counts = {name: tokens.get(name, 0) for name in TOKEN_TYPES} | {
-        "input": tokens["input"] - cached
+        "input": tokens["input"] - cache_tokens
     }
     if any(count and name not in price for name, count in counts.items()):
         return None

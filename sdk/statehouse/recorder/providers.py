@@ -14,7 +14,7 @@ from statehouse.recorder.calls import MODEL, CallRequest
 from statehouse.recorder.digests import Digests
 from statehouse.recorder.redaction import storable, without_credentials
 
-TEXT_MAX: Final = 200
+PREVIEW_LENGTH_MAX: Final = 200
 VERSION: Final = re.compile(r"/v\d+(alpha|beta)?\d*(?=/)")
 """The API version in a path. It is stripped, because an SDK upgrade may change it."""
 BOUNDARY: Final = re.compile(r"boundary=\"?([^;\"]+)")
@@ -23,11 +23,11 @@ CLIENT_PARAMETER: Final = re.compile(rb"(key|api[-_]?key|api-version|beta)=", re
 """Query parameters that configure the provider's client, and are not part of the request."""
 MODEL_IN_PATH: Final = re.compile(r"(?<=models/)[^/:]+(?=:)")
 """Google puts the model name in the path."""
-LAST_EVENTS: Final = {
+END_EVENTS_BY_START_EVENT: Final = {
     "message_start": ("message_stop",),
     "response.created": ("response.completed", "response.incomplete", "response.failed"),
 }
-"""The first event of Anthropic's and of OpenAI's Responses streams, and those that end them."""
+"""The events that end an Anthropic or OpenAI Responses stream, by the event that starts it."""
 
 
 def request_of(request: Any, content: bytes, digests: Digests) -> CallRequest:
@@ -81,31 +81,31 @@ def model_of(target: str, body: Any) -> str:
 
 def with_models(target: str, body: Any, models: Mapping[str, str]) -> tuple[str, Any]:
     """Apply model substitutions to a request's target and body."""
-    new = models.get(model_of(target, body))
-    if new is None:
+    replacement = models.get(model_of(target, body))
+    if replacement is None:
         return target, body
     if isinstance(body, dict) and "model" in body:
-        return target, body | {"model": new}
-    return MODEL_IN_PATH.sub(lambda _: new, target), body
+        return target, body | {"model": replacement}
+    return MODEL_IN_PATH.sub(lambda _: replacement, target), body
 
 
 def request_preview(request: dict[str, Any]) -> str:
     """Preview the last message sent to a model, or a tool's arguments."""
     if "arguments" in request:
-        return _short(json.dumps(request["arguments"], ensure_ascii=False))
+        return _truncate(json.dumps(request["arguments"], ensure_ascii=False))
     body = request.get("body")
     for name in ("messages", "input", "contents", "prompt"):
         if content := at(body, name):
-            return _short(_text(content[-1] if isinstance(content, list) else content))
+            return _truncate(_text(content[-1] if isinstance(content, list) else content))
     return ""
 
 
 def response_preview(response: dict[str, Any]) -> str:
     """Preview a model's text and tool calls, or a tool's result."""
     if "result" in response:
-        return _short(json.dumps(response["result"], ensure_ascii=False))
+        return _truncate(json.dumps(response["result"], ensure_ascii=False))
     items = items_of(response)
-    return _short("".join(_text(content) for item in items for content in _contents(item)))
+    return _truncate("".join(_text(content) for item in items for content in _contents(item)))
 
 
 def items_of(response: dict[str, Any]) -> list[Any]:
@@ -117,11 +117,11 @@ def items_of(response: dict[str, Any]) -> list[Any]:
     if not sse.is_stream(response):
         is_json = "json" in response.get("content_type", "")
         lines = response.get("text", "").split("\n") if is_json else []
-        return [item for item in map(_json, lines) if item is not None]
+        return [item for item in map(_parse_json, lines) if item is not None]
     items = []
     for event in sse.parse(response["text"]):
         # Google ends a failed stream with bare JSON instead of an event.
-        item = _json(event.text if event.data is None else event.data)
+        item = _parse_json(event.text if event.data is None else event.data)
         if event.type == "error" and not at(item, "error"):
             item = {"error": item or event.data or "error"}
         if item is not None:
@@ -129,7 +129,7 @@ def items_of(response: dict[str, Any]) -> list[Any]:
     return items
 
 
-def _json(text: str) -> Any:
+def _parse_json(text: str) -> Any:
     try:
         return json.loads(text)
     except (ValueError, RecursionError):  # Such as [DONE], or a comment.
@@ -148,10 +148,10 @@ def _contents(item: Any) -> Iterator[Any]:
     yield at(item, "step")
     if at(item, "event_type") == "step.delta" and at(item, "delta", "type") == "text":
         yield at(item, "delta")
-    kind = str(at(item, "type"))
-    if kind.endswith("output_item.added"):
+    event_type = str(at(item, "type"))
+    if event_type.endswith("output_item.added"):
         yield at(item, "item")
-    if kind.endswith(("output_text.delta", "content_block_delta")):
+    if event_type.endswith(("output_text.delta", "content_block_delta")):
         yield at(item, "delta")
 
 
@@ -160,34 +160,39 @@ def error_text(response: dict[str, Any]) -> str:
     if response.get("status", 0) >= 400:
         body = response.get("body")
         content = at(body, "error", "message") or at(body, "error") or response.get("text", "")
-        return f"{response['status']} {_short(content) if isinstance(content, str) else ''}".strip()
+        return (
+            f"{response['status']} {_truncate(content) if isinstance(content, str) else ''}".strip()
+        )
     # Some errors arrive with a successful HTTP status.
     is_stream = sse.is_stream(response)
     for item in items_of(response):
         for result in (item, at(item, "response"), at(item, "interaction")):
             if at(result, "status") == "failed":
-                return _failure(at(result, "error"))
+                return _failure_text(at(result, "error"))
         # A resource such as a job or a file may have an `error`, although the request succeeded.
         is_resource = not is_stream and (at(item, "id") or at(item, "name"))
         if (error := at(item, "error")) and not is_resource:
-            return _failure(error)
+            return _failure_text(error)
         if is_stream and "error" in (at(item, "type"), at(item, "event_type")):
-            return _failure(item)
+            return _failure_text(item)
         choice = at(item, "choices", 0)
         if at(choice, "error") or at(choice, "finish_reason") == "error":
-            return _failure(at(choice, "error"))
+            return _failure_text(at(choice, "error"))
     return ""
 
 
-def _failure(error: Any) -> str:
+def _failure_text(error: Any) -> str:
     message = error if isinstance(error, str) else at(error, "message") or at(error, "code")
-    return f"failed {_short(str(message or ''))}".strip()
+    return f"failed {_truncate(str(message or ''))}".strip()
 
 
 def is_cut_short(response: dict[str, Any]) -> bool:
     """Return whether a stream lacks the event that must end it, as after a proxy's timeout."""
-    kinds = {str(at(item, "type")) for item in items_of(response) if "text" in response}
-    return any(first in kinds and kinds.isdisjoint(last) for first, last in LAST_EVENTS.items())
+    event_types = {str(at(item, "type")) for item in items_of(response) if "text" in response}
+    return any(
+        first in event_types and event_types.isdisjoint(last)
+        for first, last in END_EVENTS_BY_START_EVENT.items()
+    )
 
 
 def _text(content: Any, levels: int = 6) -> str:
@@ -218,6 +223,6 @@ def at(node: Any, *steps: str | int) -> Any:
     return node
 
 
-def _short(text: str) -> str:
+def _truncate(text: str) -> str:
     text = storable(" ".join(text.split()))
-    return text if len(text) <= TEXT_MAX else text[: TEXT_MAX - 3] + "..."
+    return text if len(text) <= PREVIEW_LENGTH_MAX else text[: PREVIEW_LENGTH_MAX - 3] + "..."

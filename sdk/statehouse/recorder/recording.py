@@ -48,7 +48,7 @@ BATCH_WINDOW_S: Final = 0.05
 CANCELLATION_TIMEOUT_S: Final = 5.0
 VALUE_BATCH_WINDOW_S: Final = 60.0
 """How long times and random seeds wait for the next call, to share its commit."""
-ERROR_MAX: Final = 2000
+ERROR_LENGTH_MAX: Final = 2000
 """The maximum length of an error message in the summary rows of calls and runs."""
 
 
@@ -98,7 +98,7 @@ class Recorder:
         self._writer = writer
         self._info = info or {}
         self.digests = Digests(self._info.get("salt") or new_salt())
-        self._number = last_number
+        self._call_number = last_number
         self._prices = prices
         self._redaction = Redaction(redact)
         self._served_kinds = served
@@ -146,7 +146,7 @@ class Recorder:
         call_request = self._redacted(call_request)
         format_1 = self._format_1(call_request, as_format_1()) if self._tape.has_format_1 else None
         with self._lock:
-            if call := self._recorded(call_request, retry, format_1):
+            if call := self._take_recorded_call(call_request, retry, format_1):
                 return call
             if not self._secret_placeholders.isdisjoint(placeholders):
                 self._divergence = _unrecorded_secret_error(call_request)
@@ -164,24 +164,24 @@ class Recorder:
             if retry:
                 info["retry"] = retry
             if self._writer:
-                call_row, request_row, _ = row_names(self._number)
-                delta = self._delta_encoder.encode(self._number, call_request.request)
+                call_row, request_row, _ = row_names(self._call_number)
+                delta = self._delta_encoder.encode(self._call_number, call_request.request)
                 rows = {request_row: delta, call_row: dict(info)}
                 self._writer.write(
                     rows, f"asked {_name_in_reason(call_request)}", within_s=BATCH_WINDOW_S
                 )
-            return PendingCall(self, self._number, call_request, info)
+            return PendingCall(self, self._call_number, call_request, info)
 
     def value(self, kind: str, name: str, make: Callable[[], Any]) -> Any:
         """Return the recorded time or seed, or create and record a new one."""
         call_request = CallRequest(kind, name)
         with self._lock:
-            if call := self._recorded(call_request, 0):
+            if call := self._take_recorded_call(call_request, 0):
                 return call.info["value"]
             value = make()
             info = self._begin(call_request) | {"state": DONE, "value": value}
             if self._writer:
-                rows = {row_names(self._number)[0]: info}
+                rows = {row_names(self._call_number)[0]: info}
                 self._writer.write(rows, within_s=VALUE_BATCH_WINDOW_S)
             return value
 
@@ -201,7 +201,7 @@ class Recorder:
                 response, info["incomplete"] = masked, True
         response = self._redaction.of(response)
         if "error" in info:
-            info["error"] = self._redaction.of(info["error"])[:ERROR_MAX]
+            info["error"] = self._redaction.of(info["error"])[:ERROR_LENGTH_MAX]
         info["answered"] = providers.response_preview(response)
         if call_request.kind == MODEL:
             info |= billing_of(self._prices, info, response)
@@ -247,7 +247,7 @@ class Recorder:
         outcome: dict[str, Any] = {"state": DONE, "ended_at": wall_clock().isoformat()}
         if error is not None and not (isinstance(error, SystemExit) and not error.code):
             outcome["state"] = FAILED
-            outcome["error"] = self._redaction.of(described(error))[:ERROR_MAX]
+            outcome["error"] = self._redaction.of(described(error))[:ERROR_LENGTH_MAX]
         if skipped_calls := self._calls_not_replayed():
             outcome["left_out"] = skipped_calls
         with self._lock:
@@ -295,7 +295,7 @@ class Recorder:
             )
         return replace(format_1, request=self._redaction.of(format_1.request))
 
-    def _recorded(
+    def _take_recorded_call(
         self, call_request: CallRequest, retry: int, format_1: CallRequest | None = None
     ) -> Call | None:
         # Code that outlives a recording runs normally; code that outlives a replay is stopped.
@@ -304,8 +304,8 @@ class Recorder:
         try:
             call = self._tape.take(call_request, retry, format_1)
         except DivergenceError as divergence:
-            notes = self._version_hint() if call_request.kind == MODEL else ""
-            divergence.args = (f"{divergence}{_call_site()}{notes}",)
+            hint = self._version_hint() if call_request.kind == MODEL else ""
+            divergence.args = (f"{divergence}{_call_site()}{hint}",)
             self._divergence = divergence
             raise Stop from None
         if call is None or (
@@ -317,23 +317,27 @@ class Recorder:
 
     def _version_hint(self) -> str:
         """Return a hint if a provider SDK's version changed, since it may send other fields."""
-        recorded, installed = self._info.get("libraries", {}), libraries()
-        changed = [
-            name for name in recorded if installed.get(name, recorded[name]) != recorded[name]
+        old_versions, new_versions = self._info.get("libraries", {}), libraries()
+        changed_names = [
+            name
+            for name in old_versions
+            if new_versions.get(name, old_versions[name]) != old_versions[name]
         ]
-        message = ", ".join(f"{name} {recorded[name]}, now {installed[name]}" for name in changed)
+        message = ", ".join(
+            f"{name} {old_versions[name]}, now {new_versions[name]}" for name in changed_names
+        )
         hint = f"\n  recorded with {message}; pass fields that the upgrade changed to ignore="
         return hint if message else ""
 
     def _begin(self, call_request: CallRequest) -> dict[str, Any]:
         """Number a new call, and return its initial summary."""
-        self._number += 1
+        self._call_number += 1
         try:
-            task = id(asyncio.current_task())
+            task_id = id(asyncio.current_task())
         except RuntimeError:
-            task = 0
-        index = self._thread_indexes.setdefault(
-            (threading.get_ident(), task), len(self._thread_indexes)
+            task_id = 0
+        thread_index = self._thread_indexes.setdefault(
+            (threading.get_ident(), task_id), len(self._thread_indexes)
         )
         started_at = wall_clock().isoformat(timespec="microseconds")
         info: dict[str, Any] = {
@@ -341,7 +345,7 @@ class Recorder:
             "name": call_request.name,
             "state": ASKED,
         }
-        info |= {"asked_at": started_at, "line": index, "format": FORMAT}
+        info |= {"asked_at": started_at, "line": thread_index, "format": FORMAT}
         return info | ({"within": tool} if (tool := current_tool_call.get()) else {})
 
 
@@ -353,7 +357,7 @@ class PendingCall:
     ) -> None:
         self.recorder = recorder
         self.call_request = call_request
-        self._number = number
+        self._call_number = number
         self._info = info
         self._started_s = time.monotonic()
 
@@ -372,18 +376,18 @@ class PendingCall:
             outcome |= {"state": FAILED, "error": error}
         info = self._info | outcome
         try:
-            return self.recorder.ended(self._number, self.call_request, info, response)
+            return self.recorder.ended(self._call_number, self.call_request, info, response)
         except Exception:
             # A recording failure must not cost the application its response.
             LOG.exception(
-                "call %d, %s: failed to record the response", self._number, self.call_request
+                "call %d, %s: failed to record the response", self._call_number, self.call_request
             )
             return None
 
     @contextmanager
     def inside(self) -> Iterator[None]:
         """Attribute the calls in this block to this call."""
-        token = current_tool_call.set(self._number)
+        token = current_tool_call.set(self._call_number)
         try:
             yield
         finally:
@@ -403,10 +407,10 @@ def _unrecorded_secret_error(call_request: CallRequest) -> DivergenceError:
 
 def _call_site() -> str:
     """Describe where the application's own code made the call."""
-    libraries = map(sysconfig.get_path, ("stdlib", "platstdlib", "purelib", "platlib"))
-    installed = (str(Path(__file__).parent), *libraries)
+    library_paths = map(sysconfig.get_path, ("stdlib", "platstdlib", "purelib", "platlib"))
+    ignored_paths = (str(Path(__file__).parent), *library_paths)
     for frame in reversed(traceback.extract_stack()):
-        if not frame.filename.startswith(installed):
+        if not frame.filename.startswith(ignored_paths):
             return f"\n  called by {frame.name} in {frame.filename}, line {frame.lineno}"
     return ""
 

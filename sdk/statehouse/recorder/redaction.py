@@ -21,7 +21,7 @@ Hide = Callable[[Any], str]
 """Returns what is stored instead of a credential."""
 
 HIDDEN: Final = "<not recorded>"
-CREDENTIALS: Final = re.compile(
+CREDENTIAL_NAME: Final = re.compile(
     r"authorization|api[-_]?key|private[-_]?key|passw(or)?d|secret|credential"
     # Pagination and stop tokens are not secrets.
     r"|^(?!.*(page|next|continu|cursor|sync|stop|pad|bos|eos)).*token$",
@@ -32,9 +32,11 @@ KEY_IN_URL: Final = re.compile(
 )
 PASSWORD_IN_URL: Final = re.compile(r"(://[^/@:\s]*:)[^/@\s]+(?=@)")
 FIELD_NAME: Final = re.compile(r"""["']([^"'\\]{1,100})["']\s*:""")
-URL_NAMES: Final = ("url", "uri", "dsn")
+URL_FIELD_SUFFIXES: Final = ("url", "uri", "dsn")
 
-STREAMED: Final = frozenset({"text", "content", "arguments", "partial_json", "thinking", "delta"})
+FRAGMENT_FIELDS: Final = frozenset(
+    {"text", "content", "arguments", "partial_json", "thinking", "delta"}
+)
 """The fields of stream events that carry fragments of a longer text."""
 
 TEXT_ID_FIELDS: Final = ("type", "index", "output_index", "content_index", "thought")
@@ -55,9 +57,9 @@ def without_credentials(body: Any, hide: Hide, *, in_json_text: bool = True) -> 
     redacted: dict[str, Any] = {}
     for name, value in body.items():
         holds_arguments = name == "arguments" or (name == "input" and "name" in body)
-        if CREDENTIALS.search(name) and _may_be_secret(value):
+        if CREDENTIAL_NAME.search(name) and _may_be_secret(value):
             redacted[name] = hide(value)
-        elif isinstance(value, str) and name.lower().endswith(URL_NAMES):
+        elif isinstance(value, str) and name.lower().endswith(URL_FIELD_SUFFIXES):
             redacted[name] = without_keys(value, hide)
         elif name == "headers" and isinstance(value, dict):
             redacted[name] = {header: hide(content) for header, content in value.items()}
@@ -77,7 +79,9 @@ def json_without_credentials(text: str, hide: Hide) -> str:
     except ValueError:
         for field in FIELD_NAME.finditer(text):
             name = field[1]
-            if CREDENTIALS.search(name) or name.lower().endswith((*URL_NAMES, "headers")):
+            if CREDENTIAL_NAME.search(name) or name.lower().endswith(
+                (*URL_FIELD_SUFFIXES, "headers")
+            ):
                 return text[: field.end()] + hide(text[field.end() :])
         return text
     redacted = without_credentials(parsed, hide)
@@ -97,10 +101,10 @@ def _may_be_secret(value: Any) -> bool:
 def without_keys(text: str, hide: Hide = lambda _: HIDDEN) -> str:
     """Hide the API keys and passwords in any URLs in the text."""
 
-    def hidden(match: re.Match[str]) -> str:
+    def hide_match(match: re.Match[str]) -> str:
         return match[1] + hide(match[0].removeprefix(match[1]))
 
-    return PASSWORD_IN_URL.sub(hidden, KEY_IN_URL.sub(hidden, text))
+    return PASSWORD_IN_URL.sub(hide_match, KEY_IN_URL.sub(hide_match, text))
 
 
 def described(error: BaseException) -> str:
@@ -166,7 +170,7 @@ class Redaction:
             return str(self.of(text))
         fragments: dict[FieldPath, list[tuple[Any, Any]]] = {}
         for event in events.values():
-            _collect(event, (), fragments)
+            _collect_fragments(event, (), fragments)
         for group in fragments.values():
             joined = "".join(container[name] for container, name in group)
             redacted = self.of(joined)
@@ -181,7 +185,9 @@ class Redaction:
         )
 
 
-def _collect(node: Any, path: FieldPath, fragments: dict[FieldPath, list[tuple[Any, Any]]]) -> None:
+def _collect_fragments(
+    node: Any, path: FieldPath, fragments: dict[FieldPath, list[tuple[Any, Any]]]
+) -> None:
     """Collect the string fragments, each with the object or list that contains it."""
     if isinstance(node, dict):
         fields: Any = node.items()
@@ -193,7 +199,7 @@ def _collect(node: Any, path: FieldPath, fragments: dict[FieldPath, list[tuple[A
     else:
         return
     for name, value in fields:
-        if isinstance(value, str) and name in STREAMED:
+        if isinstance(value, str) and name in FRAGMENT_FIELDS:
             fragments.setdefault((*path, name), []).append((node, name))
         else:
-            _collect(value, (*path, name), fragments)
+            _collect_fragments(value, (*path, name), fragments)

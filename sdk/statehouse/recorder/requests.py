@@ -27,24 +27,24 @@ class DeltaEncoder:
             return request
         base, prefix_lengths = 0, dict[str, int]()
         hashes = {name: _hashes(value) for name, value in body.items()}
-        for earlier, other_hashes in self._recent:
-            shared_fields = {
+        for earlier_number, other_hashes in self._recent:
+            shared_lengths = {
                 name: _common_length(value, hashes[name], other_hashes.get(name))
                 for name, value in body.items()
             }
-            if sum(shared_fields.values()) >= max(sum(prefix_lengths.values()), 1):
+            if sum(shared_lengths.values()) >= max(sum(prefix_lengths.values()), 1):
                 base, prefix_lengths = (
-                    earlier,
-                    {name: size for name, size in shared_fields.items() if size},
+                    earlier_number,
+                    {name: size for name, size in shared_lengths.items() if size},
                 )
         self._recent.append((number, hashes))
         if not prefix_lengths:
             return request
-        own_fields = {
+        delta_body = {
             name: value[prefix_lengths[name] :] if name in prefix_lengths else value
             for name, value in body.items()
         }
-        return request | {"body": own_fields, "base": {"call": base, "keep": prefix_lengths}}
+        return request | {"body": delta_body, "base": {"call": base, "keep": prefix_lengths}}
 
 
 def restore(row: dict[str, Any], requests: dict[int, dict[str, Any]]) -> dict[str, Any]:

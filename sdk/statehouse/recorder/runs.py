@@ -21,8 +21,8 @@ from statehouse.recorder.requests import DeltaEncoder, restore
 from statehouse.recorder.writer import Rows, RunWriter
 
 CALL_BATCH_SIZE: Final = 500
-RUN_KEY_MAX: Final = 900
-"""A key is limited to 1,024 bytes, and the keys of a call's parts add the longest suffix."""
+RUN_KEY_BYTES_MAX: Final = 900
+"""Leaves space for the longest suffix (that of a part) within the key limit of 1,024 bytes."""
 
 
 def new_run_id(started_at: datetime) -> str:
@@ -33,7 +33,7 @@ def new_run_id(started_at: datetime) -> str:
 def key_of_run(run_id: str) -> str:
     """Return the key of a run, which is also the prefix of its calls' keys."""
     run_key = f"runs/{quote(run_id, safe=' :@+,=')}"
-    if not run_id or len(run_key) > RUN_KEY_MAX:
+    if not run_id or len(run_key) > RUN_KEY_BYTES_MAX:
         raise InvalidRequestError(f"{run_id!r:.50} is not a valid run id: it is empty or too long")
     return run_key
 

@@ -125,10 +125,10 @@ class Session:
     def __init__(self, start: Callable[[], Recorder], *, joins: bool = False) -> None:
         self._start = start
         self._joins = joins
-        self._entered: list[tuple[Recorder, Token[Recorder | None]] | None] = []
+        self._entered_blocks: list[tuple[Recorder, Token[Recorder | None]] | None] = []
 
     def __enter__(self) -> Recorder:
-        return self._outer() or self._enter(self._start())
+        return self._join_outer_block() or self._enter(self._start())
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         __tracebackhide__ = True  # Hide this frame in pytest's report of a divergence.
@@ -136,7 +136,7 @@ class Session:
             recorder.finish(error)
 
     async def __aenter__(self) -> Recorder:
-        return self._outer() or self._enter(await asyncio.to_thread(self._start))
+        return self._join_outer_block() or self._enter(await asyncio.to_thread(self._start))
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         __tracebackhide__ = True
@@ -168,21 +168,21 @@ class Session:
 
         return run
 
-    def _outer(self) -> Recorder | None:
+    def _join_outer_block(self) -> Recorder | None:
         outer = _current_recorder.get() if self._joins else None
         if outer not in _active_recorders:
             return None
-        self._entered.append(None)
+        self._entered_blocks.append(None)
         return outer
 
     def _enter(self, recorder: Recorder) -> Recorder:
         _patch_threads()
         _active_recorders.append(recorder)
-        self._entered.append((recorder, _current_recorder.set(recorder)))
+        self._entered_blocks.append((recorder, _current_recorder.set(recorder)))
         return recorder
 
     def _leave(self) -> Recorder | None:
-        entered = self._entered.pop()
+        entered = self._entered_blocks.pop()
         if entered is None:
             return None
         recorder, token = entered
@@ -229,7 +229,7 @@ def record(
     """
     options = {"claim": claim, "prices": check(prices), "redact": redact}
     start = partial(_start_recording, agent_id, run_id, options)
-    return Session(lambda: _connected(client, start), joins=True)
+    return Session(lambda: _start_with_client(client, start), joins=True)
 
 
 def replay(
@@ -261,13 +261,17 @@ def replay(
         raise InvalidRequestError(f'serve={serve!r}: it takes a bool, ["model"] or ["tool"]')
 
     def start() -> Recorder:
-        recorded = run if isinstance(run, Run) else Run.read(run)
+        recorded_run = run if isinstance(run, Run) else Run.read(run)
         tape = Tape(
-            recorded.executed_calls(), ignore=ignore, in_order="left_out" not in recorded.info
+            recorded_run.executed_calls(),
+            ignore=ignore,
+            in_order="left_out" not in recorded_run.info,
         )
-        options: dict[str, Any] = {"info": recorded.info, "redact": redact}
-        served = kinds | {CLOCK, RANDOM}
-        return Recorder(recorded.agent_id, recorded.run_id, tape, served=served, **options)
+        options: dict[str, Any] = {"info": recorded_run.info, "redact": redact}
+        served_kinds = kinds | {CLOCK, RANDOM}
+        return Recorder(
+            recorded_run.agent_id, recorded_run.run_id, tape, served=served_kinds, **options
+        )
 
     return Session(start)
 
@@ -311,10 +315,10 @@ def fork(
         raise InvalidRequestError(f'state={state!r}: it takes "start" or "call"')
     options = {"prices": check(prices), "redact": redact}
     start = partial(_start_fork, run, call, agent_id, model, state, options)
-    return Session(lambda: _connected(client, start))
+    return Session(lambda: _start_with_client(client, start))
 
 
-def _connected(
+def _start_with_client(
     client: Statehouse | str | Path | None, start: Callable[[Statehouse], Recorder]
 ) -> Recorder:
     """Start a recorder. A client that is created here is closed when the run ends."""
@@ -330,7 +334,7 @@ def _connected(
     return recorder
 
 
-def _recording(
+def _begin_run(
     client: Statehouse,
     names: tuple[str, str],
     tape: Tape,
@@ -364,20 +368,20 @@ def _start_recording(
         # A conflict means that another process has just started it.
         with suppress(ConflictError):
             tape = Tape((), live=True)
-            return _recording(client, names, tape, _new_run(), "run started", **options)
+            return _begin_run(client, names, tape, _new_run_info(), "run started", **options)
     _take_over(client, names, options["claim"])
-    before = Run.load(agent_id, run_id, client)
-    if before.info["state"] == DONE:
+    stored_run = Run.load(agent_id, run_id, client)
+    if stored_run.info["state"] == DONE:
         raise InvalidRequestError(
             f"run {run_id!r} of agent {agent_id!r} is complete: replay it, or record another one"
         )
-    reusable = [call for call in before.calls if _is_reusable(call)]
-    last_number = max((call.number for call in before.calls), default=0)
-    options = options | {"since": before.commit_ts, "last_number": last_number}
-    options["earlier"] = without_retries(before.calls)
-    info = {name: value for name, value in before.info.items() if name != "left_out"}
-    tape = Tape(reusable, live=True, resuming=True)
-    return _recording(client, names, tape, info, "run resumed", **options)
+    reusable_calls = [call for call in stored_run.calls if _is_reusable(call)]
+    last_number = max((call.number for call in stored_run.calls), default=0)
+    options = options | {"since": stored_run.commit_ts, "last_number": last_number}
+    options["earlier"] = without_retries(stored_run.calls)
+    info = {name: value for name, value in stored_run.info.items() if name != "left_out"}
+    tape = Tape(reusable_calls, live=True, resuming=True)
+    return _begin_run(client, names, tape, info, "run resumed", **options)
 
 
 def _is_reusable(call: Call) -> bool:
@@ -391,7 +395,7 @@ def _take_over(client: Statehouse, names: tuple[str, str], claim: Claim | None) 
     agent_id, run_id = names
     run_key = key_of_run(run_id)
 
-    def take(tx: Transaction) -> None:
+    def fence(tx: Transaction) -> None:
         if claim is not None:
             tx.require(claim)
         info: Any = tx.get(agent_id, run_key)
@@ -400,7 +404,7 @@ def _take_over(client: Statehouse, names: tuple[str, str], claim: Claim | None) 
         else:
             tx.abort()
 
-    client.transact(take, actor="recorder", reason="run taken over", run_id=run_id)
+    client.transact(fence, actor="recorder", reason="run taken over", run_id=run_id)
 
 
 def _start_fork(
@@ -412,34 +416,40 @@ def _start_fork(
     options: dict[str, Any],
     client: Statehouse,
 ) -> Recorder:
-    earlier = [call for call in run.calls if call.number < number]
-    later = run.calls[len(earlier) :]
-    if not later or later[0].number != number:
+    earlier_calls = [call for call in run.calls if call.number < number]
+    later_calls = run.calls[len(earlier_calls) :]
+    if not later_calls or later_calls[0].number != number:
         raise InvalidRequestError(f"run {run.run_id!r} has no call {number}; print it to see them")
-    state, commit_ts = _fork_point(client, run, later[0], state)
-    info = _new_run() | {name: run.info.get(name) for name in ("salt", "list_prices")}
+    state, commit_ts = _fork_point(client, run, later_calls[0], state)
+    info = _new_run_info() | {name: run.info.get(name) for name in ("salt", "list_prices")}
     origin = {"agent_id": run.agent_id, "run_id": run.run_id, "call": number}
     info["forked_from"] = origin | ({"state": state} if state == "start" else {})
-    left_out = [skipped for skipped in run.info.get("left_out", ()) if skipped < number]
-    reused = [call for call in earlier if call.has_response and call.number not in left_out]
-    if left_out and state == "start":
+    skipped_numbers = [
+        skipped_number for skipped_number in run.info.get("left_out", ()) if skipped_number < number
+    ]
+    reused_calls = [
+        call for call in earlier_calls if call.has_response and call.number not in skipped_numbers
+    ]
+    if skipped_numbers and state == "start":
         # The latest attempt continued from a checkpoint, but the block starts from the beginning.
-        reused = [call for call in earlier if call in reused or _is_reusable(call)]
-        options = options | {"earlier": without_retries(earlier)}
-    elif left_out:
-        info["left_out"] = left_out
+        reused_calls = [
+            call for call in earlier_calls if call in reused_calls or _is_reusable(call)
+        ]
+        options = options | {"earlier": without_retries(earlier_calls)}
+    elif skipped_numbers:
+        info["left_out"] = skipped_numbers
     if model is not None:
         info["models"] = {_model_at(run, number): model}
     reason = f"run {run.run_id} from call {number} on"
     client.fork(run.agent_id, agent_id, commit_ts, reason=reason)
-    for call in earlier:
+    for call in earlier_calls:
         info = totals_with(info, call.info) if call.response is not None else info
-    inherited = Run.load(agent_id, run.run_id, client)
-    options = options | {"since": inherited.commit_ts, "last_number": number - 1}
-    tape = Tape(reused, live=True, in_order="left_out" not in run.info)
-    recorder = _recording(client, (agent_id, run.run_id), tape, info, reason, **options)
+    inherited_run = Run.load(agent_id, run.run_id, client)
+    options = options | {"since": inherited_run.commit_ts, "last_number": number - 1}
+    tape = Tape(reused_calls, live=True, in_order="left_out" not in run.info)
+    recorder = _begin_run(client, (agent_id, run.run_id), tape, info, reason, **options)
     # Even with state="call", times and random numbers may have been committed after that call.
-    recorder.copy([call for call in earlier if call not in inherited.calls])
+    recorder.copy([call for call in earlier_calls if call not in inherited_run.calls])
     return recorder
 
 
@@ -480,6 +490,6 @@ def _model_at(run: Run, number: int) -> str:
     raise InvalidRequestError(f"run {run.run_id!r} has no model call at or after call {number}")
 
 
-def _new_run() -> dict[str, Any]:
+def _new_run_info() -> dict[str, Any]:
     started_at = wall_clock().isoformat(timespec="microseconds")
     return {"began_at": started_at, "calls": {}, "cost": None, "unpriced_calls": 0}

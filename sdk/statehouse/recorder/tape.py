@@ -23,7 +23,7 @@ from statehouse.recorder.calls import (
 )
 
 CHANGES_SHOWN: Final = 12
-NEIGHBORS: Final = 16
+SIMILAR_CALL_CANDIDATES: Final = 16
 """How many of the remaining calls are searched for the most similar one."""
 
 
@@ -71,13 +71,13 @@ class Tape:
     ) -> None:
         self._remaining = {call.number: call for call in without_retries(calls)}
         self._ignore = ignore
-        self._live = live
+        self._executes_unrecorded = live
         self.is_resuming = resuming
         # Concurrent calls interleave differently each time, so only one thread's order is checked.
         self._in_order = in_order and all(call.info.get("line", 0) == 0 for call in self.remaining)
         self._has_begun = not live
-        self._failed: list[Call] = []
-        self._callers = {call.info.get("within") for call in self.remaining}
+        self._failed_model_calls: list[Call] = []
+        self._enclosing_tool_calls = {call.info.get("within") for call in self.remaining}
         self.has_format_1 = any("format" not in call.info for call in self.remaining)
         self.served: set[int] = set()
         """The numbers of the calls that were served."""
@@ -97,24 +97,24 @@ class Tape:
         DivergenceError.
         """
         if retry:
-            for call in self._failed:
-                if self._same(call, _for_call(call, call_request, format_1)):
+            for call in self._failed_model_calls:
+                if self._matches(call, _in_format_of(call, call_request, format_1)):
                     return call
         only_next = self._in_order and self._has_begun and not self.is_resuming
         for call in self._candidates(call_request, format_1, only_next):
-            if self._same(call, _for_call(call, call_request, format_1)):
+            if self._matches(call, _in_format_of(call, call_request, format_1)):
                 while self._in_order and (first := next(iter(self._remaining))) != call.number:
                     del self._remaining[first]
                 del self._remaining[call.number]
                 self._has_begun = True
                 return self._serve(call, call_request)
-        if self._live and not (only_next and self._remaining):
+        if self._executes_unrecorded and not (only_next and self._remaining):
             return None
         raise self.divergence(call_request, format_1)
 
     def skip_within(self, call: Call) -> None:
         """Skip the calls that a tool made, because a served tool does not run."""
-        if call.number not in self._callers:
+        if call.number not in self._enclosing_tool_calls:
             return
         nested = {call.number}
         for other in self.remaining:
@@ -136,12 +136,13 @@ class Tape:
                 call,
                 call_request,
             )
-        nearby = self.remaining[: 1 if self._in_order else NEIGHBORS]
-        compared = [
-            (self._changes(call, _for_call(call, call_request, format_1)), call) for call in nearby
+        candidates = self.remaining[: 1 if self._in_order else SIMILAR_CALL_CANDIDATES]
+        comparisons = [
+            (self._changes(call, _in_format_of(call, call_request, format_1)), call)
+            for call in candidates
         ]
         changes, call = min(
-            compared, key=lambda pair: (pair[1].kind != call_request.kind, len(pair[0]))
+            comparisons, key=lambda pair: (pair[1].kind != call_request.kind, len(pair[0]))
         )
         location = f"at call {call.number}, {call.call_request}"
         lines = [f"the application diverged from its recorded run {location}:"]
@@ -170,8 +171,8 @@ class Tape:
             return islice(self._remaining.values(), 1)
         if self._ignore or not self._remaining:  # Hashing a long request takes milliseconds.
             return self._remaining.values()
-        forms = [call_request] if format_1 is None else [call_request, format_1]
-        groups = [self._by_digest.get(digest, []) for digest in set(map(_digest, forms))]
+        request_formats = [call_request] if format_1 is None else [call_request, format_1]
+        groups = [self._by_digest.get(digest, []) for digest in set(map(_digest, request_formats))]
         for numbers in groups:
             while numbers and numbers[0] not in self._remaining:
                 del numbers[0]
@@ -183,9 +184,9 @@ class Tape:
         if call.has_response:
             self.served.add(call.number)
             if call.kind == MODEL and call.info["state"] == FAILED:
-                self._failed.append(call)
+                self._failed_model_calls.append(call)
             return call
-        if self._live:
+        if self._executes_unrecorded:
             return None
         raise DivergenceError(
             f"call {call.number}, {call.call_request}, has no recorded response: "
@@ -194,7 +195,7 @@ class Tape:
             call_request,
         )
 
-    def _same(self, call: Call, call_request: CallRequest) -> bool:
+    def _matches(self, call: Call, call_request: CallRequest) -> bool:
         if call.kind != call_request.kind:
             return False
         if not self._ignore and call.call_request.fields != call_request.fields:
@@ -219,8 +220,10 @@ class Tape:
         ]
 
     def _is_ignored(self, path: str) -> bool:
-        plain = re.sub(r"\[\d+\]", "[]", path)
-        return any(re.match(re.escape(name) + r"($|[.\[])", plain) for name in self._ignore)
+        path_without_indexes = re.sub(r"\[\d+\]", "[]", path)
+        return any(
+            re.match(re.escape(name) + r"($|[.\[])", path_without_indexes) for name in self._ignore
+        )
 
 
 def without_retries(calls: Iterable[Call]) -> list[Call]:
@@ -241,7 +244,9 @@ def _digest(call_request: CallRequest) -> bytes:
     return sha256(json.dumps(call_request.fields, sort_keys=True).encode()).digest()
 
 
-def _for_call(call: Call, call_request: CallRequest, format_1: CallRequest | None) -> CallRequest:
+def _in_format_of(
+    call: Call, call_request: CallRequest, format_1: CallRequest | None
+) -> CallRequest:
     return call_request if "format" in call.info or format_1 is None else format_1
 
 

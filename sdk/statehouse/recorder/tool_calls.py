@@ -13,10 +13,10 @@ from statehouse.recorder import sse
 from statehouse.recorder.redaction import Hide, json_without_credentials, without_credentials
 
 Fragments = list[tuple[dict[str, Any], str]]
-"""Each is the containing object and the field name."""
+"""The location of each fragment: the object that contains it, and the field name."""
 
-_ARGUMENTS: Final = re.compile(r'"(arguments|args|input|partial_json|partialArgs|delta)"\s*:')
-_ARGUMENT_DELTAS: Final = ("arguments.delta", "tool_call_input.delta")
+_ARGUMENTS_FIELD: Final = re.compile(r'"(arguments|args|input|partial_json|partialArgs|delta)"\s*:')
+_ARGUMENT_DELTA_EVENTS: Final = ("arguments.delta", "tool_call_input.delta")
 _VALUE_FIELDS: Final = ("stringValue", "numberValue")
 
 
@@ -50,7 +50,7 @@ def _redact_blocks(blocks: list[sse.Event], hide: Hide) -> str:
             events[index] = json.loads(block.data or "")
         except ValueError:
             # It is truncated, so no client can read it, and its secrets cannot be located.
-            if block.data and (start := _ARGUMENTS.search(block.text)):
+            if block.data and (start := _ARGUMENTS_FIELD.search(block.text)):
                 redacted[index] = block.text[: start.end()]
     before = {index: json.dumps(event) for index, event in events.items()}
     _Redactor(hide).redact(list(events.values()))
@@ -66,14 +66,14 @@ class _Redactor:
 
     def __init__(self, hide: Hide) -> None:
         self._hide = hide
-        self._texts: dict[tuple[Any, ...], Fragments] = {}
-        self._values: dict[tuple[Any, ...], Fragments] = {}
+        self._text_fragments: dict[tuple[Any, ...], Fragments] = {}
+        self._value_fragments: dict[tuple[Any, ...], Fragments] = {}
 
     def redact(self, events: list[Any]) -> None:
         self._visit(events, ())
-        for fragments in self._texts.values():
+        for fragments in self._text_fragments.values():
             self._redact_text(fragments)
-        for (*_, json_path), fragments in self._values.items():
+        for (*_, json_path), fragments in self._value_fragments.items():
             self._redact_value(json_path, fragments)
 
     def _visit(self, node: Any, call: tuple[str, ...]) -> None:
@@ -98,19 +98,19 @@ class _Redactor:
         if not node[name]:
             return
         # Some providers give all calls the same index, so a complete object ends a call.
-        fragments = self._texts.get((*call, name), [])
-        if fragments and _ends_before(fragments, node[name]):
+        fragments = self._text_fragments.get((*call, name), [])
+        if fragments and _starts_new_call(fragments, node[name]):
             self._redact_text(fragments)
             fragments = []
         fragments.append((node, name))
-        self._texts[*call, name] = fragments
+        self._text_fragments[*call, name] = fragments
 
     def _add_value(self, node: dict[str, Any], call: tuple[str, ...]) -> None:
         key = (*call, node["jsonPath"])
-        fragments = self._values.setdefault(key, [])
+        fragments = self._value_fragments.setdefault(key, [])
         fragments += [(node, name) for name in _VALUE_FIELDS if name in node]
         if not node.get("willContinue"):
-            self._redact_value(node["jsonPath"], self._values.pop(key))
+            self._redact_value(node["jsonPath"], self._value_fragments.pop(key))
 
     def _redact_text(self, fragments: Fragments) -> None:
         text = _joined(fragments)
@@ -139,11 +139,11 @@ def _holds_arguments(node: dict[str, Any], name: str) -> bool:
     if name == "input":
         return "name" in node or "tool_call_input" in kind
     if name == "delta":
-        return kind.endswith(_ARGUMENT_DELTAS)
+        return kind.endswith(_ARGUMENT_DELTA_EVENTS)
     return name in ("arguments", "args", "partial_json")
 
 
-def _ends_before(fragments: Fragments, next_text: str) -> bool:
+def _starts_new_call(fragments: Fragments, next_text: str) -> bool:
     """Whether the following text belongs to another call."""
     node, name = fragments[-1]
     if not (node[name].rstrip().endswith("}") or next_text.lstrip().startswith("{")):

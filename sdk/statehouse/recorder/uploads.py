@@ -9,26 +9,28 @@ from typing import Any, Final
 
 from statehouse.recorder.redaction import Hide
 
-_OFFSET: Final = "x-goog-upload-offset"
-_STATUS: Final = "x-goog-upload-status"
-_URL: Final = "x-goog-upload-url"
+_OFFSET_HEADER: Final = "x-goog-upload-offset"
+_STATUS_HEADER: Final = "x-goog-upload-status"
+_URL_HEADER: Final = "x-goog-upload-url"
 
 
 def is_chunk(request: Any) -> bool:
     """Return whether an HTTP request sends a part of a file to an upload session."""
-    return _OFFSET in request.headers
+    return _OFFSET_HEADER in request.headers
 
 
 def stored_headers(headers: Any, hide: Hide) -> dict[str, str]:
     """Return the response headers that a replay of an upload needs."""
-    stored = {_STATUS: headers[_STATUS]} if _STATUS in headers else {}
-    if _URL in headers:
-        address, _, query = headers[_URL].partition("?")
-        stored[_URL] = f"{address}?upload_id={hide(query)}"
+    stored = {_STATUS_HEADER: headers[_STATUS_HEADER]} if _STATUS_HEADER in headers else {}
+    if _URL_HEADER in headers:
+        address, _, query = headers[_URL_HEADER].partition("?")
+        stored[_URL_HEADER] = f"{address}?upload_id={hide(query)}"
     return stored
 
 
 def must_repeat_on_resume(request: Any, stored: dict[str, str]) -> bool:
     """Return whether this is an upload request, except one that sends a whole file at once."""
-    is_whole_file = stored.get(_STATUS) == "final" and request.headers.get(_OFFSET) == "0"
+    is_whole_file = (
+        stored.get(_STATUS_HEADER) == "final" and request.headers.get(_OFFSET_HEADER) == "0"
+    )
     return bool(stored) and not is_whole_file

@@ -6,8 +6,8 @@ from typing import Any, Final
 
 from statehouse.recorder.providers import at, items_of
 
-_TOTALS: Final = ("input", "output")
-_FIELDS: Final = {
+_REQUIRED_COUNTS: Final = ("input", "output")
+_PATHS_BY_COUNT: Final = {
     "input": ("prompt_tokens", "input_tokens", "promptTokenCount", "total_input_tokens"),
     "output": ("completion_tokens", "output_tokens", "candidatesTokenCount", "total_output_tokens"),
     "cache_read": (
@@ -97,7 +97,7 @@ def usages_of(response: dict[str, Any]) -> list[Usage]:
 
 
 def _tokens(fields: Any) -> dict[str, int]:
-    tokens = {name: _count(fields, *paths) for name, paths in _FIELDS.items()}
+    tokens = {name: _count(fields, *paths) for name, paths in _PATHS_BY_COUNT.items()}
     if at(fields, "prompt_tokens") is None:
         # Anthropic's input excludes the cache, and Google's totals exclude tools and reasoning.
         tokens["input"] += _count(fields, "cache_read_input_tokens")
@@ -107,7 +107,7 @@ def _tokens(fields: Any) -> dict[str, int]:
     elif tokens["output"]:
         # Some OpenAI-compatible APIs include reasoning only in the total.
         tokens["output"] = max(tokens["output"], _count(fields, "total_tokens") - tokens["input"])
-    return {name: count for name, count in tokens.items() if count or name in _TOTALS}
+    return {name: count for name, count in tokens.items() if count or name in _REQUIRED_COUNTS}
 
 
 def _count(fields: Any, *paths: str) -> int:

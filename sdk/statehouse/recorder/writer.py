@@ -38,7 +38,7 @@ END_TIMEOUT_S: Final = 30.0
 RETRY_S: Final = 0.5
 VALUE_BYTES_MAX: Final = 1_000_000
 TRANSACTION_BYTES_MAX: Final = 1_500_000
-REASON_MAX: Final = 500
+REASON_LENGTH_MAX: Final = 500
 
 _ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 
@@ -77,7 +77,7 @@ class RunWriter:
         self._client = client
         self._names = agent_id, run_id, run_key
         self._since = since
-        self._recorder = ""
+        self._recorder_id = ""
         self._claim = claim
         self._entries: deque[Entry] = deque()
         self._batch: list[Entry] = []
@@ -89,7 +89,7 @@ class RunWriter:
 
     def start(self, rows: Rows, reason: str) -> None:
         """Commit the first rows and start the thread. Raises the client's errors."""
-        self._recorder = rows[""]["recorder"]
+        self._recorder_id = rows[""]["recorder"]
         self.commit(rows, reason)
         self._thread.start()
 
@@ -118,7 +118,7 @@ class RunWriter:
         tx = self._client.transact(fence, actor="recorder", reason="recovering", run_id=run_id)
         if tx is None:
             raise ConflictError(f"another process has taken over {self}")
-        self._recorder, self._since = recorder, tx.commit_ts
+        self._recorder_id, self._since = recorder, tx.commit_ts
 
     def write(self, rows: Rows, reason: str = "", *, within_s: float = 0) -> Future[None]:
         """Queue rows, to be committed within `within_s` seconds or with the next due rows."""
@@ -165,13 +165,13 @@ class RunWriter:
             names = dict(zip(("agent_id", "run_id", "stem"), self._names, strict=True))
             descriptor, path = tempfile.mkstemp(prefix="statehouse-run-", suffix=".json")
             with open(descriptor, "w", encoding="utf-8") as file:
-                json.dump(names | {"recorder": self._recorder, "rows": rows}, file)
+                json.dump(names | {"recorder": self._recorder_id, "rows": rows}, file)
             LOG.error(
                 "%s: its last %d rows are in %s; recover() writes them", self, len(rows), path
             )
 
     def _work(self) -> None:
-        while batch := self._next():
+        while batch := self._next_batch():
             try:
                 self._commit_until_resolved(batch)
             except Exception as error:
@@ -190,7 +190,7 @@ class RunWriter:
             for entry in batch:
                 entry.written.set_result(None)
 
-    def _next(self) -> list[Entry]:
+    def _next_batch(self) -> list[Entry]:
         """Wait for the next batch to be due, and return it. It is empty after `close`."""
         with self._changed:
             while not self._is_closing:
@@ -199,11 +199,11 @@ class RunWriter:
                 if remaining_s is not None and remaining_s <= 0:
                     break
                 self._changed.wait(remaining_s)
-            size_bytes = rows = 0
+            size_bytes = row_count = 0
             while self._entries:
                 size_bytes += self._entries[0].size_bytes
-                rows += len(self._entries[0].rows)
-                is_full = size_bytes > TRANSACTION_BYTES_MAX or rows > OPERATIONS_MAX
+                row_count += len(self._entries[0].rows)
+                is_full = size_bytes > TRANSACTION_BYTES_MAX or row_count > OPERATIONS_MAX
                 if self._batch and is_full:
                     break
                 self._batch.append(self._entries.popleft())
@@ -216,14 +216,14 @@ class RunWriter:
         except OutcomeUnknownError as error:
             if not error.is_final or self._is_abandoned:
                 raise
-            self.resume(self._recorder)
+            self.resume(self._recorder_id)
             self._commit_until_resolved(batch)
 
     def _commit(self, batch: list[Entry]) -> None:
         agent_id, _, run_key = self._names
         # If a call starts and ends in one batch, keep only the `reason` of its end.
         reasons = {min(entry.rows.keys() - {""}, default=""): entry.reason for entry in batch}
-        reason = "; ".join(filter(None, reasons.values()))[:REASON_MAX]
+        reason = "; ".join(filter(None, reasons.values()))[:REASON_LENGTH_MAX]
         may_be_large = any(entry.size_bytes > VALUE_BYTES_MAX for entry in batch)
         tx = self._begin(reason)
         rows = _merge(batch)

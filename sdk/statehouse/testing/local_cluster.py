@@ -27,12 +27,12 @@ from statehouse.testing.processes import ClusterError, free_base_port
 
 DEFAULT_NODES: Final = 3
 LAYOUT: Final = "cluster.json"
-LOCK: Final = "starting.lock"
+START_LOCK_FILE: Final = "starting.lock"
 START_TIMEOUT_S: Final = 120.0
 STOP_TIMEOUT_S: Final = 60.0
 # Poll slowly: starting nodes need the CPU.
 POLL_INTERVAL_S: Final = 0.1
-# With free ports, this many extra ones are reserved for nodes that join later.
+# When ports are chosen automatically, they are also reserved for this many nodes that join later.
 JOINERS_MAX: Final = 3
 
 
@@ -69,9 +69,9 @@ class LocalCluster:
     ) -> None:
         self._temporary = data is None
         self.directory = Path(data or tempfile.mkdtemp(prefix="statehouse-")).resolve()
-        self._layout = self.directory / LAYOUT
+        self._layout_path = self.directory / LAYOUT
         layout: dict[str, int] = (
-            json.loads(self._layout.read_text()) if self._layout.exists() else {}
+            json.loads(self._layout_path.read_text()) if self._layout_path.exists() else {}
         )
         for name, requested in (("nodes", nodes), ("base_port", base_port)):
             if layout and requested and requested != layout[name]:
@@ -133,7 +133,7 @@ class LocalCluster:
         """
         require_server()
         self.directory.mkdir(parents=True, exist_ok=True)
-        with (self.directory / LOCK).open("a") as file:
+        with (self.directory / START_LOCK_FILE).open("a") as file:
             # A concurrent start waits here, and then finds the cluster running.
             lock(file.fileno(), wait=True)
             self._start(timeout)
@@ -170,7 +170,7 @@ class LocalCluster:
         if node.pid() is not None:
             raise ClusterError(f"{node.name} is already running")
         self.directory.mkdir(parents=True, exist_ok=True)
-        self._layout.write_text(json.dumps({"nodes": self.size, "base_port": self.base_port}))
+        self._layout_path.write_text(json.dumps({"nodes": self.size, "base_port": self.base_port}))
         parent_option = ["--parent-pid", str(os.getpid())] if self._temporary else []
         if number > self.size:
             return node.start(["--join", *parent_option])
@@ -264,14 +264,14 @@ class LocalCluster:
             raise ClusterError(f"there is no n{number} in {self.directory}; use `join` to add it")
         self.stop_node(number)
         self.spawn(number)
-        running = sum(self.node(other).pid() is not None for other in range(1, self.size + 1))
-        quorate = running > self.size // 2 and number <= self.size
+        running_count = sum(self.node(other).pid() is not None for other in range(1, self.size + 1))
+        has_quorum = running_count > self.size // 2 and number <= self.size
 
-        def up(reports: list[NodeReport]) -> bool:
+        def is_ready(reports: list[NodeReport]) -> bool:
             serving = any(report.serving for report in reports if report.node.number == number)
-            return serving if quorate else _responds(reports, number)
+            return serving if has_quorum else _responds(reports, number)
 
-        self.wait(up, timeout=timeout, writes=quorate)
+        self.wait(is_ready, timeout=timeout, writes=has_quorum)
 
     def wipe(self) -> None:
         """Kill all nodes and delete the cluster's directory.
@@ -281,7 +281,7 @@ class LocalCluster:
         """
         if not self.directory.exists():
             return
-        if not self._layout.exists():
+        if not self._layout_path.exists():
             raise ClusterError(f"{self.directory} holds no local cluster: nothing was removed")
         running = [node for node in self.nodes if node.signal(signal.SIGKILL)]
         if not all(node.wait_for_exit(STOP_TIMEOUT_S) for node in running):

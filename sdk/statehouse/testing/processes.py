@@ -82,7 +82,8 @@ def _started_ticks(pid: int) -> int | None:
             and process.num_threads() <= 1
         ):
             return None
-        # Setting the clock moves the boot time. On Linux only, it moves the start time too.
+        # On Linux, setting the clock shifts the boot time and the start time equally, so use their
+        # difference. On other systems, the start time does not shift.
         origin_s = psutil.boot_time() if psutil.LINUX else 0
         return round((process.create_time() - origin_s) * 100)
     except (psutil.NoSuchProcess, psutil.AccessDenied):  # Another user may have the PID by now.
@@ -106,7 +107,7 @@ def free_base_port(nodes: int) -> int:
     for base in random.Random().sample(FREE_PORTS, len(FREE_PORTS)):
         ports = [base + k + offset for k in range(nodes) for offset in (0, PEER_PORT_OFFSET)]
         blocks = sorted({port - port % PORTS_PER_BLOCK for port in ports})
-        # Probing binds the port briefly, so reserve first: it may belong to another test's node.
+        # Reserve before probing: a probe binds the port, which could disturb another test's node.
         if all(map(_reserve, blocks)) and all(map(is_free, ports)):
             return base
     raise ClusterError(f"no free ports for {nodes} nodes in a row: choose a base port")

@@ -205,18 +205,18 @@ def decode_system_record(key: str, kind: int, value: bytes) -> AccessRecord:
         return User(name, deleted=True) if is_user else Role(name, deleted=True)
     decode: Any = _decode_user if is_user else _decode_role
     try:
-        parts = decode(value) if kind == _JSON else None
+        fields = decode(value) if kind == _JSON else None
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
-        parts = None
-    if parts is None or _encode(parts) != value:
+        fields = None
+    if fields is None or _encode(fields) != value:
         raise ValueError(f"{subject} has a malformed value")
     if is_user:
-        return _checked_user(User(name, *parts), subject)
-    if isinstance(parts, _RoleWithQuota):
-        if parts.quota == NO_QUOTA:
+        return _checked_user(User(name, *fields), subject)
+    if isinstance(fields, _RoleWithQuota):
+        if fields.quota == NO_QUOTA:
             raise ValueError(f"{subject} has an empty quota")
-        return _checked_role(Role(name, parts.grants, quota=parts.quota), subject)
-    return _checked_role(Role(name, parts), subject)
+        return _checked_role(Role(name, fields.grants, quota=fields.quota), subject)
+    return _checked_role(Role(name, fields), subject)
 
 
 def _decode_revocation(serial: str, kind: int, value: bytes) -> Revocation:

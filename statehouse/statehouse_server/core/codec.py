@@ -169,7 +169,7 @@ _decode_session = msgspec.msgpack.Decoder(Session).decode
 _decode_state = msgspec.msgpack.Decoder(State).decode
 
 # msgspec's errors for malformed bytes, plus Python's for invalid text and deep nesting.
-_MALFORMED = (msgspec.MsgspecError, UnicodeError, RecursionError, OverflowError, ValueError)
+_DECODE_ERRORS = (msgspec.MsgspecError, UnicodeError, RecursionError, OverflowError, ValueError)
 
 
 _T = TypeVar("_T")
@@ -178,7 +178,7 @@ _T = TypeVar("_T")
 def decoded(decode: Callable[[bytes], _T], data: bytes, subject: str) -> _T:
     try:
         return decode(data)
-    except _MALFORMED as error:
+    except _DECODE_ERRORS as error:
         raise CodecError(f"malformed {subject}: {error}") from None
 
 
@@ -191,7 +191,7 @@ def decode_transaction(data: bytes) -> Transaction:
     # `decoded` is inlined here and below, because this runs for every commit.
     try:
         return _decode_transaction(data)
-    except _MALFORMED as error:
+    except _DECODE_ERRORS as error:
         raise CodecError(f"malformed transaction: {error}") from None
 
 
@@ -206,7 +206,7 @@ def encode_submission(submission: Submission) -> bytes:
 def decode_submission(data: bytes) -> Submission:
     try:
         return _decode_submission(data)
-    except _MALFORMED as error:
+    except _DECODE_ERRORS as error:
         raise CodecError(f"malformed submission: {error}") from None
 
 
@@ -256,7 +256,7 @@ def decode_event(row: bytes) -> EventBody:
     # Inlined `decoded`: replays spend most of their time here.
     try:
         return _decode_event(row[HASH_BYTES + 1 :])
-    except _MALFORMED as error:
+    except _DECODE_ERRORS as error:
         raise CodecError(f"malformed event row: {error}") from None
 
 
@@ -272,8 +272,8 @@ def decode_latest(row: bytes) -> Latest:
     return latest
 
 
-_RECORD = Packed(">BQ")
-RECORD_HEADER_BYTES: Final = _RECORD.size
+_RECORD_HEADER = Packed(">BQ")
+RECORD_HEADER_BYTES: Final = _RECORD_HEADER.size
 _SALTED: Final = 0x80
 _ERASED: Final = 0x40
 ERASED: Final = b"erased"
@@ -298,24 +298,24 @@ def encode_record_header(kind: int, committed_at_us: int, *, salted: bool) -> by
     Tombstones have neither, and values of feature level 1 have no salt. The digest in the event
     covers everything after the header.
     """
-    return _RECORD.pack(kind | _SALTED if salted and kind else kind, committed_at_us)
+    return _RECORD_HEADER.pack(kind | _SALTED if salted and kind else kind, committed_at_us)
 
 
-_KINDS: Final = (b"\x00", b"\x81", b"\x82")
+_HEADER_BYTE_BY_KIND: Final = (b"\x00", b"\x81", b"\x82")
 """The first byte of a new record row, by kind."""
 
 
 def encode_record_headers(committed_at_us: int) -> tuple[bytes, ...]:
     """Encodes the header of a new record row for each kind."""
     time_us = committed_at_us.to_bytes(8, "big")
-    return tuple([kind + time_us for kind in _KINDS])
+    return tuple([kind + time_us for kind in _HEADER_BYTE_BY_KIND])
 
 
 def decode_record_header(row: bytes) -> tuple[int, int]:
     """Returns kind, or `TRIMMED`, and committed_at_us; an erased value counts as a delete."""
     if len(row) < RECORD_HEADER_BYTES:
         raise CodecError(f"malformed record row: {len(row)} bytes")
-    kind, committed_at_us = _RECORD.unpack_from(row)
+    kind, committed_at_us = _RECORD_HEADER.unpack_from(row)
     if kind & (_ERASED | TRIMMED):
         return kind & TRIMMED, committed_at_us
     return kind & ~_SALTED, committed_at_us
@@ -343,16 +343,16 @@ def record_value(row: bytes) -> bytes:
     """Returns the value of a record row, or the sentinel `ERASED` or `TRIMMED_VALUE`."""
     if row[0] & (_ERASED | TRIMMED):
         return ERASED if row[0] & _ERASED else TRIMMED_VALUE
-    return row[_VALUE_AT:] if row[0] & _SALTED else row[RECORD_HEADER_BYTES:]
+    return row[_VALUE_OFFSET:] if row[0] & _SALTED else row[RECORD_HEADER_BYTES:]
 
 
 def record_salt(row: bytes) -> bytes:
     """Returns the salt of a record row; empty if it has none."""
     flags = row[0] & (_SALTED | _ERASED | TRIMMED)
-    return row[RECORD_HEADER_BYTES:_VALUE_AT] if flags == _SALTED else b""
+    return row[RECORD_HEADER_BYTES:_VALUE_OFFSET] if flags == _SALTED else b""
 
 
-_VALUE_AT: Final = RECORD_HEADER_BYTES + SALT_BYTES
+_VALUE_OFFSET: Final = RECORD_HEADER_BYTES + SALT_BYTES
 
 
 def encode_results(stored_results: StoredResults) -> bytes:

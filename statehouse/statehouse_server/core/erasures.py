@@ -28,7 +28,7 @@ from statehouse_server.core.view import Put, StoredRows
 
 LATEST_COMMIT_TS = 2**64 - 1
 """Later than any commit."""
-_ERASURE = terminated(system_records.ERASED)
+_ERASURE_KEY = terminated(system_records.ERASED)
 _SYSTEM_PREFIX = system_records.PREFIX.encode()
 _TOMBSTONE = Kind.TOMBSTONE.value
 
@@ -47,7 +47,7 @@ def erasures_of(
     rows: StoredRows, agent: bytes, after: int = 0, last: int = LATEST_COMMIT_TS
 ) -> Iterator[StoredErasure]:
     """Yields an agent's erasures with after < commit_ts <= last, the newest first."""
-    key = agent + _ERASURE
+    key = agent + _ERASURE_KEY
     start = record_key(key, last)
     while (row := rows.first(Table.RECORDS, start)) is not None and row[0].startswith(key):
         commit_ts, _ = decode_record_suffix(row[0])
@@ -64,7 +64,7 @@ class Mask:
     def __init__(self, before: dict[bytes, int]) -> None:
         """`before` maps each encoded key prefix to the first commit_ts that is not masked."""
         self._before = before
-        self._lengths = {len(prefix) for prefix in before}
+        self._prefix_lengths = {len(prefix) for prefix in before}
 
     def __bool__(self) -> bool:
         return bool(self._before)
@@ -80,7 +80,9 @@ class Mask:
         """Whether the version at `commit_ts` of a key (encoded, without the agent) is masked."""
         if name.startswith(_SYSTEM_PREFIX):
             return False
-        return any(commit_ts < self._before.get(name[:length], 0) for length in self._lengths)
+        return any(
+            commit_ts < self._before.get(name[:length], 0) for length in self._prefix_lengths
+        )
 
     def erased(self, name: bytes, latest: Latest) -> tuple[Latest, bytes] | None:
         """Returns the version and record row that replace a masked value; None if not masked."""

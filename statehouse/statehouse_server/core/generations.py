@@ -28,28 +28,31 @@ class AgentGeneration(NamedTuple):
     """Key versions continue from here, above those of all earlier generations."""
 
 
-_FORK = Packed(">QQ")
-_LATER_GENERATION = b"\xff"
+_FORK_HEADER = Packed(">QQ")
+_REUSED_NAME_FORMAT = b"\xff"
 
 
 def encode_agent(generation: AgentGeneration) -> bytes:
     if generation.removed_at:
-        return _LATER_GENERATION + _encode(generation)
+        return _REUSED_NAME_FORMAT + _encode(generation)
     if generation.parent_id is None:
         return generation.first_commit_ts.to_bytes(8, "big")
-    return _FORK.pack(generation.first_commit_ts, generation.point) + generation.parent_id.encode()
+    return (
+        _FORK_HEADER.pack(generation.first_commit_ts, generation.point)
+        + generation.parent_id.encode()
+    )
 
 
 def decode_agent(row: bytes) -> AgentGeneration:
-    if row.startswith(_LATER_GENERATION):
+    if row.startswith(_REUSED_NAME_FORMAT):
         return AgentGeneration(*decoded(_decode_agent, row[1:], "agent row"))
     if len(row) == 8:
         return AgentGeneration(int.from_bytes(row, "big"))
-    if len(row) < _FORK.size:
+    if len(row) < _FORK_HEADER.size:
         raise CodecError(f"malformed agent row: {len(row)} bytes")
-    first_commit_ts, point = _FORK.unpack_from(row)
+    first_commit_ts, point = _FORK_HEADER.unpack_from(row)
     try:
-        return AgentGeneration(first_commit_ts, row[_FORK.size :].decode(), point)
+        return AgentGeneration(first_commit_ts, row[_FORK_HEADER.size :].decode(), point)
     except UnicodeError as error:
         raise CodecError(f"malformed agent row: {error}") from None
 

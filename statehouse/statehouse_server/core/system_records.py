@@ -51,7 +51,7 @@ _FIRST_CLIENT_NAME = "\x01"
 _SUBJECT_CHARS_MAX = 60
 _JSON, _TOMBSTONE = Kind.JSON.value, Kind.TOMBSTONE.value
 _encode = msgspec.json.encode
-_OWN_COMMIT = _encode(OWN_COMMIT)
+_ENCODED_OWN_COMMIT = _encode(OWN_COMMIT)
 _decode_point = msgspec.json.Decoder(int).decode
 _decode_fork = msgspec.json.Decoder(tuple[str, int]).decode
 _decode_erasure = msgspec.json.Decoder(tuple[str, str, int]).decode
@@ -136,7 +136,7 @@ class Rule(Struct, frozen=True, gc=False):
 
 SystemRecord = Label | Fork | Removal | Erasure | Lease | Cursor | Rule | AccessRecord
 
-_EXCLUSIVE = Fork | Removal | Erasure | Rule | AccessRecord
+_SOLE_OPERATION_RECORDS = Fork | Removal | Erasure | Rule | AccessRecord
 """These must be the only operation of a transaction, except as in `erases_and_removes`."""
 
 
@@ -179,8 +179,8 @@ def operation_of(namespace: str, agent_id: str, system_record: SystemRecord) -> 
 def names_own_commit(transaction: Transaction) -> bool:
     """Whether a label points to the commit of its own transaction."""
     # Runs for every transaction: the first test cheaply rules out most.
-    return _OWN_COMMIT in [operation.value for operation in transaction.operations] and any(
-        operation.value == _OWN_COMMIT and operation.key.startswith(LABEL)
+    return _ENCODED_OWN_COMMIT in [operation.value for operation in transaction.operations] and any(
+        operation.value == _ENCODED_OWN_COMMIT and operation.key.startswith(LABEL)
         for operation in transaction.operations
     )
 
@@ -192,7 +192,7 @@ def with_own_commit(transaction: Transaction, commit_ts: int) -> Transaction:
     value = _encode(commit_ts)
     operations = [
         structs.replace(operation, value=value)
-        if operation.value == _OWN_COMMIT and operation.key.startswith(LABEL)
+        if operation.value == _ENCODED_OWN_COMMIT and operation.key.startswith(LABEL)
         else operation
         for operation in transaction.operations
     ]
@@ -236,7 +236,7 @@ def validation_error(transaction: Transaction) -> str | None:
         if (operation.namespace == access.NAMESPACE) != isinstance(system_record, AccessRecord):
             return f"{display_name(operation.agent_id, operation.key)} is in the wrong namespace"
         is_only_operation = len(transaction.operations) == 1 or erases_and_removes(transaction)
-        if isinstance(system_record, _EXCLUSIVE) and not is_only_operation:
+        if isinstance(system_record, _SOLE_OPERATION_RECORDS) and not is_only_operation:
             subject = display_name(operation.agent_id, operation.key)
             return (
                 f"the {subject} of agent {operation.agent_id!r} cannot be combined with other "
@@ -295,15 +295,15 @@ def erasure_of(value: bytes) -> Erasure:
 def rule_of(key: str, kind: int, value: bytes) -> Rule:
     """Decodes a retention rule."""
     subject = f"the rule for {key}"
-    agents, keys = _decoded(_decode_scope, _JSON, key.encode(), subject)
+    agent_prefix, key_prefix = _decoded(_decode_scope, _JSON, key.encode(), subject)
     if kind == _TOMBSTONE:
-        return Rule(agents, keys, deleted=True)
+        return Rule(agent_prefix, key_prefix, deleted=True)
     versions, duration_us = _decoded(_decode_rule, kind, value, subject)
     if min(versions, duration_us) < 0:
         raise ValueError(
             f"{subject} keeps {versions} versions and {duration_us} us; neither may be negative"
         )
-    return Rule(agents, keys, versions, duration_us)
+    return Rule(agent_prefix, key_prefix, versions, duration_us)
 
 
 def _lease_of(name: str, kind: int, value: bytes) -> Lease:

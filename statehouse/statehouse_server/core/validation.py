@@ -37,9 +37,9 @@ _EXPECTATIONS = frozenset(expectation.value for expectation in Expectation)
 _is_simple_name = re.compile(r"[ -~]{1,256}+").fullmatch
 # Matches three newline-terminated names at once; a simple name contains no newline.
 _is_simple_key = re.compile(r"(?:[ -~]{1,256}+\n){3}").fullmatch
-_CONTROL = re.compile(r"[\x00-\x1f\x7f]")
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f]")
 # Possessive, so that no input causes backtracking.
-_NESTING = re.compile(rb'"(?:[^"\\]|\\.)*+"?|([\[{])|([\]}])', re.DOTALL)
+_STRING_OR_BRACKET = re.compile(rb'"(?:[^"\\]|\\.)*+"?|([\[{])|([\]}])', re.DOTALL)
 
 
 def check_namespace(namespace: str) -> None:
@@ -86,7 +86,7 @@ def check_transaction(
         check_name(transaction.txn_id, "txn_id")
     count = len(transaction.operations)
     for number, operation in enumerate(transaction.operations):
-        field = _element("operations", number)
+        field = _element_path("operations", number)
         if operation.action or operation.ttl_us:
             _check_action(operation, field, count)
         if number in system_indexes:
@@ -111,7 +111,7 @@ def _check_preconditions(transaction: Transaction, system_indexes: frozenset[int
     system_keys = {_names(transaction.operations[number]) for number in system_indexes}
     for number, precondition in enumerate(transaction.preconditions):
         is_system = bool(system_keys) and _names(precondition) in system_keys
-        _check_precondition(precondition, _element("preconditions", number), is_system)
+        _check_precondition(precondition, _element_path("preconditions", number), is_system)
 
 
 def check_operation(operation: Operation, field: str = "") -> None:
@@ -161,13 +161,13 @@ def check_provenance(provenance: Provenance) -> None:
     """Checks the names, numbers and size of a transaction's provenance entries."""
     names: list[str] = []
     for number, observation in enumerate(provenance.observations):
-        field = _element("observations", number)
+        field = _element_path("observations", number)
         _check_key(observation.namespace, observation.agent_id, observation.key, field)
         _check_number(observation.version, 0, f"{field}version")
         _check_number(observation.read_at, 0, f"{field}read_at")
         names += (observation.namespace, observation.agent_id, observation.key)
     for number, link in enumerate(provenance.links):
-        _check_key(link.namespace, link.agent_id, link.prefix, _element("links", number))
+        _check_key(link.namespace, link.agent_id, link.prefix, _element_path("links", number))
         names += (link.namespace, link.agent_id, link.prefix)
     size_bytes = len("".join(names).encode())
     if size_bytes > limits.PROVENANCE_BYTES_MAX:
@@ -309,7 +309,7 @@ def _check_action(operation: Operation, field: str, operations: int) -> None:
 
 def _check_ranges(ranges: Sequence[KeyRange]) -> None:
     for number, key_range in enumerate(ranges):
-        field = _element("ranges", number)
+        field = _element_path("ranges", number)
         check_scope(key_range.namespace, key_range.agent_id, key_range.prefix)
         for name, part in ((key_range.after, "after"), (key_range.last, "last")):
             if name:
@@ -338,7 +338,7 @@ def _check_precondition(precondition: Precondition, field: str, is_system: bool)
 
 
 @lru_cache(maxsize=256)
-def _element(field: str, number: int) -> str:
+def _element_path(field: str, number: int) -> str:
     """Names an element of a list for errors."""
     return f"{field}[{number}]."
 
@@ -361,7 +361,7 @@ def check_name(name: str, path: str, field: str = "") -> None:
     if size_bytes > limits.NAME_BYTES_MAX:
         raise _too_large(path + field, "name_bytes_max", size_bytes)
     # The search takes more than twice as long as `isprintable`.
-    match = None if name.isprintable() else _CONTROL.search(name)
+    match = None if name.isprintable() else _CONTROL_CHARACTER.search(name)
     if match is not None:
         raise invalid_argument(
             f"{path}{field} contains the control character {match.group()!r}; remove it"
@@ -391,7 +391,7 @@ def _check_json(value: bytes, field: str) -> None:
 
 def _json_depth(value: bytes) -> int:
     depth = deepest = 0
-    for match in _NESTING.finditer(value):
+    for match in _STRING_OR_BRACKET.finditer(value):
         if match.group(1):
             depth += 1
             deepest = max(deepest, depth)

@@ -29,10 +29,10 @@ _JOURNAL_BYTES_MAX: Final = 8 * 1024 * 1024
 
 _LINGER_S: Final = 1.0
 """How long the node keeps running after its last client has disconnected without `close()`."""
-_FIRST_CLIENT_S: Final = 5.0
+_FIRST_CLIENT_TIMEOUT_S: Final = 5.0
 _POLL_S: Final = 0.1
 _STARTUP_POLL_S: Final = 0.002
-_SHUTDOWN_S: Final = 3600.0
+_SHUTDOWN_TIMEOUT_S: Final = 3600.0
 """The store must not be closed while the Raft thread is running, however slow the disk is."""
 
 
@@ -59,10 +59,10 @@ async def _serve(
     settings: ClusterSettings, files: NodeFiles, clock: process.Clock, reporter: Reporter
 ) -> None:
     path, stop = settings.directory.path, asyncio.Event()
-    lock = os.stat(path / LOCK_FILE)
+    lock_stat = os.stat(path / LOCK_FILE)
 
     def on_last_leave(connection: Connection) -> None:
-        # This copy stays open until the process exits, which is what the client waits for.
+        # The client waits for this socket to close. A duplicate keeps it open until the exit.
         os.dup(connection.descriptor())
         server.stop_listening()
         stop.set()
@@ -80,22 +80,22 @@ async def _serve(
     reporter.ready()
 
     now_s = asyncio.get_running_loop().time
-    idle_until_s, accepted = now_s() + _FIRST_CLIENT_S, 0
+    idle_until_s, accepted_count = now_s() + _FIRST_CLIENT_TIMEOUT_S, 0
     while not stop.is_set() and now_s() < idle_until_s:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(stop.wait(), _POLL_S)
-        if not _is_same_file(path / LOCK_FILE, lock):
+        if not _is_same_file(path / LOCK_FILE, lock_stat):
             # RocksDB opens files by path, so it would write into the directory's replacement.
             server.stop_listening()
             reporter.fail(EmbeddedOpenError("it was moved or deleted"))
-        if server.connections or server.accepted != accepted:
-            idle_until_s, accepted = now_s() + _LINGER_S, server.accepted
+        if server.connections or server.accepted != accepted_count:
+            idle_until_s, accepted_count = now_s() + _LINGER_S, server.accepted
 
     for task in tasks:
         task.cancel()
     server.stop()
     await node.drain()
-    await node.shutdown(_SHUTDOWN_S)
+    await node.shutdown(_SHUTDOWN_TIMEOUT_S)
 
 
 async def _catch_up(node: Node, files: NodeFiles, clock: process.Clock, reporter: Reporter) -> None:

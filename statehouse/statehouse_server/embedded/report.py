@@ -71,18 +71,18 @@ class Reporter:
 
 _WRITE_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS)
 
-_RESTORE: Final = (
+_RESTORE_ADVICE: Final = (
     "keep this directory as it is, and restore a backup into a new one: "
     "`statehoused restore FILE --data NEW`"
 )
-_RECOVER: Final = (
+_RECOVER_ADVICE: Final = (
     "Copy the rest of the data into a new directory, which may lack the latest commits: "
     "`statehoused recover --from DIR --without-log --new-cluster --data NEW`"
 )
 _ADVICE_WITHOUT_PEERS: Final = {
-    REPLACE_MEMBER: _RESTORE,
-    CORRUPT_IDENTITY_ADVICE: _RESTORE,
-    LOST_JOURNAL_ADVICE: _RECOVER,
+    REPLACE_MEMBER: _RESTORE_ADVICE,
+    CORRUPT_IDENTITY_ADVICE: _RESTORE_ADVICE,
+    LOST_JOURNAL_ADVICE: _RECOVER_ADVICE,
 }
 """A server's advice on corruption is to replace the member, but here there are no others."""
 
@@ -93,6 +93,6 @@ def _describe(error: BaseException) -> str:
     for reason in map(os.strerror, _WRITE_ERRORS):
         if reason in text:
             return f"cannot write to its disk ({reason}); no data was lost: fix that and try again"
-    for for_cluster, for_directory in _ADVICE_WITHOUT_PEERS.items():
-        text = text.replace(for_cluster, for_directory)
+    for cluster_advice, embedded_advice in _ADVICE_WITHOUT_PEERS.items():
+        text = text.replace(cluster_advice, embedded_advice)
     return text

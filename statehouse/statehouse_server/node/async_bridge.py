@@ -64,19 +64,19 @@ class Barriers:
         self._durations = durations
         self._loop = loop
         self._request = request
-        self._next: BarrierBatch | None = None
+        self._next_batch: BarrierBatch | None = None
 
     async def wait(self) -> None:
         """Wait for a read barrier that starts after this call, and raise its error if it fails."""
-        if self._next is None:
-            self._next = BarrierBatch(self._durations)
+        if self._next_batch is None:
+            self._next_batch = BarrierBatch(self._durations)
             self._loop.call_soon(self._send)
         reader: asyncio.Future[None] = self._loop.create_future()
-        self._next.readers.append(reader)
+        self._next_batch.readers.append(reader)
         await reader
 
     def _send(self) -> None:
-        batch, self._next = self._next, None
+        batch, self._next_batch = self._next_batch, None
         if batch is not None:
             self._request(batch)
 
@@ -114,7 +114,7 @@ class CommitsInFlight:
         """Oldest first."""
         self.size_bytes = 0
         self._background_count = 0
-        self._ended_at_s = float("-inf")
+        self._last_client_commit_s = float("-inf")
         self._generations = deque([_Generation()])
 
     @property
@@ -157,7 +157,7 @@ class CommitsInFlight:
         # Clients that have just received responses are about to send more commits.
         return (
             self.count > self._background_count
-            or time.monotonic() < self._ended_at_s + _BUSY_GRACE_S
+            or time.monotonic() < self._last_client_commit_s + _BUSY_GRACE_S
         )
 
     def overload(self) -> RequestError:
@@ -183,7 +183,7 @@ class CommitsInFlight:
             if waiter.is_background:
                 self._background_count -= 1
             else:
-                self._ended_at_s = now_s
+                self._last_client_commit_s = now_s
             waiter.callback(outcome)
         while len(self._generations) > 1 and not self._generations[0].count:
             for future in self._generations.popleft().waiters:

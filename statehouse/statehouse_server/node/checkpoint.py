@@ -27,17 +27,18 @@ from statehouse_server.storage.state_store import StateStore
 
 _log = Log("backup")
 
-_PREFIX: Final = "copy-"
+_DIRECTORY_PREFIX: Final = "copy-"
 _KEEPALIVE_S: Final = 0.5
 _STALLED_S: Final = 60.0
 _CHUNK_BYTES: Final = 1024 * 1024
 """Each chunk costs two thread switches and a message."""
 _FINGERPRINTED_BYTES: Final = 16 * 1024
 """An SST file ends with its properties, which identify its database and file number."""
-_TABLE: Final = ".sst"
-_READ_BY_ROCKSDB: Final = (_TABLE, ".log", "CURRENT", "MANIFEST", "OPTIONS")
+_SST_SUFFIX: Final = ".sst"
+_ROCKSDB_FILE_AFFIXES: Final = (_SST_SUFFIX, ".log", "CURRENT", "MANIFEST", "OPTIONS")
+"""The suffixes and prefixes of the files that RocksDB needs to open a database."""
 
-_active_at_s: dict[Path, float] = {}
+_last_progress_s: dict[Path, float] = {}
 """When each running backup last made progress, by its directory."""
 
 
@@ -48,12 +49,12 @@ async def copy_state(
 
     Files whose fingerprint is in `known` are skipped.
     """
-    directory = settings.directory.outgoing / f"{_PREFIX}{secrets.token_hex(8)}"
-    _active_at_s[directory] = time.monotonic()
+    directory = settings.directory.outgoing / f"{_DIRECTORY_PREFIX}{secrets.token_hex(8)}"
+    _last_progress_s[directory] = time.monotonic()
     create_task = asyncio.ensure_future(call_in_thread(lambda: _create(store, directory), "copy"))
     try:
         while not (await asyncio.wait((create_task,), timeout=_KEEPALIVE_S))[0]:
-            _active_at_s[directory] = time.monotonic()
+            _last_progress_s[directory] = time.monotonic()
             yield None
         try:
             copy = create_task.result()
@@ -66,10 +67,10 @@ async def copy_state(
                 continue
             chunks = _chunks(directory / file.name, file.size_bytes)
             while chunk := await asyncio.to_thread(next, chunks, b""):
-                _active_at_s[directory] = time.monotonic()
+                _last_progress_s[directory] = time.monotonic()
                 yield chunk
     finally:
-        del _active_at_s[directory]
+        del _last_progress_s[directory]
         # The thread may still be creating the checkpoint, and cannot be interrupted.
         create_task.add_done_callback(lambda _: _remove(directory))
 
@@ -87,16 +88,21 @@ def list_checkpoints(settings: ClusterSettings) -> set[Path]:
 
 def remove_checkpoints(settings: ClusterSettings, checkpoints: Collection[Path]) -> None:
     """Abort the backups among these checkpoints, except those still being created."""
-    for directory in settings.directory.outgoing.glob(f"{_PREFIX}*"):
+    for directory in settings.directory.outgoing.glob(f"{_DIRECTORY_PREFIX}*"):
         if directory in checkpoints:
             _remove_tree(directory)
 
 
 def remove_stalled_checkpoints(settings: ClusterSettings, checkpoints: Collection[Path]) -> None:
     """Abort the backups among these checkpoints that have not been read recently."""
-    since_s = time.monotonic() - _STALLED_S
+    cutoff_s = time.monotonic() - _STALLED_S
     remove_checkpoints(
-        settings, [copy for copy in checkpoints if _active_at_s.get(copy, since_s) <= since_s]
+        settings,
+        [
+            directory
+            for directory in checkpoints
+            if _last_progress_s.get(directory, cutoff_s) <= cutoff_s
+        ],
     )
 
 
@@ -104,7 +110,7 @@ def remove_checkpoints_using_space(settings: ClusterSettings) -> None:
     """Abort the backups that pin SST files the database has deleted."""
     for directory in list_checkpoints(settings):
         with suppress(FileNotFoundError):  # The backup has finished in the meantime.
-            if any(table.stat().st_nlink == 1 for table in directory.glob(f"*{_TABLE}")):
+            if any(table.stat().st_nlink == 1 for table in directory.glob(f"*{_SST_SUFFIX}")):
                 remove_checkpoints(settings, [directory])
 
 
@@ -124,8 +130,8 @@ def _describe(directory: Path, head: Head) -> StateCopy:
     files = [
         StateFile(path.name, path.stat().st_size, _fingerprint(path))
         # SST files first: an interrupted client can keep those it received in full.
-        for path in sorted(directory.iterdir(), key=lambda path: (path.suffix != _TABLE, path))
-        if path.name.startswith(_READ_BY_ROCKSDB) or path.name.endswith(_READ_BY_ROCKSDB)
+        for path in sorted(directory.iterdir(), key=lambda path: (path.suffix != _SST_SUFFIX, path))
+        if path.name.startswith(_ROCKSDB_FILE_AFFIXES) or path.name.endswith(_ROCKSDB_FILE_AFFIXES)
     ]
     return StateCopy(
         head.commit_ts, head.committed_at_us, head.chain_hash, tuple(files), head.level
@@ -133,7 +139,7 @@ def _describe(directory: Path, head: Head) -> StateCopy:
 
 
 def _fingerprint(path: Path) -> bytes:
-    if path.suffix != _TABLE:
+    if path.suffix != _SST_SUFFIX:
         return b""
     with path.open("rb") as file:
         file.seek(max(0, path.stat().st_size - _FINGERPRINTED_BYTES))

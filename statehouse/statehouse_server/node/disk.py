@@ -104,8 +104,8 @@ def reserve_bytes_of(directory: Path) -> int:
     A node needs space long after its last commit, for RocksDB's flushes and compactions.
     """
     disk = os.statvfs(directory)
-    share = disk.f_blocks * disk.f_frsize // 50
-    return min(max(share, limits.DISK_RESERVE_BYTES_MIN), limits.DISK_RESERVE_BYTES_MAX)
+    reserve_bytes = disk.f_blocks * disk.f_frsize // 50
+    return min(max(reserve_bytes, limits.DISK_RESERVE_BYTES_MIN), limits.DISK_RESERVE_BYTES_MAX)
 
 
 class DiskPressure(NamedTuple):
@@ -133,14 +133,14 @@ class DiskPressure(NamedTuple):
 def disk_pressure(status: Status) -> DiskPressure | None:
     """Return None while the leader and a quorum have enough disk space."""
     voters = [member for member in status.members if member.voter]
-    with_space = [member for member in voters if member.has_disk_space]
-    if len(with_space) == len(voters):
+    voters_with_space = [member for member in voters if member.has_disk_space]
+    if len(voters_with_space) == len(voters):
         return None
     names = tuple([member.name for member in voters if not member.has_disk_space])
-    has_quorum = len(with_space) > len(voters) // 2
+    has_quorum = len(voters_with_space) > len(voters) // 2
     if has_quorum and status.name not in names:
         return None
-    candidates = [member for member in with_space if member.connected and has_quorum]
+    candidates = [member for member in voters_with_space if member.connected and has_quorum]
     successor = max(candidates, key=lambda member: member.match_index, default=None)
     return DiskPressure(names, "" if successor is None else successor.member.name)
 

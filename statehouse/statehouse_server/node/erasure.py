@@ -38,7 +38,7 @@ _NO_OP: Final = Submission(0, 0, b"")
 """A no-op command. Applying its log entry advances an erasure by one step."""
 _PAUSE_S: Final = 0.2
 _RETRY_S: Final = 2.0
-_WARN_S: Final = 30.0
+_WARN_INTERVAL_S: Final = 30.0
 """How often a node logs why it cannot confirm an erasure."""
 
 
@@ -155,26 +155,26 @@ class ErasureWorker:
 
     def _confirm(self, erasure: _Unconfirmed) -> bool:
         """Confirm the erasure if no file holds its values any more. Returns whether it did."""
-        if holders := self._holders(erasure):
-            if time.monotonic() >= erasure.since_s + _WARN_S:
-                self._warn(commit_ts=erasure.commit_ts, files=", ".join(holders[:8]))
+        if remaining_files := self._remaining_files(erasure):
+            if time.monotonic() >= erasure.since_s + _WARN_INTERVAL_S:
+                self._warn(commit_ts=erasure.commit_ts, files=", ".join(remaining_files[:8]))
             return False
         if not self._store.mark_erased(erasure.commit_ts, erasure.database):
             return False
         _log.info("Erased values were purged from disk", through=erasure.commit_ts)
         return True
 
-    def _holders(self, erasure: _Unconfirmed) -> list[str]:
+    def _remaining_files(self, erasure: _Unconfirmed) -> list[str]:
         """List the files that may still hold the values, after trying to remove them."""
         remove_stalled_checkpoints(self._settings, erasure.checkpoints)
         paths = erasure.checkpoints & list_checkpoints(self._settings)
         paths |= self._store.still_on_disk(erasure.files)
-        holders = sorted(map(str, paths))
+        names = sorted(map(str, paths))
         if self._consensus.status().log_first_index <= erasure.log_index:
-            holders.append("the journal")
-        return holders
+            names.append("the journal")
+        return names
 
     def _warn(self, **fields: object) -> None:
         if time.monotonic() >= self._warn_at_s:
-            self._warn_at_s = time.monotonic() + _WARN_S
+            self._warn_at_s = time.monotonic() + _WARN_INTERVAL_S
             _log.warning("Erased values are still on this disk", **fields)

@@ -32,8 +32,8 @@ _POLL_S: Final = 0.5
 """How often the leader polls for new timers. The minimum TTL is one second."""
 _STALL_S: Final = 1.0
 """After a pause this long, assume that clients were unable to renew their leases."""
-_LOAD_BATCH: Final = 256
-_OUTDATED_MAX: Final = 1024
+_LEASE_LOAD_BATCH: Final = 256
+_OUTDATED_ENTRIES_MAX: Final = 1024
 
 
 class LeaseClock:
@@ -66,7 +66,7 @@ class LeaseClock:
             key = self._held[key][1]
         self._held[key] = due_s, key, renewed_at
         heapq.heappush(self._due, self._held[key])
-        if len(self._due) > 2 * len(self._held) + _OUTDATED_MAX:
+        if len(self._due) > 2 * len(self._held) + _OUTDATED_ENTRIES_MAX:
             # A lease may last a day and be renewed constantly, so drop outdated entries.
             self._due = list(self._held.values())
             heapq.heapify(self._due)
@@ -270,7 +270,7 @@ class ExpiryWorker:
         with self._store.view() as view:
             for number, (key, lease) in enumerate(view.timers.leases(), 1):
                 leases.renew(key, lease, now_s)
-                if number % _LOAD_BATCH == 0:
+                if number % _LEASE_LOAD_BATCH == 0:
                     await asyncio.sleep(0)
         self._leases, self._is_loading, self._has_loaded = leases, False, True
 

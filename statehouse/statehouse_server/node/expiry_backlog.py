@@ -9,15 +9,15 @@ from statehouse_server.core import limits
 from statehouse_server.core.model import Expiration
 from statehouse_server.storage.mvcc.timers import StoredTimers
 
-_PRIORITY_MAX: Final = 64
+_PRIORITY_VALUES_MAX: Final = 64
 """How many of a user's newly due values may overtake the backlog in each round."""
 _BATCH_MIN: Final = 16
 _VALUES_PER_S: Final = 10_000
 """The rate at which a backlog drains."""
-_RESTART_US: Final = 500_000
+_RESTART_INTERVAL_US: Final = 500_000
 """How often the search for the oldest values restarts from the beginning."""
 _SCAN_ROWS_MAX: Final = 16_384
-_YIELD_ROWS: Final = 128
+_ROWS_PER_YIELD: Final = 128
 
 
 class ExpiryBacklog:
@@ -32,7 +32,7 @@ class ExpiryBacklog:
         """By user. Reduced once all the values that one scan found have been deleted."""
         self._scans: deque[tuple[Expiration, Counter[str]]] = deque()
         """The last value of each scan, and how many of its values joined the backlog."""
-        self._scanned: Expiration | None = None
+        self._last_scanned: Expiration | None = None
         self._resume_after: Expiration | None = None
         self._restarted_us = 0
 
@@ -58,7 +58,7 @@ class ExpiryBacklog:
         Seeking past the rows of deleted values takes milliseconds, so this usually resumes at the
         previous batch. A restart finds values whose commit was slower than their TTL.
         """
-        if abs(now_us - self._restarted_us) >= _RESTART_US:
+        if abs(now_us - self._restarted_us) >= _RESTART_INTERVAL_US:
             self._resume_after, self._restarted_us = None, now_us
         values = (value for value, _ in timers.expiries_with_users(self._resume_after))
         oldest = list(islice(takewhile(lambda value: value.number <= now_us, values), count))
@@ -70,23 +70,23 @@ class ExpiryBacklog:
         priority_values: list[Expiration] = []
         priority_counts: Counter[str] = Counter()
         backlog_counts: Counter[str] = Counter()
-        rows = islice(timers.expiries_with_users(self._scanned), _SCAN_ROWS_MAX)
+        rows = islice(timers.expiries_with_users(self._last_scanned), _SCAN_ROWS_MAX)
         for number, (expiration, user) in enumerate(rows, 1):
             if expiration.number > now_us:
                 break
-            self._scanned = expiration
+            self._last_scanned = expiration
             if (
-                priority_counts[user] < _PRIORITY_MAX
+                priority_counts[user] < _PRIORITY_VALUES_MAX
                 and self.counts[user] <= limits.USER_EXPIRY_BACKLOG_MAX
             ):
                 priority_counts[user] += 1
                 priority_values.append(expiration)
             else:
                 backlog_counts[user] += 1
-            if number % _YIELD_ROWS == 0:
+            if number % _ROWS_PER_YIELD == 0:
                 await asyncio.sleep(0)
-        if backlog_counts and self._scanned is not None:
-            self._scans.append((self._scanned, backlog_counts))
+        if backlog_counts and self._last_scanned is not None:
+            self._scans.append((self._last_scanned, backlog_counts))
             self.counts += backlog_counts
         return priority_values
 

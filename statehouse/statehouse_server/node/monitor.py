@@ -51,11 +51,11 @@ class Monitor:
             # Probes reveal nothing confidential.
             public_paths=("/livez", "/readyz"),
         )
-        self._measuring = asyncio.create_task(supervise("disk usage", self._measure))
+        self._measure_task = asyncio.create_task(supervise("disk usage", self._measure))
 
     def stop(self) -> None:
         """Stop serving."""
-        self._measuring.cancel()
+        self._measure_task.cancel()
         self._http.stop()
 
     async def _measure(self) -> None:

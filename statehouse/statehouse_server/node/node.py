@@ -61,12 +61,12 @@ _consensus_log = Log("consensus")
 
 _NEW_LEADER_WAIT_S = 5.0
 _DRAIN_WAIT_S = 3.0
-_FOLLOWER_BARRIER_S = 1.0
+_FOLLOWER_BARRIER_TIMEOUT_S = 1.0
 """The timeout of a follower's read barrier. Shorter than a client's timeout for one node."""
 
 
 def bounds(disk_reserve_bytes: int, **others: int) -> Bounds:
-    """Consensus limits that match those in core/limits.py. `others` sets other Bounds fields."""
+    """Build the consensus limits from core/limits.py. Extra keywords are passed to `Bounds`."""
     return Bounds(
         disk_reserve_bytes=disk_reserve_bytes,
         entry_commands_max=limits.ENTRY_TRANSACTIONS_MAX,
@@ -123,6 +123,7 @@ class Node:
         self.expiry_backlog_of = self._expiry.backlog_of
         self._reserved_leases: Counter[str] = Counter()
         self._reservations: set[asyncio.Task[None]] = set()
+        # `applied()` opens a view of the applied state, without a read barrier.
         self.access, self.applied = store.access, store.view
         self.leader_silent_s = self._consensus.leader_silent_s
         # A failed read indicates a bad disk just as a failed write does.
@@ -132,7 +133,7 @@ class Node:
 
     def start(self) -> None:
         """Start the Raft thread; `status` shows the node's progress."""
-        self._enter(Phase.JOINING if self._settings.join else Phase.FORMING)
+        self._enter_phase(Phase.JOINING if self._settings.join else Phase.FORMING)
         self._consensus.start()
         jobs = (
             self._erasure.propose_steps(),
@@ -146,7 +147,7 @@ class Node:
 
     async def drain(self) -> None:
         """Reject new calls, and wait up to 3 s for commits in flight."""
-        self._enter(Phase.DRAINING)
+        self._enter_phase(Phase.DRAINING)
         for task in self._work:
             task.cancel()
         with contextlib.suppress(TimeoutError):
@@ -173,7 +174,7 @@ class Node:
             self._loop.call_soon_threadsafe(self._handle_status, status)
 
     def _handle_status(self, status: Status) -> None:
-        self._enter(translation.phase_of(status, joins=self._settings.join))
+        self._enter_phase(translation.phase_of(status, joins=self._settings.join))
         leader = None if status.leader is None else status.leader.name
         if leader != self._logged_leader:
             self._logged_leader = leader
@@ -188,21 +189,27 @@ class Node:
     def _update_own_addresses(self, status: Status) -> None:
         """Record the addresses of a cluster's only member, which no peer needs to verify."""
         settings = self._settings
-        actual = Member(status.name, status.uuid, settings.peer_address, settings.client_address)
-        if status.members[0].member == actual or status.is_standalone or not actual.peer_address:
+        configured_member = Member(
+            status.name, status.uuid, settings.peer_address, settings.client_address
+        )
+        if (
+            status.members[0].member == configured_member
+            or status.is_standalone
+            or not configured_member.peer_address
+        ):
             return
         is_updating = self._update_task is not None and not self._update_task.done()
         if status.ready and status.level >= MEMBER_UPDATE_LEVEL and not is_updating:
             # The next status tries again after a failure.
             self._update_task = start_work(
-                self._change(lambda: self._consensus.change(Change.UPDATE, actual)),
+                self._change(lambda: self._consensus.change(Change.UPDATE, configured_member)),
                 lambda error: _log.debug("Updating this node's addresses failed", error=error),
             )
 
-    def _enter(self, target: Phase) -> None:
-        before, self.phase = self.phase, lifecycle.next_phase(self.phase, target)
-        if self.phase is not before:
-            _log.info("Phase changed", was=before.value, now=self.phase.value)
+    def _enter_phase(self, target: Phase) -> None:
+        old_phase, self.phase = self.phase, lifecycle.next_phase(self.phase, target)
+        if self.phase is not old_phase:
+            _log.info("Phase changed", was=old_phase.value, now=self.phase.value)
             self._expiry.set_leading(is_leader=self.is_leader())
             self._notifier.notify()
 
@@ -326,7 +333,7 @@ class Node:
         """Wait until this node has applied every entry that was committed before this call."""
         self._require_serving()
         try:
-            async with asyncio.timeout(_FOLLOWER_BARRIER_S):
+            async with asyncio.timeout(_FOLLOWER_BARRIER_TIMEOUT_S):
                 await self._read_barrier()
         except TimeoutError:
             raise self._not_leading(f"{self._settings.name} is a lagging follower") from None

@@ -41,9 +41,12 @@ class ProblemLog:
                 _log.warning(message, **fields)
 
     def _problems(self, status: Status) -> Iterator[tuple[str, Mapping[str, object]]]:
-        self_status, actual = own_member(status), self._settings.client_address
-        if self_status and (address := self_status.client_address) != actual:
-            yield "Advertised client address is out of date", {"known": address, "actual": actual}
+        self_status, configured_address = own_member(status), self._settings.client_address
+        if self_status and (address := self_status.client_address) != configured_address:
+            yield (
+                "Advertised client address is out of date",
+                {"known": address, "actual": configured_address},
+            )
         if self_status and self._settings.peer_listen and not self_status.peer_address:
             yield "Cannot add members: this node was bootstrapped without a peer address", {}
         if not status.ready:

@@ -23,7 +23,7 @@ _log = Log("retention")
 
 _MIB: Final = 1024 * 1024
 _POLL_S: Final = 1.0
-_WARN_S: Final = 60.0
+_WARN_INTERVAL_S: Final = 60.0
 _TRIMMED_BYTES_MIN: Final = 16 * _MIB
 
 
@@ -42,11 +42,11 @@ class SpaceReclaimer:
         self._store = store
         self._reclaimed_bytes = 0
         """The store's `trimmed_bytes` when the last successful compaction began."""
-        self._compacted: Path | None = None
-        """The database it compacted. `trimmed_bytes` is reset by a restart or a snapshot."""
-        self._replaced: set[Path] | None = None
-        """The files that it replaced, until they are gone."""
-        self._before_bytes = 0
+        self._compacted_database: Path | None = None
+        """The last database compacted. `trimmed_bytes` is reset by a restart or a snapshot."""
+        self._replaced_files: set[Path] | None = None
+        """The files that the last compaction replaced, until they are deleted."""
+        self._size_before_bytes = 0
         self._warn_at_s = 0.0
 
     async def run(self) -> None:
@@ -58,11 +58,11 @@ class SpaceReclaimer:
                     await call_in_thread(self._advance, "reclaim")
             except (CompactionError, OSError) as error:
                 if time.monotonic() >= self._warn_at_s:
-                    self._warn_at_s = time.monotonic() + _WARN_S
+                    self._warn_at_s = time.monotonic() + _WARN_INTERVAL_S
                     _log.warning("Disk space cannot be reclaimed yet", reason=error)
 
     def _has_work(self) -> bool:
-        if self._replaced is not None or self._store.trimmed_bytes > self._reclaimed_bytes:
+        if self._replaced_files is not None or self._store.trimmed_bytes > self._reclaimed_bytes:
             return True
         return self._free_bytes() < self._settings.bounds.disk_reserve_bytes
 
@@ -76,11 +76,11 @@ class SpaceReclaimer:
             remove_checkpoints_using_space(self._settings)
         if self._is_due(is_low_on_space=is_low_on_space):
             self._compact()
-        if self._replaced is not None and not self._store.still_on_disk(self._replaced):
-            self._replaced = None
+        if self._replaced_files is not None and not self._store.still_on_disk(self._replaced_files):
+            self._replaced_files = None
             _log.info(
                 "The database was compacted",
-                before_mib=self._before_bytes // _MIB,
+                before_mib=self._size_before_bytes // _MIB,
                 after_mib=self._store.size_bytes() // _MIB,
                 free_mib=self._free_bytes() // _MIB,
             )
@@ -89,7 +89,7 @@ class SpaceReclaimer:
         store = self._store
         if not store.head.trimmed:
             return False
-        if is_low_on_space and self._compacted != store.database_path:
+        if is_low_on_space and self._compacted_database != store.database_path:
             return True
         trimmed_bytes = store.trimmed_bytes - self._reclaimed_bytes
         if not trimmed_bytes or not is_due(
@@ -104,9 +104,9 @@ class SpaceReclaimer:
     def _compact(self) -> None:
         store = self._store
         database, trimmed_bytes = store.database_path, store.trimmed_bytes
-        self._before_bytes = store.size_bytes()
-        self._replaced = store.compact_trimmed()
-        self._compacted, self._reclaimed_bytes = database, trimmed_bytes
+        self._size_before_bytes = store.size_bytes()
+        self._replaced_files = store.compact_trimmed()
+        self._compacted_database, self._reclaimed_bytes = database, trimmed_bytes
 
     def _free_bytes(self) -> int:
         return shutil.disk_usage(self._settings.directory.path).free

@@ -23,13 +23,13 @@ _log = Log("retention")
 
 _TRIM: Final = Submission(0, 0, b"", trims=True)
 _POLL_S: Final = 5.0
-_JUMP_S: Final = 5.0
+_CLOCK_JUMP_THRESHOLD_S: Final = 5.0
 _PAUSE_AFTER_JUMP_S: Final = 3600.0
 """Trimming is irreversible, so give an operator time to fix a clock that jumped ahead."""
 _STEP_INTERVAL_FACTOR: Final = 8
 """Under write load, the interval between steps is this multiple of the last step's duration.
 
-A step delays commits on both the leader and a follower, so for at most 25% of the time.
+A step delays commits twice, on the leader and on a follower: at most 25% of the time in total.
 """
 _DAY_US: Final = 24 * 60 * 60 * 1_000_000
 _LOW_SPACE_INTERVAL_US: Final = 15 * 1_000_000
@@ -71,8 +71,8 @@ class RetentionWorker:
 
     def _must_trim(self) -> bool:
         head, now_us, now_s = self._store.head, self._store.now_us(), time.monotonic()
-        before_s, self._offset_s = self._offset_s, now_us / 1e6 - now_s
-        if self._offset_s > before_s + _JUMP_S:
+        previous_offset_s, self._offset_s = self._offset_s, now_us / 1e6 - now_s
+        if self._offset_s > previous_offset_s + _CLOCK_JUMP_THRESHOLD_S:
             self._paused_until_s = now_s + _PAUSE_AFTER_JUMP_S
             if head.rules:
                 _log.warning("The clock jumped ahead; retention is paused for an hour")
@@ -81,15 +81,15 @@ class RetentionWorker:
         if not head.rules or head.erasures or not self._node.is_leader():
             return False
         with self._store.view() as view:
-            reachable = view.resolve_time(now_us - limits.DEDUP_WINDOW_US)
+            last_trimmable_ts = view.resolve_time(now_us - limits.DEDUP_WINDOW_US)
             due = is_due(
-                view.sweep, reachable, now_us, is_low_on_space=self._node.is_low_on_space()
+                view.sweep, last_trimmable_ts, now_us, is_low_on_space=self._node.is_low_on_space()
             )
         # A clock that is or was ahead would trim history that must still be kept.
         return due and not self._expiry.fault()
 
     async def _step(self) -> None:
-        loop, before = asyncio.get_running_loop(), self._store.head.commit_ts
+        loop, previous_ts = asyncio.get_running_loop(), self._store.head.commit_ts
         started_s = loop.time()
         try:
             await self._node.commit(_TRIM)
@@ -99,6 +99,6 @@ class RetentionWorker:
         with self._store.view() as view:
             if not view.sweep.through:
                 _log.debug("Retention finished a pass", through=view.sweep.ended_through)
-        if self._store.head.commit_ts > before:
+        if self._store.head.commit_ts > previous_ts:
             next_s = started_s + _STEP_INTERVAL_FACTOR * self._store.trimming_s
             await asyncio.sleep(next_s - loop.time())

@@ -50,8 +50,8 @@ _PHASE_ERRORS = {
 
 def failure_of(error: Exception) -> RequestError | None:
     """Translate a consensus error. Returns None for NotLeaderError and unexpected errors."""
-    for kind, (reason, text) in _REASONS.items():
-        if isinstance(error, kind):
+    for error_type, (reason, text) in _REASONS.items():
+        if isinstance(error, error_type):
             return RequestError(reason, str(error) or text)
     return None
 

@@ -53,7 +53,7 @@ _PROBE_S: Final = 1.0
 _DATA_SUBDIRECTORIES: Final = ("journal", "state")
 OWN_CA_DIRECTORY: Final = "secure"
 """The subdirectory of the data directory that holds self-generated certificates and their CA."""
-_UNFINISHED: Final = "unfinished"
+_UNFINISHED_MARKER: Final = "unfinished"
 """A marker file in the journal directory, which prevents a node from starting on partial data."""
 _LEFTOVERS: Final = (
     LOCK_FILE,
@@ -103,12 +103,14 @@ def examine(source: Path, *, without_log: bool = False) -> Survivor:
     with _locked(source) as identity, tempfile.TemporaryDirectory() as temporary:
         scratch = Path(temporary)
         (scratch / "state").mkdir()
-        state, stored = loader.examine(source / "state", scratch / "state")
+        state, stored_configuration = loader.examine(source / "state", scratch / "state")
         applied = Position(state.index, state.term)
         # Opening a journal runs crash recovery, which writes, so open a copy.
         with closing(_copy_log(source, scratch / "journal", applied, without_log)) as journal:
-            configuration = recovery.configuration_on_disk(journal, state.index, stored)
-            end = journal.last_index, journal.term_at(journal.last_index)
+            configuration = recovery.configuration_on_disk(
+                journal, state.index, stored_configuration
+            )
+            log_end = journal.last_index, journal.term_at(journal.last_index)
     if configuration.level > feature_levels.FEATURE_LEVEL:
         raise RecoveryError(feature_levels.outdated(configuration.level))
     if all(member.uuid != identity.uuid for member in configuration.members):
@@ -116,7 +118,7 @@ def examine(source: Path, *, without_log: bool = False) -> Survivor:
             f"{identity.name} was removed from cluster {identity.cluster_id}, or never became a "
             "member, so its data ends there; recover from a member's directory"
         )
-    return Survivor(identity, configuration.members, state.head, *end)
+    return Survivor(identity, configuration.members, state.head, *log_end)
 
 
 def check_lost(survivor: Survivor, certificates: Certificates | None) -> str:
@@ -178,8 +180,8 @@ def make_cluster(
     with _locked(source) as identity:
         files = [
             file
-            for part in _DATA_SUBDIRECTORIES
-            for file in (source / part).rglob("*")
+            for subdirectory in _DATA_SUBDIRECTORIES
+            for file in (source / subdirectory).rglob("*")
             if file.is_file()
         ]
         size_bytes = sum(file.stat().st_size for file in files)
@@ -206,7 +208,7 @@ def create_data_directory(
     with closing(DataDirectory.open(target)) as directory:
         # Check again under the lock: its previous holder may have filled the directory.
         _check_empty(target)
-        unfinished = directory.journal / _UNFINISHED
+        unfinished = directory.journal / _UNFINISHED_MARKER
         try:
             unfinished.touch()
             for path in [path for part in LAYOUT for path in (target / part).iterdir()]:
@@ -361,7 +363,7 @@ def _check_empty(target: Path) -> None:
             f"{target} is not empty. If an earlier run of this command created it, start the node; "
             "otherwise choose an empty --data directory"
         )
-    was_killed = (target / "journal" / _UNFINISHED).exists()
+    was_killed = (target / "journal" / _UNFINISHED_MARKER).exists()
     for path in target.iterdir():
         if path.name == "lost+found":  # At the root of every ext4 volume.
             continue

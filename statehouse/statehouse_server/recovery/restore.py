@@ -101,11 +101,11 @@ def reapply_erasures(store: StateStore, erasures: Sequence[PastErasure]) -> None
     Raises:
         RecoveryError: An erasure is not in the restored history although its commit_ts is.
     """
-    last = store.origin.commit_ts
+    last_ts = store.origin.commit_ts
     with store.view() as view:
         for erasure in erasures:
             commit = erasure.namespace, erasure.agent, erasure.commit_ts
-            if erasure.commit_ts <= last and not (
+            if erasure.commit_ts <= last_ts and not (
                 erasure.commit_ts > 0 and view.has_erasure(*commit)
             ):
                 raise _erasure_error(
@@ -113,13 +113,13 @@ def reapply_erasures(store: StateStore, erasures: Sequence[PastErasure]) -> None
                     f"in the backup that commit is not an erasure of {erasure.agent!r}, so it "
                     "comes from a history that an earlier restore replaced. Nothing was restored. "
                     "Remove the entry if it was repeated at that restore. Otherwise set its "
-                    f"commit_ts to {last + 1}, which erases all matching values in the backup",
+                    f"commit_ts to {last_ts + 1}, which erases all matching values in the backup",
                 )
-    missing = (entry for entry in erasures if entry.commit_ts > last)
+    missing = (entry for entry in erasures if entry.commit_ts > last_ts)
     for erasure in sorted(missing, key=lambda entry: entry.commit_ts):
         selections = [("", parts.prefix, parts.before) for parts in erasure.parts]
         for key, prefix, before in [*selections, (erasure.key, erasure.prefix, erasure.before)]:
-            _commit(store, erasure, Erasure(key, prefix, before if before <= last else 0))
+            _commit(store, erasure, Erasure(key, prefix, before if before <= last_ts else 0))
             while store.head.erasures:
                 append(store)
         if erasure.removed:

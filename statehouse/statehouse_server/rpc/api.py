@@ -32,7 +32,7 @@ from statehouse_server.rpc.services.state import StateService
 from statehouse_server.rpc.services.watch import WatchHub
 
 _MEMORY_INTERVAL_S = 0.1
-_MEMORY_STEP_BYTES = 16 * 1024 * 1024
+_TRIM_AFTER_GROWTH_BYTES = 16 * 1024 * 1024
 _MEMORY_RETRIM_DELAY_S = 3.0
 """The delay until a second malloc_trim, by which time most of a memory spike has been freed."""
 
@@ -91,7 +91,7 @@ async def _trim_memory() -> None:
     while True:
         await asyncio.sleep(_MEMORY_INTERVAL_S)
         with contextlib.suppress(OSError):
-            has_grown = process.memory_bytes() > baseline_bytes + _MEMORY_STEP_BYTES
+            has_grown = process.memory_bytes() > baseline_bytes + _TRIM_AFTER_GROWTH_BYTES
             if has_grown or now_s() >= retrim_at_s:
                 await asyncio.to_thread(return_free_memory)
                 baseline_bytes = process.memory_bytes()

@@ -25,8 +25,8 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.backend import Backend
 from statehouse_server.rpc.wire import status_codes
 
-_IDLE_MAX = 32
-_CONNECT_S = 2.0
+_IDLE_CONNECTIONS_MAX = 32
+_CONNECT_TIMEOUT_S = 2.0
 _STATUS = methods(CLUSTER_SERVICE)["Status"]
 
 _OPTIONS = (
@@ -110,7 +110,7 @@ class Channels:
         self._in_use: dict[tuple[str, str], _Connection] = {}
         """Keyed by client and member UUID."""
         self._idle: list[_Connection] = []
-        self._reached_at: dict[str, str] = {}
+        self._last_good_address: dict[str, str] = {}
         """The address that worked last, by member name."""
         self._closing: set[asyncio.Task[None]] = set()
 
@@ -132,7 +132,7 @@ class Channels:
                 method.path, method.request.SerializeToString, method.response.FromString
             )
             metadata = self.metadata(member, credentials)
-            with _failures(member):
+            with _translate_errors(member):
                 return await call(request, timeout=timeout_s, metadata=metadata)
 
     async def stream(
@@ -154,7 +154,7 @@ class Channels:
             messages = aiter(call)
             try:
                 while True:
-                    with _failures(member):
+                    with _translate_errors(member):
                         async with asyncio.timeout(silence_s):
                             message = await anext(messages, None)
                     if message is None:
@@ -211,18 +211,20 @@ class Channels:
             self._close_later(connection)
             return
         self._idle.append(connection)
-        if len(self._idle) > _IDLE_MAX:
+        if len(self._idle) > _IDLE_CONNECTIONS_MAX:
             self._close_later(self._idle.pop(0))
 
     async def _dial(self, member: MemberStatus, pem: Pem | None) -> grpc.aio.Channel | str:
         """Return a channel to the first address at which the member responds, or the errors."""
         errors = []
-        last = self._reached_at.get(member.name)
-        for address in sorted(addresses_of(member), key=lambda address: address != last):
+        preferred_address = self._last_good_address.get(member.name)
+        for address in sorted(
+            addresses_of(member), key=lambda address: address != preferred_address
+        ):
             channel = _open(address, member, pem)
             error = await self._probe(channel, member)
             if not error:
-                self._reached_at[member.name] = address
+                self._last_good_address[member.name] = address
                 return channel
             await channel.close(None)
             errors.append(f"{address}: {error}")
@@ -231,7 +233,7 @@ class Channels:
     async def _probe(self, channel: grpc.aio.Channel, member: MemberStatus) -> str:
         call = channel.unary_unary(_STATUS.path, None, _STATUS.response.FromString)
         try:
-            status = await call(b"", timeout=_CONNECT_S, metadata=self._own_credentials())
+            status = await call(b"", timeout=_CONNECT_TIMEOUT_S, metadata=self._own_credentials())
         except grpc.aio.AioRpcError as error:
             return f"{error.code().name} {(error.details() or '')[-120:]}"
         return "" if status.node_uuid == member.member.uuid else "another node responds there"
@@ -288,7 +290,7 @@ def _open(address: str, member: MemberStatus, pem: Pem | None) -> grpc.aio.Chann
 
 
 @contextmanager
-def _failures(member: MemberStatus) -> Iterator[None]:
+def _translate_errors(member: MemberStatus) -> Iterator[None]:
     try:
         yield
     except TimeoutError:

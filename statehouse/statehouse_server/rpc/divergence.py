@@ -64,13 +64,15 @@ def evaluate(voters: int, peers: Sequence[PeerChain]) -> Verdict:
     differing = [peer for peer in peers if not peer.agrees]
     if not differing:
         return Verdict.CONSISTENT
-    furthest = max(peer.commit_ts for peer in differing)
-    agreeing = sum(peer.agrees and peer.commit_ts >= furthest for peer in peers)
-    silent = voters - 1 - len(differing) - agreeing
+    last_differing_ts = max(peer.commit_ts for peer in differing)
+    agreeing_count = sum(peer.agrees and peer.commit_ts >= last_differing_ts for peer in peers)
+    undecided_count = voters - 1 - len(differing) - agreeing_count
     quorum = voters // 2 + 1
-    if 1 + agreeing >= quorum:
+    if 1 + agreeing_count >= quorum:
         return Verdict.CONFIRMED
-    return Verdict.INCONCLUSIVE if 1 + agreeing + silent >= quorum else Verdict.DIVERGED
+    return (
+        Verdict.INCONCLUSIVE if 1 + agreeing_count + undecided_count >= quorum else Verdict.DIVERGED
+    )
 
 
 class HistoryDivergedError(Exception):

@@ -34,18 +34,18 @@ from statehouse_server.status import Phase
 SWEEP_INTERVAL_S: Final = 0.1
 """How often to call `sweep`."""
 
-_DEPOSED_GRACE_S: Final = 0.3
+_FORMER_LEADER_GRACE_S: Final = 0.3
 """How long a former leader has to respond. If it is running, its own response is more precise."""
-_SMALL_BYTES: Final = 16 * 1024
+_SMALL_MESSAGE_BYTES: Final = 16 * 1024
 """Smaller requests are not limited here, so that large ones cannot crowd them out."""
 _EOF: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # stubs lack it
 
 _EXCHANGE: Final = methods(STATE_SERVICE)["Exchange"]
 _FORWARDED_BY_DEFAULT: Final = LEADER_ONLY - {_EXCHANGE.path}
-_CHANGES_MEMBERS: Final = LEADER_ONLY & {
+_MEMBERSHIP_METHODS: Final = LEADER_ONLY & {
     method.path for method in methods(CLUSTER_SERVICE).values()
 }
-_V1: Final = frozenset(method.path for method in methods(V1_SERVICE).values())
+_V1_METHODS: Final = frozenset(method.path for method in methods(V1_SERVICE).values())
 
 
 class RelayedError(RequestError):
@@ -101,7 +101,7 @@ class Forwarder:
         Raises RequestError if no node can be chosen. Nothing has been done then.
         """
         route = header_of(context, routing.HEADER)
-        if route == routing.LOCAL or method.path in _V1:
+        if route == routing.LOCAL or method.path in _V1_METHODS:
             return None
         if route.startswith(routing.FORWARDED):
             self._require_uuid(route.removeprefix(routing.FORWARDED))
@@ -173,7 +173,7 @@ class Forwarder:
                     await self._response_budget.write(context, message, hop.deadline)
             finally:
                 sender.cancel()
-        # Only now, because the client applies the error to every call that has no reply.
+        # Raise only after all replies: the client fails every call that has none with this error.
         if failures:
             raise failures[0]
 
@@ -202,12 +202,12 @@ class Forwarder:
             # Not read(): after a failed write it drops responses that have already arrived.
             message = await anext(aiter(hop.call), _EOF)
             # Any number of calls may have passed the check above before their messages arrived.
-            is_large = message is not _EOF and len(message) > _SMALL_BYTES
+            is_large = message is not _EOF and len(message) > _SMALL_MESSAGE_BYTES
             if is_large and budget.account().unsent_bytes > 2 * limits.USER_UNSENT_BYTES_MAX:
                 budget.require_share()
         except RequestError as failure:
             message = b""  # The traceback keeps this frame alive.
-            if hop.method is _EXCHANGE or hop.method.path in _CHANGES_MEMBERS:
+            if hop.method is _EXCHANGE or hop.method.path in _MEMBERSHIP_METHODS:
                 raise _interrupted(hop.member, failure.message) from None
             raise
         return message
@@ -215,7 +215,7 @@ class Forwarder:
     @contextmanager
     def _holding(self, payload: bytes) -> Iterator[None]:
         """Bound the memory of requests that wait for the serving node."""
-        size_bytes = len(payload) if len(payload) > _SMALL_BYTES else 0
+        size_bytes = len(payload) if len(payload) > _SMALL_MESSAGE_BYTES else 0
         if size_bytes and self._held_bytes + size_bytes > limits.QUEUE_BYTES_MAX:
             raise RequestError(
                 Reason.OVERLOADED,
@@ -240,7 +240,7 @@ class Forwarder:
         caller.recheck()
         is_addressed = header_of(context, routing.HEADER).startswith(routing.MEMBER)
         # A membership change may replace the leader, which then still sends the response.
-        follows_leader = not is_addressed and method.path not in _CHANGES_MEMBERS
+        follows_leader = not is_addressed and method.path not in _MEMBERSHIP_METHODS
         hop = _Hop(method, member, follows_leader, asyncio.timeout(None))
         async with self._channels.connect(member, context.peer()) as channel:
             metadata = self._channels.metadata(member, caller.credentials())
@@ -268,7 +268,7 @@ class Forwarder:
         leader = self._backend.leader()
         for hop in self._hops:
             if hop.follows_leader and (leader is None or leader.name != hop.member.name):
-                hop.end_within(_DEPOSED_GRACE_S)
+                hop.end_within(_FORMER_LEADER_GRACE_S)
 
     def end(self) -> None:
         """End the forwarded `Exchange` streams, which would otherwise delay a shutdown."""

@@ -40,7 +40,7 @@ Streaming = Callable[..., "AsyncGenerator[Message | bytes, None]"]
 _Result = TypeVar("_Result")
 
 _DELAY_S_MAX = 1.0
-_DELAYED_MAX = 1024
+_DELAYED_ERRORS_MAX = 1024
 """The maximum number of quota errors that are delayed concurrently."""
 _UNADMITTED_DELAYED_MAX = 64
 """The same for calls that exceed `user_calls_max`. It is lower because a delayed call stays open,
@@ -48,7 +48,7 @@ and hundreds of open calls lengthen garbage collection pauses."""
 _PAUSE_S_MAX = 4.0
 """The longest pause of a throttled stream. After a longer one, the client would time out."""
 _CALL_TIME_S_MAX = limits.CALL_TIME_MS_MAX / 1000
-_EXPANDING_BYTES_MIN = 64 * 1024
+_SERIAL_DECODE_BYTES_MIN = 64 * 1024
 
 
 class Handlers:
@@ -74,8 +74,8 @@ class Handlers:
         self._counts = counts
         self._controller = controller
         self._forwarder = forwarder
-        self._delayed = 0
-        self._expanding = asyncio.Lock()
+        self._delayed_errors = 0
+        self._decode_lock = asyncio.Lock()
 
     def unary(
         self,
@@ -129,7 +129,9 @@ class Handlers:
 
         async def handle_alone(payload: bytes, context: Context, caller: Caller) -> bytes:
             # While it waits, the request still counts against the request budget.
-            async with self._expanding if len(payload) >= _EXPANDING_BYTES_MIN else nullcontext():
+            async with (
+                self._decode_lock if len(payload) >= _SERIAL_DECODE_BYTES_MIN else nullcontext()
+            ):
                 pending, payload = handle(payload, context, caller), b""
                 return await pending
 
@@ -218,19 +220,19 @@ class Handlers:
         if self._request_budget is not None:
             self._request_budget.record_delivery(client, payload)
 
-    async def _delay(self, failure: RequestError, delayed_max: int = _DELAYED_MAX) -> None:
+    async def _delay(self, failure: RequestError, delayed_max: int = _DELAYED_ERRORS_MAX) -> None:
         """Delay a quota error until the quota has refilled.
 
         An error costs nearly as much as a response, so immediate retries would slow other clients.
         """
-        if failure.retry_after_ms and self._delayed < delayed_max:
-            self._delayed += 1
+        if failure.retry_after_ms and self._delayed_errors < delayed_max:
+            self._delayed_errors += 1
             try:
                 # Each waits longer than the one before, so that they do not all return at once.
-                delay_s = failure.retry_after_ms / 1000 * self._delayed
+                delay_s = failure.retry_after_ms / 1000 * self._delayed_errors
                 await asyncio.sleep(min(delay_s, _DELAY_S_MAX))
             finally:
-                self._delayed -= 1
+                self._delayed_errors -= 1
             failure.retry_after_ms = 1
 
     async def _admit(

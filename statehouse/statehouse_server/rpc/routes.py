@@ -29,10 +29,14 @@ MethodHandlers = dict[str, "grpc.RpcMethodHandler[Any, Any]"]
 
 def state_handlers(factory: Handlers, state: StateService) -> MethodHandlers:
     """Handlers of statehouse.v2.StateService; a commit that times out may still be committed."""
-    method, unknown = methods(STATE_SERVICE), Reason.OUTCOME_UNKNOWN
+    method, outcome_unknown = methods(STATE_SERVICE), Reason.OUTCOME_UNKNOWN
     return {
         "Commit": factory.unary(
-            method["Commit"], state.commit, timeout_reason=unknown, pass_caller=True, is_large=True
+            method["Commit"],
+            state.commit,
+            timeout_reason=outcome_unknown,
+            pass_caller=True,
+            is_large=True,
         ),
         "Get": factory.read(method["Get"], state.get),
         "GetMany": factory.read(method["GetMany"], state.get_many),
@@ -92,21 +96,23 @@ def access_handlers(factory: Handlers, access: AccessService, replays: Replays) 
 def cluster_handlers(factory: Handlers, cluster: ClusterService) -> MethodHandlers:
     """Handlers of statehouse.v2.ClusterService; a change that times out may still be made."""
     method = methods(CLUSTER_SERVICE)
-    unknown = Reason.OUTCOME_UNKNOWN
+    outcome_unknown = Reason.OUTCOME_UNKNOWN
     return {
         "Status": factory.unary(method["Status"], cluster.status),
         "AddMember": factory.stream(
-            method["AddMember"], cluster.add_member, timeout_reason=unknown
+            method["AddMember"], cluster.add_member, timeout_reason=outcome_unknown
         ),
         "UpdateMember": factory.unary(
-            method["UpdateMember"], cluster.update_member, timeout_reason=unknown
+            method["UpdateMember"], cluster.update_member, timeout_reason=outcome_unknown
         ),
         "RemoveMember": factory.unary(
-            method["RemoveMember"], cluster.remove_member, timeout_reason=unknown
+            method["RemoveMember"], cluster.remove_member, timeout_reason=outcome_unknown
         ),
         "CommitNoOp": factory.unary(method["CommitNoOp"], cluster.commit_no_op),
         "TransferLeadership": factory.unary(
-            method["TransferLeadership"], cluster.transfer_leadership, timeout_reason=unknown
+            method["TransferLeadership"],
+            cluster.transfer_leadership,
+            timeout_reason=outcome_unknown,
         ),
         "CopyState": factory.stream(method["CopyState"], cluster.copy_state),
         "RecordBackup": factory.unary(method["RecordBackup"], cluster.record_backup),
@@ -129,7 +135,7 @@ def v1_handlers(factory: Handlers, gateway: V1Gateway) -> MethodHandlers:
     }
     # Clients of this protocol search for words in "<Method> failed: <cause>".
     prefix = {name: f"{name} failed: " for name in method}
-    unknown = Reason.OUTCOME_UNKNOWN
+    outcome_unknown = Reason.OUTCOME_UNKNOWN
     handlers = {
         "Write": factory.unary(
             method["Write"],
@@ -152,7 +158,7 @@ def v1_handlers(factory: Handlers, gateway: V1Gateway) -> MethodHandlers:
         "Commit": factory.unary(
             method["Commit"],
             gateway.commit,
-            timeout_reason=unknown,
+            timeout_reason=outcome_unknown,
             prefix=prefix["Commit"],
             pass_caller=True,
         ),

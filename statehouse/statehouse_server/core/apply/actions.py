@@ -31,9 +31,16 @@ from statehouse_server.core.model import (
 from statehouse_server.core.validation import decode_int64
 
 NUMBER_MAX = 2**63 - 1
-_APPEND_SLOTS = 10_000
+_APPENDS_PER_COMMIT_MAX = 10_000
 _TOMBSTONE, _JSON = Kind.TOMBSTONE.value, Kind.JSON.value
-_KINDS = {'"': "string", "[": "array", "{": "object", "t": "boolean", "f": "boolean", "n": "null"}
+_JSON_TYPES = {
+    '"': "string",
+    "[": "array",
+    "{": "object",
+    "t": "boolean",
+    "f": "boolean",
+    "n": "null",
+}
 """JSON type by first character; anything else is a number."""
 
 
@@ -66,7 +73,7 @@ class Writes:
         self.results: list[OperationResult] = []
         self.rejected: Rejected | None = None
         self._skipped: dict[int, int] = {}
-        """For each create that was skipped because its key exists: that version, by index."""
+        """By operation index, the existing version of each key whose create was skipped."""
         self._commits = commits
         self._commit_ts = commits.commit_ts + 1
         self._written: dict[bytes, list[Operation]] = {}
@@ -79,9 +86,9 @@ class Writes:
 
     def result(self, committed: Committed) -> Committed:
         """Extends the result of the plain writes to cover every operation of the transaction."""
-        written = iter(committed.versions)
+        written_versions = iter(committed.versions)
         count = len(self.operations) + len(self._skipped)
-        versions = [self._skipped.get(index) or next(written) for index in range(count)]
+        versions = [self._skipped.get(index) or next(written_versions) for index in range(count)]
         return msgspec.structs.replace(
             committed, versions=tuple(versions), results=tuple(self.results)
         )
@@ -96,7 +103,7 @@ class Writes:
         action, ttl_us = operation.action, operation.ttl_us
         agent = agent_key(operation.namespace, operation.agent_id)
         if action == Action.APPEND:
-            operation = self._appended(index, operation, agent)
+            operation = self._resolve_append(index, operation, agent)
         key = agent + terminated(operation.key)
         if action == Action.CREATE:
             old = self._state(agent, key)
@@ -109,7 +116,7 @@ class Writes:
             self.salts.append(salt)
             if action == Action.ADD:
                 digest = value_digest(salt + operation.value)
-                operation = self._sum(index, operation, agent, key)
+                operation = self._resolve_increment(index, operation, agent, key)
         self._written.setdefault(key, []).append(operation)
         self.operations.append(operation)
         if action or ttl_us:
@@ -138,9 +145,9 @@ class Writes:
         self.results.append(OperationResult(index, skipped=True))
         self._skipped[index] = old.version
 
-    def _appended(self, index: int, operation: Operation, agent: bytes) -> Operation:
+    def _resolve_append(self, index: int, operation: Operation, agent: bytes) -> Operation:
         """Completes the key with the commit_ts and the operation's index, or the next free one."""
-        for number in range(index, _APPEND_SLOTS):
+        for number in range(index, _APPENDS_PER_COMMIT_MAX):
             key = f"{operation.key}{self._commit_ts:016}-{number:04}"
             if self._state(agent, agent + terminated(key)).kind == _TOMBSTONE:
                 self.results.append(OperationResult(index, key=key))
@@ -151,18 +158,20 @@ class Writes:
             f"{operation.key}{self._commit_ts:016} exist; retry the append",
         )
 
-    def _sum(self, index: int, operation: Operation, agent: bytes, key: bytes) -> Operation:
+    def _resolve_increment(
+        self, index: int, operation: Operation, agent: bytes, key: bytes
+    ) -> Operation:
         old, value = self._state(agent, key), self._value(agent, key)
-        before = 0 if old.kind == _TOMBSTONE else decode_int64(old.kind, value)
-        number = (before or 0) + msgspec.json.decode(operation.value, type=int)
-        if before is not None and -NUMBER_MAX - 1 <= number <= NUMBER_MAX:
+        old_number = 0 if old.kind == _TOMBSTONE else decode_int64(old.kind, value)
+        number = (old_number or 0) + msgspec.json.decode(operation.value, type=int)
+        if old_number is not None and -NUMBER_MAX - 1 <= number <= NUMBER_MAX:
             self.results.append(OperationResult(index, number=number))
             return msgspec.structs.replace(operation, kind=_JSON, value=str(number).encode())
         # Rejections are stored for retries, so they must not contain a value that may be erased.
-        value_type = _kind_of(old.kind, value)
+        value_type = _type_name(old.kind, value)
         subject = f"key {operation.key!r} of agent {operation.agent_id!r}"
         problem = f"{subject} holds a value of type {value_type}, not a 64-bit integer"
-        if before is not None:
+        if old_number is not None:
             problem = f"the sum in {subject} would overflow a 64-bit integer"
         names = operation.namespace, operation.agent_id, operation.key
         precondition = Precondition(*names, Expectation.VERSION.value, old.version)
@@ -172,10 +181,10 @@ class Writes:
         raise _RejectedError(Reason.NOT_A_NUMBER, problem, conflict)
 
 
-def _kind_of(kind: int, value: bytes) -> str:
+def _type_name(kind: int, value: bytes) -> str:
     if kind == _TOMBSTONE:
         return ""
     if kind != _JSON:
         return "bytes"
     text = value.decode(errors="replace").lstrip()
-    return _KINDS.get(text[:1]) or ("float" if set(text) & set(".eE") else "integer")
+    return _JSON_TYPES.get(text[:1]) or ("float" if set(text) & set(".eE") else "integer")

@@ -40,7 +40,7 @@ class Ancestor(NamedTuple):
 Ancestry = tuple[Ancestor, ...]
 """The ancestors of an agent, the parent first."""
 
-_LEASE = escaped(LEASE)
+_LEASE_PREFIX = escaped(LEASE)
 
 
 class Agents:
@@ -52,7 +52,7 @@ class Agents:
         self._puts = puts
         self._records = records
         self._generations: dict[bytes, AgentGeneration | None] = {}
-        self._ended: dict[bytes, list[tuple[int, AgentGeneration]]] = {}
+        self._ended_generations: dict[bytes, list[tuple[int, AgentGeneration]]] = {}
         """The generations that ended in this batch, each with the commit_ts of its removal."""
         self._ancestries: dict[bytes, Ancestry] = {}
         self._inherited: dict[bytes, tuple[Version, int] | None] = {}
@@ -97,7 +97,9 @@ class Agents:
         row = self._rows.first(Table.GENERATIONS, agent + u64(commit_ts + 1))
         if row is not None and row[0][:-8] == agent:
             return generations.decode_agent(row[1])
-        return next(ended for ended_at, ended in self._ended[agent] if ended_at > commit_ts)
+        return next(
+            ended for ended_at, ended in self._ended_generations[agent] if ended_at > commit_ts
+        )
 
     def begin(self, agent: bytes, commit_ts: int) -> None:
         """Starts a generation with the agent's first write."""
@@ -126,7 +128,7 @@ class Agents:
             self._puts.append(
                 (Table.GENERATIONS, agent + u64(commit_ts), generations.encode_agent(generation))
             )
-            self._ended.setdefault(agent, []).append((commit_ts, generation))
+            self._ended_generations.setdefault(agent, []).append((commit_ts, generation))
         self._set(agent, AgentGeneration(0, removed_at=commit_ts, version=version))
 
     def _set(self, agent: bytes, generation: AgentGeneration) -> None:
@@ -167,7 +169,11 @@ class Agents:
         `key` starts with the agent's key. Leases are never inherited.
         """
         generation = self.last_generation(agent)
-        if generation is None or generation.parent_id is None or key.startswith(_LEASE, len(agent)):
+        if (
+            generation is None
+            or generation.parent_id is None
+            or key.startswith(_LEASE_PREFIX, len(agent))
+        ):
             return None
         name = key[len(agent) :]
         if key not in self._inherited:
@@ -208,9 +214,9 @@ class Agents:
         generation = self.generation_at(agent, commit_ts)
         if generation is None:
             return 0
-        own = self.last_number(agent, commit_ts, generation.removed_at)
-        if own or generation.parent_id is None:
-            return own
+        own_number = self.last_number(agent, commit_ts, generation.removed_at)
+        if own_number or generation.parent_id is None:
+            return own_number
         parent = namespace_of(agent) + terminated(generation.parent_id)
         return self.events_at(parent, min(commit_ts, generation.point))
 
@@ -222,9 +228,9 @@ class Agents:
         for event_ts, number in reversed(self.new_events(agent)):
             if since < event_ts <= commit_ts:
                 return number
-        last = self._rows.last(Table.AGENT_EVENTS, agent + u64(commit_ts))
-        if last is not None and last[0][:-8] == agent and number_of(last[0]) > since:
-            return number_of(last[1])
+        row = self._rows.last(Table.AGENT_EVENTS, agent + u64(commit_ts))
+        if row is not None and row[0][:-8] == agent and number_of(row[0]) > since:
+            return number_of(row[1])
         return 0
 
     def new_events(self, agent: bytes) -> list[tuple[int, int]]:

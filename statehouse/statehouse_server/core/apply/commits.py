@@ -35,7 +35,7 @@ from statehouse_server.core.view import Delete, Put, View
 _RECORDS, _LATEST, _EVENTS = Table.RECORDS, Table.LATEST, Table.EVENTS
 _AGENT_EVENTS = Table.AGENT_EVENTS
 _TOMBSTONE = Kind.TOMBSTONE.value
-_DELETED: Final = encode_record_header(_TOMBSTONE, 0, salted=False)
+_TOMBSTONE_ROW: Final = encode_record_header(_TOMBSTONE, 0, salted=False)
 
 
 class Commits:
@@ -140,27 +140,27 @@ class Commits:
             agent = agent_key(namespace, agent_id)
             key = agent + terminated(name)
             # Most keys are not cached yet: `in` is cheaper than catching a KeyError.
-            own = latest = cache[key] if key in cache else self._stored_latest(key)
-            if own is None or self.removals:
-                latest = self._latest_in_generation(agent, key, own)
+            own_latest = latest = cache[key] if key in cache else self._stored_latest(key)
+            if own_latest is None or self.removals:
+                latest = self._latest_in_generation(agent, key, own_latest)
             version = 1 if latest is None else latest[0] + 1
-            events = cache[agent] if agent in cache else self._stored_latest(agent)
-            if events is None or self.removals:
+            agent_latest = cache[agent] if agent in cache else self._stored_latest(agent)
+            if agent_latest is None or self.removals:
                 if (
                     name != system_records.ERASED
                     or self.level < feature_levels.REMOVED_ERASURE_LEVEL
                 ):
                     self._first_write(namespace, agent, commit_ts)
                 version = max(version, self.agents.version_floor(agent) + 1)
-            if events is None or events[1] < commit_ts:
-                number = 1 if events is None else events[0] + 1
+            if agent_latest is None or agent_latest[1] < commit_ts:
+                number = 1 if agent_latest is None else agent_latest[0] + 1
                 cache[agent] = written[agent] = (number, commit_ts, _TOMBSTONE, time_us)
                 puts.append((_AGENT_EVENTS, agent + encoded_ts, u64(number)))
             if version > self.version:
                 self.version = version
             cache[key] = written[key] = (version, commit_ts, kind, time_us)
             holds_value = kind != _TOMBSTONE
-            if not latest or latest is not own or (latest[2] != _TOMBSTONE) != holds_value:
+            if not latest or latest is not own_latest or (latest[2] != _TOMBSTONE) != holds_value:
                 self._live[key] = holds_value
             content = next_salt() + operation.value if holds_value else operation.value
             puts.append(
@@ -221,10 +221,10 @@ class Commits:
         """Registers a fork of `parent_id` at `point`. Its system record must be committed next."""
         commit_ts = self.commit_ts + 1
         self.agents.begin_fork(agent, agent_id, commit_ts, parent_id, point)
-        number = self.agents.events_at(namespace_of(agent) + terminated(parent_id), point)
-        before = self._latest[agent] if agent in self._latest else self._stored_latest(agent)
-        if before is None or before[0] < number:
-            self._latest[agent] = (number, point, _TOMBSTONE, self._time_us)
+        inherited_events = self.agents.events_at(namespace_of(agent) + terminated(parent_id), point)
+        agent_latest = self._latest[agent] if agent in self._latest else self._stored_latest(agent)
+        if agent_latest is None or agent_latest[0] < inherited_events:
+            self._latest[agent] = (inherited_events, point, _TOMBSTONE, self._time_us)
 
     def end_agent(self, agent: bytes) -> None:
         """Ends the agent's current generation at the last commit."""
@@ -247,8 +247,12 @@ class Commits:
 
     def latest_of(self, agent: bytes, key: bytes) -> Latest | None:
         """Returns the last version of a key, inherited or own; `key` starts with `agent`."""
-        own = self._latest[key] if key in self._latest else self._stored_latest(key)
-        return self._latest_in_generation(agent, key, own) if own is None or self.removals else own
+        own_latest = self._latest[key] if key in self._latest else self._stored_latest(key)
+        return (
+            self._latest_in_generation(agent, key, own_latest)
+            if own_latest is None or self.removals
+            else own_latest
+        )
 
     def holds_value(self, agent: bytes, key: bytes) -> bool:
         latest = self.latest_of(agent, key)
@@ -294,7 +298,7 @@ class Commits:
         if latest is None:
             return None
         if latest[2] == _TOMBSTONE:
-            return latest, _DELETED
+            return latest, _TOMBSTONE_ROW
         inherited = self.agents.inherited(agent, key, self.level)
         if inherited is not None and inherited[0] == latest:
             return inherited
@@ -302,14 +306,14 @@ class Commits:
 
     def events_after(self, agent: bytes, commit_ts: int) -> int:
         """Counts the events of an agent after `commit_ts`."""
-        last = self._latest[agent] if agent in self._latest else self._stored_latest(agent)
-        if last is None or last[1] <= commit_ts:
+        agent_latest = self._latest[agent] if agent in self._latest else self._stored_latest(agent)
+        if agent_latest is None or agent_latest[1] <= commit_ts:
             return 0
-        before = self.agents.events_at(agent, commit_ts)
+        earlier_events = self.agents.events_at(agent, commit_ts)
         if self.level >= feature_levels.REMOVED_RANGE_LEVEL:
             # The agent may have been in the removed state at that point.
-            before = max(before, self.agents.last_number(agent, commit_ts))
-        return max(1, last[0] - before)
+            earlier_events = max(earlier_events, self.agents.last_number(agent, commit_ts))
+        return max(1, agent_latest[0] - earlier_events)
 
     def event_row(self, commit_ts: int) -> bytes:
         """Returns the row of an event that must exist."""

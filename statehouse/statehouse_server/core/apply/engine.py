@@ -76,7 +76,7 @@ class Engine:
         self._claim_count = head.claims
         self._erasure_count = head.erasures
         self._last_erasure = head.erased
-        self._erasing: set[bytes] = set()
+        self._erasing_agents: set[bytes] = set()
         """Agents whose erasure started in this batch."""
         self._trimmed_through = head.trimmed
         self.trimmed_bytes = 0
@@ -104,12 +104,12 @@ class Engine:
         commits, sessions = self._commits, self._sessions
         self._level = max(self._level, body.level)
         time_us = commits.begin_entry(body, self._level)
-        before = commits.commit_ts
+        previous_ts = commits.commit_ts
         is_trimming = body.trims and not self._erasure_count
         entries_max = limits.TRIM_RESULT_EXPIRY_ENTRIES_MAX if is_trimming else _EXPIRY_ENTRIES_MAX
-        sessions.expire(time_us, before, entries_max)
+        sessions.expire(time_us, previous_ts, entries_max)
         results = [self._submit(encoded, time_us, index) for encoded in body.submissions]
-        commits.end_entry(before)
+        commits.end_entry(previous_ts)
         if body.erases and self._erasure_count:
             self._erase(index)
         elif is_trimming and not self._erasure_count:
@@ -182,7 +182,7 @@ class Engine:
         if stored_result is not None:
             return self._repeat_result(stored_result, submission, transaction)
         if self._erasure_count:
-            erasing_agent = self._erased_agent(transaction)
+            erasing_agent = self._agent_being_erased(transaction)
             if erasing_agent:
                 # No result is stored, so the client can retry with the same op id.
                 return preconditions.erasing(erasing_agent)
@@ -203,8 +203,8 @@ class Engine:
     ) -> CommitResult:
         """Returns the original result of a retried op id, if the transaction is the same."""
         if not isinstance(stored_result, int):
-            original, rejected = stored_result
-            is_same = fingerprint(submission.transaction) == original
+            original_fingerprint, rejected = stored_result
+            is_same = fingerprint(submission.transaction) == original_fingerprint
             return rejected if is_same else preconditions.op_id_reused(transaction.sequence)
         event = codec.decode_event(self._commits.event_row(stored_result))
         result = original_result(event, transaction, submission.user, self._commits.records)
@@ -335,10 +335,10 @@ class Engine:
         if isinstance(system_record, system_records.Erasure):
             job = new_job(agent, system_record, result.commit_ts, result.committed_at_us)
             self._commits.puts.append(job)
-            self._erasing.add(agent)
+            self._erasing_agents.add(agent)
             self._erasure_count += 1
 
-    def _erased_agent(self, transaction: Transaction) -> str:
+    def _agent_being_erased(self, transaction: Transaction) -> str:
         """Returns the first agent of a transaction that is being erased or has such an ancestor."""
         scopes = {
             (item.namespace, item.agent_id)
@@ -356,7 +356,7 @@ class Engine:
             lineages += merged_agents(transaction, self._commits)
         for agent_id, keys in lineages:
             for key in keys:
-                if key in self._erasing or self._view.get(Table.ERASURES, key) is not None:
+                if key in self._erasing_agents or self._view.get(Table.ERASURES, key) is not None:
                     return agent_id
         return ""
 

@@ -78,10 +78,10 @@ class Step:
     def _delete_inherited(self, agent: bytes, ancestor: bytes, job: Job) -> bytes:
         """Deletes keys that a fork inherits; their values stay in the ancestor, and are masked."""
         for key, _ in self._rows(Table.LATEST, ancestor, job):
-            own = agent + key[len(ancestor) :]
-            latest = self._commits.latest_of(agent, own)
+            fork_key = agent + key[len(ancestor) :]
+            latest = self._commits.latest_of(agent, fork_key)
             if latest is not None and latest[2] != _TOMBSTONE and latest[1] < job.before:
-                self._delete_key(own, latest[0], job)
+                self._delete_key(fork_key, latest[0], job)
             if not self._rows_left:
                 return key + b"\x00"
         return b""

@@ -39,7 +39,7 @@ from statehouse_server.core.system_records import (
 )
 
 INBOX = "inbox/"
-_UNOWNED_PREFIXES = (INBOX, system_records.LEASE, system_records.ERASED)
+_CLAIM_EXEMPT_PREFIXES = (INBOX, system_records.LEASE, system_records.ERASED)
 """Key prefixes that any client may write, even if the agent is claimed."""
 
 _VERSION, _ABSENT = Expectation.VERSION.value, Expectation.ABSENT.value
@@ -176,7 +176,7 @@ def check_owner(transaction: Transaction, commits: Commits) -> Rejected | None:
     for operation in transaction.operations:
         namespace, agent_id, key = operation.namespace, operation.agent_id, operation.key
         if (
-            key.startswith(_UNOWNED_PREFIXES)
+            key.startswith(_CLAIM_EXEMPT_PREFIXES)
             or agent_id[:1] == system_records.PREFIX
             or (namespace, agent_id) in claims
         ):
@@ -195,11 +195,11 @@ def check_owner(transaction: Transaction, commits: Commits) -> Rejected | None:
 def holder_of(namespace: str, agent_id: str, key: str, commits: Commits) -> str:
     """Describes who holds a lease and since when; empty if it is free."""
     agent = agent_key(namespace, agent_id)
-    name = agent + terminated(key)
-    latest = commits.latest_of(agent, name)
+    lease_key = agent + terminated(key)
+    latest = commits.latest_of(agent, lease_key)
     if latest is None or latest[2] == _TOMBSTONE:
         return ""
-    value = record_value(commits.records.row(name, latest[1], latest[0]))
+    value = record_value(commits.records.row(lease_key, latest[1], latest[0]))
     lease = system_records.decode_system_record(agent_id, key, latest[2], value)
     holder = lease.holder if isinstance(lease, system_records.Lease) else ""
     return f"{holder!r} (since commit_ts {latest[1]})"
@@ -207,7 +207,7 @@ def holder_of(namespace: str, agent_id: str, key: str, commits: Commits) -> str:
 
 def check_system_records(transaction: Transaction, commits: Commits, pins: Pins) -> Rejected | None:
     """Returns the rejection of the first system record that is not allowed, or None."""
-    last, agents = commits.commit_ts, commits.agents
+    last_commit_ts, agents = commits.commit_ts, commits.agents
     exists: dict[tuple[str, str, str], bool] = {}
     for operation in transaction.operations:
         if not is_system_record(operation.agent_id, operation.key):
@@ -218,10 +218,10 @@ def check_system_records(transaction: Transaction, commits: Commits, pins: Pins)
         if isinstance(system_record, Fork):
             rejected = _check_fork(operation, system_record, commits)
         elif isinstance(system_record, Cursor):
-            if system_record.through > last:
+            if system_record.through > last_commit_ts:
                 rejected = future(
                     f"cursor {system_record.name!r} is set to commit_ts {system_record.through}",
-                    last,
+                    last_commit_ts,
                 )
         elif isinstance(system_record, Removal):
             if agents.current(agent_key(operation.namespace, operation.agent_id)) is None:
@@ -229,21 +229,23 @@ def check_system_records(transaction: Transaction, commits: Commits, pins: Pins)
         elif isinstance(system_record, Erasure):
             if agents.last_generation(agent_key(operation.namespace, operation.agent_id)) is None:
                 rejected = _agent_not_found(operation, "erase")
-            elif system_record.before > last:
-                rejected = future(f"the erasure ends before commit_ts {system_record.before}", last)
+            elif system_record.before > last_commit_ts:
+                rejected = future(
+                    f"the erasure ends before commit_ts {system_record.before}", last_commit_ts
+                )
         elif isinstance(system_record, Rule):
             rejected = _check_rule(system_record, commits)
         elif isinstance(system_record, AccessRecord):
             rejected = _check_access(system_record, commits)
         elif isinstance(system_record, Lease):
             rejected = _check_lease(operation, system_record, exists.get(name), commits)
-        elif system_record.commit_ts > last and not (
+        elif system_record.commit_ts > last_commit_ts and not (
             system_record.commit_ts == OWN_COMMIT and commits.level >= OWN_COMMIT_LEVEL
         ):
             description = (
                 f"label {system_record.name!r} of agent {operation.agent_id!r} points to commit_ts"
             )
-            rejected = future(f"{description} {system_record.commit_ts}", last)
+            rejected = future(f"{description} {system_record.commit_ts}", last_commit_ts)
         elif system_record.commit_ts and not _agent_exists(operation, transaction, agents):
             rejected = _unknown_agent(operation, system_record)
         elif system_record.commit_ts == 0 and not exists.get(name, _exists(operation, commits)):
@@ -257,7 +259,7 @@ def check_system_records(transaction: Transaction, commits: Commits, pins: Pins)
 
 
 def _check_fork(operation: Operation, fork: Fork, commits: Commits) -> Rejected | None:
-    last, agents = commits.commit_ts, commits.agents
+    last_commit_ts, agents = commits.commit_ts, commits.agents
     namespace, agent_id = operation.namespace, operation.agent_id
     if agents.current(agent_key(namespace, agent_id)) is not None:
         return Rejected(
@@ -266,9 +268,9 @@ def _check_fork(operation: Operation, fork: Fork, commits: Commits) -> Rejected 
             f"created as a fork of {fork.parent_id!r}; give the fork another name, or remove that "
             "agent",
         )
-    if fork.commit_ts > last:
+    if fork.commit_ts > last_commit_ts:
         description = f"the fork {agent_id!r} of agent {fork.parent_id!r} begins at commit_ts"
-        return future(f"{description} {fork.commit_ts}", last)
+        return future(f"{description} {fork.commit_ts}", last_commit_ts)
     parent = agent_key(namespace, fork.parent_id)
     generation = agents.generation_at(parent, fork.commit_ts)
     if generation is None:
@@ -346,9 +348,9 @@ def access_after(system_record: AccessRecord, commits: Commits) -> tuple[int, in
     """Returns `Head.access` as it will be once this record is committed."""
     _, admins, permanent_admins = commits.access
     if isinstance(system_record, User):
-        before = _stored_user(system_record.name, commits)
-        admins += system_record.is_admin - before.is_admin
-        permanent_admins += system_record.is_permanent_admin - before.is_permanent_admin
+        old_user = _stored_user(system_record.name, commits)
+        admins += system_record.is_admin - old_user.is_admin
+        permanent_admins += system_record.is_permanent_admin - old_user.is_permanent_admin
     return commits.commit_ts + 1, admins, permanent_admins
 
 
@@ -385,8 +387,8 @@ def _check_access(system_record: AccessRecord, commits: Commits) -> Rejected | N
 
 def _users_with(role: str, commits: Commits) -> list[str]:
     agent = agent_key(access.NAMESPACE, access.AGENT)
-    users = agent + escaped(access.USERS)
-    names = sorted(last_name(key, len(users)) for key in commits.live(users))
+    user_prefix = agent + escaped(access.USERS)
+    names = sorted(last_name(key, len(user_prefix)) for key in commits.live(user_prefix))
     return [name for name in names if role in _stored_user(name, commits).roles]
 
 

@@ -87,16 +87,16 @@ class Ranges:
         self._view = view
         self._commits = commits
         self._stored_through = commits.stored_through
-        self._erased_through = self._erased_since = view.head().erased[0]
+        self._erased_through = self._erasures_read_after = view.head().erased[0]
         self._erased: dict[bytes, int] = {}
-        """The last erasure of each agent after `_erased_since`; each row is read once."""
+        """The last erasure of each agent after `_erasures_read_after`; each row is read once."""
         self._writes: dict[bytes, _Writes] = {}
         self._index = 0
         """The index of the current log entry."""
-        self._counts: dict[bytes, int] = {}
+        self._scanned_by_agent: dict[bytes, int] = {}
         """Number of events that the current log entry has scanned, by agent."""
         self._events = 0
-        """Their sum."""
+        """Number of events that the current log entry has scanned in total."""
 
     def check(self, ranges: Sequence[KeyRange], index: int) -> Rejected | None:
         """Rejects a transaction if any range that it read has changed; otherwise returns None.
@@ -104,7 +104,7 @@ class Ranges:
         `index` is the index of its log entry. Each entry has its own scan budget.
         """
         if index != self._index:
-            self._index, self._counts, self._events = index, {}, 0
+            self._index, self._scanned_by_agent, self._events = index, {}, 0
         commits = self._commits
         counts: dict[bytes, int] = {}
         for key_range in ranges:
@@ -119,14 +119,14 @@ class Ranges:
                 continue
             counts[agent] = max(events, counts.get(agent, 0))
             if not self._charge_scan(counts):
-                return _busy(key_range)
+                return _range_too_busy(key_range)
             writes = self._writes_after(agent, key_range.commit_ts)
             write = writes.within(key_range)
             if write is not None:
                 return _changed(key_range, *write)
             if len(writes.events) - bisect_right(writes.events, key_range.commit_ts) < events:
                 # Some events were trimmed, so their writes are unknown.
-                return _busy(key_range)
+                return _range_too_busy(key_range)
         return None
 
     def check_merge(self, transaction: Transaction) -> Rejected | None:
@@ -134,15 +134,15 @@ class Ranges:
         if self._commits.level < feature_levels.MERGED_ERASURE_LEVEL:
             return None
         # A merge requires each key that it writes to be unchanged since it was read.
-        since = [
+        read_points = [
             condition.number
             for condition in transaction.preconditions
             if condition.expectation == _UNCHANGED
         ]
-        if not since or self._erased_through <= min(since):
+        if not read_points or self._erased_through <= min(read_points):
             return None
         for agent_id, agents in merged_agents(transaction, self._commits):
-            if self._is_erased(agents, min(since)):
+            if self._is_erased(agents, min(read_points)):
                 return _erased_source(agent_id)
         return None
 
@@ -157,10 +157,10 @@ class Ranges:
 
     def _is_erased(self, agents: list[bytes], commit_ts: int) -> bool:
         """Whether any of these agents was erased after `commit_ts`."""
-        if agents and commit_ts < self._erased_since:
-            earlier = erased_between(self._view, commit_ts, self._erased_since)
+        if agents and commit_ts < self._erasures_read_after:
+            earlier = erased_between(self._view, commit_ts, self._erasures_read_after)
             self._erased = earlier | self._erased
-            self._erased_since = commit_ts
+            self._erasures_read_after = commit_ts
         return any(self._erased.get(agent, 0) > commit_ts for agent in agents)
 
     def _charge_scan(self, counts: dict[bytes, int]) -> bool:
@@ -170,7 +170,7 @@ class Ranges:
         """
         if sum(counts.values()) > limits.RANGE_EVENTS_MAX:
             return False
-        charged = self._counts
+        charged = self._scanned_by_agent
         increases = {
             agent: count for agent, count in counts.items() if count > charged.get(agent, 0)
         }
@@ -252,7 +252,7 @@ def _erased_source(agent_id: str) -> Rejected:
     )
 
 
-def _busy(key_range: KeyRange) -> Rejected:
+def _range_too_busy(key_range: KeyRange) -> Rejected:
     return Rejected(
         Reason.CONFLICT.value,
         f"range too busy: since the keys of agent {key_range.agent_id!r} with prefix "

@@ -21,7 +21,7 @@ class Records:
         self._rows = rows
         self._stored_through = stored_through
         self._puts = puts
-        self._new: dict[bytes, list[Version]] = {}
+        self._batch_versions: dict[bytes, list[Version]] = {}
         """The new versions of each key, oldest first."""
         self._puts_scanned = 0
 
@@ -53,10 +53,10 @@ class Records:
         for index in range(self._puts_scanned, len(puts)):
             table, row_key, row = puts[index]
             if table == Table.RECORDS:
-                versions = self._new.setdefault(row_key[:-SUFFIX_BYTES], [])
+                versions = self._batch_versions.setdefault(row_key[:-SUFFIX_BYTES], [])
                 versions.append(_version(row_key, row))
         self._puts_scanned = len(puts)
-        return self._new.get(key, [])
+        return self._batch_versions.get(key, [])
 
 
 def _version(row_key: bytes, row: bytes) -> Version:

@@ -61,8 +61,8 @@ from statehouse_server.core.view import Delete, Put, View
 
 _APPEND_SUFFIX_LENGTH = len("0000000000000000-0000")
 _NO_ACTION = ActionRow(0, Action.WRITE.value)
-_OTHER_USER = Rejected(
-    # Clients already react to this reason with a new client id, and only if that is safe.
+_OTHER_USER_REJECTION = Rejected(
+    # On this reason, existing clients switch to a new client id if that is safe.
     Reason.OP_ID_EXPIRED.value,
     "this client id belongs to another user, so this attempt wrote nothing; if there was an "
     "earlier attempt, read the state to learn its outcome, then use a new client id",
@@ -78,8 +78,8 @@ class Sessions:
         self.floor = head.sessions_floor
         self.results_from = head.results_from
         self._sessions: dict[bytes, Session | None] = {}
-        self._changed: set[bytes] = set()
-        self._new: dict[bytes, StoredResults] = {}
+        self._changed_clients: set[bytes] = set()
+        self._entry_results: dict[bytes, StoredResults] = {}
         """The results of the current log entry, by client."""
         self._rows: dict[bytes, dict[int, bytes | None]] = {}
         """Result rows changed in this batch, by client and highest sequence; None if deleted."""
@@ -97,7 +97,7 @@ class Sessions:
         if session is None:
             return _too_old(sequence) if submission.born_at < self.floor else None
         if session.user != submission.user and session.user and submission.user:
-            return _OTHER_USER
+            return _OTHER_USER_REJECTION
         if sequence > session.highest:
             return None
         if sequence <= session.acknowledged:
@@ -124,10 +124,10 @@ class Sessions:
         if session is None:
             session = self._sessions[client_id] = Session(0, 0, 0, 0)
         session.user = session.user or owner
-        stored_results = self._new.get(client_id)
+        stored_results = self._entry_results.get(client_id)
         if stored_results is None:
-            stored_results = self._new[client_id] = StoredResults({}, {})
-            self._changed.add(client_id)
+            stored_results = self._entry_results[client_id] = StoredResults({}, {})
+            self._changed_clients.add(client_id)
             session.last_index = index
         if isinstance(result, Committed):
             stored_results.committed[sequence] = result.commit_ts
@@ -142,16 +142,16 @@ class Sessions:
 
     def end_entry(self, index: int, committed_at_us: int, commit_ts: int) -> None:
         """Builds the rows of the log entry's results, and the row by which they expire."""
-        if not self._new:
+        if not self._entry_results:
             return
         clients = {}
-        for client_id, stored_results in self._new.items():
+        for client_id, stored_results in self._entry_results.items():
             highest = clients[client_id] = max(
                 [*stored_results.committed, *stored_results.rejected]
             )
             self._rows.setdefault(client_id, {})[highest] = codec.encode_results(stored_results)
         self._expiry_rows[index] = codec.encode_result_expiry((committed_at_us, commit_ts), clients)
-        self._new = {}
+        self._entry_results = {}
 
     def expire(self, committed_at_us: int, commit_ts: int, entries: int) -> None:
         """Deletes the results of up to `entries` log entries that are older than the window.
@@ -190,7 +190,7 @@ class Sessions:
         session = self._session(client_id)
         if session is None:
             raise InvariantViolation(f"client {client_id.hex()} has stored results but no session")
-        self._changed.add(client_id)
+        self._changed_clients.add(client_id)
         self._rows.setdefault(client_id, {})[highest] = None
         if highest > session.acknowledged:
             session.expired = max(session.expired, highest)
@@ -221,7 +221,7 @@ class Sessions:
 
     def _search(self, client_id: bytes, sequence: int) -> StoredResult | None:
         """Searches the results of this batch, then those in the store."""
-        stored_results = self._new.get(client_id)
+        stored_results = self._entry_results.get(client_id)
         stored_result = None if stored_results is None else stored_results.get(sequence)
         if stored_result is not None:
             return stored_result
@@ -233,7 +233,7 @@ class Sessions:
         return self._search_store(client_id, sequence)
 
     def _search_store(self, client_id: bytes, sequence: int) -> StoredResult | None:
-        changed = self._rows.get(client_id, {})
+        changed_rows = self._rows.get(client_id, {})
         start = sequence
         while True:
             row = self._view.first(Table.RESULTS, results_key(client_id, start))
@@ -241,7 +241,7 @@ class Sessions:
                 return None
             highest = number_of(row[0])
             # Rows deleted in this batch are still in the store.
-            if highest not in changed:
+            if highest not in changed_rows:
                 stored_result = codec.decode_results(row[1]).get(sequence)
                 if stored_result is not None:
                     return stored_result
@@ -249,7 +249,7 @@ class Sessions:
 
     def add_rows(self, puts: list[Put], deletes: list[Delete]) -> None:
         """Adds the changed rows."""
-        for client_id in self._changed:
+        for client_id in self._changed_clients:
             session = self._sessions[client_id]
             if session is not None:
                 puts.append((Table.SESSIONS, client_id, codec.encode_session(session)))

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from statehouse_server.core.keys import Table, u64
 from statehouse_server.core.view import Delete, LeaseChange, Put, View
 
-_LEASE = Packed(">QQ")
+_LEASE_ROW = Packed(">QQ")
 
 
 class LeaseRow(NamedTuple):
@@ -35,12 +35,12 @@ def decode_expiry(row: bytes) -> tuple[int, str]:
 
 
 def encode_lease(renewed_at: int, ttl_us: int, user: str = "") -> bytes:
-    return _LEASE.pack(renewed_at, ttl_us) + user.encode()
+    return _LEASE_ROW.pack(renewed_at, ttl_us) + user.encode()
 
 
 def decode_lease(row: bytes) -> LeaseRow:
-    renewed_at, ttl_us = _LEASE.unpack_from(row)
-    return LeaseRow(renewed_at, ttl_us, row[_LEASE.size :].decode())
+    renewed_at, ttl_us = _LEASE_ROW.unpack_from(row)
+    return LeaseRow(renewed_at, ttl_us, row[_LEASE_ROW.size :].decode())
 
 
 class Timers:

@@ -57,7 +57,7 @@ class HttpServer:
             encryption: Returns the current TLS context. None serves plain HTTP.
             authenticate: Authenticates clients. None makes all endpoints public.
         """
-        self._encryption = encryption
+        self._tls_context = encryption
         self._authenticate = authenticate
         self._public_paths: Collection[str] = ()
         self._pages: Pages = {}
@@ -99,9 +99,9 @@ class HttpServer:
         try:
             async with asyncio.timeout(REQUEST_TIME_S_MAX) as deadline:
                 self._writers[writer] = deadline
-                if self._encryption is not None:
+                if self._tls_context is not None:
                     # Started here, so that slow handshakes count towards the connection limit.
-                    await writer.start_tls(self._encryption())
+                    await writer.start_tls(self._tls_context())
                 request = await reader.readuntil(b"\r\n\r\n")
                 # Otherwise `drain` returns before the response has been sent.
                 writer.transport.set_write_buffer_limits(high=0)

@@ -103,8 +103,8 @@ def _replication_lag(data: ScrapeData) -> Value:
     status = data.status
     if status.role is not Role.LEADER or data.stalled_s:
         return None
-    last = status.commit_index
-    return {(peer.name,): max(0, last - peer.match_index) for peer in _peers(status)}
+    commit_index = status.commit_index
+    return {(peer.name,): max(0, commit_index - peer.match_index) for peer in _peers(status)}
 
 
 def _lagging(data: ScrapeData) -> Value:
@@ -372,8 +372,8 @@ def exposition(data: ScrapeData) -> str:
 
 def _family(metric: Metric, samples: Mapping[tuple[str, ...], Any]) -> MetricFamily:
     if metric.kind != "histogram":
-        kind = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
-        family = kind(metric.name, metric.text, labels=metric.labels)
+        family_type = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
+        family = family_type(metric.name, metric.text, labels=metric.labels)
         for labels, value in samples.items():
             family.add_metric(labels, value)
         return family
@@ -381,6 +381,8 @@ def _family(metric: Metric, samples: Mapping[tuple[str, ...], Any]) -> MetricFam
     bounds = [*(f"{bound:g}" for bound in Histogram.BOUNDS_S), "+Inf"]
     for labels, histogram in samples.items():
         # Copied first, because another thread may be updating the counts.
-        totals = accumulate(list(histogram.counts))
-        histograms.add_metric(labels, list(zip(bounds, totals, strict=True)), histogram.sum_s)
+        cumulative_counts = accumulate(list(histogram.counts))
+        histograms.add_metric(
+            labels, list(zip(bounds, cumulative_counts, strict=True)), histogram.sum_s
+        )
     return histograms

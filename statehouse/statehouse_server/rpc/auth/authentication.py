@@ -34,9 +34,9 @@ CERTIFICATES: Final = "certificates"
 TOKENS: Final = "tokens"
 
 
-_COMMITS: Final = {methods(STATE_SERVICE)[name].path for name in ("Commit", "Exchange")}
+_COMMIT_METHODS: Final = {methods(STATE_SERVICE)[name].path for name in ("Commit", "Exchange")}
 """These do not count as reads. The calls on an `Exchange` stream are counted individually."""
-LEADER_ONLY: Final = _COMMITS | {
+LEADER_ONLY: Final = _COMMIT_METHODS | {
     methods(service)[name].path
     for service, name in (
         (STATE_SERVICE, "WaitForLease"),
@@ -50,7 +50,7 @@ LEADER_ONLY: Final = _COMMITS | {
 """Methods that only the leader serves, in addition to linearizable reads."""
 _STALE: Final = common_pb2.CONSISTENCY_STALE
 _CATCH_UP_S: Final = 0.5
-"""Shorter than the time a client waits for one node."""
+"""The timeout for catching up with the leader. Shorter than a client's timeout for one node."""
 
 
 class AccessController:
@@ -78,7 +78,7 @@ class AccessController:
         self.backend = backend
         self.now_us = now_us
         self.denials = Denials()
-        self._by_token = clients == TOKENS
+        self._uses_tokens = clients == TOKENS
         self._access: Access | None = None
         self.known_rules = AccessRules(access.Access())
         """The cached result of `rules`."""
@@ -96,7 +96,7 @@ class AccessController:
 
     def node_token(self) -> str:
         """The token this node sends to other nodes. Empty if its certificate is sufficient."""
-        return self.rules().node_token if self._by_token else ""
+        return self.rules().node_token if self._uses_tokens else ""
 
     def authorize(self, caller: Caller, path: str, request: Any) -> None:
         """Raise RequestError unless the caller may make this call.
@@ -108,7 +108,7 @@ class AccessController:
             self.require_recent_rules()
         try:
             caller.require(REQUIREMENTS[path](request))
-            if path not in _COMMITS:
+            if path not in _COMMIT_METHODS:
                 caller.charge_read()
         except RequestError:
             if not is_stale and (hasattr(request, "consistency") or path in LEADER_ONLY):
@@ -118,9 +118,9 @@ class AccessController:
 
     def require_recent_rules(self) -> None:
         """Raise RequestError for a stale read if this node may have missed a revocation."""
-        bound_s, silent_s = self._max_stale_read_time_s, self.backend.leader_silent_s()
-        if 0 < bound_s < silent_s and self.rules().exist:
-            since = "since its start" if silent_s == math.inf else f"for {silent_s:.0f} s"
+        limit_s, no_contact_s = self._max_stale_read_time_s, self.backend.leader_silent_s()
+        if 0 < limit_s < no_contact_s and self.rules().exist:
+            since = "since its start" if no_contact_s == math.inf else f"for {no_contact_s:.0f} s"
             raise RequestError(
                 Reason.NOT_READY,
                 f"this node has had no contact with a leader {since}, and may have missed revoked "
@@ -154,7 +154,7 @@ class AccessController:
         cached_caller = self._cached_caller(context)
         if cached_caller is not None:
             return cached_caller
-        if not self._by_token:
+        if not self._uses_tokens:
             owner = self.owners.owner(context)
             if not owner:
                 raise RequestError(
@@ -203,8 +203,8 @@ class AccessController:
                     # clients cause at most one query to the leader at a time.
                     if self._last_query[0] <= arrived_at_s:
                         self._last_query = clock(), await self._last_commit_ts()
-                    _, last = self._last_query
-                await self.backend.wait_for_commit_after(last - 1)
+                    _, leader_commit_ts = self._last_query
+                await self.backend.wait_for_commit_after(leader_commit_ts - 1)
         except (RequestError, TimeoutError):
             raise RequestError(
                 Reason.NOT_READY,

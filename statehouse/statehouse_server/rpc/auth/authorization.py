@@ -48,7 +48,7 @@ Merged = list[tuple[str, int]]
 _log = Log("access")
 
 _DENIALS_PER_SECOND_MAX: Final = 20
-_LABELS_MAX: Final = 1024
+_SEARCHED_LABELS_MAX: Final = 1024
 """The maximum number of an agent's labels that are searched for earlier merges."""
 
 
@@ -240,9 +240,11 @@ class KnownCaller(Caller):
 
     def _certificates(self) -> list[tuple[str, str, int]]:
         """The connection's certificate, followed by the user's if a node forwarded the call."""
-        own = self._controller.owners.certificate(self._context)
+        connection_certificate = self._controller.owners.certificate(self._context)
         forwarded = forwarded_certificate(self._context)
-        return [own] if forwarded is None else [own, forwarded]
+        return (
+            [connection_certificate] if forwarded is None else [connection_certificate, forwarded]
+        )
 
     def require(self, requirements: Iterable[Requirement]) -> None:
         self._requirements, permissions = requirements, self.permissions()
@@ -420,7 +422,7 @@ class KnownCaller(Caller):
             if operation.agent_id == system_records.CURSORS:
                 self._check_cursor(permissions, operation)
             elif operation.key.startswith(system_records.LABEL) and operation.value:
-                self._check_merged(permissions, operation, merged_sources)
+                self._check_merge_label(permissions, operation, merged_sources)
 
     def _check_cursor(self, permissions: Permissions, operation: Operation) -> None:
         """Prevent moving or deleting another user's cursor, which would make them miss events."""
@@ -434,7 +436,7 @@ class KnownCaller(Caller):
         if owner not in ("", self.user) and not permissions.allow(requirement):
             raise self._denied(requirement)
 
-    def _check_merged(
+    def _check_merge_label(
         self, permissions: Permissions, label: Operation, merged_sources: Callable[[str], Merged]
     ) -> None:
         """Reject a merge label for an agent the user may not read: it would pin that history.
@@ -442,14 +444,14 @@ class KnownCaller(Caller):
         Agents that the merge source had itself merged, or was forked from, are allowed.
         """
         namespace = label.namespace
-        merged = merged_agent(label.key.removeprefix(system_records.LABEL))
-        if merged is None or permissions.may_read(namespace, merged):
+        merged_agent_id = merged_agent(label.key.removeprefix(system_records.LABEL))
+        if merged_agent_id is None or permissions.may_read(namespace, merged_agent_id):
             return
         if not any(
-            agent_id == merged and int(label.value) <= at
-            for agent_id, at in merged_sources(namespace)
+            agent_id == merged_agent_id and int(label.value) <= last_commit_ts
+            for agent_id, last_commit_ts in merged_sources(namespace)
         ):
-            raise self._denied(Requirement(access.READ, namespace, merged))
+            raise self._denied(Requirement(access.READ, namespace, merged_agent_id))
 
     def _merged_sources(self, permissions: Permissions, namespace: str, source: str) -> Merged:
         """The agents in the merge source's ancestry, each with the last commit it includes."""
@@ -458,7 +460,7 @@ class KnownCaller(Caller):
         with self._controller.backend.applied() as view:
             forks = [(row.parent_id, row.commit_ts) for row in view.lineage(namespace, source)]
             # Bounded, because this blocks the event loop.
-            labels = islice(view.labels(namespace, source, prefix=MERGED), _LABELS_MAX)
+            labels = islice(view.labels(namespace, source, prefix=MERGED), _SEARCHED_LABELS_MAX)
             return forks + [
                 (merged_agent(label.name) or "", label.commit_ts) for label in labels if label
             ]

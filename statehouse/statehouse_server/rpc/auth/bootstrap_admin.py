@@ -90,19 +90,19 @@ class BootstrapAdmin:
         admin = next((user for user in users if user.name == ADMIN), User(ADMIN))
         roles, token = tuple(sorted({*admin.roles, ADMIN})), Token(f"{ADMIN}-{digest[:8]}", digest)
         operation = access.operation_of(User(ADMIN, roles, (*admin.tokens, token)))
-        key, last = operation.key, view.commit_ts
+        key, commit_ts = operation.key, view.commit_ts
         unchanged = Expectation.UNCHANGED_SINCE.value
         transaction = Transaction(
             self._random_id(),
             1,
             f"{FILE}-{digest[:8]}",
             (operation,),
-            (Precondition(access.NAMESPACE, access.AGENT, key, unchanged, last),),
+            (Precondition(access.NAMESPACE, access.AGENT, key, unchanged, commit_ts),),
             Metadata(
                 actor="statehoused", reason=f"the file {FILE} in a node's certificate directory"
             ),
         )
-        return Submission(last, 0, codec.encode_transaction(transaction))
+        return Submission(commit_ts, 0, codec.encode_transaction(transaction))
 
 
 def _was_used(view: StateView, digest: str) -> bool:

@@ -18,7 +18,7 @@ FOR_USER: Final = "statehouse-user"
 """The header in which a node names the user that it forwards a call for."""
 FOR_CERTIFICATE: Final = "statehouse-user-certificate"
 """The serial number and notBefore time of that user's certificate, to check for revocation."""
-_OWNER: Final = b"statehouse://"
+_OWNER_URI_PREFIX: Final = b"statehouse://"
 
 
 class Owners:
@@ -39,8 +39,8 @@ class Owners:
             return self.certificate(context)[0].removeprefix("user/")
         # Faster than parsing the certificate.
         for identity in context.peer_identities() or ():
-            if identity.startswith(_OWNER):
-                owner: str = identity.removeprefix(_OWNER).decode("ascii", "replace")
+            if identity.startswith(_OWNER_URI_PREFIX):
+                owner: str = identity.removeprefix(_OWNER_URI_PREFIX).decode("ascii", "replace")
                 # A user named node/n1 must not pass as a node.
                 return owner.removeprefix("user/") if owner.count("/") == 1 else ""
         return ""

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from statehouse_server.core import limits
 from statehouse_server.core.access import NO_QUOTA, Quota
 
-_SLACK_S: Final = 0.001
+_RETRY_MARGIN_S: Final = 0.001
 """Added to the retry delay, so that the bucket is not empty when the client retries."""
 
 
@@ -108,7 +108,7 @@ class _TokenBucket:
         if tokens > 0:
             return None
         return QuotaExceeded(
-            name, per_second, math.ceil(per_second - tokens), _SLACK_S - tokens / per_second
+            name, per_second, math.ceil(per_second - tokens), _RETRY_MARGIN_S - tokens / per_second
         )
 
 

@@ -35,7 +35,7 @@ def _agent(request: Any) -> Iterable[Requirement]:
     return (Requirement(READ, request.namespace, request.agent_id),)
 
 
-def _keys(request: Any) -> Iterable[Requirement]:
+def _get_many(request: Any) -> Iterable[Requirement]:
     return _agent(request) if reveals_agent(request) else ()
 
 
@@ -98,11 +98,11 @@ BY_ROW: Final[RequirementsOf] = _nothing
 BY_LEADER: Final[RequirementsOf] = _nothing
 """Checked by the leader, on the v2 call that this is translated to."""
 
-_METHODS: Final[Mapping[str, Mapping[str, RequirementsOf]]] = {
+_REQUIREMENTS_BY_SERVICE: Final[Mapping[str, Mapping[str, RequirementsOf]]] = {
     STATE_SERVICE: {
         "Commit": BY_OPERATION,
         "Get": _agent,
-        "GetMany": _keys,
+        "GetMany": _get_many,
         "Exchange": BY_OPERATION,
         "ListKeys": _agent,
         "Scan": _agent,
@@ -165,7 +165,7 @@ _METHODS: Final[Mapping[str, Mapping[str, RequirementsOf]]] = {
 
 REQUIREMENTS: Final[Mapping[str, RequirementsOf]] = {
     f"/{service}/{name}": requirements
-    for service, methods in _METHODS.items()
+    for service, methods in _REQUIREMENTS_BY_SERVICE.items()
     for name, requirements in methods.items()
 }
 """The requirements of each method, by its gRPC path."""

@@ -88,11 +88,13 @@ class Calls(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # generic on
         self._per_client[client] += 1
         self._count += 1
         if self._count > limits.CALLS_MAX:
-            ((largest, count),) = self._per_client.most_common(1)
-            _log.warning("Disconnected a client with too many calls", client=largest, calls=count)
+            ((busiest_client, count),) = self._per_client.most_common(1)
+            _log.warning(
+                "Disconnected a client with too many calls", client=busiest_client, calls=count
+            )
             # Release their slots now, so that no other client is disconnected before they end.
-            self._count -= self._per_client.pop(largest)
-            self._disconnect(largest)
+            self._count -= self._per_client.pop(busiest_client)
+            self._disconnect(busiest_client)
 
     def _end(self, client: str) -> None:
         if self._per_client[client]:

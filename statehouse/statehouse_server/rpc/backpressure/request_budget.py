@@ -26,11 +26,11 @@ _SLOTS_PER_CLIENT: Final = 3
 """Leaves one slot for others, even if a client opens thousands of calls and sends nothing."""
 _SLOW_S: Final = 1.0
 """A request that takes longer to arrive releases its slot."""
-_CALL_BYTES: Final = 512
+_CALL_OVERHEAD_BYTES: Final = 512
 """The allowance for the headers of a call."""
-_MESSAGE_BYTES: Final = 64
+_MESSAGE_OVERHEAD_BYTES: Final = 64
 """The allowance for the framing of a small message."""
-_STEP_BYTES: Final = 16 * 1024 * 1024
+_CHECK_AFTER_GROWTH_BYTES: Final = 16 * 1024 * 1024
 """Connections are checked whenever the process has grown by this much."""
 _PING_BYTES_PER_SECOND: Final = 10
 """An allowance for traffic other than calls. A ping is 39 bytes with TLS."""
@@ -80,7 +80,7 @@ class RequestBudget:
 
     def record_delivery(self, client: str, payload: bytes, *, is_call: bool = True) -> None:
         """Count a delivered message. `is_call` is false for later messages of a stream."""
-        overhead_bytes = _CALL_BYTES if is_call else _MESSAGE_BYTES
+        overhead_bytes = _CALL_OVERHEAD_BYTES if is_call else _MESSAGE_OVERHEAD_BYTES
         # Each 16 KiB of payload has 22 bytes of TLS overhead and a 9-byte HTTP/2 frame header.
         self._delivered[client] += len(payload) + len(payload) // 400 + overhead_bytes
 
@@ -89,7 +89,10 @@ class RequestBudget:
         memory_bytes, now_s = process.memory_bytes(), time.monotonic()
         if memory_bytes < self._check_at_bytes and now_s < self._check_at_s:
             return
-        self._check_at_bytes, self._check_at_s = memory_bytes + _STEP_BYTES, now_s + _INTERVAL_S
+        self._check_at_bytes, self._check_at_s = (
+            memory_bytes + _CHECK_AFTER_GROWTH_BYTES,
+            now_s + _INTERVAL_S,
+        )
         received = self._received()
         self._delivered = Counter({client: self._delivered[client] for client in received})
         pings_bytes = math.ceil((now_s - self._checked_at_s) * _PING_BYTES_PER_SECOND)

@@ -24,7 +24,7 @@ _USER_STALLED_S = 2.0
 """The stall timeout when only the user's share is full. It is longer: no other user is delayed."""
 _POLL_S = 0.05
 """The minimum interval between disconnections while responses are waiting for memory."""
-_RESUME_S = 0.002
+_RESUME_INTERVAL_S = 0.002
 """The interval between resuming a user's waiting calls, so that a burst does not delay others."""
 _GIVE_UP_S = limits.CALL_TIME_MS_MAX / 1000
 """The call of a client that stalls for this long is always cancelled."""
@@ -141,7 +141,7 @@ class ResponseBudget:
             return
         account = self.account()
         async with account.queue:
-            await asyncio.sleep(_RESUME_S)
+            await asyncio.sleep(_RESUME_INTERVAL_S)
             while self.is_share_full():
                 now_s = time.monotonic()
                 if now_s >= account.check_again_at_s:
@@ -160,9 +160,9 @@ class ResponseBudget:
 
     def sweep(self) -> None:
         """Cancel the calls of clients that have stopped reading."""
-        give_up_s = time.monotonic() - _GIVE_UP_S
+        cutoff_s = time.monotonic() - _GIVE_UP_S
         for deadline, write in self._writes.items():
-            if write.started_s <= give_up_s and not deadline.expired():
+            if write.started_s <= cutoff_s and not deadline.expired():
                 deadline.reschedule(asyncio.get_running_loop().time())
 
     def _disconnect_largest(self, writes: Iterable[_Write], stalled_s: float) -> bool:

@@ -30,8 +30,10 @@ THROTTLE_S_MAX: Final = 1.0
 KEEPALIVE_INTERVAL_S: Final = 0.5
 """The longest interval between messages to a client, which times out after 5 s."""
 _COMMIT_CREDIT_RATIO: Final = 0.5
+"""For each second of CPU time that reads use, they pause this long for commits in flight."""
 _COMMIT_WAIT_S: Final = 0.001
 _COMMIT_CREDIT_S_MAX: Final = 0.01
+"""The longest such pause that can accumulate."""
 _UNSCHEDULED_S_MAX: Final = 0.01
 """How long short reads may run without a turn, in one iteration of the event loop."""
 
@@ -80,13 +82,13 @@ class Pacer:
                 return read()
             finally:
                 self._unscheduled_s += self.now_s() - started_s
-        scheduled = self.start()
-        if not await scheduled.resume():
+        long_read = self.start()
+        if not await long_read.resume():
             return None
         try:
             return read()
         finally:
-            scheduled.pause()
+            long_read.pause()
 
     def _reset_unscheduled(self) -> None:
         self._unscheduled_s = 0.0

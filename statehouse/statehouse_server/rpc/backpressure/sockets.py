@@ -16,7 +16,7 @@ from statehouse_platform import tcp
 from statehouse_platform.process import open_descriptors
 
 _RESERVED_DESCRIPTORS_MIN: Final = 64
-_INTERNET: Final = (socket.AF_INET, socket.AF_INET6)
+_IP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
 
 
 def received_bytes(port: int) -> dict[str, int]:
@@ -47,11 +47,11 @@ def disconnect_surplus(port: int) -> int:
     keeps them free, but it accounts neither for other open files nor for a lowered limit.
     """
     files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    first = files_max - max(_RESERVED_DESCRIPTORS_MIN, files_max // 8)
-    if files_max == resource.RLIM_INFINITY or _next_descriptor(files_max) < first:
+    first_reserved = files_max - max(_RESERVED_DESCRIPTORS_MIN, files_max // 8)
+    if files_max == resource.RLIM_INFINITY or _next_descriptor(files_max) < first_reserved:
         return 0
     count = 0
-    for _, connection in _connections(port, range(first, files_max)):
+    for _, connection in _connections(port, range(first_reserved, files_max)):
         _shut_down(connection)
         count += 1
     return count
@@ -74,7 +74,7 @@ def _connections(port: int, descriptors: Iterable[int]) -> Iterator[tuple[str, s
         except OSError:  # Not a socket, or not open.
             continue
         try:
-            if connection.family in _INTERNET and connection.getsockname()[1] == port:
+            if connection.family in _IP_FAMILIES and connection.getsockname()[1] == port:
                 yield name_of(*connection.getpeername()), connection
         except OSError:  # The listening socket.
             continue

@@ -140,11 +140,11 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         try:
-            received = self._parser.feed(data)
+            received_frames = self._parser.feed(data)
         except ConnectionError:
             self.close()
             return
-        for call_id, kind, body in received:
+        for call_id, kind, body in received_frames:
             call = self.calls.get(call_id)
             if kind == frames.CALL and call is None:
                 path, _, request = body.partition(b"\n")

@@ -9,8 +9,8 @@ from typing import Final
 
 from statehouse_proto import local_socket
 
-_PREFIX: Final = "statehouse-"
-_NAME: Final = "socket"
+_DIRECTORY_PREFIX: Final = "statehouse-"
+_SOCKET_NAME: Final = "socket"
 _PATH_BYTES_MAX: Final = 103
 """macOS allows 104 bytes including the terminator; Linux allows 108."""
 
@@ -48,7 +48,9 @@ def _bind_in_temporary_directory(directory: Path) -> socket.socket:
         path = ""
         listener = socket.socket(socket.AF_UNIX)
         try:
-            path = os.path.join(tempfile.mkdtemp(prefix=_PREFIX, dir=parent), _NAME)
+            path = os.path.join(
+                tempfile.mkdtemp(prefix=_DIRECTORY_PREFIX, dir=parent), _SOCKET_NAME
+            )
             if len(os.fsencode(path)) > _PATH_BYTES_MAX:
                 raise OSError(f"{path} is too long")
             listener.bind(path)
@@ -66,7 +68,11 @@ def _remove_if_stale(address_file: Path) -> None:
     """Remove the socket of a killed node. In a copied directory, it may be the original's."""
     with suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as probe:
         path = Path(os.fsdecode(address_file.read_bytes()))
-        if path.name == _NAME and path.parent.name.startswith(_PREFIX) and path.is_socket():
+        if (
+            path.name == _SOCKET_NAME
+            and path.parent.name.startswith(_DIRECTORY_PREFIX)
+            and path.is_socket()
+        ):
             probe.setblocking(False)
             try:
                 probe.connect(str(path))

@@ -36,14 +36,14 @@ from statehouse_server.core.system_records import FORK, LABEL, Fork, Label, reco
 from statehouse_server.core.view import Delete, Put, StoredRows
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
-_FORK: Final = terminated(FORK)
+_FORK_KEY: Final = terminated(FORK)
 MERGED: Final = "merged"
 """Name prefix of the labels that merges set."""
-_MERGED: Final = f"{MERGED}/"
-_MERGED_KEYS: Final = f"{MERGED}-keys/"
-MERGE_PREFIXES: Final = (_MERGED_KEYS, _MERGED)
+_MERGE_LABEL_PREFIX: Final = f"{MERGED}/"
+_KEY_MERGE_LABEL_PREFIX: Final = f"{MERGED}-keys/"
+MERGE_PREFIXES: Final = (_KEY_MERGE_LABEL_PREFIX, _MERGE_LABEL_PREFIX)
 """The prefixes that are reserved for those labels, in bytewise order."""
-_MERGE_KEYS: Final = tuple(LABEL + prefix for prefix in MERGE_PREFIXES)
+_MERGE_KEY_PREFIXES: Final = tuple(LABEL + prefix for prefix in MERGE_PREFIXES)
 _decode_names = msgspec.json.Decoder(list[str]).decode
 
 Points = list[tuple[bytes, int]]
@@ -56,8 +56,8 @@ def points_of(agents: Agents, agent: bytes, system_record: Label | Fork, level: 
     if isinstance(system_record, Fork):
         source = namespace + terminated(system_record.parent_id)
     else:
-        merged = merged_agent(system_record.name)
-        source = agent if merged is None else namespace + terminated(merged)
+        merge_source = merged_agent(system_record.name)
+        source = agent if merge_source is None else namespace + terminated(merge_source)
     generation = agents.generation_at(source, system_record.commit_ts)
     if generation is None:
         return [(source, system_record.commit_ts)]
@@ -85,25 +85,25 @@ def merged_agents(transaction: Transaction, commits: Commits) -> Iterator[tuple[
             continue
         label = record_of(operation)
         if isinstance(label, Label) and label.commit_ts:
-            merged = merged_agent(label.name)
-            if merged is not None:
+            merge_source = merged_agent(label.name)
+            if merge_source is not None:
                 target = agent_key(operation.namespace, operation.agent_id)
                 points = points_of(commits.agents, target, label, commits.level)
-                yield merged, [agent for agent, _ in points]
+                yield merge_source, [agent for agent, _ in points]
 
 
 def is_merge_label(key: str) -> bool:
     """Whether a key is a label in which a merge records its base."""
-    return key.startswith(_MERGE_KEYS)
+    return key.startswith(_MERGE_KEY_PREFIXES)
 
 
 def merged_agent(label: str) -> str | None:
     """Returns the source agent if this is a merge label, otherwise None."""
-    if label.startswith(_MERGED):
-        return label[len(_MERGED) :]
-    if label.startswith(_MERGED_KEYS):
+    if label.startswith(_MERGE_LABEL_PREFIX):
+        return label[len(_MERGE_LABEL_PREFIX) :]
+    if label.startswith(_KEY_MERGE_LABEL_PREFIX):
         try:
-            return _decode_names(label[len(_MERGED_KEYS) :])[0]
+            return _decode_names(label[len(_KEY_MERGE_LABEL_PREFIX) :])[0]
         except (msgspec.MsgspecError, IndexError):
             return None
     return None
@@ -122,7 +122,7 @@ class Pins:
         """Pin rows that are no longer valid."""
         self._rows = rows
         self._commits = commits
-        self._new: dict[bytes, bytes] = {}
+        self._batch_rows: dict[bytes, bytes] = {}
         """The pin rows written in this batch."""
         self._puts_scanned = 0
 
@@ -131,10 +131,10 @@ class Pins:
 
         With `since_us`, forks that were removed at or after that time still pin.
         """
-        for key, row in self._within(agent, first, end):
+        for key, row in self._rows_in_range(agent, first, end):
             if self._is_valid(key[len(agent) + 8 :], number_of(row), since_us):
                 return True
-            if key not in self._new and since_us is not None:
+            if key not in self._batch_rows and since_us is not None:
                 self.stale.append((Table.PINS, key))
         return False
 
@@ -147,31 +147,33 @@ class Pins:
                 earliest = max(earliest, watermark)
         return earliest
 
-    def _within(self, agent: bytes, first: int, end: int) -> Iterator[tuple[bytes, bytes]]:
+    def _rows_in_range(self, agent: bytes, first: int, end: int) -> Iterator[tuple[bytes, bytes]]:
         """Yields the agent's pin rows with first <= commit_ts < end."""
         low, high = agent + u64(first), agent + u64(end)
-        new = self._new_rows()
-        yield from [(key, row) for key, row in new.items() if low <= key < high]
-        while (stored := self._rows.first(Table.PINS, low)) is not None and stored[0] < high:
-            if stored[0] not in new:
-                yield stored
-            low = stored[0] + b"\x00"
+        batch_rows = self._new_rows()
+        yield from [(key, row) for key, row in batch_rows.items() if low <= key < high]
+        while (stored_row := self._rows.first(Table.PINS, low)) is not None and stored_row[
+            0
+        ] < high:
+            if stored_row[0] not in batch_rows:
+                yield stored_row
+            low = stored_row[0] + b"\x00"
 
     def _new_rows(self) -> dict[bytes, bytes]:
         puts = self._commits.puts
         for index in range(self._puts_scanned, len(puts)):
             table, key, row = puts[index]
             if table == Table.PINS:
-                self._new[key] = row
+                self._batch_rows[key] = row
         self._puts_scanned = len(puts)
-        return self._new
+        return self._batch_rows
 
     def _is_valid(self, holder: bytes, commit_ts: int, since_us: int | None) -> bool:
         agent = agent_of(holder)
         latest = self._commits.latest_of(agent, holder)
         if latest is not None and latest[1] == commit_ts and latest[2] != _TOMBSTONE:
             return True
-        if not holder.endswith(_FORK):
+        if not holder.endswith(_FORK_KEY):
             if self._is_recent_merge(agent, holder, commit_ts, since_us):
                 return True
             return self._is_inherited(agent, holder, commit_ts, since_us)
@@ -217,6 +219,7 @@ class Pins:
         if newer is not None and newer[0].startswith(label):
             end, _ = decode_record_suffix(newer[0])
         return any(
-            key.endswith(_FORK) and self._is_valid(key[len(agent) + 8 :], number_of(row), since_us)
-            for key, row in self._within(agent, commit_ts, end)
+            key.endswith(_FORK_KEY)
+            and self._is_valid(key[len(agent) + 8 :], number_of(row), since_us)
+            for key, row in self._rows_in_range(agent, commit_ts, end)
         )

@@ -51,39 +51,44 @@ class RetentionPolicy:
         self._rows = rows
         self._commits = commits
         self._now_us = now_us
-        self._override = rules
+        self._rule_overrides = rules
         self._rules: dict[str, list[Rule]] = {}
         self._cursors: dict[str, dict[bytes, int]] = {}
         """By namespace, the lowest cursor position of each agent; b"" is for all agents."""
 
     def replacement_of(self, row: EventOperationRow, commit_ts: int) -> Replacement | None:
         """Returns what superseded an operation's version, or None if it must be kept."""
-        since_us = self._retention_cutoff_us(row)
-        if since_us is None:
+        cutoff_us = self._retention_cutoff_us(row)
+        if cutoff_us is None:
             return None
         agent = agent_key(row.namespace, row.agent_id)
         key = agent + terminated(row.key)
-        end, removal = self._replaced(key, commit_ts, row.version), self._removed(agent, commit_ts)
-        if removal is not None and (end is None or removal.commit_ts < end.commit_ts):
-            end = removal
-        if end is None or end.at_us >= since_us:
+        replacement, removal = (
+            self._next_version(key, commit_ts, row.version),
+            self._next_removal(agent, commit_ts),
+        )
+        if removal is not None and (
+            replacement is None or removal.commit_ts < replacement.commit_ts
+        ):
+            replacement = removal
+        if replacement is None or replacement.at_us >= cutoff_us:
             return None
         # A removed agent has no latest versions to keep.
-        if removal is not None and removal.at_us >= since_us:
+        if removal is not None and removal.at_us >= cutoff_us:
             return None
         if removal is None:
             latest, rule = self._commits.latest_of(agent, key), self._rule(row)
             if rule and latest is not None and latest[0] - row.version < rule.versions:
                 return None
-        if self.pins.has_within(agent, commit_ts, end.commit_ts, since_us):
+        if self.pins.has_within(agent, commit_ts, replacement.commit_ts, cutoff_us):
             self.pinned += 1
             return None
-        return end
+        return replacement
 
     def is_skip_needed(self, row: EventOperationRow, committed_at_us: int) -> bool:
         """Whether to keep an event whose only operation was a create of this existing key."""
-        since_us = self._retention_cutoff_us(row)
-        return since_us is None or committed_at_us >= since_us
+        cutoff_us = self._retention_cutoff_us(row)
+        return cutoff_us is None or committed_at_us >= cutoff_us
 
     def _retention_cutoff_us(self, row: EventOperationRow) -> int | None:
         """Returns the time from which a key's history is kept; None to keep all of it."""
@@ -104,13 +109,13 @@ class RetentionPolicy:
         """Whether a cursor still has to read the event of an operation."""
         if row.namespace not in self._cursors:
             self._cursors[row.namespace] = self._find_cursors(row.namespace)
-        through = self._cursors[row.namespace]
-        if not through:
+        positions = self._cursors[row.namespace]
+        if not positions:
             return False
         agent = agent_key(row.namespace, row.agent_id)
-        return commit_ts > min(through.get(agent, commit_ts), through.get(b"", commit_ts))
+        return commit_ts > min(positions.get(agent, commit_ts), positions.get(b"", commit_ts))
 
-    def _replaced(self, key: bytes, commit_ts: int, version: int) -> Replacement | None:
+    def _next_version(self, key: bytes, commit_ts: int, version: int) -> Replacement | None:
         newer = self._rows.last(Table.RECORDS, record_key(key, commit_ts, version + 1))
         if newer is None or not newer[0].startswith(key):
             return None
@@ -118,7 +123,7 @@ class RetentionPolicy:
         _, at_us = codec.decode_record_header(newer[1])
         return Replacement(newer_ts, at_us, newer[0], watermarks.is_trimmed_with_event(newer[1]))
 
-    def _removed(self, agent: bytes, commit_ts: int) -> Replacement | None:
+    def _next_removal(self, agent: bytes, commit_ts: int) -> Replacement | None:
         """Returns the agent's first removal after a commit, if there is one."""
         if not self._commits.removals:
             return None
@@ -133,8 +138,8 @@ class RetentionPolicy:
         if namespace not in self._rules:
             rules = (
                 self.rules(namespace)
-                if self._override is None
-                else self._override.get(namespace, [])
+                if self._rule_overrides is None
+                else self._rule_overrides.get(namespace, [])
             )
             # The longest agent prefix takes precedence, then the longest key prefix.
             self._rules[namespace] = sorted(
@@ -154,7 +159,10 @@ class RetentionPolicy:
                 if cursor.agent_id:
                     agent = agent_key(namespace, cursor.agent_id)
                     # A cursor on a fork reads its ancestors' events first.
-                    agents = [agent, *[a.agent for a in self._commits.agents.ancestry(agent)]]
+                    agents = [
+                        agent,
+                        *[ancestor.agent for ancestor in self._commits.agents.ancestry(agent)],
+                    ]
                 for agent in agents:
                     positions[agent] = min(cursor.through, positions.get(agent, cursor.through))
         return positions

@@ -104,7 +104,7 @@ class Trimming:
             entry = self._rows.first(Table.EVENTS, u64(self.sweep.through + 1))
             commit_ts = 0 if entry is None else number_of(entry[0])
             if entry is None or commit_ts >= self._commits.commit_ts:
-                self._end()
+                self._end_sweep()
                 break
             if watermarks.is_compacted_range(entry[1]):
                 self._merge_range(watermarks.decode_compacted_range(*entry))
@@ -113,7 +113,7 @@ class Trimming:
                 event = codec.decode_event(entry[1])
                 if event.committed_at_us >= self._horizon_us:
                     if not self._must_wait:
-                        self._end()
+                        self._end_sweep()
                     break
                 self._examine(event, entry[1][:HASH_BYTES])
                 budget -= len(event.operations) or 1
@@ -140,7 +140,7 @@ class Trimming:
         if watermarks.is_compacted_range(row):
             self._compacted = watermarks.decode_compacted_range(row_key, row)
 
-    def _end(self) -> None:
+    def _end_sweep(self) -> None:
         """Ends this sweep; the next step starts a new one."""
         through = self.sweep.through
         self.sweep = structs.replace(
@@ -202,15 +202,17 @@ class Trimming:
     def _merge_range(self, compacted: CompactedRange) -> None:
         """Merges a compacted range into the preceding one."""
         self.deletes[Table.EVENTS, u64(compacted.last)] = None
-        before = self._compacted
-        if before is not None:
+        previous = self._compacted
+        if previous is not None:
             # Keep only the range's last timestamp, so that times inside it resolve to its end.
-            time_key = u64(before.committed_at_us)
-            is_last = self._rows.get(Table.TIMES, time_key) == u64(before.last)
-            if is_last and before.committed_at_us < compacted.committed_at_us:
+            time_key = u64(previous.committed_at_us)
+            is_last = self._rows.get(Table.TIMES, time_key) == u64(previous.last)
+            if is_last and previous.committed_at_us < compacted.committed_at_us:
                 self.deletes[Table.TIMES, time_key] = None
-            self.deletes[Table.EVENTS, u64(before.last)] = None
-            compacted = compacted._replace(first=before.first, previous_hash=before.previous_hash)
+            self.deletes[Table.EVENTS, u64(previous.last)] = None
+            compacted = compacted._replace(
+                first=previous.first, previous_hash=previous.previous_hash
+            )
         self._compacted, self._hash = compacted, compacted.hash
         self.sweep = structs.replace(self.sweep, through=compacted.last)
 
@@ -244,7 +246,7 @@ class Trimming:
         row_key = record_key(key, commit_ts, row.version)
         record = self._rows.get(Table.RECORDS, row_key) or b"\x00"
         self.trimmed.size_bytes += len(record) + len(row_key)
-        if self._is_covered(agent, key, commit_ts, row.version):
+        if self._follows_trimmed_version(agent, key, commit_ts, row.version):
             self.deletes[Table.RECORDS, row_key] = None
         else:
             self.puts[Table.RECORDS, row_key] = watermarks.trimmed_record(record, with_digest=False)
@@ -273,10 +275,14 @@ class Trimming:
             max(watermark.events, commit_ts), max(watermark.state, state)
         )
 
-    def _is_covered(self, agent: bytes, key: bytes, commit_ts: int, version: int) -> bool:
+    def _follows_trimmed_version(
+        self, agent: bytes, key: bytes, commit_ts: int, version: int
+    ) -> bool:
         """Whether the previous version is trimmed, and the agent was not removed in between."""
-        before, before_ts = self._last.get(key) or watermarks.last_trimmed(self._rows, key)
-        if before != version - 1:
+        previous_version, previous_ts = self._last.get(key) or watermarks.last_trimmed(
+            self._rows, key
+        )
+        if previous_version != version - 1:
             # This seek crosses RocksDB tombstones, so it must be rare.
             start = record_key(key, commit_ts, version) + b"\x00"
             older = self._rows.first(Table.RECORDS, start)
@@ -286,10 +292,10 @@ class Trimming:
                 or not watermarks.is_trimmed(older[1])
             ):
                 return False
-            before_ts, _ = decode_record_suffix(older[0])
+            previous_ts, _ = decode_record_suffix(older[0])
         if not self._commits.removals:
             return True
-        removed = self._rows.last(Table.GENERATIONS, agent + u64(commit_ts))
-        if removed is None or not removed[0].startswith(agent):
+        removal_row = self._rows.last(Table.GENERATIONS, agent + u64(commit_ts))
+        if removal_row is None or not removal_row[0].startswith(agent):
             return True
-        return number_of(removed[0]) < before_ts
+        return number_of(removal_row[0]) < previous_ts

@@ -17,7 +17,7 @@ from statehouse_server.core.keys import Table, u64
 from statehouse_server.core.model import Submission
 from statehouse_server.core.view import StoredRows
 
-_COMPACTED: Final = b"\x00"
+_COMPACTED_FORMAT: Final = b"\x00"
 """A format byte that no event uses."""
 _COMPACTED_RANGE: Final = Packed(">32s1sQQ32s")
 _PAIR: Final = Packed(">QQ")
@@ -46,7 +46,7 @@ class CompactedRange(NamedTuple):
 def encode_compacted_range(compacted: CompactedRange) -> bytes:
     return _COMPACTED_RANGE.pack(
         compacted.hash,
-        _COMPACTED,
+        _COMPACTED_FORMAT,
         compacted.first,
         compacted.committed_at_us,
         compacted.previous_hash,
@@ -55,7 +55,7 @@ def encode_compacted_range(compacted: CompactedRange) -> bytes:
 
 def is_compacted_range(row: bytes) -> bool:
     """Whether a row of `Table.EVENTS` is a compacted range."""
-    return row[HASH_BYTES : HASH_BYTES + 1] == _COMPACTED
+    return row[HASH_BYTES : HASH_BYTES + 1] == _COMPACTED_FORMAT
 
 
 def decode_compacted_range(row_key: bytes, row: bytes) -> CompactedRange:
