@@ -28,7 +28,7 @@ _CLIENT_OPTIONS: Final[Any] = {
     # Takes effect only if the operator configures an http:// endpoint.
     "allow_http": True,
 }
-_SAFE_DETAILS: Final = re.compile(
+_NON_SECRET_DETAILS: Final = re.compile(
     r"status code: (\d{3}[A-Za-z ]*)|<Code>([A-Za-z]+)</Code>|(error sending request|timed out)"
 )
 
@@ -57,7 +57,7 @@ class ObjectPath:
             )
         with requires_extra("object-store"):
             from obstore.store import from_url
-        with _redacted(f"cannot open {url}"):
+        with _redact_errors(f"cannot open {url}"):
             store = from_url(match["bucket"], client_options=_CLIENT_OPTIONS)
         return cls(match["bucket"], match["key"], store)
 
@@ -70,7 +70,7 @@ class ObjectPath:
 
     def exists(self) -> bool:
         """Return whether the object exists. An incomplete upload does not."""
-        with _redacted(f"cannot look up {self}"):
+        with _redact_errors(f"cannot look up {self}"):
             try:
                 self._store.head(self._key)
             except FileNotFoundError:
@@ -79,7 +79,7 @@ class ObjectPath:
 
     def open(self, _mode: str = "rb") -> IO[bytes]:
         """Open the object for reading. Each read is at most one request."""
-        with _redacted(f"cannot read {self}"):
+        with _redact_errors(f"cannot read {self}"):
             size_bytes = self._store.head(self._key)["size"]
         return cast("IO[bytes]", _Download(self._store, self._key, size_bytes, str(self)))
 
@@ -88,7 +88,7 @@ class ObjectPath:
         """Yield a file to write to. The object appears only if the block succeeds."""
         from obstore import open_writer
 
-        with _redacted(f"cannot upload {self}"):
+        with _redact_errors(f"cannot upload {self}"):
             writer = open_writer(
                 self._store, self._key, buffer_size=_PART_BYTES, max_concurrency=_CONCURRENT_PARTS
             )
@@ -97,7 +97,7 @@ class ObjectPath:
         yield cast("IO[bytes]", upload)
         if self.exists():
             raise ObjectStoreError(f"another process has written {self}; verify it")
-        with _redacted(f"cannot complete the upload of {self}"):
+        with _redact_errors(f"cannot complete the upload of {self}"):
             writer.close()
         with self.open() as file:
             file.seek(upload.size_bytes - len(upload.tail))
@@ -130,7 +130,7 @@ class _Download(io.RawIOBase):
         return data
 
     def _fetch(self, start: int, end: int) -> None:
-        with _redacted(f"cannot read {self._url}"):
+        with _redact_errors(f"cannot read {self._url}"):
             self._buffer = bytes(self._store.get_range(self._key, start=start, end=end))
         self._buffer_offset = start
 
@@ -141,7 +141,7 @@ class _Upload(io.RawIOBase):
         self.size_bytes, self.tail = 0, b""
 
     def write(self, data: Any) -> int:
-        with _redacted(f"cannot upload {self._url}"):
+        with _redact_errors(f"cannot upload {self._url}"):
             self._writer.write(bytes(data))
         self.size_bytes += len(data)
         self.tail = (self.tail + bytes(data[-_TAIL_BYTES:]))[-_TAIL_BYTES:]
@@ -149,13 +149,13 @@ class _Upload(io.RawIOBase):
 
 
 @contextmanager
-def _redacted(action: str) -> Iterator[None]:
+def _redact_errors(action: str) -> Iterator[None]:
     try:
         yield
     except FileNotFoundError:
         raise ObjectStoreError(f"{action}: the object or its bucket does not exist") from None
     except Exception as error:
-        details = dict.fromkeys("".join(parts) for parts in _SAFE_DETAILS.findall(str(error)))
+        details = dict.fromkeys("".join(parts) for parts in _NON_SECRET_DETAILS.findall(str(error)))
         raise ObjectStoreError(
             f"{action}: {', '.join(details) or type(error).__name__}; check the bucket, and the "
             "endpoint, region and credentials in the environment"

@@ -11,7 +11,7 @@ from statehouse.models.events import ACTIONS, ErasureChange, Metadata, Operation
 from statehouse.models.history import VerificationResult
 from statehouse.models.state import bytes_of, us_of_datetime
 
-_FORMATS: Final = (b"\x01", b"\x02")
+_FORMAT_BYTES: Final = (b"\x01", b"\x02")
 
 
 class BodyError(ValueError):
@@ -66,17 +66,17 @@ class Body(msgspec.Struct, frozen=True, array_like=True):
         return [action_names.get(index, "") for index in indexes if index not in skipped]
 
 
-_BODIES: Final = msgspec.msgpack.Decoder(Body)
+_BODY_DECODER: Final = msgspec.msgpack.Decoder(Body)
 _MIN_ARRAY_HEADER: Final = b"\x98"
 """The MessagePack header of an 8-element array. Every body has at least 8 fields."""
 
 
 def body_of(data: bytes) -> Body:
     """Decode an event's canonical bytes, or raise BodyError."""
-    if data[:1] not in _FORMATS:
+    if data[:1] not in _FORMAT_BYTES:
         raise BodyError(f"unknown event format {data[:1].hex() or 'none'}")
     try:
-        return _BODIES.decode(data[1:])
+        return _BODY_DECODER.decode(data[1:])
     except (ValueError, RecursionError) as error:
         raise BodyError(f"malformed event body: {error}") from None
 
@@ -85,12 +85,14 @@ def has_commit_ts(data: bytes, commit_ts: int) -> bool:
     """Return whether the body belongs to this commit_ts, without decoding it."""
     # The commit_ts follows the format byte and the one-byte array header.
     number = msgspec.msgpack.encode(commit_ts)
-    return data[:1] in _FORMATS and data[1:2] >= _MIN_ARRAY_HEADER and data.startswith(number, 2)
+    return (
+        data[:1] in _FORMAT_BYTES and data[1:2] >= _MIN_ARRAY_HEADER and data.startswith(number, 2)
+    )
 
 
 def _hash(previous_hash: bytes, body: bytes) -> bytes:
     """Return the hash of an event."""
-    if body[:1] != _FORMATS[0]:
+    if body[:1] != _FORMAT_BYTES[0]:
         body = sha256(body).digest()
     return sha256(previous_hash + body).digest()
 
@@ -146,25 +148,27 @@ def check_events(events: Iterable[ReplayEvent], *, complete: bool = False) -> Ve
     Returns:
         The result. If `ok` is false, it names the first event that failed.
     """
-    count, through, chain_hash, trimmed = 0, 0, GENESIS, 0
-    missing: list[tuple[int, Operation]] = []
+    count, last_commit_ts, chain_hash, trimmed = 0, 0, GENESIS, 0
+    missing_values: list[tuple[int, Operation]] = []
     for event in events:
-        fault = _check_order(event, through, chain_hash, first=count == 0, complete=complete)
+        fault = _check_order(event, last_commit_ts, chain_hash, first=count == 0, complete=complete)
         fault = fault or check_event(event, complete=complete)
         if fault:
-            return VerificationResult(count, through, chain_hash, event.commit_ts, fault, trimmed)
-        trimmed += event.commit_ts - through - 1 if complete and count else 0
-        count, through, chain_hash = count + 1, event.commit_ts, event.hash
-        missing = [entry for entry in missing if not _erases(event, *entry)]
-        missing += [(event.commit_ts, write) for write in event.operations if write.erased]
-    if missing:
-        commit_ts, operation = missing[0]
+            return VerificationResult(
+                count, last_commit_ts, chain_hash, event.commit_ts, fault, trimmed
+            )
+        trimmed += event.commit_ts - last_commit_ts - 1 if complete and count else 0
+        count, last_commit_ts, chain_hash = count + 1, event.commit_ts, event.hash
+        missing_values = [entry for entry in missing_values if not _erases(event, *entry)]
+        missing_values += [(event.commit_ts, write) for write in event.operations if write.erased]
+    if missing_values:
+        commit_ts, operation = missing_values[0]
         fault = (
             f"the value of key {operation.key!r} is missing, and no later event of agent "
             f"{operation.agent_id!r} erases it"
         )
-        return VerificationResult(count, through, chain_hash, commit_ts, fault, trimmed)
-    return VerificationResult(count, through, chain_hash, trimmed=trimmed)
+        return VerificationResult(count, last_commit_ts, chain_hash, commit_ts, fault, trimmed)
+    return VerificationResult(count, last_commit_ts, chain_hash, trimmed=trimmed)
 
 
 def _erases(event: ReplayEvent, commit_ts: int, erased: Operation) -> bool:
@@ -221,29 +225,31 @@ def omits_operations(event: ReplayEvent) -> bool:
     changes = [operation.system_change for operation in event.operations]
     if len(changes) == 1 and isinstance(changes[0], ErasureChange) and changes[0].through:
         return False  # A fork's replay omits the removal of its ancestor in the same commit.
-    reported = Counter(_body_operation(operation, None, b"")[:2] for operation in event.operations)
-    committed = Counter(operation[:2] for operation in body.operations)
-    return bool(committed and not reported) or any(
-        count != committed[scope] for scope, count in reported.items()
+    reported_counts = Counter(
+        _body_operation(operation, None, b"")[:2] for operation in event.operations
+    )
+    committed_counts = Counter(operation[:2] for operation in body.operations)
+    return bool(committed_counts and not reported_counts) or any(
+        count != committed_counts[scope] for scope, count in reported_counts.items()
     )
 
 
 def _check_order(
-    event: ReplayEvent, through: int, chain_hash: bytes, *, first: bool, complete: bool
+    event: ReplayEvent, last_commit_ts: int, chain_hash: bytes, *, first: bool, complete: bool
 ) -> str | None:
-    if event.commit_ts <= through:
-        return f"it is out of order, after commit_ts {through}"
-    is_consecutive = event.commit_ts == through + 1
+    if event.commit_ts <= last_commit_ts:
+        return f"it is out of order, after commit_ts {last_commit_ts}"
+    is_consecutive = event.commit_ts == last_commit_ts + 1
     if event.proof is not None and event.proof.trimmed_from:
         # More may have been trimmed since the previous event was read.
         trimmed_after = event.proof.trimmed_from - 1
-        is_consecutive = trimmed_after <= through
-        if trimmed_after == through and event.proof.hash_before_trimmed != chain_hash:
+        is_consecutive = trimmed_after <= last_commit_ts
+        if trimmed_after == last_commit_ts and event.proof.hash_before_trimmed != chain_hash:
             return f"the trimmed events before it do not follow {chain_hash.hex()}"
         if is_consecutive:
             return None
     if complete and not is_consecutive and not first:
-        return f"the events between commit_ts {through} and it are missing"
+        return f"the events between commit_ts {last_commit_ts} and it are missing"
     has_previous_hash = is_consecutive and (not first or event.commit_ts == 1)
     if has_previous_hash and event.proof is not None and event.proof.previous_hash != chain_hash:
         actual = event.proof.previous_hash.hex()
@@ -252,7 +258,7 @@ def _check_order(
 
 
 def _check_operations(event: ReplayEvent, proof: Proof, body: Body) -> str | None:
-    committed = {
+    committed_operations = {
         operation[:4]: (operation, action_name)
         for operation, action_name in zip(body.operations, body.action_names(), strict=False)
     }
@@ -261,7 +267,7 @@ def _check_operations(event: ReplayEvent, proof: Proof, body: Body) -> str | Non
     salts = proof.salts or (b"",) * len(event.operations)
     for operation, stored, salt in zip(event.operations, proof.stored, salts, strict=True):
         reported = _body_operation(operation, stored, salt)
-        recorded, action = committed.get(reported[:4], (None, ""))
+        recorded, action = committed_operations.get(reported[:4], (None, ""))
         is_absent = operation.erased or operation.trimmed
         is_same = recorded == reported or (recorded is not None and is_absent)
         if not is_same or action != operation.action:
@@ -293,12 +299,12 @@ def _body_operation(operation: Operation, stored: bytes | None, salt: bytes) -> 
         value = stored or b""
         kind = 2 if isinstance(operation.value, bytes) else 1
     # Users and roles belong to no namespace that a client can name.
-    namespace = operation.namespace or _ACCESS
+    namespace = operation.namespace or _ACCESS_NAMESPACE
     digest = sha256(salt + value).digest()
     return BodyOperation(namespace, agent_id, key, operation.version, kind, digest)
 
 
-_ACCESS: Final = "\0access"
+_ACCESS_NAMESPACE: Final = "\0access"
 
 
 def _system_record(operation: Operation) -> tuple[str, str, bytes]:
@@ -337,12 +343,12 @@ def _system_record(operation: Operation) -> tuple[str, str, bytes]:
                 for token in system_change.tokens
             ]
             agent_id, key, value = (
-                _ACCESS,
+                _ACCESS_NAMESPACE,
                 f"user/{system_change.name}",
                 [list(system_change.roles), tokens],
             )
         case "role":
-            agent_id, key = _ACCESS, f"role/{system_change.name}"
+            agent_id, key = _ACCESS_NAMESPACE, f"role/{system_change.name}"
             value = [
                 [list(grant.verbs), grant.namespace, grant.agents, grant.exact]
                 for grant in system_change.grants
@@ -352,6 +358,6 @@ def _system_record(operation: Operation) -> tuple[str, str, bytes]:
             if quota := {name: limit for name, limit in limits.items() if limit}:
                 value = {"grants": value, "quota": quota}
         case _:
-            agent_id, key = _ACCESS, f"ban/{system_change.owner or system_change.serial}"
+            agent_id, key = _ACCESS_NAMESPACE, f"ban/{system_change.owner or system_change.serial}"
             value = system_change.issued_before_s if system_change.owner else None
     return agent_id, key, b"" if is_absent else bytes_of(value)

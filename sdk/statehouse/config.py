@@ -55,7 +55,7 @@ class Credentials:
     def renewed(self) -> Credentials:
         """Reload the file. Returns these credentials if it is unchanged or unreadable."""
         try:
-            if self.file is None or _state_of(self.file) == self.file_state:
+            if self.file is None or _file_state_of(self.file) == self.file_state:
                 return self
             return _read(self.file)[1]
         except (OSError, InvalidRequestError):
@@ -126,7 +126,9 @@ def resolve(
         namespace=namespace or environment.get("STATEHOUSE_NAMESPACE") or DEFAULT_NAMESPACE,
         timeout_s=_timeout_s(timeout, environment.get("STATEHOUSE_TIMEOUT")),
         credentials=resolved_credentials,
-        tracing=_is_on(environment.get("STATEHOUSE_TRACING")) if tracing is None else tracing,
+        tracing=_parse_tracing(environment.get("STATEHOUSE_TRACING"))
+        if tracing is None
+        else tracing,
         directory=directory,
         node_python=environment.get("STATEHOUSE_PYTHON") or None,
         search_cache_bytes=search_cache_bytes,
@@ -160,7 +162,7 @@ def _credentials(
     return default_url, resolved_credentials
 
 
-def _is_on(setting: str | None) -> bool:
+def _parse_tracing(setting: str | None) -> bool:
     if setting not in (None, "", "0", "1"):
         raise InvalidRequestError(f"STATEHOUSE_TRACING is {setting!r}; use 1 or 0")
     return setting == "1"
@@ -171,7 +173,7 @@ def _read(file: str | PathLike[str]) -> tuple[str, Credentials]:
     path = Path(file).absolute()
     try:
         # Stat before reading, so that a concurrent change causes another reload.
-        file_state = _state_of(path)
+        file_state = _file_state_of(path)
         fields = tomllib.loads(path.read_text("utf-8"))
         if "token" in fields:
             fields = {"certificate": "", "key": "", **fields}
@@ -192,7 +194,7 @@ def _read(file: str | PathLike[str]) -> tuple[str, Credentials]:
     return url, Credentials(ca, certificate, key, token, path, file_state)
 
 
-def _state_of(file: Path) -> tuple[int, int, int]:
+def _file_state_of(file: Path) -> tuple[int, int, int]:
     state = file.stat()
     return state.st_ino, state.st_size, state.st_mtime_ns
 

@@ -26,9 +26,9 @@ Default = TypeVar("Default")
 Steps = tuple[object, ...]
 """A location inside a value: field names and list indexes."""
 
-_PYDANTIC_MIN: Final = (2, 11)
+_PYDANTIC_VERSION_MIN: Final = (2, 11)
 """The first release that can validate a model by field name regardless of its configuration."""
-_MASK: Final = "**********"
+_SECRET_MASK: Final = "**********"
 """How Pydantic serializes a secret."""
 
 
@@ -129,10 +129,10 @@ def to_json(value: Any) -> Any:
     """
     try:
         if _is_pydantic(type(value)):
-            converted = _encode_other(value)
+            converted = _encode_custom_type(value)
         else:
-            converted = msgspec.to_builtins(value, str_keys=True, enc_hook=_encode_other)
-        _reconcile(value, converted, ())
+            converted = msgspec.to_builtins(value, str_keys=True, enc_hook=_encode_custom_type)
+        _check_and_normalize(value, converted, ())
     except ConversionError:
         raise
     except Exception as error:  # Serializers and hooks are the application's code.
@@ -146,7 +146,7 @@ def _new_validator(hint: Any) -> Callable[[Any], Any]:
         # From JSON text, a strict model accepts a string for a datetime or a list for a tuple.
         return lambda value: adapter.validate_json(json.dumps(value), by_name=True)
     msgspec.json.Decoder(hint)  # Rejects an unsupported type before there is a value.
-    return partial(msgspec.convert, type=hint, str_keys=True, dec_hook=_decode_other)
+    return partial(msgspec.convert, type=hint, str_keys=True, dec_hook=_decode_custom_type)
 
 
 _cached_validator: Final = lru_cache(maxsize=512)(_new_validator)
@@ -160,7 +160,7 @@ def _is_hashable(hint: Any) -> bool:
     return True
 
 
-def _encode_other(value: Any) -> Any:
+def _encode_custom_type(value: Any) -> Any:
     cls: Any = type(value)
     if hooks := hooks_for(cls):
         return to_json(hooks.encode(value))
@@ -175,7 +175,7 @@ def _encode_other(value: Any) -> Any:
     )
 
 
-def _decode_other(hint: Any, value: Any) -> Any:
+def _decode_custom_type(hint: Any, value: Any) -> Any:
     if _mentions_pydantic(hint):
         return validator_for(hint)(value)
     if isinstance(hint, type) and (hooks := hooks_for(hint)):
@@ -199,7 +199,7 @@ def _mentions_pydantic(hint: Any, aliases: tuple[Any, ...] = ()) -> bool:
 def _pydantic_adapter(hint: Any) -> Any:
     import pydantic
 
-    if tuple(map(int, pydantic.VERSION.split(".")[:2])) < _PYDANTIC_MIN:
+    if tuple(map(int, pydantic.VERSION.split(".")[:2])) < _PYDANTIC_VERSION_MIN:
         raise TypeError(f"Pydantic {pydantic.VERSION} is too old; install 2.11 or newer")
     return pydantic.TypeAdapter(hint)
 
@@ -211,22 +211,22 @@ def _name_of(hint: Any) -> str:
     return hint.__qualname__ if isinstance(hint, type) else repr(hint)
 
 
-def _reconcile(original: Any, converted: Any, steps: Steps) -> None:
+def _check_and_normalize(original: Any, converted: Any, steps: Steps) -> None:
     """Reject what the libraries lose silently, and sort sets so that equal values encode alike."""
     if original is converted:
         return
     if getattr(type(original), "__pydantic_root_model__", False):
         original = original.root
-    if problem := _loss_of(original, converted):
+    if problem := _describe_data_loss(original, converted):
         raise ConversionError(problem, steps)
     for step, original_part, converted_part in _parts(original, converted):
-        _reconcile(original_part, converted_part, (*steps, step))
+        _check_and_normalize(original_part, converted_part, (*steps, step))
     if isinstance(original, set | frozenset) and isinstance(converted, list):
         converted.sort(key=json.dumps)
 
 
-def _loss_of(original: Any, converted: Any) -> str | None:
-    if converted == _MASK and hasattr(original, "get_secret_value"):
+def _describe_data_loss(original: Any, converted: Any) -> str | None:
+    if converted == _SECRET_MASK and hasattr(original, "get_secret_value"):
         return (
             f"a {type(original).__name__} would be stored as asterisks; exclude the field, or"
             " reveal it in a field serializer, which stores it in history as plain text"

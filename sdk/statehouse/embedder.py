@@ -88,7 +88,7 @@ class Embedder:
     def embed_texts(self, groups: Iterable[Sequence[str]]) -> list[Embedding | None]:
         """Compute one embedding per group of texts; None for a group with only blank ones."""
         texts = _without_blanks(groups)
-        return self._grouped(texts, self._vectors(list(chain.from_iterable(texts))))
+        return self._group_vectors(texts, self._vectors(list(chain.from_iterable(texts))))
 
     async def aembed(self, value: Any) -> Embedded:
         """The asyncio version of `embed`. A function that is not async runs in a thread."""
@@ -102,7 +102,7 @@ class Embedder:
     async def aembed_texts(self, groups: Iterable[Sequence[str]]) -> list[Embedding | None]:
         """The asyncio version of `embed_texts`."""
         texts = _without_blanks(groups)
-        return self._grouped(texts, await self._avectors(list(chain.from_iterable(texts))))
+        return self._group_vectors(texts, await self._avectors(list(chain.from_iterable(texts))))
 
     def matches(self, embedding: Embedding | None) -> bool:
         """Return whether a record's `embedding` was computed by this model."""
@@ -112,7 +112,9 @@ class Embedder:
         texts = [] if isinstance(value, bytes) else self._text(value)
         return [texts] if isinstance(texts, str) else texts
 
-    def _grouped(self, texts: list[list[str]], vectors: list[bytes]) -> list[Embedding | None]:
+    def _group_vectors(
+        self, texts: list[list[str]], vectors: list[bytes]
+    ) -> list[Embedding | None]:
         remaining = iter(vectors)
         joined = [b"".join(islice(remaining, len(group))) for group in texts]
         return [Embedding(self.model, self.dims, data) if data else None for data in joined]
@@ -127,7 +129,7 @@ class Embedder:
                 raise TypeError("it is async; use aembed() and AsyncStatehouse")
         except Exception as error:
             raise self._error(f"failed ({error!r})") from error
-        return self._checked(result, len(texts))
+        return self._validate_and_quantize(result, len(texts))
 
     async def _avectors(self, texts: list[str], is_query: bool = False) -> list[bytes]:
         if not texts:
@@ -142,7 +144,7 @@ class Embedder:
                 result = await self._function.aembed_documents(texts)
         except Exception as error:
             raise self._error(f"failed ({error!r})") from error
-        return self._checked(result, len(texts))
+        return self._validate_and_quantize(result, len(texts))
 
     def _call(self, texts: list[str], is_query: bool) -> Any:
         if not hasattr(self._function, "embed_documents"):
@@ -151,7 +153,7 @@ class Embedder:
             return [self._function.embed_query(text) for text in texts]
         return self._function.embed_documents(texts)
 
-    def _checked(self, result: Any, count: int) -> list[bytes]:
+    def _validate_and_quantize(self, result: Any, count: int) -> list[bytes]:
         try:
             return self._quantize(result, count, self.dims)
         except (TypeError, ValueError) as error:

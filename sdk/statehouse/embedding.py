@@ -33,7 +33,7 @@ class Embedding:
     Attributes:
         model: The name of the model.
         dims: The number of dimensions of each vector.
-        data: One vector per text, as little-endian 16-bit integers. Only its direction is kept.
+        data: One vector per text, as little-endian 16-bit integers. Magnitudes are not kept.
     """
 
     model: str
@@ -83,7 +83,7 @@ def detach(stored: bytes) -> tuple[bytes, Embedding | None]:
         model, data = payload[_HEADER.size : start].decode(), payload[start:]
     except (ValueError, OverflowError, struct.error):
         return stored, None
-    is_whole = dims and data and not len(data) % (dims * COMPONENT_BYTES)
-    if not is_whole or checksum != zlib.crc32(text):
+    has_complete_vectors = dims and data and not len(data) % (dims * COMPONENT_BYTES)
+    if not has_complete_vectors or checksum != zlib.crc32(text):
         return stored, None
     return text, Embedding(model, dims, data)

@@ -10,24 +10,26 @@ from statehouse.values import JsonValue, Preview, StateValue
 
 SUMMARY_WIDTH_MAX: Final = 120
 VALUE_WIDTH_MAX: Final = 60
-_STRING_MARGIN: Final = 6
+_QUOTING_OVERHEAD_CHARS: Final = 6
 
 AGE: Final = re.compile(r"([0-9].*) ago")
 """A point that the CLI reads as relative to now, and that therefore cannot name a new label."""
 
 
-_ESCAPES: Final = str.maketrans({"\n": "\\n", "\r": "\\r", "\t": "\\t"})
+_WHITESPACE_ESCAPES: Final = str.maketrans({"\n": "\\n", "\r": "\\r", "\t": "\\t"})
 
 
-_C0 = [code for code in range(32) if code != 9]  # tabs are allowed
-_UNSAFE = [
+_C0_CONTROLS = [code for code in range(32) if code != 9]  # tabs are allowed
+_UNSAFE_CODE_POINTS = [
     *range(0x7F, 0xA0),  # DEL and the C1 controls: some terminals treat U+009B as "ESC ["
     *(0x061C, 0x200E, 0x200F, *range(0x202A, 0x202F), *range(0x2066, 0x206A)),  # text direction
     *(0x2028, 0x2029),  # line and paragraph separators
     *range(0xD800, 0xE000),  # lone surrogates, which UTF-8 cannot encode
 ]
-JSON_ESCAPES = {code: f"\\u{code:04x}" for code in _UNSAFE}
-_TEXT_ESCAPES = JSON_ESCAPES | {code: f"\\x{code:02x}" for code in (*_C0, *range(0x7F, 0xA0))}
+JSON_ESCAPES = {code: f"\\u{code:04x}" for code in _UNSAFE_CODE_POINTS}
+_TEXT_ESCAPES = JSON_ESCAPES | {
+    code: f"\\x{code:02x}" for code in (*_C0_CONTROLS, *range(0x7F, 0xA0))
+}
 
 
 def escape(text: str) -> str:
@@ -88,7 +90,7 @@ def format_value_summary(value: StateValue, width_max: int = SUMMARY_WIDTH_MAX) 
             return f"<{value.size_bytes} bytes>"
         return f"{one_line(value.start[:width_max])}... ({value.size_bytes} bytes)"
     if isinstance(value, str):
-        return _quoted(value, width_max - _STRING_MARGIN)
+        return _quoted(value, width_max - _QUOTING_OVERHEAD_CHARS)
     text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
     if len(text) <= width_max:
         return text
@@ -101,11 +103,11 @@ def format_value_summary(value: StateValue, width_max: int = SUMMARY_WIDTH_MAX) 
 
 def one_line(text: str) -> str:
     """Escape newlines, carriage returns and tabs."""
-    return text.translate(_ESCAPES)
+    return text.translate(_WHITESPACE_ESCAPES)
 
 
 def _quoted(text: str, width_max: int) -> str:
-    escaped = text.replace("\\", "\\\\").replace('"', '\\"').translate(_ESCAPES)
+    escaped = text.replace("\\", "\\\\").replace('"', '\\"').translate(_WHITESPACE_ESCAPES)
     return f'"{escaped}"' if len(escaped) <= width_max else f'"{escaped[:width_max]}..."'
 
 

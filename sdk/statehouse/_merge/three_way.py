@@ -72,7 +72,7 @@ def merge(keys: Iterable[KeyValues], choices: Choices) -> Outcome:
             written.append(MergedKey(key, source, "source"))
             continue
         conflict = MergeConflict(key, bases[0], source, target)
-        resolution = _decide(conflict, choices.of(key))
+        resolution = _resolve_conflict(conflict, choices.of(key))
         if resolution is None:
             conflicts.append(conflict)
         elif not same(resolution.value, target):
@@ -87,7 +87,7 @@ def union(base: list[Any], target: list[Any], source: list[Any]) -> list[Any]:
     """
     in_base, in_target, in_source = (Counter(map(_text, side)) for side in (base, target, source))
     remaining = {
-        text: _count(in_base[text], in_target[text], in_source[text])
+        text: _merged_count(in_base[text], in_target[text], in_source[text])
         for text in in_base | in_target | in_source
     }
     merged_items: list[Any] = []
@@ -109,7 +109,7 @@ def union(base: list[Any], target: list[Any], source: list[Any]) -> list[Any]:
     return merged_items
 
 
-def _count(base: int, target: int, source: int) -> int:
+def _merged_count(base: int, target: int, source: int) -> int:
     if target >= base and source >= base:
         return max(target, source)
     if target <= base and source <= base:
@@ -118,10 +118,11 @@ def _count(base: int, target: int, source: int) -> int:
 
 
 def _text(item: Any) -> str:
+    """Return an item's canonical JSON, by which list items are compared."""
     return json.dumps(item, sort_keys=True)
 
 
-def _decide(conflict: MergeConflict, choice: Choice) -> MergedKey | None:
+def _resolve_conflict(conflict: MergeConflict, choice: Choice) -> MergedKey | None:
     """Resolve a conflict, or return None if the choice does not apply."""
     if callable(choice):
         value = choice(conflict.key, conflict.base, conflict.target, conflict.source)

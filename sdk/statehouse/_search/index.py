@@ -37,7 +37,7 @@ class _Entry(NamedTuple):
 
 
 class Index:
-    """Ranks records. The result depends only on those that it holds now. Not thread-safe."""
+    """Ranks records. The ranking depends only on the current records. Not thread-safe."""
 
     def __init__(self, schema: Schema) -> None:
         self._schema = schema
@@ -84,7 +84,7 @@ class Index:
     def rank(
         self, query: str, vector: bytes, mode: SearchMode
     ) -> Iterator[tuple[StateResult, float]]:
-        """Yield the matching records and their scores, best first, and equal ones by key."""
+        """Yield the matching records and their scores, best first. Ties are ordered by key."""
         keyword_scores = {} if mode == "semantic" else self._words.scores(query)
         cosines = self._vectors.scores(vector) if self._vectors and vector else {}
         scores = _fuse(keyword_scores, cosines) if mode == "hybrid" else keyword_scores or cosines

@@ -15,7 +15,7 @@ class SubstringIndex:
         self.size_bytes = 0
         self._postings: dict[str, array[int]] = {}
         self._vocabulary = " "
-        """All tokens but the new ones, each between spaces."""
+        """All tokens except `_new_tokens`, joined by spaces, with a space at each end."""
         self._new_tokens: list[str] = []
 
     def add(self, row_id: int, text: str) -> None:

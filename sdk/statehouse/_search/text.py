@@ -18,12 +18,12 @@ _STOP_WORDS: Final = frozenset(
         was we were what when where which who whom whose why will with would you your""",
     )
 )
-_UNSPACED: Final = re.compile(
+_UNSPACED_SCRIPTS: Final = re.compile(
     "([\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3005\u3040-\u30ff\u3400-\u9fff\uac00-\ud7af"
     "\U00020000-\U0003ffff]+)"
 )
 """Thai, Lao, Myanmar, Khmer, Japanese, Chinese and Korean, where spaces do not delimit words."""
-_UNSTORABLE: Final = re.compile("[\0\ud800-\udfff]")
+_NUL_OR_SURROGATE: Final = re.compile("[\0\ud800-\udfff]")
 _SUBSTRING_LENGTH_MIN: Final = 3
 
 
@@ -61,20 +61,24 @@ def key_and_value(record: StateResult) -> str | None:
 
 def normalize(text: str) -> str:
     """Fold case and compatibility forms, such as full-width letters and ligatures."""
-    return unicodedata.normalize("NFKC", _UNSTORABLE.sub(" ", text)).casefold()
+    return unicodedata.normalize("NFKC", _NUL_OR_SURROGATE.sub(" ", text)).casefold()
 
 
 def terms_of(query: str) -> Terms:
     """Split any text into terms. Only a blank query has none."""
     query = normalize(query)
-    spaced = "".join(char if unicodedata.category(char)[0] in "LMN" else " " for char in query)
-    parts = _UNSPACED.split(spaced)
+    without_punctuation = "".join(
+        char if unicodedata.category(char)[0] in "LMN" else " " for char in query
+    )
+    parts = _UNSPACED_SCRIPTS.split(without_punctuation)
     words = " ".join(parts[::2]).split()
     # Overlapping pairs of characters stand in for words, as in Lucene's CJKBigramFilter.
-    pairs = [run[at : at + 2] for run in parts[1::2] for at in range(max(len(run) - 1, 1))]
-    words = [word for word in words if word not in _STOP_WORDS] or ([] if pairs else words)
+    bigrams = [
+        run[index : index + 2] for run in parts[1::2] for index in range(max(len(run) - 1, 1))
+    ]
+    words = [word for word in words if word not in _STOP_WORDS] or ([] if bigrams else words)
     long_words = [word for word in words if len(word) >= _SUBSTRING_LENGTH_MIN]
-    return Terms(_limit_terms(words), _limit_terms(long_words + pairs or words or query.split()))
+    return Terms(_limit_terms(words), _limit_terms(long_words + bigrams or words or query.split()))
 
 
 def _limit_terms(terms: list[str]) -> list[str]:

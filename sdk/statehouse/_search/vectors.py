@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import numpy as np
 
-_COMPONENT: Final = np.dtype("<i2")
+_COMPONENT_DTYPE: Final = np.dtype("<i2")
 _COMPONENT_MAX: Final = 2**15 - 1
 _BLOCK_ROWS: Final = 256
 """Rows that are converted to floats at a time, so that they stay in the CPU cache."""
@@ -23,17 +23,17 @@ def quantize(vectors: Any, count: int, dims: int) -> list[bytes]:
         raise ValueError("a component is not a finite number")
     largest = np.abs(matrix).max(axis=1, keepdims=True)
     scaled = np.rint(matrix / np.where(largest, largest, 1) * _COMPONENT_MAX)
-    return [row.tobytes() for row in scaled.astype(_COMPONENT)]
+    return [row.tobytes() for row in scaled.astype(_COMPONENT_DTYPE)]
 
 
 class VectorIndex:
-    """One or more vectors for each of some keys."""
+    """Maps each key to one or more vectors, and scores them against a query."""
 
     def __init__(self, dims: int) -> None:
         self._dims = dims
-        self._matrix = np.zeros((0, dims), _COMPONENT)
+        self._matrix = np.zeros((0, dims), _COMPONENT_DTYPE)
         self._norms = np.zeros(0)
-        self._owners: list[str | None] = []
+        self._row_keys: list[str | None] = []
         """The key of each row that was ever used, or None if the row is free."""
         self._rows: dict[str, list[int]] = {}
         self._free_rows: list[int] = []
@@ -46,39 +46,39 @@ class VectorIndex:
     def add(self, key: str, data: bytes) -> None:
         """Add the encoded vectors of a key that has none."""
         rows = self._rows[key] = []
-        for vector in np.frombuffer(data, _COMPONENT).reshape(-1, self._dims):
+        for vector in np.frombuffer(data, _COMPONENT_DTYPE).reshape(-1, self._dims):
             row = self._free_rows.pop() if self._free_rows else self._new_row()
-            self._matrix[row], self._norms[row], self._owners[row] = vector, _norm(vector), key
+            self._matrix[row], self._norms[row], self._row_keys[row] = vector, _norm(vector), key
             rows.append(row)
 
     def remove(self, key: str) -> None:
         """Remove the vectors of a key, if it has any."""
         for row in self._rows.pop(key, ()):
-            self._matrix[row], self._owners[row] = 0, None
+            self._matrix[row], self._row_keys[row] = 0, None
             self._free_rows.append(row)
 
     def scores(self, query: bytes) -> dict[str, float]:
         """Return the highest cosine similarity of each key's vectors; 0 for a zero vector."""
-        vector = np.frombuffer(query, _COMPONENT).astype(np.float64)
-        row_count = len(self._owners)
+        vector = np.frombuffer(query, _COMPONENT_DTYPE).astype(np.float64)
+        row_count = len(self._row_keys)
         products = np.empty(row_count)
         for start in range(0, row_count, _BLOCK_ROWS):
             block = slice(start, min(start + _BLOCK_ROWS, row_count))
             products[block] = self._matrix[block].astype(np.float64) @ vector
         cosines = np.clip(products / (self._norms[:row_count] * _norm(vector)), -1, 1).tolist()
         scores: dict[str, float] = {}
-        for key, cosine in zip(self._owners, cosines, strict=True):
+        for key, cosine in zip(self._row_keys, cosines, strict=True):
             if key is not None and cosine > scores.get(key, -2):
                 scores[key] = cosine
         return scores
 
     def _new_row(self) -> int:
-        row = len(self._owners)
+        row = len(self._row_keys)
         if row == len(self._matrix):
             extra_rows = row // 4 + 16
             self._matrix = np.pad(self._matrix, ((0, extra_rows), (0, 0)))
             self._norms = np.pad(self._norms, (0, extra_rows))
-        self._owners.append(None)
+        self._row_keys.append(None)
         return row
 
 

@@ -16,7 +16,7 @@ _CONNECTION_BYTES: Final = 60_000
 
 
 class WordIndex:
-    """The texts of some keys. Scores depend only on the current texts, not on earlier ones."""
+    """A full-text index with one text per key. Removed texts do not affect scores."""
 
     def __init__(self) -> None:
         self._database = sqlite3.connect(":memory:", check_same_thread=False)
@@ -37,7 +37,7 @@ class WordIndex:
         self._next_row_ids = count(1)
         self._text_bytes = 0
         self._substrings = SubstringIndex()
-        self._removed = 0
+        self._removed_count = 0
         """How many removed texts `_substrings` still has."""
 
     @property
@@ -66,9 +66,9 @@ class WordIndex:
         self._database.execute(
             "INSERT INTO texts(texts, rowid, text) VALUES ('delete', ?, ?)", (row_id, text)
         )
-        self._removed += 1
-        if self._removed > len(self._texts):
-            self._substrings, self._removed = SubstringIndex(), 0
+        self._removed_count += 1
+        if self._removed_count > len(self._texts):
+            self._substrings, self._removed_count = SubstringIndex(), 0
             for row_id, key in self._keys.items():
                 self._substrings.add(row_id, self._texts[key])
 

@@ -17,6 +17,7 @@ from typing import Final
 from statehouse.limits import EXCHANGE_CALLS_MAX
 
 LIMIT_FIRST: Final = 64
+"""The initial limit on calls in flight."""
 LIMIT_MIN: Final = 4
 """The lowest limit after a prompt response, so that one slow call does not block others."""
 LIMIT_MAX: Final = EXCHANGE_CALLS_MAX

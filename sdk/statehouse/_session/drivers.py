@@ -51,7 +51,7 @@ class BlockingSession(Session):
         else:
             self._channels = BlockingLocalTransport(config.directory, config)
             self._check_process = lambda: None
-        self._stops: set[threading.Event] = set()
+        self._stop_events: set[threading.Event] = set()
         """The stop signal of each thread started by `repeat`."""
         super().__init__(config, self._channels)
 
@@ -108,9 +108,9 @@ class BlockingSession(Session):
             delay_s: float | None = wait_s
             while delay_s is not None and not stopped.wait(delay_s):
                 delay_s = run_inline(call(self, *arguments))
-            self._stops.discard(stopped)
+            self._stop_events.discard(stopped)
 
-        self._stops.add(stopped)
+        self._stop_events.add(stopped)
         threading.Thread(target=work, name="statehouse-renewal", daemon=True).start()
         return stopped.set
 
@@ -120,7 +120,7 @@ class BlockingSession(Session):
 
     def close(self) -> None:
         """Close the channels. Calls in flight fail."""
-        for stopped in self._stops.copy():
+        for stopped in self._stop_events.copy():
             stopped.set()
         self.search_cache.clear()
         self._channels.close()
@@ -130,8 +130,8 @@ def run_inline(work: Coroutine[Any, Any, Result]) -> Result:
     """Run a coroutine to completion. With a blocking transport it never suspends."""
     try:
         work.send(None)
-    except StopIteration as end:
-        result: Result = end.value
+    except StopIteration as stop:
+        result: Result = stop.value
         return result
     raise RuntimeError("a call of the blocking client was suspended")
 
@@ -152,7 +152,8 @@ class AsyncSession(Session):
             else AsyncLocalTransport(config.directory, config)
         )
         self._shared: SharedTransport | None = None
-        self._repeating: set[asyncio.Task[None]] = set()
+        """The transport on the background loop, created once a second loop makes a call."""
+        self._periodic_tasks: set[asyncio.Task[None]] = set()
         self._config = config
         self._watchdog: Watchdog | None = None
         self._is_closed = False
@@ -161,7 +162,7 @@ class AsyncSession(Session):
     def after_fork(self) -> None:
         super().after_fork()
         # Their event loop and thread belong to the parent.
-        self._repeating, self._watchdog = set(), None
+        self._periodic_tasks, self._watchdog = set(), None
 
     @staticmethod
     def result_of(awaitable: Awaitable[Result]) -> Awaitable[Result]:
@@ -194,7 +195,7 @@ class AsyncSession(Session):
     ) -> AsyncGenerator[Any, None]:
         """Yield the items of the batches that `call(session, *arguments)` yields."""
         self._check_loop()
-        return _items(call(self, *arguments))
+        return _flatten(call(self, *arguments))
 
     def repeat(
         self,
@@ -211,8 +212,8 @@ class AsyncSession(Session):
                 delay_s = await call(self, *arguments)
 
         task = asyncio.get_running_loop().create_task(work())
-        self._repeating.add(task)
-        task.add_done_callback(self._repeating.discard)
+        self._periodic_tasks.add(task)
+        task.add_done_callback(self._periodic_tasks.discard)
         return task.cancel
 
     def keep_alive(self, renew: Renew, *leases: HeldLease) -> AbstractContextManager[None]:
@@ -228,7 +229,7 @@ class AsyncSession(Session):
     async def close(self) -> None:
         """Close the channels. Calls in flight fail."""
         self.search_cache.clear()
-        for task in list(self._repeating):
+        for task in list(self._periodic_tasks):
             if task.get_loop() is asyncio.get_running_loop():
                 task.cancel()
             else:
@@ -308,7 +309,7 @@ class InlineSession:
                 yield item
 
 
-async def _items(batches: Batches) -> AsyncGenerator[Any, None]:
+async def _flatten(batches: Batches) -> AsyncGenerator[Any, None]:
     async with aclosing(batches):
         async for items in batches:
             for item in items:

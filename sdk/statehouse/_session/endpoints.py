@@ -32,6 +32,7 @@ SKIP_READS_S: Final = 10.0
 @dataclass(slots=True)
 class _Node:
     last_turn: int = 0
+    """When the node was last chosen, as a value of the `Endpoints._turn` counter."""
     failures: int = 0
     avoid_until_s: float = 0.0
     """The node is avoided until this time."""
@@ -199,7 +200,7 @@ class Endpoints:
         if route != address:
             # The node was asked to forward the call, so it runs a release that cannot.
             self.is_forwarding = False
-        elif leader_address == address or self._has_given_up_on(leader_address):
+        elif leader_address == address or self._is_presumed_unreachable(leader_address):
             self.is_forwarding = True
         if self.is_forwarding or leader_address == address:
             return
@@ -208,7 +209,7 @@ class Endpoints:
         self.leader, self._leader_term = leader_address, leader_term
         self._nodes.setdefault(leader_address, _Node())
 
-    def _has_given_up_on(self, address: str) -> bool:
+    def _is_presumed_unreachable(self, address: str) -> bool:
         node = self._nodes.get(address)
         limit = REROUTE_AFTER_FAILURES if self.is_confirmed(address) else 1
         return node is not None and node.failures >= limit

@@ -20,6 +20,7 @@ class Identity:
         self.acknowledged_through = 0
         """All outcomes up to this sequence number are known, so the cluster may discard them."""
         self._last = 0
+        """The last sequence number that was allocated."""
         self._closed: set[int] = set()
 
     def open(self) -> int:
@@ -54,7 +55,7 @@ class OpIds:
         self._identity: Identity | None = None
         self.has_expired = False
         """Whether the cluster has ever expired one of this client's identities."""
-        self._just_closed: deque[Op] = deque()
+        self._pending_closes: deque[Op] = deque()
 
     def begin(self, born_at: int) -> None:
         """Create an identity, unless another thread already has."""
@@ -72,7 +73,7 @@ class OpIds:
 
     def acknowledged_through(self, op: Op) -> int:
         """Return the sequence number to acknowledge with this op. It is always below the op's."""
-        if self._just_closed:
+        if self._pending_closes:
             with self._lock:
                 self._apply_closed()
         return op.identity.acknowledged_through
@@ -82,7 +83,7 @@ class OpIds:
 
         Lock-free, because finalizers call it and may run while the lock is held.
         """
-        self._just_closed.append(op)
+        self._pending_closes.append(op)
 
     def renew(self, expired: Identity) -> None:
         """Discard an identity that the cluster has expired, so that a new one is created."""
@@ -92,6 +93,6 @@ class OpIds:
                 self._identity = None
 
     def _apply_closed(self) -> None:
-        while self._just_closed:
-            op = self._just_closed.popleft()
+        while self._pending_closes:
+            op = self._pending_closes.popleft()
             op.identity.close(op.sequence)

@@ -42,7 +42,7 @@ class Rule(Enum):
 
 _NEVER: Final = Rule.NEVER
 
-_READS: Final = (
+_READ_METHODS: Final = (
     "Get GetMany ListKeys Scan ReadMany ListAgents ListNamespaces ListLeases WaitForLease Replay"
     " Resolve Versions Activity RecentAgents RecentRuns Blame Explain Impact Diff ListLabels"
     " Lineage GetCursor ListCursors ListRules PreviewRule Verify ListAccess CheckAccess"
@@ -50,7 +50,7 @@ _READS: Final = (
 )
 
 RULES: Final[dict[str, Rule]] = {
-    **dict.fromkeys(_READS.split(), Rule.READ),
+    **dict.fromkeys(_READ_METHODS.split(), Rule.READ),
     "Commit": Rule.OP_ID,
     # It changes no data.
     "CommitNoOp": Rule.READ,
@@ -83,7 +83,8 @@ class RetryState:
     _backoff_s = BACKOFF_FIRST_S
     _immediate_retries = 1
     _failures = 0
-    _is_shortened = False
+    _is_timeout_shortened = False
+    """Whether the call's deadline has cut an attempt's timeout short."""
     _last_error: errors.StatehouseError | None = None
     _timeout_error: errors.StatehouseError | None = None
     _cluster_replaced = False
@@ -123,7 +124,7 @@ class RetryState:
             if remaining_s >= timeout_s:
                 return timeout_s
             # Later attempts are shortened too, because less time remains and their timeouts grow.
-            self._is_shortened = True
+            self._is_timeout_shortened = True
         return max(remaining_s, 0.001)
 
     def queue_time_s(self, now_s: float) -> float:
@@ -151,7 +152,7 @@ class RetryState:
             self._attempt_timeout_s = min(2 * self._attempt_timeout_s, ATTEMPT_TIMEOUT_MAX_S)
         if not failure.retry or self._may_have_executed(failure):
             raise self._final_error(failure, failure.error) from None
-        if failure.timed_out and not self._is_shortened:
+        if failure.timed_out and not self._is_timeout_shortened:
             self._timeout_error = self._timeout_error or failure.error
         # Report the first timeout (a slow leader), not the redirects and timeouts that follow.
         is_secondary = failure.leader_address or failure.timed_out
@@ -164,9 +165,11 @@ class RetryState:
         if now_s + delay_s + minimum_s >= self._give_up_at_s():
             # Report the previous error if this one is uninformative: the timeout of a shortened
             # last attempt, or any failure that follows a HistoryReplacedError.
-            is_uninformative = (failure.timed_out and self._is_shortened) or self._cluster_replaced
+            is_uninformative = (
+                failure.timed_out and self._is_timeout_shortened
+            ) or self._cluster_replaced
             error = (self._last_error if is_uninformative else None) or latest_error
-            raise self._final_error(failure, self._with_count(error, now_s)) from None
+            raise self._final_error(failure, self._with_attempt_count(error, now_s)) from None
         if not (self._cluster_replaced or (failure.timed_out and self._last_error)):
             self._last_error = latest_error
             self._cluster_replaced = isinstance(failure.error, errors.HistoryReplacedError)
@@ -196,7 +199,9 @@ class RetryState:
         self._backoff_s = min(2 * self._backoff_s, BACKOFF_MAX_S)
         return delay_s
 
-    def _with_count(self, error: errors.StatehouseError, now_s: float) -> errors.StatehouseError:
+    def _with_attempt_count(
+        self, error: errors.StatehouseError, now_s: float
+    ) -> errors.StatehouseError:
         if not isinstance(error, errors.UnavailableError):
             return error
         elapsed_s = now_s - self._started_s

@@ -67,14 +67,16 @@ _SPECS: Final = {
     for name, rule in RULES.items()
 }
 
-_SHORT_CALLS: Final = frozenset({"Commit", "Get"})
+_SHORT_METHODS: Final = frozenset({"Commit", "Get"})
 """Their latency reflects the cluster's load, rather than the size of the result."""
 
 _RESOURCE_QUOTAS: Final = frozenset({"watchers", "user_leases_max", "user_expiry_backlog_max"})
-"""These reject only calls that need more of a resource. Other calls must not wait for those."""
+"""Quotas on the number of watchers, leases and pending expiries. A call that exceeds one releases
+its concurrency slot while it backs off, so that it does not delay unaffected calls.
+"""
 
 LONG_READS_MAX: Final = 10_000
-"""How many long reads a session remembers."""
+"""How many requests with multi-message results a session remembers. See `Session.collect`."""
 
 MEMBERS_AGE_S_MAX: Final = 5.0
 """How often the member list is refreshed. All members may be replaced while a client is open."""
@@ -138,9 +140,9 @@ class Session:
         """By method, so that slow scans do not hold up commits."""
         self._attempt_timeout_s = ATTEMPT_TIMEOUT_S
         self._epoch: int | None = None
-        self._seen_ts = 0
+        self._highest_seen_ts = 0
         """The highest commit_ts of any stale read."""
-        self._long_reads: set[int] = set()
+        self._long_read_hashes: set[int] = set()
         """The hashes of requests whose last result had several messages."""
         self._members_learned_s = time.monotonic()
         self._members_expire_s = self._members_learned_s + MEMBERS_AGE_S_MAX
@@ -207,7 +209,7 @@ class Session:
                     name, request, stale, retry, attempt or self._transport.call
                 )
             except FailedAttempt as failure:
-                if not _lacks_resource(failure):
+                if not _is_resource_quota_error(failure):
                     raise
                 rejection = failure
             finally:
@@ -256,13 +258,15 @@ class Session:
             except FailedAttempt as failure:
                 self.note_failure(address, failure, is_reader=bool(reader))
                 self._note_overload(name, now_s, failure)
-                if (failure.needs_new_op_id and name == "Commit") or _lacks_resource(failure):
+                if (failure.needs_new_op_id and name == "Commit") or _is_resource_quota_error(
+                    failure
+                ):
                     raise
                 await self.pause_or_raise(retry, failure)
                 continue
             self._note_latency(name, now_s)
             if stale:
-                self._note_seen(response)
+                self._record_served_at(response)
             if address != self._endpoints.confirmed_leader:
                 self.note_success(address, as_leader=not (stale or reader))
             if now_s >= self._members_expire_s:
@@ -272,14 +276,15 @@ class Session:
     async def collect(self, request: Any) -> list[Any]:
         """Return all messages of a finite stream from one attempt, so they share one commit_ts.
 
-        A short result arrives on the exchange, which saves opening a stream. A node discards a long
-        one, so a repeated long read, such as that of a growing conversation, skips the exchange.
+        A result that fits in one message arrives on the shared `Exchange` stream, which saves an
+        RPC. For a longer result that attempt is wasted, so requests whose last result was long,
+        such as reads of a growing conversation, open their own stream immediately.
         """
         name = method_of(request)
         retry = self.retry_state(name)
         stale = is_stale(request)
         request_hash = hash((name, request.SerializeToString()))
-        may_be_short = name in FIELDS and request_hash not in self._long_reads
+        may_be_short = name in FIELDS and request_hash not in self._long_read_hashes
 
         async def attempt(address: str, spec: CallSpec, request: Any, *limits: float) -> list[Any]:
             nonlocal may_be_short
@@ -287,7 +292,7 @@ class Session:
                 response = await self._transport.call(address, spec, request, *limits)
                 if response is not None:
                     if stale:
-                        self._note_seen(response)
+                        self._record_served_at(response)
                     return [response]
                 # A retry would spend the user's read quota here, and leave none for the stream.
                 may_be_short = False
@@ -302,11 +307,11 @@ class Session:
             name, request, stale=stale, retry=retry, attempt=attempt
         )
         if len(messages) <= 1:
-            self._long_reads.discard(request_hash)
+            self._long_read_hashes.discard(request_hash)
         elif name in FIELDS:
-            if len(self._long_reads) >= LONG_READS_MAX:
-                self._long_reads.clear()
-            self._long_reads.add(request_hash)
+            if len(self._long_read_hashes) >= LONG_READS_MAX:
+                self._long_read_hashes.clear()
+            self._long_read_hashes.add(request_hash)
         return messages
 
     async def call_node(self, name: str, address: str, request: Any, timeout_s: float) -> Any:
@@ -333,7 +338,7 @@ class Session:
         if stale:
             request = self._with_minimum_ts(request)
         messages = self._transport.stream(address, _SPECS[name], request, timeout_s, idle_timeouts)
-        return self._track_seen(messages) if stale else messages
+        return self._track_served_at(messages) if stale else messages
 
     def resume(
         self, name: str, position: StreamPosition, *, stale: bool, follow: bool = False
@@ -395,7 +400,7 @@ class Session:
                 else:
                     self._note_overload(name, started_s, failure)
                 self.note_failure(address, failure, is_reader=bool(reader))
-                if limit is not None and _lacks_resource(failure):
+                if limit is not None and _is_resource_quota_error(failure):
                     limit.release()
                     limit = None
                 await self.pause_or_raise(retry, failure)
@@ -410,7 +415,7 @@ class Session:
         self._adapt_attempt_timeout(name, now_s - started_s)
 
     def _adapt_attempt_timeout(self, name: str, latency_s: float) -> None:
-        if name in _SHORT_CALLS:
+        if name in _SHORT_METHODS:
             self._attempt_timeout_s = next_attempt_timeout_s(self._attempt_timeout_s, latency_s)
 
     def _note_overload(self, name: str, started_s: float, failure: FailedAttempt) -> None:
@@ -418,7 +423,7 @@ class Session:
             # As in Karn's algorithm: if every attempt times out, no response can raise the timeout.
             self._adapt_attempt_timeout(name, time.monotonic() - started_s)
         is_overload = failure.timed_out or isinstance(failure.error, OverloadedError)
-        if is_overload and not (self.is_blocking or _lacks_resource(failure)):
+        if is_overload and not (self.is_blocking or _is_resource_quota_error(failure)):
             self._limits[name].record_overload(started_s, time.monotonic())
 
     def _stream_timeouts(
@@ -446,21 +451,23 @@ class Session:
     def _with_minimum_ts(self, request: Any) -> Any:
         """Make a stale read monotonic: require a state at least as new as earlier reads saw."""
         if hasattr(request, "at_least"):
-            request.at_least = self._seen_ts
+            request.at_least = self._highest_seen_ts
         return request
 
-    async def _track_seen(self, messages: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
+    async def _track_served_at(
+        self, messages: AsyncGenerator[Any, None]
+    ) -> AsyncGenerator[Any, None]:
         async with aclosing(messages):
             async for message in messages:
-                self._note_seen(message)
+                self._record_served_at(message)
                 yield message
 
-    def _note_seen(self, response: Any) -> None:
+    def _record_served_at(self, response: Any) -> None:
         served_at = getattr(response, "served_at", 0)
         if served_at:
             self._transport.is_cluster_pinned = True
         with self._lock:
-            self._seen_ts = max(self._seen_ts, served_at)
+            self._highest_seen_ts = max(self._highest_seen_ts, served_at)
 
     # -- Nodes
 
@@ -502,13 +509,13 @@ class Session:
             if is_reader and failure.retry and not is_overloaded:
                 self._endpoints.skip_reader(address, time.monotonic())
             # An advertised address such as localhost:50051 may mean something else to this client.
-            is_foreign = isinstance(failure.error, HistoryReplacedError) and not (
+            is_other_cluster = isinstance(failure.error, HistoryReplacedError) and not (
                 self._endpoints.is_confirmed(routes.address_of(address))
             )
             if failure.broken or failure.retry:
                 self._members_expire_s = self._members_learned_s + MEMBERS_AGE_AFTER_FAILURE_S_MAX
                 self._probe_at_s = self._probe_interval_s = 0.0
-            if failure.broken or failure.timed_out or is_foreign:
+            if failure.broken or failure.timed_out or is_other_cluster:
                 self._endpoints.contacted |= failure.reached
                 self._endpoints.failed(address, time.monotonic(), timed_out=failure.timed_out)
             elif is_overloaded:
@@ -692,10 +699,10 @@ def is_stale(request: Any) -> bool:
 
 def _new_limits() -> defaultdict[str, ConcurrencyLimit]:
     """The limit of short calls may drop to 1, because hundreds of clients may share the cluster."""
-    return defaultdict(ConcurrencyLimit, {name: ConcurrencyLimit(1) for name in _SHORT_CALLS})
+    return defaultdict(ConcurrencyLimit, {name: ConcurrencyLimit(1) for name in _SHORT_METHODS})
 
 
-def _lacks_resource(failure: FailedAttempt) -> bool:
+def _is_resource_quota_error(failure: FailedAttempt) -> bool:
     return isinstance(failure.error, OverloadedError) and failure.error.quota in _RESOURCE_QUOTAS
 
 

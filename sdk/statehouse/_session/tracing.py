@@ -42,12 +42,12 @@ COMMIT_TS: Final = "statehouse.commit_ts"
 PARENT: Final = "traceparent"
 """The key in an event's `extra` that stores the span of its commit."""
 
-PARENTS_MAX: Final = 10_000
+TRACEPARENTS_MAX: Final = 10_000
 
-_LISTS: Final = ("records", "keys", "answers")
+_RESULT_FIELDS: Final = ("records", "keys", "answers")
 """The response fields that hold results."""
 
-_UNTRACED: Final = {*methods(CLUSTER_SERVICE), "WaitForLease"}
+_UNTRACED_METHODS: Final = {*methods(CLUSTER_SERVICE), "WaitForLease"}
 
 _tracer: Final = trace.get_tracer("statehouse")
 
@@ -62,7 +62,7 @@ def traced(kind: type[S]) -> type[S]:
 class _TracedSession(Session):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._parents: dict[str, str] = {}
+        self._traceparents: dict[str, str] = {}
         """The traceparent of each transaction that is in flight or has an unknown outcome, by
         txn_id. A retried commit must be byte-identical.
         """
@@ -89,7 +89,7 @@ class _TracedSession(Session):
         with _span(name, attributes) as span:
             if name == "Commit":
                 retry = retry or self.retry_state(name)
-                with self._parent(span, message, retry) as parent:
+                with self._traceparent_suffix(span, message, retry) as parent:
                     request += parent
                     response = await super().unary(
                         name, request, retry=retry, attempt=traced_attempt
@@ -98,17 +98,17 @@ class _TracedSession(Session):
                 response = await super().unary(
                     name, request, stale=stale, retry=retry, attempt=traced_attempt
                 )
-            span.set_attributes(_results(response))
+            span.set_attributes(_response_attributes(response))
             return response
 
     @contextmanager
-    def _parent(self, span: Span, commit: Any, retry: RetryState) -> Iterator[bytes]:
+    def _traceparent_suffix(self, span: Span, commit: Any, retry: RetryState) -> Iterator[bytes]:
         """Yield the bytes to append to the request so that the event stores its commit's span."""
-        text = self._parents.get(commit.txn_id)
+        text = self._traceparents.get(commit.txn_id)
         if text is None:
-            text = self._parents[commit.txn_id] = _traceparent(span, commit.metadata)
-            if len(self._parents) > PARENTS_MAX:
-                del self._parents[next(iter(self._parents))]
+            text = self._traceparents[commit.txn_id] = _traceparent(span, commit.metadata)
+            if len(self._traceparents) > TRACEPARENTS_MAX:
+                del self._traceparents[next(iter(self._traceparents))]
         addition = state.CommitRequest(
             metadata=state.Metadata(extra={PARENT: text} if text else {})
         )
@@ -117,9 +117,9 @@ class _TracedSession(Session):
             yield addition.SerializeToString()
         except Exception:
             if not retry.uncertain:
-                self._parents.pop(commit.txn_id, None)
+                self._traceparents.pop(commit.txn_id, None)
             raise
-        self._parents.pop(commit.txn_id, None)
+        self._traceparents.pop(commit.txn_id, None)
 
     def resume(
         self, name: str, position: StreamPosition, *, stale: bool, follow: bool = False
@@ -203,19 +203,19 @@ def _attributes(name: str, request: Any) -> Attributes | None:
     elif name == "ReadMany":
         targets = request.queries
     namespaces = {getattr(target, "namespace", "") for target in targets}
-    if name in _UNTRACED or not any(namespaces) or any(map(_is_renewal, targets)):
+    if name in _UNTRACED_METHODS or not any(namespaces) or any(map(_is_renewal, targets)):
         return None
-    scoped = [target for target in targets if getattr(target, "agent_id", "")]
-    agents = {f"{target.namespace}/{target.agent_id}" for target in scoped}
+    agent_targets = [target for target in targets if getattr(target, "agent_id", "")]
+    agents = {f"{target.namespace}/{target.agent_id}" for target in agent_targets}
     keys = [target.key for target in targets if getattr(target, "key", "")]
     keys += getattr(request, "keys", ())
     attributes = {
         "db.system.name": "statehouse",
         "db.operation.name": name,
-        "db.namespace": _only(namespaces),
+        "db.namespace": _single_name(namespaces),
         OPERATION: operation,
-        STORE: _only(agents),
-        RECORD: _only(keys),
+        STORE: _single_name(agents),
+        RECORD: _single_name(keys),
         RECORD_COUNT: len(keys),
         TOOL_CALL: metadata and metadata.tool_call_id,
         CONVERSATION: metadata and metadata.run_id,
@@ -237,18 +237,18 @@ def _is_renewal(target: Any) -> bool:
     return isinstance(target, state.Operation) and target.mark.lease.renew > 0
 
 
-def _only(names: Collection[str]) -> str:
+def _single_name(names: Collection[str]) -> str:
     """Return the name if there is exactly one, otherwise an empty string."""
     return next(iter(names)) if len(names) == 1 else ""
 
 
-def _results(response: Any) -> Attributes:
+def _response_attributes(response: Any) -> Attributes:
     """Return the span attributes for a response, or for all messages of a stream."""
     messages = response if isinstance(response, list) else [response]
     attributes: Attributes = {}
     for message in messages:
         attributes[COMMIT_TS] = getattr(message, "commit_ts", 0) or getattr(message, "served_at", 0)
-        for field in _LISTS:
+        for field in _RESULT_FIELDS:
             if hasattr(message, field):
                 count = len(getattr(message, field))
                 attributes[RECORD_COUNT] = int(attributes.get(RECORD_COUNT, 0)) + count

@@ -11,7 +11,7 @@ from statehouse.models.leases import HeldLease
 
 Renew = Callable[[Session, HeldLease], Coroutine[Any, Any, float | None]]
 
-_OVERDUE: Final = 0.45
+_OVERDUE_TTL_FRACTION: Final = 0.45
 """The fraction of its TTL after which a lease is renewed here. The event loop renews at 1/3."""
 
 
@@ -71,7 +71,8 @@ class Watchdog:
                 }
                 now_s = time.monotonic()
                 remaining_s = {
-                    lease: lease.renewed_s + lease.ttl * _OVERDUE - now_s for lease in renewals
+                    lease: lease.renewed_s + lease.ttl * _OVERDUE_TTL_FRACTION - now_s
+                    for lease in renewals
                 }
                 if overdue := [lease for lease in renewals if remaining_s[lease] <= 0]:
                     return {lease: renewals[lease] for lease in overdue}

@@ -17,7 +17,7 @@ from statehouse._transport.aio_exchange import AsyncExchange
 from statehouse._transport.channel import ChannelPool, NodeChannel, open_channel
 from statehouse._transport.failure import Certainty, FailedAttempt
 
-_END: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # the stubs lack it
+_END_OF_STREAM: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # the stubs lack it
 """Returned by a stream after its last message."""
 
 
@@ -107,7 +107,7 @@ class AsyncTransport(ChannelPool[AsyncNodeChannel]):
             message = await call.read()
         except asyncio.CancelledError:
             raise self.cancelled() from None
-        return None if message is _END else message
+        return None if message is _END_OF_STREAM else message
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_later(delay_s, callback)

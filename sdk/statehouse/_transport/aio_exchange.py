@@ -17,7 +17,7 @@ SHUTDOWN_S: Final = 0.01
 gRPC offers nothing to await, and logs an error if it finishes after the loop has closed.
 """
 
-BLOCKED_S: Final = 0.1
+LOOP_BLOCKED_S: Final = 0.1
 """If a timer is this late, the event loop was blocked, and gets this long to read replies."""
 
 _LOCAL_ERRORS: Final = (grpc.aio.BaseError, asyncio.InvalidStateError, asyncio.CancelledError)
@@ -42,9 +42,9 @@ class AsyncExchange:
         self.members_checksum = 0
         self._has_calls: asyncio.Future[None] | None = None
         """What the writer waits for while it is idle. A future costs less than an Event."""
-        self._used_s = self._loop.time()
-        self._timer_s = self._used_s + framing.IDLE_S
-        self._timer = self._loop.call_at(self._timer_s, self._on_timer)
+        self._last_used_s = self._loop.time()
+        self._timer_deadline_s = self._last_used_s + framing.IDLE_S
+        self._timer = self._loop.call_at(self._timer_deadline_s, self._on_timer)
         self.ended = False
         self._call = channel.stream_stream(framing.METHOD.path)(metadata=metadata)
         self._writing = self._loop.create_task(self._write())
@@ -70,11 +70,11 @@ class AsyncExchange:
             raise framing.TooLargeForExchange
         loop = self._loop
         future: asyncio.Future[state.Reply] = loop.create_future()
-        self._used_s = now_s = loop.time()
+        self._last_used_s = now_s = loop.time()
         self._pending[call_id] = future, now_s, timeout_s, now_s + max(timeout_s, limit_s)
         self._wake_writer()
         self._outgoing.append((future, encoded))
-        if now_s + timeout_s < self._timer_s:
+        if now_s + timeout_s < self._timer_deadline_s:
             self._set_timer(now_s + timeout_s)
         return future
 
@@ -134,8 +134,8 @@ class AsyncExchange:
             # never ends a stream that has unread messages.
             async for message in self._call:
                 self._receive(message)
-        except grpc.RpcError as ended:
-            error = ended
+        except grpc.RpcError as rpc_error:
+            error = rpc_error
         except _LOCAL_ERRORS:
             pass
         finally:
@@ -176,15 +176,15 @@ class AsyncExchange:
 
     def _set_timer(self, at_s: float) -> None:
         self._timer.cancel()
-        self._timer_s = at_s
+        self._timer_deadline_s = at_s
         self._timer = self._loop.call_at(at_s, self._on_timer)
 
     def _on_timer(self) -> None:
         """Fail the calls whose deadline has passed, and close the exchange after IDLE_S."""
         now_s = self._loop.time()
-        if now_s > self._timer_s + BLOCKED_S:
+        if now_s > self._timer_deadline_s + LOOP_BLOCKED_S:
             # A task blocked the event loop, and replies may have arrived in the meantime.
-            self._set_timer(now_s + BLOCKED_S)
+            self._set_timer(now_s + LOOP_BLOCKED_S)
             return
         deadlines_s = {
             call_id: min(max(started_s, self._last_progress_s) + timeout_s, deadline_s)
@@ -195,7 +195,7 @@ class AsyncExchange:
         )
         if self._pending:
             self._set_timer(min(deadlines_s[call_id] for call_id in self._pending))
-        elif now_s < self._used_s + framing.IDLE_S:
-            self._set_timer(self._used_s + framing.IDLE_S)
+        elif now_s < self._last_used_s + framing.IDLE_S:
+            self._set_timer(self._last_used_s + framing.IDLE_S)
         else:
             self._reject_calls()

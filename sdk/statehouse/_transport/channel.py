@@ -49,8 +49,8 @@ CONNECT_TIMEOUT_S: Final = 1.5
 """The time to connect to a node and check it. Doubles whenever that node proves to be slower."""
 CONNECT_TIMEOUT_MAX_S: Final = 12.0
 
-_HANDSHAKE_SHARE: Final = 2 / 3
-"""gRPC gives up after this share of the connect timeout, so that it can report the reason."""
+_HANDSHAKE_FRACTION: Final = 2 / 3
+"""gRPC gives up after this fraction of the connect timeout, so that it can report the reason."""
 
 CONNECTED_S: Final = 1.0
 """After this much idle time, the next call first checks the node's cluster id. gRPC reconnects
@@ -69,7 +69,7 @@ _DNS_ERRORS: Final = ("DNS resolution failed", "errors resolving")
 
 _EXCHANGE_FIELDS: Final = frozenset(framing.FIELDS.values())
 
-_STATUS: Final = methods(CLUSTER_SERVICE)["Status"]
+_STATUS_METHOD: Final = methods(CLUSTER_SERVICE)["Status"]
 
 
 def channel_credentials(credentials: Credentials | None) -> grpc.ChannelCredentials | None:
@@ -91,7 +91,7 @@ def open_channel(
         raise StatehouseError("gRPC cannot use asyncio under gevent; use Statehouse() instead")
     address = routes.address_of(route)
     # Despite its name, this option is the timeout of a connection attempt.
-    handshake_ms = round(1000 * _HANDSHAKE_SHARE * connect_timeout_s)
+    handshake_ms = round(1000 * _HANDSHAKE_FRACTION * connect_timeout_s)
     options = (*OPTIONS, ("grpc.min_reconnect_backoff_ms", handshake_ms))
     with grpc_setup.opening_channel():
         if credentials is None:
@@ -382,7 +382,7 @@ class ChannelPool(Generic[C]):
     async def _status(self, channel: C, timeout_s: float) -> cluster.StatusResponse:
         try:
             status: cluster.StatusResponse = await channel.call_unary(
-                _STATUS, cluster.StatusRequest(), timeout_s
+                _STATUS_METHOD, cluster.StatusRequest(), timeout_s
             )
         except grpc.RpcError as error:
             failure = self.failure(channel, error)
@@ -396,10 +396,12 @@ class ChannelPool(Generic[C]):
             channel.used_s = -math.inf
             failure.certainty = Certainty.NOT_APPLIED
             raise failure from None
-        is_alone = len(status.members) == 1 and status.role == cluster.ROLE_LEADER
+        is_single_node = len(status.members) == 1 and status.role == cluster.ROLE_LEADER
         self._connect_timeouts_s.pop(channel.address, None)
         channel.is_unresolved = False
-        channel.may_be_balanced = not is_alone and advertised_address(status) != channel.address
+        channel.may_be_balanced = (
+            not is_single_node and advertised_address(status) != channel.address
+        )
         return status
 
     def connect_timeout_s(self, address: str) -> float:
@@ -415,7 +417,7 @@ class ChannelPool(Generic[C]):
 
         The node is probably busy. For a wrong address gRPC reports an error, if it has the time.
         """
-        if not self.cluster_id and waited_s <= _HANDSHAKE_SHARE * CONNECT_TIMEOUT_S:
+        if not self.cluster_id and waited_s <= _HANDSHAKE_FRACTION * CONNECT_TIMEOUT_S:
             return status_codes.not_connected(address, timed_out=True)
         failure = status_codes.timed_out(address)
         failure.certainty = Certainty.NOT_APPLIED
@@ -485,9 +487,9 @@ class ChannelPool(Generic[C]):
                 return
             self._credentials = renewed
             self._grpc_credentials = channel_credentials(renewed)
-            old, self._retired = self._retired, list(self._channels.values())
+            previously_retired, self._retired = self._retired, list(self._channels.values())
             self._channels.clear()
-        for channel in old:
+        for channel in previously_retired:
             await self.end(channel)
 
     def take_members_checksum(self, address: str) -> int:

@@ -1,4 +1,4 @@
-"""Starts gRPC in a way that suits the program that hosts the client."""
+"""Configures gRPC's fork handling and gevent support before the first channel is opened."""
 
 import os
 import sys
@@ -8,11 +8,11 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import Final
 
-_FORK_SUPPORT: Final = "GRPC_ENABLE_FORK_SUPPORT"
+_FORK_SUPPORT_VARIABLE: Final = "GRPC_ENABLE_FORK_SUPPORT"
 
 _lock: Final = threading.Lock()
 _is_started = False
-_serves_gevent = False
+_is_gevent_initialized = False
 
 
 def has_gevent() -> bool:
@@ -29,19 +29,19 @@ def opening_channel() -> Iterator[None]:
     before it calls exec. They are turned off, unless the user has decided otherwise. The variable
     is removed afterwards, so that child processes do not inherit it.
     """
-    global _is_started, _serves_gevent
+    global _is_started, _is_gevent_initialized
     environment = os.environ  # noqa: TID251  # gRPC has no other interface for this
     with _lock:
-        if has_gevent() and not _serves_gevent:
+        if has_gevent() and not _is_gevent_initialized:
             # Otherwise gRPC's polling blocks all greenlets.
             import_module("grpc.experimental.gevent").init_gevent()
-            _serves_gevent = True
-        if _is_started or _FORK_SUPPORT in environment:
+            _is_gevent_initialized = True
+        if _is_started or _FORK_SUPPORT_VARIABLE in environment:
             yield
             return
-        environment[_FORK_SUPPORT] = "0"
+        environment[_FORK_SUPPORT_VARIABLE] = "0"
         try:
             yield
             _is_started = True
         finally:
-            del environment[_FORK_SUPPORT]
+            del environment[_FORK_SUPPORT_VARIABLE]

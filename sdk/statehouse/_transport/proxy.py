@@ -21,7 +21,7 @@ from statehouse.errors import StatehouseError
 _OWNER_ONLY_UMASK: Final = 0o177
 _CONNECT_WAIT_S: Final = 10.0
 """How long a call waits for a reachable node, because these clients do not retry."""
-_PAUSE_S: Final = 0.2
+_RECONNECT_DELAY_S: Final = 0.2
 
 
 class Proxy(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stubs know parameters
@@ -33,7 +33,7 @@ class Proxy(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stubs
         # written.
         self._transport.is_cluster_pinned = True
         self._endpoints = deque(config.endpoints)
-        """The first is in use. The proxy stays with it, because it holds the open transactions."""
+        """The first is used until it fails, because that node holds the open transactions."""
 
     async def serve(self, path: str) -> None:
         """Serve on a socket that only this process's user can open, until cancelled."""
@@ -93,4 +93,4 @@ class Proxy(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stubs
                 if time.monotonic() > give_up_at_s:
                     raise
                 self._endpoints.rotate(-1)
-                await asyncio.sleep(_PAUSE_S)
+                await asyncio.sleep(_RECONNECT_DELAY_S)

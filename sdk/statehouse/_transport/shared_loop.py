@@ -1,7 +1,7 @@
 """Lets one asyncio client serve any number of event loops, in any threads.
 
-Connections belong to the loop that opened them, and gRPC keeps every loop that it has seen. So the
-connections of such a client live on one background loop, and hold no reference to their callers.
+A connection is bound to the event loop that opened it, and gRPC never releases a loop that it has
+used. All connections therefore run on one background loop, so the callers' loops can be freed.
 """
 
 import asyncio

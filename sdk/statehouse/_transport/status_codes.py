@@ -111,10 +111,10 @@ _STATUS_ERRORS = grpc.Call | grpc.aio.AioRpcError
 
 _CONNECTION_ERRORS = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED}
 
-_DROPPED: Final = "CANCELLED"
+_QUEUE_FULL_MESSAGE: Final = "CANCELLED"
 """gRPC's message when a node's queue of new calls, which all users share, is full."""
 
-_HANDSHAKE_TIMEOUTS: Final = (
+_HANDSHAKE_TIMEOUT_MESSAGES: Final = (
     "before receiving SETTINGS frame",
     "Handshake read failed (Endpoint closing)",
 )
@@ -150,7 +150,7 @@ def not_connected(
 
 def is_handshake_timeout(details: str) -> bool:
     """Return whether gRPC's message says that the node accepted the connection but was too slow."""
-    return any(text in details for text in _HANDSHAKE_TIMEOUTS)
+    return any(text in details for text in _HANDSHAKE_TIMEOUT_MESSAGES)
 
 
 def handshake_timed_out(address: str) -> FailedAttempt:
@@ -234,7 +234,7 @@ def details_of(error: grpc.RpcError) -> str:
 
 
 def _failure_from_code(code: grpc.StatusCode, details: str, address: str) -> FailedAttempt:
-    if code is grpc.StatusCode.CANCELLED and details == _DROPPED:
+    if code is grpc.StatusCode.CANCELLED and details == _QUEUE_FULL_MESSAGE:
         error = errors.OverloadedError(
             f"{address} dropped the call: it has too many new calls waiting, or is stopping"
         )

@@ -36,8 +36,8 @@ def _key_address(namespace: str, agent_id: str, key: str) -> bytes:
 
 @lru_cache(maxsize=512)
 def _agent(namespace: str, agent_id: str) -> bytes:
-    inner = field(b"\x0a", checked_name(namespace, "namespace").encode())
-    return inner + field(b"\x12", checked_name(agent_id, "agent_id").encode())
+    namespace_field = field(b"\x0a", checked_name(namespace, "namespace").encode())
+    return namespace_field + field(b"\x12", checked_name(agent_id, "agent_id").encode())
 
 
 def operation(address: bytes, value: Encoded | None, ttl_us: int = 0, action: int = 0) -> bytes:
@@ -51,9 +51,9 @@ def operation(address: bytes, value: Encoded | None, ttl_us: int = 0, action: in
         address += b"\x30" + varint(action)
     data, is_json = value
     size = varint(len(data))
-    inner = 1 + len(size) + len(data)
-    value_size = varint(inner)
-    length = varint(len(address) + 1 + len(value_size) + inner)
+    value_length = 1 + len(size) + len(data)
+    value_size = varint(value_length)
+    length = varint(len(address) + 1 + len(value_size) + value_length)
     kind = b"\x0a" if is_json else b"\x12"
     return b"".join((OPERATION, length, address, b"\x22", value_size, kind, size, data))
 

@@ -44,7 +44,7 @@ WIRE_NAMES: Final = {
 """The protocol's name for each model field that is named differently."""
 
 _NO_METADATA = Metadata()
-_PLAIN: Final = frozenset((bool, bytes, float, int, str))
+_SCALAR_TYPES: Final = frozenset((bool, bytes, float, int, str))
 
 ModelT = TypeVar("ModelT", bound=Model)
 
@@ -55,7 +55,7 @@ def value_of(message: common_pb2.Value) -> values.StateValue:
     text = message.json
     if text:
         return values.decode(text, True)
-    # JSON text is never empty, so an explanation uses empty text for omitted values.
+    # Valid JSON is never empty, so Explain responses use empty JSON to mark an omitted value.
     return message.raw or _uncommon_value_of(message)
 
 
@@ -66,7 +66,7 @@ def _uncommon_value_of(message: common_pb2.Value) -> values.StateValue:
     preview = message.preview
     text = preview.start.rstrip()
     if preview.json and text != preview.start:
-        # The JSON may be complete, with only the whitespace that encodes its embedding cut off.
+        # Embeddings are stored as trailing whitespace. If only that was cut, the JSON is complete.
         with suppress(ProtocolError):
             return values.decode(text, True)
     return values.Preview(
@@ -193,7 +193,7 @@ def _fields_of(names: tuple[str, ...], *messages: type[Message]) -> list[tuple[s
 
 def from_wire(value: Any) -> Any:
     """Decode a field's value: messages become models, and lists become tuples."""
-    if type(value) in _PLAIN:
+    if type(value) in _SCALAR_TYPES:
         return value
     if isinstance(value, Message):
         return _MODELS[type(value).__name__](value)
@@ -302,7 +302,9 @@ def explanation_of(
 def diff_of(request: history_pb2.DiffRequest, responses: list[history_pb2.DiffResponse]) -> Diff:
     """Assemble a diff from its messages, omitting keys that differ only in field order."""
     changes = [
-        KeyChange(key.key, _side(key.a, response.a), _side(key.b, response.b))
+        KeyChange(
+            key.key, _result_if_exists(key.a, response.a), _result_if_exists(key.b, response.b)
+        )
         for response in responses
         for key in response.keys
     ]
@@ -321,5 +323,5 @@ def _differs(change: KeyChange) -> bool:
     return before is None or after is None or not same(before.value, after.value)
 
 
-def _side(record: state_pb2.Record, at: int) -> StateResult | None:
+def _result_if_exists(record: state_pb2.Record, at: int) -> StateResult | None:
     return result_of(record, at) if record.exists else None

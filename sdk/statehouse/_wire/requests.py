@@ -23,7 +23,7 @@ from statehouse.models.state import At, Get, Scan, us_of_datetime
 Request = TypeVar("Request")
 
 _UINT64_MAX = 2**64 - 1
-_CONTROL = re.compile(r"[\x00-\x1f\x7f]")
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f]")
 
 
 def checked_text(text: Any, argument: str) -> str:
@@ -44,7 +44,7 @@ def checked_name(name: Any, argument: str, *, empty: bool = False) -> str:
     text = checked_text(name, argument)
     if not text and not empty:
         raise InvalidRequestError(f"{argument} is empty; pass a non-empty string")
-    if (control := _CONTROL.search(text)) is not None:
+    if (control := _CONTROL_CHARACTER.search(text)) is not None:
         raise InvalidRequestError(
             f"{argument} {text!r:.60} contains the control character {control.group()!r}; remove it"
         )
@@ -191,7 +191,7 @@ def build(kind: Callable[..., Request], *, stale: bool = False, **fields: Any) -
         kind in _POINT_READS and (fields.get("at") is not None or fields.get("version"))
     ):
         fields["allow_follower"] = True
-    checks = ((name, _CHECKS.get(name)) for name in fields)
+    checks = ((name, _FIELD_VALIDATORS.get(name)) for name in fields)
     valid_fields = {name: check(fields[name], name) for name, check in checks if check is not None}
     return kind(**fields | valid_fields)
 
@@ -224,7 +224,7 @@ def _verified(head: bool | Head, argument: str) -> common.Verified | None:
     return common.Verified() if head else None
 
 
-_CHECKS: Final[Mapping[str, Callable[[Any, str], Any]]] = {
+_FIELD_VALIDATORS: Final[Mapping[str, Callable[[Any, str], Any]]] = {
     **dict.fromkeys(("namespace", "agent_id", "key", "name"), checked_name),
     "prefix": partial(checked_name, empty=True),
     "keys": _keys,

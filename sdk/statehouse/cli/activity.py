@@ -93,9 +93,11 @@ def activity(settings: Settings, agent: str, columns: int, **span: Any) -> None:
     if histogram.start is None or histogram.end is None:
         output.line(f"Agent {agent!r} has no events in that range.")
         return
-    width = (histogram.end - histogram.start) / columns
+    bucket_duration = (histogram.end - histogram.start) / columns
     peak = max(histogram.counts) or 1
     for index, count in enumerate(histogram.counts):
         bar = "█" * -(-count * _BAR_WIDTH // peak)
-        output.line(f"{format_ts(histogram.start + index * width)}  {count:>8}  {bar}".rstrip())
+        output.line(
+            f"{format_ts(histogram.start + index * bucket_duration)}  {count:>8}  {bar}".rstrip()
+        )
     output.line(f"Total: {sum(histogram.counts)} of {histogram.events} events")

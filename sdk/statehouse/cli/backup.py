@@ -377,7 +377,7 @@ class BackupJob:
             raise ProtocolError(f"{node.name} sent no backup header")
         if copy.commit_ts < self._required_ts:
             raise self._lag_error(copy.node_name, copy.commit_ts)
-        since, self._node_uuid = self._since(copy), copy.node_uuid
+        since, self._node_uuid = self._base_commit_ts(copy), copy.node_uuid
         missing = [file for file in copy.files if file.fingerprint not in self._tables]
         writer.check_free_space(sum(file.size_bytes for file in missing))
         text = f"copying commits 1 to {copy.commit_ts} from {copy.node_name}"
@@ -401,7 +401,7 @@ class BackupJob:
             ),
         )
 
-    def _since(self, copy: StateCopy) -> int:
+    def _base_commit_ts(self, copy: StateCopy) -> int:
         """Return the last commit of the base backup, or 0 if there is none."""
         base = self._base
         if base is None:
@@ -449,10 +449,12 @@ class BackupJob:
         while preferred.commit_ts < self._required_ts and time.monotonic() < deadline_s:
             time.sleep(_POLL_S)
             preferred = self._client.cluster.status(preferred.address)
-        current = [node for node in (preferred, *nodes) if node.commit_ts >= self._required_ts]
-        if not current:
+        up_to_date_nodes = [
+            node for node in (preferred, *nodes) if node.commit_ts >= self._required_ts
+        ]
+        if not up_to_date_nodes:
             raise self._lag_error(newest.name, newest.commit_ts)
-        return max(current, key=self._preference)
+        return max(up_to_date_nodes, key=self._preference)
 
     def _preference(self, node: NodeStatus) -> tuple[bool, bool, bool]:
         return node.node_uuid == self._node_uuid, node.role != "leader", bool(node.leader_name)

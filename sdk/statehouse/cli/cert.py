@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _RELOAD_TIMEOUT_S = 3.0
 """How long to wait for nodes to reload their certificates; they check once a second."""
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_VALID_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 directory_option = click.option(
     "--certs-dir",
@@ -348,7 +348,7 @@ def _parse_node(text: str) -> tuple[str, list[str]]:
 
 
 def _validate_name(name: str) -> str:
-    if not _NAME.fullmatch(name):
+    if not _VALID_NAME.fullmatch(name):
         raise click.BadParameter(
             f"{name!r} is not a valid name; use up to 63 letters, digits, dots, dashes, underscores"
         )

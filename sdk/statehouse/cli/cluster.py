@@ -34,6 +34,7 @@ _LIFECYCLE_HINTS = {
 
 ADD_ATTEMPTS_MAX = 5
 _CATCH_UP_S = 2.0
+"""How long `can-stop` waits for a member to apply the test write."""
 _CATCH_UP_POLL_S = 0.05
 
 
@@ -55,7 +56,7 @@ def status(settings: Settings) -> None:
         for member in first.members
     }
     nodes.setdefault(first.name, first)
-    show_status(settings, first, nodes, unreachable, _foreign_nodes(settings, first))
+    show_status(settings, first, nodes, unreachable, _other_cluster_nodes(settings, first))
 
 
 def show_status(
@@ -75,10 +76,10 @@ def show_status(
         foreign: Configured endpoints that belong to another cluster.
     """
     # A stalled node still reports the leader that it knew when it stalled.
-    current = [node for node in nodes.values() if node is not None and not node.problem]
-    reported_leaders = {(node.cluster_id, node.leader_name) for node in current}
+    ready_nodes = [node for node in nodes.values() if node is not None and not node.problem]
+    reported_leaders = {(node.cluster_id, node.leader_name) for node in ready_nodes}
     leaders = sorted({name for _, name in reported_leaders if name})
-    leader_statuses = [node for node in current if node.role == "leader"]
+    leader_statuses = [node for node in ready_nodes if node.role == "leader"]
     problems = [*_node_problems(first, nodes, unreachable, leaders), *_divergences(nodes)]
     problems += [_cluster_mismatch(first, node) for node in foreign]
     problems += [
@@ -182,7 +183,7 @@ def _voters(node: NodeStatus) -> set[str]:
     return {member.node_uuid for member in node.members if member.voter}
 
 
-def _foreign_nodes(settings: Settings, first: NodeStatus) -> list[NodeStatus]:
+def _other_cluster_nodes(settings: Settings, first: NodeStatus) -> list[NodeStatus]:
     """Return configured endpoints of other clusters, such as an old node after a recovery."""
     addresses = {first.address, *(member.client_address for member in first.members)}
     nodes = [
@@ -268,15 +269,17 @@ def can_stop(settings: Settings, name: str) -> None:
         raise click.ClickException(f"do not stop {name}: the cluster has no working leader")
     voters = [member for member in leader.members if member.voter]
     index = max(written_index, leader.commit_index)
-    others = {
+    problem_by_member = {
         member.name: _why_not_counted(settings, member, index)
         for member in voters
         if member.name != name
     }
-    healthy = [other for other, reason in others.items() if not reason]
+    healthy = [other for other, reason in problem_by_member.items() if not reason]
     quorum = len(voters) // 2 + 1
     if len(healthy) < quorum:
-        reasons = "".join(f"; {other} {reason}" for other, reason in others.items() if reason)
+        reasons = "".join(
+            f"; {other} {reason}" for other, reason in problem_by_member.items() if reason
+        )
         raise click.ClickException(
             f"do not stop {name}: a quorum is {quorum} of {len(voters)} members, and only "
             f"{len(healthy)} would remain{reasons}"

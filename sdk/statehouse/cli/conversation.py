@@ -31,14 +31,14 @@ class EventFormatter:
         self._agent = agent
         self._verbose = verbose
         self._is_raw = raw or settings.json
-        self._shown: set[tuple[str, str]] = set()
-        self._from_subgraphs: set[tuple[str, str, str, int]] = set()
-        """The messages shown in subgraphs: the parent's path and node, their id and their hash."""
+        self._shown_steps: set[tuple[str, str]] = set()
+        self._subgraph_messages: set[tuple[str, str, str, int]] = set()
+        """(parent path, parent node, message id, message hash) of each message already shown."""
 
     def entries(
         self, events: Iterable[ReplayEvent], *, live: bool = False
     ) -> Iterator[ReplayEvent | str]:
-        """Yield the output for events. If they are `live`, it never waits for the next one."""
+        """Yield the output for events. With `live`, events are not batched, to avoid delay."""
         events = iter(events)
         for first in events:
             if self._is_raw or not _has_framework_keys(self._agent, first):
@@ -68,12 +68,12 @@ class EventFormatter:
         lines = step_lines(
             self._without_repeats(step), None if self._verbose else SUMMARY_WIDTH_MAX
         )
-        # A LangGraph step appears in two commits, so it is identified by its id alone. A step
-        # without a resume point may be the removal of a session item, which has that item's id.
+        # A LangGraph step spans two commits, so it is deduplicated by id. Steps without a resume
+        # point also need the commit_ts: adding and removing a session item share the item's id.
         identity = step.id, "" if step.resume else str(step.commit_ts)
-        if identity in self._shown:
+        if identity in self._shown_steps:
             return []
-        self._shown.add(identity)
+        self._shown_steps.add(identity)
         return lines
 
     def _without_repeats(self, step: Step) -> Step:
@@ -82,11 +82,11 @@ class EventFormatter:
         segments = step.path.split("|") if step.path else []
         for depth, segment in enumerate(segments):
             parent = "|".join(segments[:depth]), segment.partition(":")[0]
-            self._from_subgraphs.update((*parent, *item) for item in hashes.items())
+            self._subgraph_messages.update((*parent, *item) for item in hashes.items())
         repeated = {
             message_id
             for message_id, digest in hashes.items()
-            if (step.path, step.name, message_id, digest) in self._from_subgraphs
+            if (step.path, step.name, message_id, digest) in self._subgraph_messages
         }
         return replace(
             step,
@@ -97,8 +97,8 @@ class EventFormatter:
 
 def step_lines(step: Step, width_max: int | None = SUMMARY_WIDTH_MAX) -> list[str]:
     """Return a step's lines, each with its subgraphs and node."""
-    outer = [part.partition(":")[0] for part in step.path.split("|") if part]
-    name = one_line(" > ".join(filter(None, [*outer, step.name])))
+    subgraphs = [part.partition(":")[0] for part in step.path.split("|") if part]
+    name = one_line(" > ".join(filter(None, [*subgraphs, step.name])))
     return [
         f"[{name}]  {line}" if name else line for line in step.lines(width_max) or [step.status]
     ]
@@ -122,12 +122,12 @@ def diff_lines(settings: Settings, changes: Diff) -> list[str]:
         return changes.lines()
     sides = [(changes.agent_id, changes.a), (changes.other, changes.b)]
     paths = [set(settings.client.list_conversations(*side)) for side in sides]
-    every_path = paths[0] | paths[1]
+    all_paths = paths[0] | paths[1]
     # Compare only the main conversation, which includes the results of subgraphs and subagents. If
-    # the agent has none, compare each conversation whose path ends the name of a changed key.
-    changed = {unquote(change.key.rpartition("/")[2]) for change in changes.keys}
-    lines, others = [], changes.keys
-    for path in [""] if "" in every_path else sorted(every_path & changed):
+    # there is none, compare those that changed: a key's last segment is its conversation's path.
+    changed_paths = {unquote(change.key.rpartition("/")[2]) for change in changes.keys}
+    lines, other_changes = [], changes.keys
+    for path in [""] if "" in all_paths else sorted(all_paths & changed_paths):
         conversations = [
             settings.client.conversation(*side, path=path) if path in existing else None
             for side, existing in zip(sides, paths, strict=True)
@@ -140,13 +140,13 @@ def diff_lines(settings: Settings, changes: Diff) -> list[str]:
             if path and differences
             else differences
         )
-        others = tuple(
+        other_changes = tuple(
             change
-            for change in others
+            for change in other_changes
             if not any(_is_framework_key(agent, change.key, framework) for agent in agents)
         )
     # If only bookkeeping differs, there is nothing better to show.
-    return lines + replace(changes, keys=others).lines() if lines else changes.lines()
+    return lines + replace(changes, keys=other_changes).lines() if lines else changes.lines()
 
 
 def _stop_lines(first: Conversation, second: Conversation) -> list[str]:

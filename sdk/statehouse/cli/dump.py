@@ -177,8 +177,10 @@ def load(settings: Settings, agent: str, file: IO[str], merge: bool) -> None:
         )
     changed = [entry for entry in entries if _differs(entry, before)]
     # After an interrupted load, the agent has only keys from the file.
-    is_fresh = len(before.records) == len(entries) - len(changed)
-    check_unmanaged("load" if is_fresh else "merge", agent, (entry.key for entry in changed))
+    has_only_dump_keys = len(before.records) == len(entries) - len(changed)
+    check_unmanaged(
+        "load" if has_only_dump_keys else "merge", agent, (entry.key for entry in changed)
+    )
     commits = _write(settings, agent, changed, before)
     summary = {"agent_id": agent, "keys": len(entries), "written": len(changed)}
     unchanged = len(entries) - len(changed)
@@ -239,8 +241,8 @@ def _batches(entries: list[Entry]) -> Iterator[list[Entry]]:
     batch: list[Entry] = []
     size_bytes = 0
     for entry in entries:
-        full = size_bytes + entry.size_bytes > BATCH_BYTES_MAX or len(batch) == BATCH_KEYS_MAX
-        if batch and full:
+        is_full = size_bytes + entry.size_bytes > BATCH_BYTES_MAX or len(batch) == BATCH_KEYS_MAX
+        if batch and is_full:
             yield batch
             batch, size_bytes = [], 0
         batch.append(entry)

@@ -27,7 +27,7 @@ from statehouse.models.state import bytes_of
 
 KIND = "statehouse history"
 FORMAT = 2
-_FORMATS = (1, FORMAT)
+_READABLE_FORMATS = (1, FORMAT)
 """Release 0.1.0 wrote format 1, which has no salts."""
 
 
@@ -68,7 +68,7 @@ def read(file: IO[str]) -> tuple[Header, Iterator[ReplayEvent]]:
         ) from None
     if header.get("kind") != KIND:
         raise HistoryFileError("not a history file; create one with `statehousectl dump --history`")
-    if header.get("format") not in _FORMATS:
+    if header.get("format") not in _READABLE_FORMATS:
         raise HistoryFileError(
             f"unsupported format {header.get('format')!r}, expected 1 or {FORMAT}; use "
             "the release that wrote it"

@@ -11,7 +11,7 @@ from statehouse.formatting import format_ts, one_line
 from statehouse.models.events import format_metadata
 from statehouse.models.impact import AgentCommit, Impact
 
-_KEYS_SHOWN = 4
+_KEYS_SHOWN_MAX = 4
 
 
 @command("agent", "key")
@@ -51,11 +51,11 @@ def impact(
 
 
 def _lines(page: Impact) -> Iterator[str]:
-    commits = len(page.readers)
-    agents = len({(reader.namespace, reader.agent_id) for reader in page.readers})
+    commit_count = len(page.readers)
+    agent_count = len({(reader.namespace, reader.agent_id) for reader in page.readers})
     yield (
         one_line(f"{page.agent_id}/{page.key} v{page.version}")
-        + f" was read by {_pluralize(commits, 'commit')} in {_pluralize(agents, 'agent')}"
+        + f" was read by {_pluralize(commit_count, 'commit')} in {_pluralize(agent_count, 'agent')}"
     )
     for reader in page.readers:
         yield from _reader_lines(reader, page.namespace)
@@ -69,8 +69,13 @@ def _reader_lines(reader: AgentCommit, namespace: str) -> Iterator[str]:
     for step in reader.steps:
         yield from (f"{header}  {line}" for line in step_lines(step))
     if not reader.steps:
-        keys, hidden = ", ".join(reader.keys[:_KEYS_SHOWN]), len(reader.keys) - _KEYS_SHOWN
-        written = one_line(f"wrote {keys}" + (f" and {hidden} more" if hidden > 0 else ""))
+        keys, omitted_count = (
+            ", ".join(reader.keys[:_KEYS_SHOWN_MAX]),
+            len(reader.keys) - _KEYS_SHOWN_MAX,
+        )
+        written = one_line(
+            f"wrote {keys}" + (f" and {omitted_count} more" if omitted_count > 0 else "")
+        )
         yield "  ".join([header, written, *format_metadata(reader.metadata)])
 
 

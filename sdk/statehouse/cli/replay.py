@@ -115,18 +115,18 @@ def _verify(settings: Settings, agent: str, end: Point | None) -> None:
     if not snapshot.records:
         settings.require_agent(agent)
     rebuilt = replay_state(settings.client.replay(agent, end_ts=snapshot.commit_ts))
-    replayed, stored = state_hash(rebuilt).hex(), state_hash(snapshot).hex()
+    replayed_hash, stored = state_hash(rebuilt).hex(), state_hash(snapshot).hex()
     commit_ts, keys = snapshot.commit_ts, len(snapshot.records)
-    if replayed == stored or settings.json:
+    if replayed_hash == stored or settings.json:
         settings.show(
             {"agent_id": agent, "commit_ts": commit_ts, "keys": keys}
-            | {"ok": replayed == stored, "replayed_hash": replayed, "state_hash": stored},
+            | {"ok": replayed_hash == stored, "replayed_hash": replayed_hash, "state_hash": stored},
             f"replay matches the state at commit_ts {commit_ts}: {keys} keys, state hash {stored}",
         )
-    if replayed != stored:
+    if replayed_hash != stored:
         raise click.ClickException(
             f"replaying {agent!r} up to commit_ts {commit_ts} gives state hash "
-            f"{replayed}, but the cluster has {stored}; run `statehousectl verify`"
+            f"{replayed_hash}, but the cluster has {stored}; run `statehousectl verify`"
         )
 
 
@@ -167,9 +167,9 @@ def inspect(settings: Settings, agent: str) -> None:
     """Summarize the keys and recent events of AGENT."""
     snapshot = settings.client.snapshot(agent)
     recent: deque[ReplayEvent] = deque(maxlen=INSPECT_EVENTS_SHOWN)
-    events = 0
+    event_count = 0
     for event in settings.client.replay(agent, end_ts=snapshot.commit_ts):
-        events += 1
+        event_count += 1
         recent.append(event)
     keys = list(snapshot.records)
     document = {
@@ -178,14 +178,14 @@ def inspect(settings: Settings, agent: str) -> None:
         "served_at": snapshot.commit_ts,
         "key_count": len(keys),
         "keys": keys[:INSPECT_KEYS_SHOWN],
-        "event_count": events,
+        "event_count": event_count,
         "recent": list(recent),
     }
     lines = [f"Agent: {agent}", f"Namespace: {settings.namespace}", f"As of: {snapshot.commit_ts}"]
     lines += [f"Keys: {len(keys)}", *(f"  • {key}" for key in keys[:INSPECT_KEYS_SHOWN])]
     if len(keys) > INSPECT_KEYS_SHOWN:
         lines.append(f"  ... and {len(keys) - INSPECT_KEYS_SHOWN} more")
-    lines.append(f"Events: {events}")
+    lines.append(f"Events: {event_count}")
     if recent:
         lines += ["Recent activity:", *(f"  {entry}" for entry in settings.entries(recent))]
     settings.show(document, "\n".join(lines))

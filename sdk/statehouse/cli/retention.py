@@ -90,7 +90,7 @@ def _show_progress(erasure: ErasureStatus) -> None:
 def _describe(erasure: ErasureStatus) -> Iterator[str]:
     """Yield the lines that report an erasure or its dry run."""
     if erasure.dry_run:
-        yield f"would erase {_extent(erasure)}"
+        yield f"would erase {_describe_scope(erasure)}"
         yield from (f"  {key}" for key in erasure.keys)
         if erasure.key_count > len(erasure.keys):
             yield f"  and {erasure.key_count - len(erasure.keys)} more"
@@ -101,18 +101,20 @@ def _describe(erasure: ErasureStatus) -> Iterator[str]:
             waiting = ", ".join(erasure.waiting)
             text += f"; not confirmed by {waiting}: each purges its disk when it is running"
         yield text
-    erase, remain = ("would erase", "would remain") if erasure.dry_run else ("erased", "remains")
+    erase_verb, remain_verb = (
+        ("would erase", "would remain") if erasure.dry_run else ("erased", "remains")
+    )
     for fork in erasure.forks[:_FORKS_SHOWN]:
-        yield f"{erase} in a fork: {_extent(fork)}"
+        yield f"{erase_verb} in a fork: {_describe_scope(fork)}"
     if len(erasure.forks) > _FORKS_SHOWN:
         yield f"and in {len(erasure.forks) - _FORKS_SHOWN} more forks"
     for copy in erasure.remaining:
-        yield f"{remain}: {copy}"
+        yield f"{remain_verb}: {copy}"
     if erasure.incomplete:
         yield "there may be more copies: too many to list, or in agents that you may not read"
 
 
-def _extent(erasure: ErasureStatus) -> str:
+def _describe_scope(erasure: ErasureStatus) -> str:
     text = (
         f"{erasure.version_count} version(s) of {erasure.key_count} key(s) of agent {erasure.agent}"
     )

@@ -208,7 +208,7 @@ def point(text: str) -> Point:
         raise click.BadParameter(f"{text!r} is out of range") from None
 
 
-_UNITS_S = {
+_SECONDS_PER_UNIT = {
     name: seconds
     for names, seconds in {
         "s sec secs second seconds": 1,
@@ -225,9 +225,11 @@ _DURATION_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?) *([a-z]+) *")
 def _seconds(text: str) -> float:
     """Parse a duration such as "90s", "1h30m" or "2 days"."""
     parts = _DURATION_PART.findall(text.lower())
-    if _DURATION_PART.sub("", text.lower()) or not all(unit in _UNITS_S for _, unit in parts):
+    if _DURATION_PART.sub("", text.lower()) or not all(
+        unit in _SECONDS_PER_UNIT for _, unit in parts
+    ):
         raise click.BadParameter(f"{text!r} is not a valid duration; examples: 90s, 1h30m, 2 days")
-    return sum(float(number) * _UNITS_S[unit] for number, unit in parts)
+    return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in parts)
 
 
 def duration(text: str) -> int:
@@ -236,7 +238,7 @@ def duration(text: str) -> int:
     It rejects shorter units: in a retention rule, "6m" could be meant as months.
     """
     if text[:-1].isdigit() and text[-1:] in ("h", "d", "w"):
-        return int(text[:-1]) * _UNITS_S[text[-1]]
+        return int(text[:-1]) * _SECONDS_PER_UNIT[text[-1]]
     raise click.BadParameter(f"{text!r} is not a valid duration; examples: 12h, 30d, 8w")
 
 

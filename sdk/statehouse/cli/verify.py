@@ -99,7 +99,7 @@ def report(settings: Settings, results: list[NodeResult], hash_at: HashAt, agent
     verifications = [
         result.verification for result in results if result.verification and not result.fault
     ]
-    through = min((verification.through for verification in verifications), default=0)
+    compared_at = min((verification.through for verification in verifications), default=0)
     # A lagging node must not keep the others from being compared beyond its last commit.
     for commit_ts in sorted({verification.through for verification in verifications}):
         results = _compare(hash_at, results, commit_ts)
@@ -108,7 +108,7 @@ def report(settings: Settings, results: list[NodeResult], hash_at: HashAt, agent
         settings.require_agent(agent)
     if settings.json:
         nodes = [result.to_dict() for result in results]
-        output.json_document({"ok": not failed, "compared_at": through, "nodes": nodes})
+        output.json_document({"ok": not failed, "compared_at": compared_at, "nodes": nodes})
     else:
         rows = [_row(result) for result in results]
         output.table(("NAME", "ADDRESS", "EVENTS", "THROUGH", "CHAIN", "RESULT"), rows)
@@ -116,7 +116,7 @@ def report(settings: Settings, results: list[NodeResult], hash_at: HashAt, agent
             trimmed = max(verification.trimmed for verification in verifications)
             suffix = f"; {trimmed} of its events are trimmed" if trimmed else ""
             output.line(
-                f"all {len(rows)} nodes hold the same history up to commit_ts {through}{suffix}"
+                f"all {len(rows)} nodes hold the same history up to commit_ts {compared_at}{suffix}"
             )
     if failed:
         output.fail(
@@ -160,12 +160,12 @@ def _progress(step: Verification) -> str:
     return f"{step.events:,} events checked, up to commit_ts {step.through}"
 
 
-def _compare(hash_at: HashAt, results: list[NodeResult], through: int) -> list[NodeResult]:
-    """Fail each remaining node whose chain hash at `through` differs from the most common one."""
+def _compare(hash_at: HashAt, results: list[NodeResult], commit_ts: int) -> list[NodeResult]:
+    """Fail each remaining node whose chain hash at `commit_ts` differs from the most common one."""
     hashes = {
-        result.name: hash_at(result.address, through)
+        result.name: hash_at(result.address, commit_ts)
         for result in results
-        if not result.fault and result.verification and result.verification.through >= through
+        if not result.fault and result.verification and result.verification.through >= commit_ts
     }
     if len(set(hashes.values())) <= 1:
         return results
@@ -174,16 +174,16 @@ def _compare(hash_at: HashAt, results: list[NodeResult], through: int) -> list[N
     return [
         result
         if hashes.get(result.name, most_common_hash) == most_common_hash
-        else _find_divergence(hash_at, result, reference, through)
+        else _find_divergence(hash_at, result, reference, commit_ts)
         for result in results
     ]
 
 
 def _find_divergence(
-    hash_at: HashAt, result: NodeResult, reference: NodeResult, through: int
+    hash_at: HashAt, result: NodeResult, reference: NodeResult, commit_ts: int
 ) -> NodeResult:
     # Bisect: each hash covers all earlier events, so chains that have diverged never match again.
-    last_equal, first_different = 0, through
+    last_equal, first_different = 0, commit_ts
     while first_different - last_equal > 1:
         middle = (last_equal + first_different) // 2
         hashes = {hash_at(node.address, middle) for node in (result, reference)}

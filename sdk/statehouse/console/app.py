@@ -59,7 +59,7 @@ PAGES = {
     "/value": key.download,
 }
 STATUS = {InvalidRequestError: 400, PermissionDeniedError: 403, NotFoundError: 404}
-"""HTTP statuses of errors that a retry would not fix. Other errors are 503."""
+"""The HTTP status for each error that a retry would not fix. Other errors are 503."""
 FORMS = {"/change": changes.show, "/merge": merge.show}
 
 
@@ -103,9 +103,9 @@ def application(console: Console, token: str, port: int, public_url: str = "") -
 
     @contextlib.asynccontextmanager
     async def lifespan(_: Starlette) -> AsyncIterator[None]:
-        watching = asyncio.create_task(console.nodes.watch())
+        poll_task = asyncio.create_task(console.nodes.watch())
         yield
-        watching.cancel()
+        poll_task.cancel()
 
     # The Windows registry may map these to text/plain, which browsers refuse to run.
     mimetypes.add_type("text/javascript", ".js")

@@ -37,9 +37,9 @@ class AuthMiddleware:
         login_page: Callable[[list[tuple[str, str]]], Response],
     ) -> None:
         self._app, self._token = app, token
-        self._public = urlsplit(public_url)
+        self._public_url = urlsplit(public_url)
         # Cookies are shared by all ports of a host, so the name includes the port.
-        self._cookie = f"statehouse-{port}"
+        self._cookie_name = f"statehouse-{port}"
         self._login_page = login_page
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -53,7 +53,7 @@ class AuthMiddleware:
     def _intercept(self, scope: Scope) -> Response | None:
         headers = Headers(scope=scope)
         host = headers.get("host", "")
-        if host != self._public.netloc and _hostname(host) not in LOOPBACK:
+        if host != self._public_url.netloc and _hostname(host) not in LOOPBACK:
             return PlainTextResponse(
                 f"This console does not serve the host {host!r}; start it with --public-url", 421
             )
@@ -72,11 +72,11 @@ class AuthMiddleware:
         )
 
     def _is_same_origin(self, origin: str | None, host: str) -> bool:
-        public = f"{self._public.scheme}://{self._public.netloc}"
+        public = f"{self._public_url.scheme}://{self._public_url.netloc}"
         return origin is not None and origin in (f"http://{host}", public)
 
     def _cookie_token(self, headers: Headers) -> str:
-        return str(cookie_parser(headers.get("cookie", "")).get(self._cookie, ""))
+        return str(cookie_parser(headers.get("cookie", "")).get(self._cookie_name, ""))
 
     def _is_valid(self, token: str) -> bool:
         return secrets.compare_digest(token.encode(), self._token.encode())
@@ -87,8 +87,10 @@ class AuthMiddleware:
         address = "/" + path.lstrip("/") + (f"?{urlencode(query)}" if query else "")
         response = RedirectResponse(address, 303)
         # Lax instead of Strict, so that links from other sites work; GET has no side effects.
-        secure = self._public.scheme == "https"
-        response.set_cookie(self._cookie, self._token, httponly=True, samesite="lax", secure=secure)
+        secure = self._public_url.scheme == "https"
+        response.set_cookie(
+            self._cookie_name, self._token, httponly=True, samesite="lax", secure=secure
+        )
         return response
 
 

@@ -13,14 +13,16 @@ from statehouse import ABSENT, FieldChange, Placeholder, Preview, ReplayEvent, j
 LINE_WIDTH: Final = 160
 TEXT_LENGTH_MAX: Final = 20_000
 """Maximum characters of a value on a page; the rest is available as a download."""
-NOTABLE_BYTES: Final = 2000
+LARGE_VALUE_BYTES: Final = 2000
 """Larger values are shown with their size."""
 KEYS_SHOWN: Final = 40
 """Maximum number of keys listed for one commit."""
 MESSAGES_SHOWN: Final = 50
 """Maximum number of messages shown for one step."""
-HUES: Final = 8
-_INVISIBLE: Final = re.compile("[\u061c\u200b\u200e\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]")
+HUE_COUNT: Final = 8
+_INVISIBLE_CHARACTERS: Final = re.compile(
+    "[\u061c\u200b\u200e\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]"
+)
 """Bidirectional overrides and zero-width characters."""
 
 
@@ -29,9 +31,11 @@ def visible(html: str) -> str:
 
     Attributes are left alone, because links must keep the exact names.
     """
-    if not _INVISIBLE.search(html):
+    if not _INVISIBLE_CHARACTERS.search(html):
         return html
-    return re.sub(r">[^<]*", lambda text: _INVISIBLE.sub(_escape_character, text[0]), html)
+    return re.sub(
+        r">[^<]*", lambda text: _INVISIBLE_CHARACTERS.sub(_escape_character, text[0]), html
+    )
 
 
 def _escape_character(match: re.Match[str]) -> str:
@@ -126,7 +130,7 @@ def notable_size(value: Any) -> str:
     """Format the size of a large JSON value. For bytes, `line` already shows the size."""
     is_raw = isinstance(value.start if isinstance(value, Preview) else value, bytes)
     size = size_bytes(value)
-    return size_text(size) if size > NOTABLE_BYTES and not is_raw else ""
+    return size_text(size) if size > LARGE_VALUE_BYTES and not is_raw else ""
 
 
 def fields(before: Any, after: Any, count: int = 12) -> tuple[tuple[FieldChange, ...], int]:
@@ -146,8 +150,8 @@ def span(seconds: float) -> str:
     seconds = max(0.0, seconds)
     if seconds < 1:
         return f"{seconds * 1000:.0f} ms"
-    for unit, length_s, from_s in (("d", 86400, 172_800), ("h", 3600, 7200), ("min", 60, 60)):
-        if seconds >= from_s:
+    for unit, length_s, threshold_s in (("d", 86400, 172_800), ("h", 3600, 7200), ("min", 60, 60)):
+        if seconds >= threshold_s:
             return f"{seconds // length_s:.0f} {unit}"
     return f"{seconds:.0f} s"
 
@@ -178,7 +182,7 @@ def _time(timestamp: datetime, style: str, label: str) -> Markup:
 
 def hue(name: str) -> str:
     """Return the CSS class of an actor's color, which is derived from its name."""
-    return f"h{sum(name.encode()) % HUES}" if name else "anonymous"
+    return f"h{sum(name.encode()) % HUE_COUNT}" if name else "anonymous"
 
 
 def headline(event: ReplayEvent) -> str:
@@ -187,10 +191,10 @@ def headline(event: ReplayEvent) -> str:
         return event.metadata.reason
     if not event.operations:
         return "no changes to this agent"
-    first, more = event.operations[0], len(event.operations) - 1
+    first, other_count = event.operations[0], len(event.operations) - 1
     verb = "deleted" if first.deleted else "wrote"
     label = str(first.system_change) if first.system_change else f"{verb} {first.key}"
-    return f"{label} and {more} more" if more else label
+    return f"{label} and {other_count} more" if other_count else label
 
 
 def number_in(text: str) -> int | None:

@@ -13,13 +13,14 @@ from typing import Any, Final
 
 from statehouse import AsyncStatehouse, PermissionDeniedError, ReplayEvent, StatehouseError
 
-PAUSE_S: Final = 0.5
+MESSAGE_INTERVAL_S: Final = 0.5
 """Minimum interval between messages."""
 HEARTBEAT_S: Final = 2.0
 RETRY_S: Final = 1.0
 POLL_INTERVAL_S: Final = 3.0
 AGENTS_PER_MESSAGE_MAX: Final = 200
 COUNTED_MAX: Final = 500
+"""The most events that `changes_since` counts before it reports that everything changed."""
 
 
 class Listener:
@@ -94,7 +95,7 @@ class ChangeFeed:
                     yield f"event: health\ndata: {json.dumps(last_health)}\n\n"
                 if await listener.wait():
                     yield f"data: {json.dumps(listener.take())}\n\n"
-                    await asyncio.sleep(PAUSE_S)
+                    await asyncio.sleep(MESSAGE_INTERVAL_S)
                 else:
                     yield ": keep-alive\n\n"
         finally:

@@ -22,7 +22,7 @@ from statehouse.console import formatting
 from statehouse.console.queries import NamespaceView
 from statehouse.console.transcript import applied_at, last_text
 
-PROMPT_STEPS: Final = 16
+PROMPT_LOOKBACK_STEPS: Final = 16
 """How far to look back from a write for the user's message that led to it."""
 WRITES_MAX: Final = 8
 """Maximum number of commits to the store that are looked up for one step."""
@@ -102,9 +102,9 @@ async def accesses(view: NamespaceView, agent_id: str, steps: Sequence[Step]) ->
 
 async def _writes(view: NamespaceView, step_event: ReplayEvent) -> list[Read]:
     """Return the store items that a step wrote, if the store is in the same namespace."""
-    numbers = step_event.metadata.extra.get(STORE_WRITES, "").split()[-WRITES_MAX:]
+    commit_numbers = step_event.metadata.extra.get(STORE_WRITES, "").split()[-WRITES_MAX:]
     written: list[Read] = []
-    for commit_ts in filter(None, map(formatting.number_in, numbers)):
+    for commit_ts in filter(None, map(formatting.number_in, commit_numbers)):
         with suppress(PermissionDeniedError, PointOutOfRangeError, TrimmedError):
             event = await view.first(store.AGENTS, start_ts=commit_ts, end_ts=commit_ts)
             items = [
@@ -147,7 +147,7 @@ async def read_origin(view: NamespaceView, agent_id: str, key: str, version: int
         if commit and commit.steps:
             step = commit.steps[-1]
             conversation = await view.of(commit.namespace).conversation(
-                commit.agent_id, applied_at(step), step.path, PROMPT_STEPS
+                commit.agent_id, applied_at(step), step.path, PROMPT_LOOKBACK_STEPS
             )
             prompt = last_text(conversation.steps, "user")
     return Origin(commit, prompt) if commit else None

@@ -35,7 +35,7 @@ from statehouse.console import timeline
 from statehouse.console.timeline import Timeline
 
 PREVIEW_BYTES: Final = 4096
-LOG_EVENTS: Final = 60
+LOG_CONTEXT_EVENTS: Final = 60
 """The log shows this many events before the selected commit, and as many after it."""
 READS_SHOWN: Final = 16
 KEYS_PER_PAGE: Final = 200
@@ -130,15 +130,21 @@ class NamespaceView:
 
     async def log(self, agent_id: str, at: int) -> list[ReplayEvent]:
         """Return the events around a commit, newest first, without values."""
-        old, new = await asyncio.gather(
-            self.events(agent_id, last=LOG_EVENTS, end_ts=at, preview_bytes=0),
-            self.events(agent_id, start_ts=at + 1, limit=LOG_EVENTS, preview_bytes=0),
+        earlier_events, later_events = await asyncio.gather(
+            self.events(agent_id, last=LOG_CONTEXT_EVENTS, end_ts=at, preview_bytes=0),
+            self.events(agent_id, start_ts=at + 1, limit=LOG_CONTEXT_EVENTS, preview_bytes=0),
         )
-        return (old + new)[::-1]
+        return (earlier_events + later_events)[::-1]
 
     async def selection(self, agent_id: str, at: int) -> Selection | None:
         """Select the agent's last event at or before a commit, if any."""
-        selected, old, new, activity_until_at, total_activity = await asyncio.gather(
+        (
+            selected,
+            earlier_events,
+            later_events,
+            activity_until_at,
+            total_activity,
+        ) = await asyncio.gather(
             self.events(agent_id, end_ts=at, last=1, with_reads=True, with_before=True),
             # Fetch the previous event without values: only its commit_ts is needed.
             self.events(agent_id, end_ts=at, last=2, preview_bytes=0),
@@ -148,8 +154,8 @@ class NamespaceView:
         )
         if not selected:
             return None
-        older = old[0].commit_ts if len(old) > 1 else None
-        newer = new[0].commit_ts if new else None
+        older = earlier_events[0].commit_ts if len(earlier_events) > 1 else None
+        newer = later_events[0].commit_ts if later_events else None
         return Selection(selected[0], older, newer, activity_until_at.events, total_activity.events)
 
     async def inputs(self, event: ReplayEvent) -> list[Input]:
@@ -178,7 +184,7 @@ class NamespaceView:
         return Input(read, None, None)
 
     async def latest(self, prefix: str = "") -> list[ReplayEvent]:
-        """Return the last event of each of the first readable agents, newest first.
+        """Return the last event of up to AGENTS_PER_PAGE readable agents, newest first.
 
         This is the fallback for users without permission to read the whole namespace.
         """

@@ -42,9 +42,13 @@ def run(settings: Settings, ready: Callable[[str], None], warn: Callable[[str], 
 
     `ready` receives the URL to open. Before that, `warn` is called if no node is reachable.
     """
-    public = urlsplit(settings.public_url)
-    is_site = public.scheme in ("http", "https") and public.netloc and not public.path.strip("/")
-    if settings.public_url and not is_site:
+    public_url = urlsplit(settings.public_url)
+    is_valid_origin = (
+        public_url.scheme in ("http", "https")
+        and public_url.netloc
+        and not public_url.path.strip("/")
+    )
+    if settings.public_url and not is_valid_origin:
         raise InvalidRequestError(
             f"invalid --public-url {settings.public_url!r}; use https://HOST without a path"
         )
@@ -111,9 +115,9 @@ async def _serve(
         address = settings.public_url.rstrip("/") or f"http://{host}:{port}"
         ready(f"{address}/?token={token}")
         server = uvicorn.Server(config)
-        closing = asyncio.create_task(_end_streams(server, console))
+        end_streams_task = asyncio.create_task(_end_streams(server, console))
         await server.serve(sockets=[listener])
-        await closing
+        await end_streams_task
 
 
 async def _end_streams(server: uvicorn.Server, console: Console) -> None:

@@ -14,13 +14,14 @@ IDLE_COLUMNS: Final = 20
 """An idle period is collapsed if it spans this many columns and at least `IDLE_S` seconds."""
 IDLE_S: Final = 60.0
 GAP_COLUMNS: Final = 6
+"""The width at which a collapsed idle period is drawn."""
 BUCKETS_MAX: Final = 12
 BUCKET_COLUMNS_MIN: Final = 8
-LABEL_COLUMNS: Final = 16
+LABEL_WIDTH_COLUMNS: Final = 16
 """The width of a time label."""
-CHARACTER_COLUMNS: Final = 1.4
+CHARACTER_WIDTH_COLUMNS: Final = 1.4
 """The width of one character on a typical screen."""
-HEIGHT: Final = 44
+BAR_HEIGHT_PX: Final = 44
 """The height of the tallest bar, in pixels."""
 
 
@@ -78,9 +79,9 @@ class Timeline:
             groups.setdefault((kind, column), Flag(kind, [], at, "")).names.append(name)
         flags, next_free_column = [], {kind: -math.inf for kind, _ in groups}
         for (kind, column), flag in groups.items():
-            more = len(flag.names) - 1
-            text = f"{flag.names[0]} and {more} more" if more else flag.names[0]
-            width = len(text) * CHARACTER_COLUMNS
+            other_count = len(flag.names) - 1
+            text = f"{flag.names[0]} and {other_count} more" if other_count else flag.names[0]
+            width = len(text) * CHARACTER_WIDTH_COLUMNS
             left = column - width if self.is_near_end(flag.at) else column
             fits = left >= next_free_column[kind]
             if fits:
@@ -110,7 +111,7 @@ class Timeline:
     @property
     def path(self) -> str:
         """The bars as one SVG path. Height grows with the square root of the commit count."""
-        return bars_path([(bar.column, bar.count) for bar in self.bars], HEIGHT)
+        return bars_path([(bar.column, bar.count) for bar in self.bars], BAR_HEIGHT_PX)
 
 
 def bars_path(bars: Sequence[tuple[int, int]], height: int) -> str:
@@ -127,32 +128,32 @@ def time_buckets(overview: Activity) -> list[TimeBucket]:
     length = overview.end - overview.start if overview.start and overview.end else timedelta()
     column_s = length.total_seconds() / max(1, len(overview.counts))
     min_gap = max(IDLE_COLUMNS, IDLE_S / column_s if column_s else COLUMNS)
-    busy = _busy(overview.counts, min_gap)
-    spare_columns = COLUMNS - GAP_COLUMNS * (len(busy) - 1) - BUCKET_COLUMNS_MIN * len(busy)
-    total = sum(end - start for start, end in busy)
+    ranges = _active_ranges(overview.counts, min_gap)
+    spare_columns = COLUMNS - GAP_COLUMNS * (len(ranges) - 1) - BUCKET_COLUMNS_MIN * len(ranges)
+    active_columns = sum(end - start for start, end in ranges)
     buckets, left = [], 0
-    for start, end in busy:
-        right = left + BUCKET_COLUMNS_MIN + spare_columns * (end - start) // total
+    for start, end in ranges:
+        right = left + BUCKET_COLUMNS_MIN + spare_columns * (end - start) // active_columns
         buckets.append(TimeBucket(overview.points[start] + 1, overview.points[end], left, right))
         left = right + GAP_COLUMNS
     return buckets
 
 
-def _busy(counts: Sequence[int], min_gap: float) -> list[tuple[int, int]]:
+def _active_ranges(counts: Sequence[int], min_gap: float) -> list[tuple[int, int]]:
     """Return the column ranges with activity, separated by at least `min_gap` idle columns."""
-    busy: list[tuple[int, int]] = []
+    ranges: list[tuple[int, int]] = []
     for column, count in enumerate(counts):
         if not count:
             continue
-        if busy and column - busy[-1][1] < min_gap:
-            busy[-1] = (busy[-1][0], column + 1)
+        if ranges and column - ranges[-1][1] < min_gap:
+            ranges[-1] = (ranges[-1][0], column + 1)
         else:
-            busy.append((column, column + 1))
-    while len(busy) > BUCKETS_MAX:
+            ranges.append((column, column + 1))
+    while len(ranges) > BUCKETS_MAX:
         # Too many buckets: merge the two with the shortest gap.
-        index = min(range(1, len(busy)), key=lambda gap: busy[gap][0] - busy[gap - 1][1])
-        busy[index - 1 : index + 1] = [(busy[index - 1][0], busy[index][1])]
-    return busy
+        index = min(range(1, len(ranges)), key=lambda gap: ranges[gap][0] - ranges[gap - 1][1])
+        ranges[index - 1 : index + 1] = [(ranges[index - 1][0], ranges[index][1])]
+    return ranges
 
 
 def timeline(buckets: Sequence[TimeBucket], activities: Sequence[Activity]) -> Timeline:
@@ -169,14 +170,16 @@ def timeline(buckets: Sequence[TimeBucket], activities: Sequence[Activity]) -> T
             for column, count in enumerate(activity.counts)
             if count
         ]
-        if not time_labels or bucket.left - time_labels[-1][0] >= LABEL_COLUMNS:
+        if not time_labels or bucket.left - time_labels[-1][0] >= LABEL_WIDTH_COLUMNS:
             time_labels.append((bucket.left, activity.start))
         if previous is not None:
             gaps.append((previous[0], bucket.left, (activity.start - previous[1]).total_seconds()))
         previous = bucket.right, activity.end
     columns = buckets[-1].right if buckets else 0
     time_labels = [
-        label for label in time_labels if not label[0] or columns - label[0] >= 2 * LABEL_COLUMNS
+        label
+        for label in time_labels
+        if not label[0] or columns - label[0] >= 2 * LABEL_WIDTH_COLUMNS
     ]
     end = previous[1] if previous else None
     return Timeline(tuple(time_labels), end, tuple(gaps), tuple(bars), columns)

@@ -8,11 +8,16 @@ from typing import Final
 from statehouse import Conversation, Interrupt, Message, NotFoundError, ResumePoint, Step
 from statehouse.console.queries import NamespaceView
 
-STEPS: Final = 40
+STEPS_PER_PAGE: Final = 40
 """The size of a page. It does not depend on the length of the conversation."""
 LATER_COMMITS: Final = 24
 """A page continues for this many commits after the selected one."""
-_HOOKS: Final = (".before_agent", ".before_model", ".after_model", ".after_agent")
+_MIDDLEWARE_NODE_SUFFIXES: Final = (
+    ".before_agent",
+    ".before_model",
+    ".after_model",
+    ".after_agent",
+)
 """The suffixes of the nodes that LangChain adds for each middleware."""
 
 
@@ -62,7 +67,7 @@ class Transcript:
         selected, previous = self.selected, None
         for step in self.steps:
             is_idle = not has_content(step) and step.id not in used_memory
-            if previous and is_idle and step.name.endswith(_HOOKS):
+            if previous and is_idle and step.name.endswith(_MIDDLEWARE_NODE_SUFFIXES):
                 hidden.add(step.id)
                 selected = previous if step is selected else selected
             else:
@@ -72,14 +77,18 @@ class Transcript:
     def own_messages(self, step: Step) -> list[Message]:
         """Return a step's messages, except those that its subgraphs show, in any attempt."""
         task_id = step.id.partition("@")[0]
-        shown = {
+        subgraph_message_ids = {
             message.id
             for attempt in (self.steps if step.subgraphs else ())
             if attempt.id.partition("@")[0] == task_id
             for inner in nested_steps(attempt)
             for message in inner.messages
         }
-        return [message for message in step.messages if not message.id or message.id not in shown]
+        return [
+            message
+            for message in step.messages
+            if not message.id or message.id not in subgraph_message_ids
+        ]
 
     def neighbor(self, offset: int) -> Step | None:
         """Return the step at this distance from the selected one, if it is on the page."""
@@ -123,24 +132,30 @@ async def read_transcript(view: NamespaceView, agent_id: str, position: Position
     """Read the page that contains a position."""
     at, path = position.at, position.path
     if position.before:
-        page = await view.conversation(agent_id, position.upto, path, STEPS, position.before)
+        page = await view.conversation(
+            agent_id, position.upto, path, STEPS_PER_PAGE, position.before
+        )
         last = page.steps[-1] if page.steps else None
         later = await _next_commit(view, agent_id, applied_at(last) if last else at)
-        return Transcript(page, _with_id(page, position.step_id) or last, later or page.commit_ts)
+        return Transcript(
+            page, _step_with_id(page, position.step_id) or last, later or page.commit_ts
+        )
     following = await view.events(
         agent_id, start_ts=at + 1, limit=LATER_COMMITS + 1, preview_bytes=0
     )
     later = following[-1].commit_ts if len(following) > LATER_COMMITS else None
-    page = await view.conversation(agent_id, later - 1 if later else view.head, path, STEPS)
-    if selected := _with_id(page, position.step_id) or _of_commit(page, at):
+    page = await view.conversation(
+        agent_id, later - 1 if later else view.head, path, STEPS_PER_PAGE
+    )
+    if selected := _step_with_id(page, position.step_id) or _step_of_commit(page, at):
         return Transcript(page, selected, later)
     if not following:
-        return Transcript(page, _latest(page), None)
+        return Transcript(page, _latest_step(page), None)
     # The commit is bookkeeping, or it is on a branch that the conversation has since left.
     with suppress(NotFoundError):  # The conversation began later.
-        earlier_page = await view.conversation(agent_id, at, path, STEPS)
-        if selected := _with_id(earlier_page, position.step_id) or _latest(earlier_page):
-            if step_on_page := _with_id(page, selected.id):
+        earlier_page = await view.conversation(agent_id, at, path, STEPS_PER_PAGE)
+        if selected := _step_with_id(earlier_page, position.step_id) or _latest_step(earlier_page):
+            if step_on_page := _step_with_id(page, selected.id):
                 return Transcript(page, step_on_page, later)
             if selected.status != "pending":
                 return Transcript(earlier_page, selected, following[0].commit_ts)
@@ -157,22 +172,22 @@ async def _next_commit(view: NamespaceView, agent_id: str, at: int) -> int | Non
     return events[0].commit_ts if events else None
 
 
-def _with_id(page: Conversation, step_id: str) -> Step | None:
+def _step_with_id(page: Conversation, step_id: str) -> Step | None:
     return next((step for step in flatten(page.steps) if step.id == step_id), None)
 
 
-def _finished(page: Conversation) -> list[Step]:
+def _finished_steps(page: Conversation) -> list[Step]:
     return [step for step in flatten(page.steps) if step.status != "pending"]
 
 
-def _of_commit(page: Conversation, at: int) -> Step | None:
+def _step_of_commit(page: Conversation, at: int) -> Step | None:
     """Return the last step that a commit recorded, or else that it applied."""
-    steps = _finished(page)
+    steps = _finished_steps(page)
     matches = [step for step in steps if step.commit_ts == at]
     matches = matches or [step for step in steps if applied_at(step) == at]
     return matches[-1] if matches else None
 
 
-def _latest(page: Conversation) -> Step | None:
-    steps = _finished(page) or page.steps
+def _latest_step(page: Conversation) -> Step | None:
+    steps = _finished_steps(page) or page.steps
     return steps[-1] if steps else None

@@ -31,7 +31,7 @@ from statehouse import AsyncStatehouse, StateResult
 
 _ACTOR: Final = "anthropic-memory"
 _ROOT: Final = "/memories"
-_CLEAR: Final = SimpleNamespace(command="clear")
+_CLEAR_COMMAND: Final = SimpleNamespace(command="clear")
 _DELETE_COMMANDS: Final = ("delete", "clear")
 
 Files = dict[str, str]
@@ -82,7 +82,7 @@ class StatehouseMemoryTool(ClientOwner, BetaAbstractMemoryTool):
         Returns:
             A confirmation for the model.
         """
-        return self._run(_CLEAR)
+        return self._run(_CLEAR_COMMAND)
 
 
 class AsyncStatehouseMemoryTool(ClientOwner, BetaAsyncAbstractMemoryTool):
@@ -124,11 +124,11 @@ class AsyncStatehouseMemoryTool(ClientOwner, BetaAsyncAbstractMemoryTool):
         Returns:
             A confirmation for the model.
         """
-        return await self._run(_CLEAR)
+        return await self._run(_CLEAR_COMMAND)
 
 
 @dataclass(frozen=True)
-class _Paths(Source):
+class _FilesByPath(Source):
     """The files in the order of their paths."""
 
     async def entries(self, client: AsyncStatehouse, agent_id: str, rows: list[Any]) -> list[Entry]:
@@ -139,7 +139,7 @@ class _Paths(Source):
 async def _read(client: AsyncStatehouse, indexes: Indexes, agent_id: str, command: Any) -> str:
     """Run `view`, reading only the file or the directory that it names."""
     path = _normalize(command.path)
-    index = await indexes.current(client, _Paths(agent_id, f"{_ROOT}/"))
+    index = await indexes.current(client, _FilesByPath(agent_id, f"{_ROOT}/"))
     file_start, file_end, start, end = (
         bisect_left(index.ordered, path + suffix, key=attrgetter("rank"))
         for suffix in ("", "\0", "/", "0")  # "0" follows "/".
@@ -191,7 +191,7 @@ def _apply(
             writer.put(agent_id, key, {"path": path, "text": files[path]})
     for path in files.keys() - paths.values():
         writer.put(agent_id, f"{_ROOT}/{token_hex(16)}", {"path": path, "text": files[path]})
-    if erase and command is _CLEAR:
+    if erase and command is _CLEAR_COMMAND:
         schedule_erasure(writer.tx, agent_id, prefixes=[f"{_ROOT}/"])
     elif erase:
         schedule_erasure(writer.tx, agent_id, keys=deleted[:OPERATIONS_MAX])
@@ -230,7 +230,7 @@ def _view(files: Files, command: Any) -> str:
     if command.view_range and len(command.view_range) == 2:
         first, last = max(1, command.view_range[0]), command.view_range[1]
         lines = lines[first - 1 : None if last == -1 else last]
-    numbered = _numbered(lines, first)
+    numbered = _with_line_numbers(lines, first)
     return f"Here's the content of {command.path} with line numbers:\n{numbered}"
 
 
@@ -270,14 +270,14 @@ def _create(files: Files, command: Any) -> str:
 def _str_replace(files: Files, command: Any) -> str:
     path, old = _file(files, command.path), command.old_str
     text = files[path]
-    starts = [at for at in range(len(text)) if text.startswith(old, at)] if old else []
+    starts = [offset for offset in range(len(text)) if text.startswith(old, offset)] if old else []
     if not starts:
         raise ToolError(
             f"No replacement was performed, old_str `{old}` did not appear verbatim in"
             f" {command.path}."
         )
     if len(starts) > 1:
-        lines = ", ".join(str(text.count("\n", 0, at) + 1) for at in starts)
+        lines = ", ".join(str(text.count("\n", 0, offset) + 1) for offset in starts)
         raise ToolError(
             f"No replacement was performed. Multiple occurrences of old_str `{old}` in lines:"
             f" {lines}. Please ensure it is unique"
@@ -285,7 +285,7 @@ def _str_replace(files: Files, command: Any) -> str:
     files[path] = text.replace(old, command.new_str)
     changed_line = text.count("\n", 0, starts[0])
     first = max(0, changed_line - 2)
-    snippet = _numbered(files[path].split("\n")[first : changed_line + 3], first + 1)
+    snippet = _with_line_numbers(files[path].split("\n")[first : changed_line + 3], first + 1)
     return (
         "The memory file has been edited. Here is the snippet showing the change (with line"
         f" numbers):\n{snippet}"
@@ -309,7 +309,7 @@ def _delete(files: Files, command: Any) -> str:
     path = _normalize(command.path)
     if path == _ROOT:
         raise ToolError("Cannot delete the /memories directory itself")
-    for file_path in _existing(files, path, command.path):
+    for file_path in _require_paths(files, path, command.path):
         del files[file_path]
     return f"Successfully deleted {command.path}"
 
@@ -320,11 +320,11 @@ def _rename(files: Files, command: Any) -> str:
         raise ToolError("Cannot rename the /memories directory itself")
     if new == _ROOT or new in files or _files_under(files, new):
         raise ToolError(f"The destination {command.new_path} already exists")
-    moved = _existing(files, old, command.old_path)
+    moved_paths = _require_paths(files, old, command.old_path)
     if new.startswith(f"{old}/"):
         raise ToolError(f"Cannot move {command.old_path} into itself")
     _check_parents(files, new)
-    for file_path in moved:
+    for file_path in moved_paths:
         files[new + file_path.removeprefix(old)] = files.pop(file_path)
     return f"Successfully renamed {command.old_path} to {command.new_path}"
 
@@ -358,7 +358,7 @@ def _files_under(files: Files, directory: str) -> list[str]:
     return [path for path in files if path.startswith(f"{directory}/")]
 
 
-def _existing(files: Files, path: str, name: str) -> list[str]:
+def _require_paths(files: Files, path: str, name: str) -> list[str]:
     """Return the file, or the files in the directory. Raises ToolError if there are none."""
     paths = [path] if path in files else _files_under(files, path)
     if not paths:
@@ -382,7 +382,7 @@ def _check_parents(files: Files, path: str) -> None:
             raise ToolError(f"{path} is a file, not a directory")
 
 
-def _numbered(lines: list[str], first: int) -> str:
+def _with_line_numbers(lines: list[str], first: int) -> str:
     return "\n".join(f"{number:>6}\t{line}" for number, line in enumerate(lines, first))
 
 

@@ -71,7 +71,7 @@ class ConcurrentCalls:
 
     def __init__(self) -> None:
         self._admissions: dict[asyncio.AbstractEventLoop, _Admission] = {}
-        self._unsent: dict[tuple[asyncio.AbstractEventLoop, Hashable], _SharedRead] = {}
+        self._unsent_reads: dict[tuple[asyncio.AbstractEventLoop, Hashable], _SharedRead] = {}
 
     @asynccontextmanager
     async def admitted(self) -> AsyncIterator[None]:
@@ -105,10 +105,10 @@ class ConcurrentCalls:
                 caller repeats its own request, and so gets only its own error.
         """
         unsent_key = asyncio.get_running_loop(), key
-        shared_read = self._unsent.get(unsent_key)
+        shared_read = self._unsent_reads.get(unsent_key)
         if shared_read is None:
             task = asyncio.create_task(self._send(unsent_key, read_all))
-            shared_read = self._unsent[unsent_key] = _SharedRead(task, [])
+            shared_read = self._unsent_reads[unsent_key] = _SharedRead(task, [])
         index = len(shared_read.requests)
         shared_read.requests.append(request)
         shared_read.waiters += 1
@@ -122,8 +122,8 @@ class ConcurrentCalls:
             shared_read.waiters -= 1
             if not shared_read.waiters:
                 shared_read.task.cancel()
-                if self._unsent.get(unsent_key) is shared_read:
-                    del self._unsent[unsent_key]
+                if self._unsent_reads.get(unsent_key) is shared_read:
+                    del self._unsent_reads[unsent_key]
         return (await read_all([request]))[0]
 
     async def _send(
@@ -131,7 +131,7 @@ class ConcurrentCalls:
     ) -> list[Any]:
         # With an eager task factory, this starts before the first request has been added.
         await asyncio.sleep(0)
-        return await read_all(self._unsent.pop(unsent_key).requests)
+        return await read_all(self._unsent_reads.pop(unsent_key).requests)
 
 
 def encoded(item: Any) -> tuple[Any, bytes]:

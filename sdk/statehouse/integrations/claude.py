@@ -82,7 +82,7 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
             key: The project, session and optional subpath.
             entries: The entries. As the SDK requires, a batch with no uuid is never deduplicated.
         """
-        for batch in batches(_marked(entries), lambda item: len(json.dumps(item.entry)), 2):
+        for batch in batches(_with_markers(entries), lambda item: len(json.dumps(item.entry)), 2):
             append = partial(self._append, key=key, batch=batch)
             await transact(self._client, append, actor=_ACTOR)
 
@@ -99,7 +99,9 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
             LostValueError: Part of a large entry was erased.
         """
         rows = await self._client.scan_prefix(_agent_id(key), f"entry/{_subpath(key)}/")
-        return await load_items(self._client, _agent_id(key), rows, _parts(key)) or None
+        return (
+            await load_items(self._client, _agent_id(key), rows, _legacy_parts_prefix(key)) or None
+        )
 
     async def list_sessions(self, project_key: str) -> list[SessionStoreListEntry]:
         """List a project's sessions.
@@ -217,7 +219,7 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
         # stored read set would keep the hashes where they cannot be erased.
         old_keys = [fit_name(f"{prefix}+{item.digest}") for item in batch if item.digest]
         old_markers = await self._client.get_many(agent_id, old_keys)
-        new = []
+        new_entries = []
         for item in batch:
             key, old_key = fit_name(prefix + item.marker), fit_name(f"{prefix}+{item.digest}")
             if item.digest:
@@ -230,11 +232,11 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
                     continue
                 digests[key] = []
                 tx.write(agent_id, key, None)
-            new.append(item.entry)
-        return new
+            new_entries.append(item.entry)
+        return new_entries
 
 
-def _marked(entries: list[SessionStoreEntry]) -> list[_MarkedEntry]:
+def _with_markers(entries: list[SessionStoreEntry]) -> list[_MarkedEntry]:
     """Assign a deduplication marker to each entry of a batch."""
     uuid_indexes = [index for index, entry in enumerate(entries) if entry.get("uuid")]
     if not uuid_indexes:
@@ -261,13 +263,13 @@ async def _delete_batch(tx: AsyncTransaction, key: SessionKey, erase: bool) -> b
     for prefix in filter(None, [*prefixes, parts_of_prefix(prefixes[0])]):
         keys += await tx.list_keys(agent_id, prefix=prefix, limit=OPERATIONS_MAX - len(keys))
     has_more = len(keys) == OPERATIONS_MAX
-    listing = await tx.get_state(agent_id, f"subpath/{subpath}")
-    if listing.exists and not has_more:
-        keys.append(listing.key)
+    subpath_record = await tx.get_state(agent_id, f"subpath/{subpath}")
+    if subpath_record.exists and not has_more:
+        keys.append(subpath_record.key)
     for name in keys:
         tx.delete(agent_id, name)
     # A transcript that was deleted earlier is still in history.
-    if erase and (keys or listing.version):
+    if erase and (keys or subpath_record.version):
         schedule_erasure(tx, agent_id, prefixes=prefixes)
     elif not keys:
         tx.abort()
@@ -282,7 +284,7 @@ def _subpath(key: Mapping[str, Any]) -> str:
     return claude_subpath(key.get("subpath") or "")
 
 
-def _parts(key: Mapping[str, Any]) -> str:
+def _legacy_parts_prefix(key: Mapping[str, Any]) -> str:
     """Return the key prefix of the parts that earlier releases wrote for a transcript."""
     return f"part/{_subpath(key)}/"
 

@@ -38,8 +38,8 @@ class Clients:
         self, client: ClientOrUrl = None, *, head_file: HeadFile | None = None, **options: Any
     ) -> None:
         self._head_file = head_file
-        self._borrowed = None if isinstance(client, str | PathLike | Sequence) else client
-        if self._borrowed is not None and options:
+        self._caller_client = None if isinstance(client, str | PathLike | Sequence) else client
+        if self._caller_client is not None and options:
             raise InvalidRequestError(
                 f"cannot combine an existing client with {', '.join(options)};"
                 " configure the client instead, or pass a URL"
@@ -54,28 +54,28 @@ class Clients:
     @property
     def blocking(self) -> Statehouse:
         """The client for synchronous callers."""
-        if isinstance(self._borrowed, Statehouse):
-            return verifying(self._borrowed, self._head_file)
+        if isinstance(self._caller_client, Statehouse):
+            return verifying(self._caller_client, self._head_file)
         with self._lock:
             if self._blocking is None:
-                if self._borrowed is None:
+                if self._caller_client is None:
                     client = Statehouse(*self._arguments, **self._options)
                 else:
-                    client = new_blocking_client(self._borrowed)
+                    client = new_blocking_client(self._caller_client)
                 self._blocking = verifying(client, self._head_file)
             return self._blocking
 
     @property
     def aio(self) -> AsyncStatehouse:
         """The client for asyncio callers."""
-        if self._borrowed is not None and not isinstance(self._borrowed, Statehouse):
-            return verifying(self._borrowed, self._head_file)
+        if self._caller_client is not None and not isinstance(self._caller_client, Statehouse):
+            return verifying(self._caller_client, self._head_file)
         with self._lock:
             if self._aio is None:
-                if self._borrowed is None:
+                if self._caller_client is None:
                     client = AsyncStatehouse(*self._arguments, **self._options)
                 else:
-                    client = new_async_client(self._borrowed)
+                    client = new_async_client(self._caller_client)
                 self._aio = verifying(client, self._head_file)
             return self._aio
 
@@ -137,7 +137,7 @@ class ClientOwner:
         await self.aclose()
 
 
-_READS: Final = {
+_VERIFIED_METHODS: Final = {
     "begin_transaction",
     "get",
     "get_many",
@@ -168,7 +168,7 @@ class _VerifyingClient:
 
     def __getattr__(self, name: str) -> Any:
         method = getattr(self._client, name)
-        if name not in _READS:
+        if name not in _VERIFIED_METHODS:
             return method
         if self._head_file is None or name in ("begin_transaction", "transact"):
             return partial(method, verified=True)

@@ -46,7 +46,7 @@ with requires_extra("google-adk"):
 
 _ACTOR: Final = "google-adk"
 _ROOT: Final = "google-adk"
-_DEPTH: Final = 3
+_AGENT_PATH_DEPTH: Final = 3
 _LIST_BATCH_SIZE: Final = 300
 """Each session uses up to three of the 1,024 queries that one read allows."""
 
@@ -70,7 +70,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         self._erase_on_delete = erase_on_delete
         self._locks: WeakValueDictionary[tuple[object, str], asyncio.Lock] = WeakValueDictionary()
         self._shared_reads: dict[int, list[tuple[str, StateResult]]] = {}
-        """The shared state that each `Session` was read with, by `id()`, until its next event."""
+        """By `id(session)`: the app and user state rows it read. Its next event records them."""
 
     async def create_session(
         self,
@@ -140,11 +140,11 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         stored = await load_items(self._client, agent_id, rows[0] if rows else [])
         newest_first = list(map(Event.model_validate, stored))
         since = config.after_timestamp or 0.0
-        shared = await self._state(app_rows, app_name) | await self._state(
+        shared_state = await self._state(app_rows, app_name) | await self._state(
             user_rows, app_name, user_id
         )
         state = await self._state(session_rows, app_name, user_id, session_id)
-        session = _session((app_name, user_id, session_id), session_record, state | shared)
+        session = _session((app_name, user_id, session_id), session_record, state | shared_state)
         session.events = [event for event in newest_first if event.timestamp >= since][:count][::-1]
         self._track_reads(
             session, {_agent_id(app_name): app_rows, _agent_id(app_name, user_id): user_rows}
@@ -175,7 +175,8 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         """
         parent = [app_name] if user_id is None else [app_name, user_id]
         names = [
-            name[1:] for name in (await list_names(self._client, _ROOT, parent, _DEPTH)).values()
+            name[1:]
+            for name in (await list_names(self._client, _ROOT, parent, _AGENT_PATH_DEPTH)).values()
         ]
         sessions: list[Session] = []
         for start in range(0, len(names), _LIST_BATCH_SIZE):
@@ -186,8 +187,11 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
     async def _read_sessions(self, app_name: str, names: list[tuple[str, ...]]) -> list[Session]:
         """Read sessions by (user id, session id), without their events."""
         users = sorted({user_id for user_id, _ in names})
-        shared = [_agent_id(app_name), *[_agent_id(app_name, user_id) for user_id in users]]
-        queries: list[Get | Scan] = [Scan(agent_id, "state/") for agent_id in shared]
+        shared_agent_ids = [
+            _agent_id(app_name),
+            *[_agent_id(app_name, user_id) for user_id in users],
+        ]
+        queries: list[Get | Scan] = [Scan(agent_id, "state/") for agent_id in shared_agent_ids]
         for name in names:
             agent_id = _agent_id(app_name, *name)
             queries += [Get(agent_id, "session"), Scan(agent_id, "state/")]
@@ -260,7 +264,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         if event.partial:
             return event
         agent_id = _agent_id(session.app_name, session.user_id, session.id)
-        delta = _storable(event.actions.state_delta)
+        delta = _json_safe_state(event.actions.state_delta)
         append = partial(self._append, session=session, event=_as_json(event), delta=delta)
         # Tasks that share one `Session` object must not make each other stale.
         async with self._locks.setdefault((asyncio.get_running_loop(), agent_id), asyncio.Lock()):
@@ -337,10 +341,10 @@ async def _create(writer: ValueWriter, session: Session) -> None:
         )
     writer.tx.write(agent_id, "session", None)
     store_names(writer.tx, agent_id, names)
-    await _write_state(writer, session, _storable(session.state))
+    await _write_state(writer, session, _json_safe_state(session.state))
 
 
-def _storable(state: dict[str, Any]) -> dict[str, Any]:
+def _json_safe_state(state: dict[str, Any]) -> dict[str, Any]:
     """Convert state to JSON as ADK's own services do, without its `temp:` keys."""
     items = {key: value for key, value in state.items() if not key.startswith(State.TEMP_PREFIX)}
     storable: dict[str, Any] = make_json_safe_state(items)
@@ -396,4 +400,4 @@ def _session(names: tuple[str, ...], session_record: Any, state: dict[str, Any])
 
 
 def _agent_id(*names: str) -> str:
-    return agent_path(_ROOT, names, _DEPTH)
+    return agent_path(_ROOT, names, _AGENT_PATH_DEPTH)

@@ -35,10 +35,10 @@ with requires_extra("google-adk"):
     from google.adk.sessions import Session
 
 _ACTOR: Final = "google-adk"
-_MEMORIES: Final = "memory/"
-_FORGOTTEN: Final = "forgotten/"
+_MEMORY_PREFIX: Final = "memory/"
+_TOMBSTONE_PREFIX: Final = "forgotten/"
 _SEGMENT_BYTES_MAX: Final = 500
-_BATCH_MEMORIES: Final = 64
+_MEMORIES_PER_BATCH: Final = 64
 
 
 class StatehouseMemoryService(ClientOwner, BaseMemoryService):
@@ -71,7 +71,10 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
 
     async def add_session_to_memory(self, session: Session) -> None:
         """Remember a session's new events, and drop those that a rewind has undone."""
-        agent_id, events = _agent_id(session.app_name, session.user_id), _in_effect(session.events)
+        agent_id, events = (
+            _agent_id(session.app_name, session.user_id),
+            _without_rewound_events(session.events),
+        )
         await self._add(agent_id, session.id, [_entry(event) for event in events])
         ids = {event.id for event in events}
         rewound = [_key(event.id, session.id) for event in session.events if event.id not in ids]
@@ -118,7 +121,7 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
         hits = await self._client.search(
             _agent_id(app_name, user_id),
             query,
-            prefix=_MEMORIES,
+            prefix=_MEMORY_PREFIX,
             at=at,
             limit=self._limit,
             embedder=self._embedder,
@@ -154,7 +157,7 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
             raise InvalidRequestError("this service has no embedder=; nothing was written")
         agent_id = _agent_id(app_name, user_id)
         return await self._client.backfill_embeddings(
-            agent_id, self._embedder, prefix=_MEMORIES, on_progress=on_progress, actor=_ACTOR
+            agent_id, self._embedder, prefix=_MEMORY_PREFIX, on_progress=on_progress, actor=_ACTOR
         )
 
     async def _add(
@@ -162,17 +165,20 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
     ) -> None:
         by_key = {_key(entry["id"], session_id): entry for entry in entries if _texts(entry)}
         keys = list(by_key)
-        for start in range(0, len(keys), _BATCH_MEMORIES):
-            new = {key: by_key[key] for key in keys[start : start + _BATCH_MEMORIES]}
+        for start in range(0, len(keys), _MEMORIES_PER_BATCH):
+            to_write = {key: by_key[key] for key in keys[start : start + _MEMORIES_PER_BATCH]}
             if not replace:
                 # Sessions are added again after every turn, and embedding is expensive.
-                rows = await self._client.get_many(agent_id, new, preview_bytes=0)
-                new = {key: entry for key, entry in new.items() if not rows[key].exists}
-            stored: Sequence[Any] = list(new.values())
+                rows = await self._client.get_many(agent_id, to_write, preview_bytes=0)
+                to_write = {key: entry for key, entry in to_write.items() if not rows[key].exists}
+            stored: Sequence[Any] = list(to_write.values())
             if self._embedder is not None:
                 stored = await self._embedder.aembed_many(stored)
             writes = zip(
-                new, map(_tombstone_key, (e["id"] for e in new.values())), stored, strict=True
+                to_write,
+                map(_tombstone_key, (e["id"] for e in to_write.values())),
+                stored,
+                strict=True,
             )
             for batch in batches(writes, lambda write: len(values.encode(write[2]).data)):
                 write = partial(_write, agent_id, batch, replace)
@@ -202,18 +208,18 @@ def _agent_id(app_name: str, user_id: str) -> str:
 
 
 def _key(memory_id: str, session_id: str) -> str:
-    return f"{_MEMORIES}{_segment(memory_id)}/{_segment(session_id)}"
+    return f"{_MEMORY_PREFIX}{_segment(memory_id)}/{_segment(session_id)}"
 
 
 def _tombstone_key(memory_id: str) -> str:
-    return _FORGOTTEN + _segment(memory_id)
+    return _TOMBSTONE_PREFIX + _segment(memory_id)
 
 
 def _segment(name: str) -> str:
     return fit_name(quote(name, safe="", errors="surrogatepass"), _SEGMENT_BYTES_MAX)
 
 
-def _in_effect(events: Sequence[Event]) -> list[Event]:
+def _without_rewound_events(events: Sequence[Event]) -> list[Event]:
     """Omit each rewind event, and the events that it undid."""
     invocations = [event.invocation_id for event in events]
     remaining_events: list[Event] = []

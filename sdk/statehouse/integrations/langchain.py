@@ -110,9 +110,13 @@ class StatehouseCache(ClientOwner, BaseCache):
         self, client: AsyncStatehouse, prompt: str, llm_string: str
     ) -> list[Any] | None:
         name = _cache_key(prompt, llm_string)
-        (new,), (old,) = await self._keys.read(client, [name], [name])
+        (hashed_row,), (legacy_row,) = await self._keys.read(client, [name], [name])
         # Once the new key has been written, the legacy key is permanently stale.
-        row: Any = (await load_rows(client, self._agent_id, [new if new.commit_ts else old]))[0]
+        row: Any = (
+            await load_rows(
+                client, self._agent_id, [hashed_row if hashed_row.commit_ts else legacy_row]
+            )
+        )[0]
         # LangChain can serialize some objects that it cannot load. Treat those as a cache miss.
         with suppress(ImportError, NotImplementedError, ValueError):
             if row.exists:
@@ -227,9 +231,11 @@ class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
             writer: ValueWriter, secret: bytes, batch: list[Any], replaced: list[str]
         ) -> None:
             for key, value in dict(batch).items():
-                start = _entry_prefix(secret, key)
-                header = {"start": start.hex()}
-                writer.put(self._agent_id, key_of(secret, key), start + bytes(value), header=header)
+                entry_prefix = _entry_prefix(secret, key)
+                header = {"start": entry_prefix.hex()}
+                writer.put(
+                    self._agent_id, key_of(secret, key), entry_prefix + bytes(value), header=header
+                )
             for key in replaced:
                 writer.tx.delete(self._agent_id, key)
             await writer.release_keys((self._agent_id, key_of(secret, key)) for key, _ in batch)
@@ -247,10 +253,12 @@ class StatehouseByteStore(ClientOwner, BaseStore[str, bytes]):
             rows, old_rows = await self._keys.read(client, batch, _legacy_keys(batch))
             if self._erase_on_delete:
                 # A key that was never written may have parts that a crashed writer left.
-                stored = [row.key for row in old_rows if row.commit_ts] + [row.key for row in rows]
-                await erase_values(client, self._agent_id, keys=stored, actor=_ACTOR)
-            elif live := [row for row in (*old_rows, *rows) if row.exists]:
-                await transact(client, partial(self._delete_rows, live), actor=_ACTOR)
+                keys_to_erase = [row.key for row in old_rows if row.commit_ts] + [
+                    row.key for row in rows
+                ]
+                await erase_values(client, self._agent_id, keys=keys_to_erase, actor=_ACTOR)
+            elif existing_rows := [row for row in (*old_rows, *rows) if row.exists]:
+                await transact(client, partial(self._delete_rows, existing_rows), actor=_ACTOR)
 
     async def _delete_rows(self, rows: list[Any], writer: ValueWriter) -> None:
         writer.release(self._agent_id, rows)

@@ -39,8 +39,8 @@ LARGE_VALUE_BYTES_MAX: Final = 64 * 1024 * 1024
 
 # A value is limited to 1 MiB. Three parts of this size and their keys fit in one transaction.
 PART_BYTES_MAX: Final = 960_000
-PARTS_BYTES_MAX: Final = 2_900_000
-READ_PARTS_MAX: Final = 32
+UPLOAD_BATCH_BYTES_MAX: Final = 2_900_000
+PARTS_PER_READ_MAX: Final = 32
 
 UPLOAD_TIME_MAX: Final = timedelta(minutes=10)
 """Parts outlive the TTL of their value by this much, and count as abandoned after it."""
@@ -133,12 +133,13 @@ class ValueWriter:
     async def append(self, agent_id: str, prefix: str, values: Sequence[Any]) -> None:
         """Append values after the last key with the prefix.
 
-        `tx.append` lets the commit choose the keys, so concurrent writers do not conflict. They are
-        chosen here instead if parts must be named after them, or if the last key is ahead of this
-        cluster's commit_ts, because it was loaded from a dump of another cluster.
+        Normally the server assigns the keys (`tx.append`), so concurrent writers do not conflict.
+        The client assigns them in two cases: a large value's parts need its key in advance, or
+        the last key is numbered above the current commit_ts, as after loading another cluster's
+        dump.
         """
-        page: dict[str, Any] = {"limit": 1, "reverse": True}
-        last = await self._client.scan_prefix(agent_id, prefix, preview_bytes=0, **page)
+        last_key_options: dict[str, Any] = {"limit": 1, "reverse": True}
+        last = await self._client.scan_prefix(agent_id, prefix, preview_bytes=0, **last_key_options)
         is_ahead = last and _position(prefix, last[0].key) > last[0].served_at
         sizes = [len(to_bytes(value)) for value in values]
         is_large = sum(sizes) > self._remaining_bytes or max(sizes, default=0) > PART_BYTES_MAX
@@ -148,9 +149,13 @@ class ValueWriter:
                 self.tx.append(agent_id, prefix, value)
             return
         # Read again in the transaction, so that concurrent writers conflict.
-        keys = [row.key for row in last] + await self.tx.list_keys(agent_id, prefix=prefix, **page)
-        now = (await self._client.get_state(agent_id, prefix, preview_bytes=0)).served_at
-        position = max([now, *(_position(prefix, key) for key in keys)]) + 1
+        keys = [row.key for row in last] + await self.tx.list_keys(
+            agent_id, prefix=prefix, **last_key_options
+        )
+        current_commit_ts = (
+            await self._client.get_state(agent_id, prefix, preview_bytes=0)
+        ).served_at
+        position = max([current_commit_ts, *(_position(prefix, key) for key in keys)]) + 1
         for index, value in enumerate(values):
             self.put(agent_id, f"{prefix}{position:016}-{index:04}", value)
 
@@ -177,7 +182,9 @@ class ValueWriter:
 
     async def upload(self, actor: str) -> None:
         """Commit the queued parts, and make the transaction depend on them."""
-        for batch in batches(self._parts, _part_bytes, operations=2, bytes_max=PARTS_BYTES_MAX):
+        for batch in batches(
+            self._parts, _part_bytes, operations=2, bytes_max=UPLOAD_BATCH_BYTES_MAX
+        ):
             tx = self._client.begin_transaction(actor=actor, reason="parts of a large value")
             # Every commit rewrites the `owner` key, in case a sweep has deleted the earlier parts.
             for part in {part.prefix: part for part in batch}.values():
@@ -250,9 +257,9 @@ async def sweep(
     now: Any = (await client.head()).committed_at
     for batch in batches((key for key in keys if key.endswith(OWNER)), len):
         markers = await client.get_many(agent_id, batch)
-        live: list[Any] = [marker for marker in markers.values() if marker.exists]
-        owners = await client.get_many(agent_id, {marker.value for marker in live})
-        for marker in live:
+        existing_markers: list[Any] = [marker for marker in markers.values() if marker.exists]
+        owners = await client.get_many(agent_id, {marker.value for marker in existing_markers})
+        for marker in existing_markers:
             prefix, owner = parts.upload_of(marker.key), owners[marker.value]
             if parts.refers_to(owner, prefix):
                 continue
@@ -285,7 +292,9 @@ async def load_rows(
     """
     full_rows = list(rows)
     large: list[Any] = [item for item in enumerate(rows) if is_reference(item[1].value)]
-    for batch in batches(large, lambda item: item[1].value[REFERENCE][1], bytes_max=READ_PARTS_MAX):
+    for batch in batches(
+        large, lambda item: item[1].value[REFERENCE][1], bytes_max=PARTS_PER_READ_MAX
+    ):
         scans = [Scan(agent_id, parts.parts_of_row(row), at=row.served_at) for _, row in batch]
         for (index, row), stored in zip(batch, await client.read(*scans), strict=True):
             full_rows[index] = replace(row, value=parts.join(agent_id, row, stored))

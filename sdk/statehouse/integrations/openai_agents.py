@@ -31,9 +31,9 @@ with requires_extra("openai-agents"):
 Result = TypeVar("Result")
 
 _ACTOR: Final = "openai-agents"
-_ITEMS: Final = "item/"
-_OLD_PARTS: Final = "part/"
-_REPLACED_MAX: Final = 500
+_ITEM_PREFIX: Final = "item/"
+_LEGACY_PARTS_PREFIX: Final = "part/"
+_REPLACED_ITEMS_MAX: Final = 500
 """Each item needs a delete and a write, and a transaction allows 1,024 operations."""
 
 
@@ -93,9 +93,11 @@ class StatehouseSession(ClientOwner):
         """
         limit = resolve_session_limit(limit, self.session_settings)
         if limit is None:
-            rows = await self._client.scan_prefix(self._agent_id, _ITEMS)
+            rows = await self._client.scan_prefix(self._agent_id, _ITEM_PREFIX)
         elif limit > 0:
-            rows = await self._client.scan_prefix(self._agent_id, _ITEMS, limit=limit, reverse=True)
+            rows = await self._client.scan_prefix(
+                self._agent_id, _ITEM_PREFIX, limit=limit, reverse=True
+            )
             rows.reverse()
         else:
             rows = []
@@ -139,9 +141,11 @@ class StatehouseSession(ClientOwner):
 
     async def _get_compaction_snapshot(self, limit: int, **_: Any) -> _Snapshot | None:
         # A subclass may keep items in another form.
-        if limit > _REPLACED_MAX or type(self) is not StatehouseSession:
+        if limit > _REPLACED_ITEMS_MAX or type(self) is not StatehouseSession:
             return None
-        rows = await self._client.scan_prefix(self._agent_id, _ITEMS, limit=limit + 1, reverse=True)
+        rows = await self._client.scan_prefix(
+            self._agent_id, _ITEM_PREFIX, limit=limit + 1, reverse=True
+        )
         last = rows[:limit][::-1]
         items = await load_items(self._client, self._agent_id, last)
 
@@ -152,11 +156,11 @@ class StatehouseSession(ClientOwner):
         return _Snapshot(items, len(rows) <= limit, replace_suffix)
 
     async def _atomic_replace_items(self, items: list[TResponseInputItem]) -> bool:
-        snapshot = await self._get_compaction_snapshot(_REPLACED_MAX)
+        snapshot = await self._get_compaction_snapshot(_REPLACED_ITEMS_MAX)
         return bool(snapshot and snapshot.complete and await snapshot.replace_suffix(0, items))
 
     async def _add(self, writer: ValueWriter, items: list[TResponseInputItem]) -> None:
-        await writer.append(self._agent_id, _ITEMS, [encoded(item)[0] for item in items])
+        await writer.append(self._agent_id, _ITEM_PREFIX, [encoded(item)[0] for item in items])
 
     async def _delete(
         self, change: Callable[[ValueWriter], Awaitable[Result]], reason: str
@@ -174,7 +178,9 @@ class StatehouseSession(ClientOwner):
         items: list[TResponseInputItem],
     ) -> bool:
         """Replace the items of these rows. Return False if they are no longer the last ones."""
-        last = await writer.tx.scan_prefix(self._agent_id, _ITEMS, limit=len(rows), reverse=True)
+        last = await writer.tx.scan_prefix(
+            self._agent_id, _ITEM_PREFIX, limit=len(rows), reverse=True
+        )
         if not rows or _versions(last[::-1]) != _versions(rows):
             writer.tx.abort()
             return False
@@ -183,7 +189,7 @@ class StatehouseSession(ClientOwner):
         return True
 
     async def _pop(self, writer: ValueWriter) -> Any:
-        last = await writer.tx.scan_prefix(self._agent_id, _ITEMS, limit=1, reverse=True)
+        last = await writer.tx.scan_prefix(self._agent_id, _ITEM_PREFIX, limit=1, reverse=True)
         if not last:
             writer.tx.abort()
             return None
@@ -201,13 +207,13 @@ class StatehouseSession(ClientOwner):
         parts = _parts_of(rows)
         if parts:
             # Earlier releases let equal items share their parts.
-            parts -= _parts_of(await writer.tx.scan_prefix(self._agent_id, _ITEMS))
+            parts -= _parts_of(await writer.tx.scan_prefix(self._agent_id, _ITEM_PREFIX))
         keys = [row.key for row in rows]
         schedule_erasure(writer.tx, self._agent_id, keys=keys, prefixes=sorted(parts))
 
 
 def _parts_of(rows: list[StateResult]) -> set[str]:
-    return {parts_prefix(_OLD_PARTS, row) for row in rows if is_large(row)}
+    return {parts_prefix(_LEGACY_PARTS_PREFIX, row) for row in rows if is_large(row)}
 
 
 def _versions(rows: list[StateResult]) -> list[tuple[str, int]]:

@@ -45,15 +45,15 @@ with requires_extra("pydantic-ai"):
     )
 
 _ACTOR: Final = "pydantic-ai"
-_OLD_PARTS: Final = "part/"
-_DELETED: Final = "deleted/"
+_LEGACY_PARTS_PREFIX: Final = "part/"
+_ERASURE_JOB_PREFIX: Final = "deleted/"
 _JOB_NAME_BYTES_MAX: Final = 983
 """The longest conversation id that leaves room for the rest of an erasure job's key."""
-_DELETION: Final[dict[str, Any]] = {"actor": _ACTOR, "reason": "conversation deleted"}
+_DELETION_METADATA: Final[dict[str, Any]] = {"actor": _ACTOR, "reason": "conversation deleted"}
 _ENTRY_BATCH_SIZE: Final = 500
 """Each entry uses two of the 1,024 operations that a transaction allows."""
-_RECORD: Final = TypeAdapter(ConversationRecord)
-_ENTRY: Final = TypeAdapter(ConversationEntry)
+_RECORD_ADAPTER: Final = TypeAdapter(ConversationRecord)
+_ENTRY_ADAPTER: Final = TypeAdapter(ConversationEntry)
 
 
 class _LostEntryError(LostValueError, LookupError):
@@ -73,7 +73,7 @@ class _Records(Source):
     async def entries(self, client: AsyncStatehouse, agent_id: str, rows: list[Any]) -> list[Entry]:
         entries = []
         for row, fields in zip(rows, await load_items(client, agent_id, rows), strict=True):
-            record = _decoded(_RECORD, fields)
+            record = _decoded(_RECORD_ADAPTER, fields)
             rank = -record.updated_at.timestamp()
             entries.append(Entry(self.group(record.scope), rank, agent_id, row.key, record.scope))
         return entries
@@ -226,10 +226,13 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
             stored: Any = await self._stored(writer, conversation_id, expected_revision)
             tx.delete(self._agent_id, pydantic_record_key(conversation_id))
             if self._erase_on_delete:
-                job = {"conversation_id": conversation_id, "lines": await self._lines([stored])}
+                job = {
+                    "conversation_id": conversation_id,
+                    "lines": await self._last_positions_by_line([stored]),
+                }
                 tx.write(self._agent_id, _jobs_prefix(conversation_id) + token_hex(16), job)
 
-        await transact(self._client, delete, **_DELETION)
+        await transact(self._client, delete, **_DELETION_METADATA)
         if self._erase_on_delete:
             await self._finish_erasures()
 
@@ -239,8 +242,8 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         The remaining ones are read after the delete is committed. From then on nothing can fork
         the deleted conversation, so a message that is unused now stays unused.
         """
-        jobs: list[Any] = await self._client.scan_prefix(self._agent_id, _DELETED)
-        live_lines = await self._lines(await self.read_records()) if jobs else {}
+        jobs: list[Any] = await self._client.scan_prefix(self._agent_id, _ERASURE_JOB_PREFIX)
+        live_lines = await self._last_positions_by_line(await self.read_records()) if jobs else {}
         for job in jobs:
             keys, prefixes = [pydantic_record_key(job.value["conversation_id"])], []
             parts: list[str] = []
@@ -252,31 +255,33 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
                     keys += [row.key for row in rows]
                 else:
                     prefixes.append(_line_key(line))
-                parts += [parts_prefix(_OLD_PARTS, row) for row in rows if is_large(row)]
+                parts += [parts_prefix(_LEGACY_PARTS_PREFIX, row) for row in rows if is_large(row)]
             erase = partial(erase_values, self._client, self._agent_id, before=job.commit_ts)
             # Erase parts first: only their entries refer to them.
-            await erase(prefixes=parts, **_DELETION)
-            await erase(keys=keys, prefixes=prefixes, **_DELETION)
-            await delete_job(self._client, self._agent_id, job, **_DELETION)
+            await erase(prefixes=parts, **_DELETION_METADATA)
+            await erase(keys=keys, prefixes=prefixes, **_DELETION_METADATA)
+            await delete_job(self._client, self._agent_id, job, **_DELETION_METADATA)
 
-    async def _lines(self, records: Iterable[ConversationRecord]) -> dict[str, int]:
+    async def _last_positions_by_line(
+        self, records: Iterable[ConversationRecord]
+    ) -> dict[str, int]:
         """Return the last position that these records' histories and branches use in each line."""
         lines: dict[str, int] = {}
         tips = [tip for record in records for tip in (record.head_id, *record.branches) if tip]
         while tips:
             batch, tips = tips[:OPERATIONS_MAX], tips[OPERATIONS_MAX:]
-            locations = list(map(_location, await self._existing(map(_entry_key, batch))))
+            locations = list(map(_location, await self._existing_rows(map(_entry_key, batch))))
             new_lines = {line for line, _ in locations} - lines.keys()
             for line, position in locations:
                 lines[line] = max(position, lines.get(line, 0))
-            for row in await self._existing(_line_key(line, 0) for line in new_lines):
+            for row in await self._existing_rows(_line_key(line, 0) for line in new_lines):
                 # A history cannot be read past a lost entry, so it uses nothing before it.
                 with suppress(LostValueError):
                     (first,) = await load_items(self._client, self._agent_id, [row])
                     tips += [first["parent_id"]] if first["parent_id"] else []
         return lines
 
-    async def _existing(self, keys: Iterable[str]) -> list[StateResult]:
+    async def _existing_rows(self, keys: Iterable[str]) -> list[StateResult]:
         rows = await self._client.get_many(self._agent_id, list(keys))
         return [row for row in rows.values() if row.exists]
 
@@ -324,7 +329,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
                 after=_line_key(line, position + 1),
             )
             stored = await load_items(self._client, self._agent_id, rows)
-            entries = [_decoded(_ENTRY, entry) for entry in stored]
+            entries = [_decoded(_ENTRY_ADAPTER, entry) for entry in stored]
             # A scan skips what was erased, so each entry must be the parent of the one after it.
             expected = [head_id, *(entry.parent_id for entry in entries[:-1])]
             if [entry.id for entry in entries] != expected:
@@ -363,7 +368,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
                 position += 1
             else:
                 line, position = await self._next_location(tx, entry, conversation_id)
-            writer.put(self._agent_id, _line_key(line, position), _encoded(_ENTRY, entry))
+            writer.put(self._agent_id, _line_key(line, position), _encoded(_ENTRY_ADAPTER, entry))
             tx.write(self._agent_id, _entry_key(entry.id), [line, position])
             previous_id = entry.id
         if not is_final:
@@ -377,7 +382,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         self._put_record(writer, record)
 
     def _put_record(self, writer: ValueWriter, record: ConversationRecord) -> None:
-        fields = _encoded(_RECORD, record)
+        fields = _encoded(_RECORD_ADAPTER, record)
         # The conversation decoder recognizes a store by these fields.
         header = {name: fields[name] for name in ("head_id", "revision")}
         writer.put(
@@ -386,7 +391,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
 
     async def _record(self, row: StateResult) -> ConversationRecord:
         (fields,) = await load_items(self._client, self._agent_id, [row])
-        record: ConversationRecord = _decoded(_RECORD, fields)
+        record: ConversationRecord = _decoded(_RECORD_ADAPTER, fields)
         return record
 
     async def _next_location(
@@ -437,7 +442,9 @@ def _location(row: StateResult) -> tuple[str, int]:
 
 
 def _jobs_prefix(conversation_id: str) -> str:
-    return f"{_DELETED}{fit_segment(quote(conversation_id, safe=''), _JOB_NAME_BYTES_MAX)}/"
+    return (
+        f"{_ERASURE_JOB_PREFIX}{fit_segment(quote(conversation_id, safe=''), _JOB_NAME_BYTES_MAX)}/"
+    )
 
 
 def _entry_key(entry_id: str) -> str:

@@ -148,18 +148,18 @@ class AsyncLocalTransport(LocalTransport):
 
     def after_fork(self) -> None:
         super().after_fork()
-        # By the id of their loop, which owns them, so that they are freed with it.
+        # Keyed by event loop id. The references are weak, so entries are freed with their loop.
         self._shared: WeakValueDictionary[int, _SharedConnection] = WeakValueDictionary()
-        self._opening: WeakValueDictionary[int, asyncio.Task[None]] = WeakValueDictionary()
-        self._newest: Connection | None = None
+        self._connect_tasks: WeakValueDictionary[int, asyncio.Task[None]] = WeakValueDictionary()
+        self._newest_connection: Connection | None = None
         """Keeps the node running between two calls of `asyncio.run`."""
 
     async def start(self, request: bytes, timeout_s: float | None) -> _Call:
         loop_id = id(asyncio.get_running_loop())
         while (shared := self._shared.get(loop_id)) is None or not shared.is_open:
-            opening = self._opening.get(loop_id)
+            opening = self._connect_tasks.get(loop_id)
             if opening is None or opening.done():
-                opening = self._opening[loop_id] = asyncio.create_task(self._open(loop_id))
+                opening = self._connect_tasks[loop_id] = asyncio.create_task(self._open(loop_id))
                 opening.add_done_callback(_retrieve_error)
             await asyncio.shield(opening)
         return _Call(shared, request, timeout_s)
@@ -170,14 +170,14 @@ class AsyncLocalTransport(LocalTransport):
     async def close(self) -> None:
         """Close all connections. Calls in flight fail, and later calls are rejected."""
         self._disconnect()
-        self._newest = None
+        self._newest_connection = None
         if (shared := self._shared.get(id(asyncio.get_running_loop()))) is not None:
             shared.close()
-        if self._has_connected or self._opening:
+        if self._has_connected or self._connect_tasks:
             await _in_thread(self._leave)
 
     async def _open(self, loop_id: int) -> None:
-        connection = self._newest = await _in_thread(self._connect)
+        connection = self._newest_connection = await _in_thread(self._connect)
         self._shared[loop_id] = _SharedConnection(connection)
 
 

@@ -17,7 +17,7 @@ class _Call:
         self, connection: Connection, idle: list[Connection], timeout_s: float | None
     ) -> None:
         self._connection = connection
-        self._idle = idle
+        self._idle_connections = idle
         self._id = next(connection.call_ids)
         self._deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
         self._frames: deque[frames.Frame] = deque()
@@ -56,7 +56,7 @@ class _Call:
                 self._deadline_s = 0.0
                 self.send(frames.CANCEL)
         if self._is_reusable:
-            self._idle.append(self._connection)
+            self._idle_connections.append(self._connection)
         else:
             self._connection.shut_down()
 
@@ -73,15 +73,15 @@ class BlockingLocalTransport(LocalTransport):
 
     def after_fork(self) -> None:
         super().after_fork()
-        self._idle: list[Connection] = []
+        self._idle_connections: list[Connection] = []
 
     async def start(self, request: bytes, timeout_s: float | None) -> _Call:
         while True:
             try:
-                connection, is_new = self._idle.pop(), False
+                connection, is_new = self._idle_connections.pop(), False
             except IndexError:
                 connection, is_new = self._connect(), True
-            call = _Call(connection, self._idle, timeout_s)
+            call = _Call(connection, self._idle_connections, timeout_s)
             try:
                 call.send(frames.CALL, request)
             except BaseException as error:
@@ -104,5 +104,5 @@ class BlockingLocalTransport(LocalTransport):
     def close(self) -> None:
         """Close all connections. Calls in flight fail, and later calls are rejected."""
         self._disconnect()
-        self._idle.clear()
+        self._idle_connections.clear()
         self._leave()

@@ -13,7 +13,7 @@ from statehouse import _version
 from statehouse._extras import require_server
 from statehouse.errors import DataDirectoryError
 
-_MODULE: Final = "statehouse_server.embedded"
+_NODE_MODULE: Final = "statehouse_server.embedded"
 
 
 def start_node(directory: Path, python: str | None, timeout_s: float) -> None:
@@ -29,7 +29,7 @@ def start_node(directory: Path, python: str | None, timeout_s: float) -> None:
     except ImportError as error:
         reason = f"{error} (needs Python 3.11 to 3.14), or set STATEHOUSE_PYTHON to one with it"
         raise cannot_open(directory, reason) from None
-    command = [python or _interpreter(directory), "-P", "-m", _MODULE, str(directory)]
+    command = [python or _interpreter(directory), "-P", "-m", _NODE_MODULE, str(directory)]
     command += [_version.__version__, str(timeout_s)]
     output, node_output = socket.socketpair()
     with output:

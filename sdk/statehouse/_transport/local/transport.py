@@ -30,9 +30,9 @@ from statehouse._transport.local import launcher
 from statehouse.config import ClientConfig
 from statehouse.limits import MESSAGE_BYTES_MAX
 
-_STATUS: Final = CallSpec(methods(CLUSTER_SERVICE)["Status"], False, None)
+_STATUS_SPEC: Final = CallSpec(methods(CLUSTER_SERVICE)["Status"], False, None)
 
-_STARTS_MAX: Final = 5
+_START_ATTEMPTS_MAX: Final = 5
 """A node may exit before the client has connected, for example if another client closes it."""
 
 _NO_SIGPIPE: Final[int] = getattr(socket, "MSG_NOSIGNAL", 0)
@@ -111,7 +111,7 @@ class LocalTransport:
 
     def after_fork(self) -> None:
         """Start without connections."""
-        self._starting = threading.RLock()  # A signal handler may call close().
+        self._start_lock = threading.RLock()  # A signal handler may call close().
         self._has_connected = False
 
     def start(self, request: bytes, timeout_s: float | None) -> Awaitable[Call]:
@@ -178,7 +178,7 @@ class LocalTransport:
 
     def status(self, address: str, timeout_s: float) -> Awaitable[cluster.StatusResponse]:
         """Fetch the node's status. Raises FailedAttempt."""
-        return self.call(address, _STATUS, cluster.StatusRequest(), timeout_s)
+        return self.call(address, _STATUS_SPEC, cluster.StatusRequest(), timeout_s)
 
     def require_recheck(self, address: str) -> None:
         """Do nothing: every new connection is checked, and none reconnects by itself."""
@@ -233,7 +233,7 @@ class LocalTransport:
         """Connect, starting the node if necessary. Raises FailedAttempt."""
         deadline_s = time.monotonic() + self._config.timeout_s
         try:
-            with self._starting:
+            with self._start_lock:
                 sock, hello = self._find_or_start_node(deadline_s)
                 return self._adopt(Connection(sock), hello)
         except errors.DataDirectoryError as error:
@@ -271,7 +271,7 @@ class LocalTransport:
             except TimeoutError:
                 raise
             except OSError as error:
-                if starts == _STARTS_MAX:
+                if starts == _START_ATTEMPTS_MAX:
                     reason = f"cannot connect to its node: {error}"
                     raise launcher.cannot_open(self._directory, reason) from None
             if self.cluster_id and not os.path.exists(self._directory):
@@ -302,7 +302,7 @@ class LocalTransport:
 
     def _leave(self) -> None:
         """After `_disconnect`: if no other client is left, wait until the node has exited."""
-        with self._starting:
+        with self._start_lock:
             if not self._has_connected:
                 return
             self._has_connected = False

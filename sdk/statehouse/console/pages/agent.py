@@ -13,7 +13,7 @@ from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
 from statehouse.console.timeline import Timeline
 
-PAUSE: Final = timedelta(minutes=5)
+IDLE_GAP_MIN: Final = timedelta(minutes=5)
 """The shortest idle period that the log shows."""
 
 
@@ -56,12 +56,13 @@ async def show_selection(context: RequestContext) -> Response:
 
 
 async def _commits(context: RequestContext, view: NamespaceView) -> dict[str, Any]:
+    """Return the template variables of the raw view: the log and the selected commit."""
     agent_id = context.text("id")
     selection, log = await asyncio.gather(
         _selection(context, view), view.log(agent_id, view.point(context.number("at")) or view.head)
     )
     calls = await calls_of_log(view, agent_id, log)
-    return {**selection, "calls": calls, "log": list(zip(log, _pauses(log), strict=True))}
+    return {**selection, "calls": calls, "log": list(zip(log, _idle_gaps_s(log), strict=True))}
 
 
 async def _selection(context: RequestContext, view: NamespaceView) -> dict[str, Any]:
@@ -99,11 +100,11 @@ def _markers(labels: list[Label], lineage: Lineage) -> list[tuple[str, str, int]
     return sorted(label_markers[-12:] + forks[-12:], key=lambda marker: marker[2])
 
 
-def _pauses(events: list[ReplayEvent]) -> list[float]:
+def _idle_gaps_s(events: list[ReplayEvent]) -> list[float]:
     """Return the idle seconds after each event (newest first), or 0 for a short gap."""
     later = [None, *(event.committed_at for event in events)]
     gaps = [
         next_time - event.committed_at if next_time and event.committed_at else timedelta()
         for next_time, event in zip(later, events, strict=False)
     ]
-    return [gap.total_seconds() if gap >= PAUSE else 0.0 for gap in gaps]
+    return [gap.total_seconds() if gap >= IDLE_GAP_MIN else 0.0 for gap in gaps]

@@ -14,8 +14,9 @@ from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
 
 ROWS_PER_PAGE: Final = 40
-HOURS: Final = 12
+ACTIVITY_HOURS: Final = 12
 COLUMNS: Final = 72
+"""The number of bars in each agent's activity histogram."""
 PREVIEW_STEPS: Final = 8
 """How far to look back for the last message of a conversation."""
 
@@ -46,7 +47,7 @@ async def show(context: RequestContext) -> Response:
     namespaces = await context.console.client.list_namespaces(stale=True)
     return context.page(
         "agents.html",
-        hours=HOURS,
+        hours=ACTIVITY_HOURS,
         columns=COLUMNS,
         namespaces=namespaces,
         next=page.next,
@@ -59,7 +60,7 @@ async def _row(view: NamespaceView, context: RequestContext, agent: RecentAgent)
     if agent.agents > 1:
         return Row(agent, agent.agent_id, 0, [])
     name = agent.last.operations[0].agent_id if agent.agents else agent.agent_id
-    since = context.now - timedelta(hours=HOURS)
+    since = context.now - timedelta(hours=ACTIVITY_HOURS)
     activity = await view.activity(name, start_ts=since, end_ts=context.now, columns=COLUMNS)
     bars = [(column, count) for column, count in enumerate(activity.counts) if count]
     return Row(agent, name, activity.events, bars, await _conversation(view, name, agent))

@@ -13,9 +13,9 @@ from statehouse.console.request_context import RequestContext
 
 VERSIONS_MAX: Final = 60
 CARDS_MAX: Final = 24
-LINES_MAX: Final = 4
+SPARKLINES_MAX: Final = 4
 PREVIEW_BYTES: Final = 1000
-NUMBER_MAX: Final = 1e300
+PLOTTED_VALUE_MAX: Final = 1e300
 """JSON allows larger numbers, which cannot be plotted."""
 
 
@@ -56,10 +56,10 @@ def lines(versions: Sequence[KeyVersion]) -> list[tuple[str, float, str]]:
         for name, number in value.items():
             if not isinstance(number, int | float) or isinstance(number, bool):
                 continue
-            if abs(number) < NUMBER_MAX:
+            if abs(number) < PLOTTED_VALUE_MAX:
                 series.setdefault(name, []).append(number)
     changing = [(name, line) for name, line in series.items() if len(set(line)) > 1]
-    return [(name, line[-1], _points(line)) for name, line in changing[:LINES_MAX]]
+    return [(name, line[-1], _points(line)) for name, line in changing[:SPARKLINES_MAX]]
 
 
 def _points(line: Sequence[float]) -> str:

@@ -74,7 +74,7 @@ async def show(context: RequestContext) -> Response:
     return context.page(
         "call.html",
         agent_id=agent_id,
-        answers=_answers(response) if is_model and response else [],
+        answers=_parse_response(response) if is_model and response else [],
         as_json=_as_json,
         call=call,
         has_next=await view.get(agent_id, next_key, view.head) is not None,
@@ -102,7 +102,7 @@ def _prompt(request: dict[str, Any]) -> Prompt | None:
     return prompt if prompt.messages else None
 
 
-def _answers(response: dict[str, Any]) -> list[Message]:
+def _parse_response(response: dict[str, Any]) -> list[Message]:
     try:
         return response_messages(items_of(response))
     except MALFORMED_ERRORS:

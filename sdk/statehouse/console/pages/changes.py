@@ -100,7 +100,7 @@ def _version(form: Form) -> int:
     return version
 
 
-def _at(context: RequestContext) -> int:
+def _required_commit_ts(context: RequestContext) -> int:
     """Return the required `at` parameter. Without it, a rollback would empty the agent."""
     at = context.number("at")
     if not at:
@@ -110,13 +110,17 @@ def _at(context: RequestContext) -> int:
 
 async def _revert(context: RequestContext, _: Form, options: dict[str, Any]) -> Outcome:
     agent_id = context.text("id")
-    commit_ts = await context.console.client.revert(agent_id, _at(context), **options)
+    commit_ts = await context.console.client.revert(
+        agent_id, _required_commit_ts(context), **options
+    )
     return commit_ts, context.link("agent", id=agent_id)
 
 
 async def _rollback(context: RequestContext, _: Form, options: dict[str, Any]) -> Outcome:
     agent_id = context.text("id")
-    commit_ts = await context.console.client.rollback(agent_id, _at(context), **options)
+    commit_ts = await context.console.client.rollback(
+        agent_id, _required_commit_ts(context), **options
+    )
     return commit_ts, context.link("agent", id=agent_id)
 
 
@@ -129,9 +133,9 @@ async def _erasure(context: RequestContext, **options: Any) -> ErasureStatus:
 
 
 async def _erase(context: RequestContext, _: Form, options: dict[str, Any]) -> Outcome:
-    erased = await _erasure(context, timeout=ERASE_WAIT_S, **options)
-    record = json.dumps(erased.to_dict())
-    return erased.commit_ts, context.page("erased.html", erased=erased, record=record)
+    erasure = await _erasure(context, timeout=ERASE_WAIT_S, **options)
+    record = json.dumps(erasure.to_dict())
+    return erasure.commit_ts, context.page("erased.html", erased=erasure, record=record)
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,12 +244,12 @@ async def show(context: RequestContext) -> Response:
         else:
             await wait_until_visible(context, commit_ts)
             return RedirectResponse(result, 303) if isinstance(result, str) else result
-    erased = None
+    erasure_preview = None
     # Without a quorum, the dry run would block until it times out.
     if change.run is _erase and context.console.nodes.has_quorum:
         # Submitting the form reports the same error.
         with suppress(StatehouseError):
-            erased = await _erasure(context, dry_run=True, namespace=context.namespace)
+            erasure_preview = await _erasure(context, dry_run=True, namespace=context.namespace)
     value, version, hint = await _current_value(context)
     return context.page(
         "change.html",
@@ -253,7 +257,7 @@ async def show(context: RequestContext) -> Response:
         agent_id=context.text("id"),
         at=context.text("at"),
         change=change,
-        erased=erased,
+        erased=erasure_preview,
         error=error,
         form=form,
         hint=hint,

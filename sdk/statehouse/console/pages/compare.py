@@ -13,13 +13,14 @@ from statehouse.console.request_context import RequestContext
 
 KEYS_SHOWN: Final = 200
 BRANCH_MESSAGES: Final = 100
+"""Maximum number of messages shown for each side."""
 
 
 async def show(context: RequestContext) -> Response:
     """Compare the agent at `a` with itself or `other` at `b`. A point defaults to now."""
     agent_id, other = context.text("id"), context.text("other")
     view = await context.view()
-    points = [_point(context.text(name)) or view.head for name in ("a", "b")]
+    points = [_parse_point(context.text(name)) or view.head for name in ("a", "b")]
     variables: dict[str, Any] = {
         "a": context.text("a"),
         "agent_id": agent_id,
@@ -29,7 +30,7 @@ async def show(context: RequestContext) -> Response:
         "labels": await view.labels(agent_id),
         "other": "" if other == agent_id else other,
     }
-    if not context.text("raw") and (branches := await _branches(context, view, points)):
+    if not context.text("raw") and (branches := await _conversations_at(context, view, points)):
         return context.page(
             "compare.html",
             BRANCH_MESSAGES=BRANCH_MESSAGES,
@@ -56,7 +57,7 @@ async def show(context: RequestContext) -> Response:
     )
 
 
-async def _branches(
+async def _conversations_at(
     context: RequestContext, view: NamespaceView, points: list[int | str]
 ) -> list[Conversation]:
     """Return both sides as conversations, or an empty list if either has none."""
@@ -78,6 +79,6 @@ async def _share_ancestor(view: NamespaceView, *agents: str) -> bool:
     return not first.isdisjoint(second)
 
 
-def _point(text: str) -> int | str:
+def _parse_point(text: str) -> int | str:
     number = number_in(text)
     return text if number is None else number

@@ -21,7 +21,7 @@ from statehouse.console.transcript import (
 
 MEMORIES_SHOWN: Final = 8
 """Maximum number of reads, and of writes, that are shown with their values."""
-OTHER_KEYS: Final = 12
+APPLICATION_KEYS_SHOWN: Final = 12
 
 
 async def locate(
@@ -58,7 +58,9 @@ async def variables(
     """Return the template variables of the transcript and of its selected step."""
     agent_id, at = context.text("id"), view.point(context.number("at"))
     (transcript, entries), selection, keys = await asyncio.gather(
-        locate(context, view, paths), view.selection(agent_id, at), _other_keys(view, agent_id, at)
+        locate(context, view, paths),
+        view.selection(agent_id, at),
+        _application_keys(view, agent_id, at),
     )
     step = transcript.selected
     reads = _reads_up_to(transcript, entries)
@@ -72,7 +74,8 @@ async def variables(
     return {
         "accesses": by_step,
         "agent_id": agent_id,
-        "is_other_commit": selection is not None and _is_other_commit(agent_id, selection.event),
+        "is_other_commit": selection is not None
+        and _is_application_commit(agent_id, selection.event),
         "other_keys": keys,
         "page_arguments": {
             "id": agent_id,
@@ -94,7 +97,7 @@ async def variables(
 def _reads_up_to(transcript: Transcript, entries: list[Access]) -> list[Access]:
     """Return the versions that the page's steps read up to the selected one, latest read first.
 
-    An answer rarely reads anything itself: it repeats what an earlier tool call has read.
+    Earlier steps are included because a model's reply usually relies on an earlier tool's reads.
     """
     if transcript.selected is None:
         return []
@@ -144,12 +147,12 @@ async def _state(view: NamespaceView, transcript: Transcript) -> dict[str, Any]:
     return {}
 
 
-async def _other_keys(view: NamespaceView, agent_id: str, at: int) -> list[StateResult]:
+async def _application_keys(view: NamespaceView, agent_id: str, at: int) -> list[StateResult]:
     """Return keys that the application wrote to the same agent."""
-    groups = await view.key_groups(agent_id, at, limit=OTHER_KEYS)
+    groups = await view.key_groups(agent_id, at, limit=APPLICATION_KEYS_SHOWN)
     records = (record for group in groups for record in group.records)
     return [record for record in records if not is_framework_key(agent_id, record.key)]
 
 
-def _is_other_commit(agent_id: str, event: ReplayEvent) -> bool:
+def _is_application_commit(agent_id: str, event: ReplayEvent) -> bool:
     return not any(is_framework_key(agent_id, operation.key) for operation in event.operations)

@@ -13,7 +13,8 @@ from statehouse.console.provenance import list_causes
 from statehouse.console.request_context import RequestContext
 
 VERSIONS_MAX: Final = 30
-COMMITS_EXPLAINED: Final = 200
+"""The number of versions on one page."""
+EXPLAIN_COMMITS_MAX: Final = 200
 
 
 async def show(context: RequestContext) -> Response:
@@ -24,7 +25,7 @@ async def show(context: RequestContext) -> Response:
     before = context.number("before")
     versions, explanation = await asyncio.gather(
         view.versions(agent_id, key, at, before, VERSIONS_MAX, TEXT_LENGTH_MAX),
-        view.explain(agent_id, key, at, COMMITS_EXPLAINED),
+        view.explain(agent_id, key, at, EXPLAIN_COMMITS_MAX),
     )
     entries = list_causes(explanation)
     origin = await read_origin(view, agent_id, key, versions[0].version) if versions else None

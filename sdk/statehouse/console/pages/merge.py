@@ -35,11 +35,11 @@ async def show(context: RequestContext) -> Response:
     plan = await client.merge(source, target, dry_run=True, namespace=context.namespace)
     status = 409 if error else 200
     return context.page(
-        "merge.html", status=status, choice=_choice, error=error, form=form, plan=plan
+        "merge.html", status=status, choice=_encode_choice, error=error, form=form, plan=plan
     )
 
 
-def _choice(side: str, target: Any, source: Any) -> str:
+def _encode_choice(side: str, target: Any, source: Any) -> str:
     """Encode a choice so that it is valid only for these two values."""
     return f"{side} {hashlib.sha256(repr((target, source)).encode()).hexdigest()}"
 
@@ -50,7 +50,7 @@ def _resolver(form: dict[str, str]) -> Resolver:
     def resolve(key: str, base: Any, ours: Any, theirs: Any) -> Any:
         choice = form.get(f"choose {key}", "")
         side = choice.partition(" ")[0]
-        if side and choice != _choice(side, ours, theirs):
+        if side and choice != _encode_choice(side, ours, theirs):
             raise InvalidRequestError(f"{key} has changed since you chose: choose again")
         match side:
             case "source":

@@ -27,11 +27,11 @@ AGENTS_PER_PAGE: Final = 20
 """The number of agents whose conversations one page reads."""
 CONVERSATIONS_MAX: Final = 10
 """The number of conversations that are read from an agent that has no main one."""
-RECENT_STEPS: Final = 40
-THREAD_STEPS: Final = 400
+STEPS_PER_CONVERSATION: Final = 40
+STEPS_PER_THREAD_PAGE: Final = 400
 """The steps that are read for one page of a single conversation's runs."""
-STATUSES: Final = ("failed", "interrupted")
-_RECORDED_STATUS: Final = {"done": "completed", "failed": "failed", "running": "pending"}
+STATUS_FILTERS: Final = ("failed", "interrupted")
+_STATUS_BY_RECORDER_STATE: Final = {"done": "completed", "failed": "failed", "running": "pending"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,37 +65,37 @@ class Listing:
 async def show(context: RequestContext) -> Response:
     """Render a page of the runs of all agents or of one conversation, newest first."""
     view, status = await context.view(), context.text("status")
-    listing = await (_of_thread if context.text("id") else _of_namespace)(context, view)
+    listing = await (_thread_runs if context.text("id") else _namespace_runs)(context, view)
     rows = [row for row in listing.rows if row.status == status or not status]
     rows.sort(key=lambda row: row.commit_ts)
     rows.reverse()
     scope = {name: context.text(name) for name in ("id", "path", "prefix")}
     return context.page(
-        "runs.html", listing=listing, rows=rows, scope=scope, choice=status, statuses=STATUSES
+        "runs.html", listing=listing, rows=rows, scope=scope, choice=status, statuses=STATUS_FILTERS
     )
 
 
-async def _of_thread(context: RequestContext, view: NamespaceView) -> Listing:
+async def _thread_runs(context: RequestContext, view: NamespaceView) -> Listing:
     page = await view.conversation(
         context.text("id"),
         context.number("upto"),
         context.text("path"),
-        THREAD_STEPS,
+        STEPS_PER_THREAD_PAGE,
         context.text("before"),
     )
     cursor = {"before": page.earlier, "upto": page.commit_ts} if page.earlier else {}
     return Listing([_conversation_row(context, page, run) for run in page.runs], cursor, [])
 
 
-async def _of_namespace(context: RequestContext, view: NamespaceView) -> Listing:
+async def _namespace_runs(context: RequestContext, view: NamespaceView) -> Listing:
     prefix, before = context.text("prefix"), context.number("before")
     recent_runs, recent_agents = await asyncio.gather(
         view.recent_runs(prefix, before), view.recent_agents(prefix, before, AGENTS_PER_PAGE)
     )
     # Both lists are ordered by their last commit. The page ends where the shorter one does.
-    end = max(recent_runs.next or 0, recent_agents.next or 0)
-    agents = [agent for agent in recent_agents.agents if agent.last.commit_ts >= end]
-    runs = [run for run in recent_runs.runs if run.last.commit_ts >= end]
+    oldest_commit_ts = max(recent_runs.next or 0, recent_agents.next or 0)
+    agents = [agent for agent in recent_agents.agents if agent.last.commit_ts >= oldest_commit_ts]
+    runs = [run for run in recent_runs.runs if run.last.commit_ts >= oldest_commit_ts]
     per_agent = await asyncio.gather(*(_conversations(view, agent) for agent in agents))
     pages = [page for agent_pages, _ in per_agent for page in agent_pages]
     rows = [_conversation_row(context, page, run) for page in pages for run in page.runs]
@@ -106,12 +106,12 @@ async def _of_namespace(context: RequestContext, view: NamespaceView) -> Listing
         name: item.commit_ts for name, lineage in lineages for item in lineage.ancestry[:1]
     }
     rows = [row for row in rows if row.commit_ts > forked_at.get(row.agents[0], 0)]
-    listed_ids = {run.id for page in pages for run in page.runs}
-    others = await asyncio.gather(*(_run_id_row(context, view, run) for run in runs))
-    rows += [row for row in others if row.status or row.title not in listed_ids]
+    conversation_run_ids = {run.id for page in pages for run in page.runs}
+    run_id_rows = await asyncio.gather(*(_run_id_row(context, view, run) for run in runs))
+    rows += [row for row in run_id_rows if row.status or row.title not in conversation_run_ids]
     truncated = [(page.agent_id, page.path) for page in pages if page.earlier]
     truncated += [address for _, omitted in per_agent for address in omitted]
-    return Listing(rows, {"before": end} if end else {}, truncated)
+    return Listing(rows, {"before": oldest_commit_ts} if oldest_commit_ts else {}, truncated)
 
 
 async def _conversations(
@@ -123,7 +123,9 @@ async def _conversations(
     pages = []
     for path in paths[:CONVERSATIONS_MAX]:
         with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
-            pages.append(await view.conversation(agent.agent_id, None, path, RECENT_STEPS))
+            pages.append(
+                await view.conversation(agent.agent_id, None, path, STEPS_PER_CONVERSATION)
+            )
     return pages, [(agent.agent_id, path) for path in paths[CONVERSATIONS_MAX:]]
 
 
@@ -169,7 +171,7 @@ async def _run_id_row(context: RequestContext, view: NamespaceView, run: RecentR
         title=run.run_id,
         address=context.link("run", run=run.run_id),
         agents=run.agents,
-        status=_RECORDED_STATUS.get(str(info.get("state")), ""),
+        status=_STATUS_BY_RECORDER_STATE.get(str(info.get("state")), ""),
         error=str(info.get("error") or ""),
         ended_at=ended_at,
         duration=ended_at - started_at if ended_at and started_at else None,

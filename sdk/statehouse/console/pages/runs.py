@@ -25,13 +25,13 @@ EVENTS_MAX: Final = 200
 LANES_MAX: Final = 12
 LOG_RUNS_MAX: Final = 8
 """Maximum number of runs whose calls are drawn on an agent's timeline."""
-RECORDER: Final = "recorder"
+RECORDER_ACTOR: Final = "recorder"
 """The actor of the flight recorder's commits."""
 LATENCY_MS_MAX: Final = 1e11
 """About three years. A larger latency cannot be a real measurement."""
 YEAR_MAX: Final = 9990
 """Leaves a margin before `datetime` overflows."""
-_OLD_TOOL_CALLS: Final = re.compile(r"(-> [\w.-]+ ?)+")
+_LEGACY_TOOL_CALL_PREVIEW: Final = re.compile(r"(-> [\w.-]+ ?)+")
 """How earlier releases previewed a response that only calls tools."""
 
 
@@ -99,9 +99,9 @@ async def show(context: RequestContext) -> Response:
     agents = [context.text("id")] if context.text("id") in forks else originals or forks[:1]
     is_fork = not set(agents).isdisjoint(forks)
     if forks:
-        others = [event for event in events if set(_lanes([event])).isdisjoint(forks)]
-        unforked = [] if is_fork else others
-        events = unforked or await view.events(
+        events_outside_forks = [event for event in events if set(_lanes([event])).isdisjoint(forks)]
+        original_events = [] if is_fork else events_outside_forks
+        events = original_events or await view.events(
             agents[0], run_id=run_id, last=EVENTS_MAX, preview_bytes=0
         )
     per_agent = await asyncio.gather(*(_calls(view, agent_id, run_id) for agent_id in agents))
@@ -192,7 +192,7 @@ async def recorded_run(view: NamespaceView, agent_id: str, run_id: str, at: int)
 
 async def calls_of_log(view: NamespaceView, agent_id: str, log: list[ReplayEvent]) -> list[Call]:
     """Return the calls of the recorded runs that appear in an agent's log."""
-    recorded = [event.metadata for event in log if event.metadata.actor == RECORDER]
+    recorded = [event.metadata for event in log if event.metadata.actor == RECORDER_ACTOR]
     run_ids = list(dict.fromkeys(metadata.run_id for metadata in recorded if metadata.run_id))[
         :LOG_RUNS_MAX
     ]
@@ -232,7 +232,7 @@ def parse_call(agent_id: str, key: str, info: Any, commit_ts: int) -> Call | Non
         return None
     if started_at.tzinfo is None or started_at.year > YEAR_MAX:
         return None
-    if _OLD_TOOL_CALLS.fullmatch(preview := str(info.get("answered"))):
+    if _LEGACY_TOOL_CALL_PREVIEW.fullmatch(preview := str(info.get("answered"))):
         info = info | {"answered": re.sub(r"-> (\S+)", r"[calls \1]", preview)}
     match info.get("latency_ms"):
         case int() | float() as latency_ms if 0 <= latency_ms < LATENCY_MS_MAX:

@@ -16,7 +16,7 @@ from statehouse.console.queries import Input, key_group_of
 from statehouse.console.request_context import RequestContext
 
 ROWS_PER_PAGE: Final = 14
-EVENTS_SEARCHED: Final = 100
+EVENTS_SEARCHED_MAX: Final = 100
 COLUMNS_MAX: Final = 8
 SKIPPED_COMMITS_MAX: Final = 10
 """How many label and fork commits to skip while looking for a commit that wrote a key."""
@@ -27,22 +27,26 @@ async def show(context: RequestContext) -> Response:
     agent_id, view = context.text("id"), await context.view()
     at = min(context.number("at") or view.head, view.head)
     latest = await view.events(agent_id, end_ts=at, last=SKIPPED_COMMITS_MAX)
-    latest = [event for event in latest if _written(event)]
+    latest = [event for event in latest if _key_operations(event)]
     if not latest:
         raise NotFoundError(
             f"no commit near this one wrote a key of {agent_id}; choose one that did"
         )
-    first = _written(latest[-1])[0]
+    first = _key_operations(latest[-1])[0]
     name = context.text("key") or key_group_of(first.key) or first.key
     events = await view.events(
-        agent_id, end_ts=at, last=EVENTS_SEARCHED, prefix=name, with_reads=True
+        agent_id, end_ts=at, last=EVENTS_SEARCHED_MAX, prefix=name, with_reads=True
     )
     similar = [
         (event, outcomes[0])
         for event in events
         if event.metadata.actor == latest[-1].metadata.actor
         and (
-            outcomes := [operation for operation in _written(event) if _is_in(operation.key, name)]
+            outcomes := [
+                operation
+                for operation in _key_operations(event)
+                if _matches_key_or_prefix(operation.key, name)
+            ]
         )
     ][-ROWS_PER_PAGE:]
     inputs = await asyncio.gather(*(view.inputs(event) for event, _ in similar))
@@ -58,11 +62,11 @@ async def show(context: RequestContext) -> Response:
     )
 
 
-def _written(event: ReplayEvent) -> list[Operation]:
+def _key_operations(event: ReplayEvent) -> list[Operation]:
     return [operation for operation in event.operations if operation.system_change is None]
 
 
-def _is_in(key: str, name: str) -> bool:
+def _matches_key_or_prefix(key: str, name: str) -> bool:
     return key.startswith(name) if name.endswith("/") else key == name
 
 

@@ -16,7 +16,7 @@ from statehouse.integrations.clients import Clients
 from statehouse.integrations.importers.counts import Counts
 from statehouse.integrations.importers.database import Database, open_postgres, open_sqlite
 
-POSTGRES = ("postgresql://", "postgres://")
+POSTGRES_URL_PREFIXES = ("postgresql://", "postgres://")
 
 _SAVER_TABLES: Final = {"checkpoints", "checkpoint_blobs", "checkpoint_writes", "writes"}
 _CHECKPOINT_COLUMNS: Final = {"thread_id", "checkpoint_ns", "checkpoint"}
@@ -49,13 +49,17 @@ def main(source: str) -> None:
 
     Set STATEHOUSE_URL to the cluster's address, or to a data directory such as ~/agent-data.
     """
-    expected: tuple[type[Exception], ...] = (sqlite3.Error, StatehouseError, *_postgres_errors())
+    expected_errors: tuple[type[Exception], ...] = (
+        sqlite3.Error,
+        StatehouseError,
+        *_postgres_errors(),
+    )
     try:
         with _open(source) as database:
             is_complete = _import(database)
     except MissingDependencyError as error:
         raise click.ClickException(str(error)) from None
-    except expected as error:
+    except expected_errors as error:
         raise click.ClickException(
             f"{error}; copied data is kept: fix the cause and repeat the import to resume"
         ) from None
@@ -71,7 +75,7 @@ def _postgres_errors() -> tuple[type[Exception], ...]:
 
 
 def _open(source: str) -> Any:
-    if source.startswith(POSTGRES):
+    if source.startswith(POSTGRES_URL_PREFIXES):
         return open_postgres(source)
     if not Path(source).is_file():
         raise click.ClickException(f"there is no file {source}")
@@ -81,36 +85,36 @@ def _open(source: str) -> Any:
 def _import(database: Database) -> bool:
     """Copy all known tables, print the results, and return whether nothing was skipped."""
     tables, results = database.tables, []
-    remaining = tables.keys() - _BOOKKEEPING_TABLES - _UNSUPPORTED_TABLES.keys()
+    unread_tables = tables.keys() - _BOOKKEEPING_TABLES - _UNSUPPORTED_TABLES.keys()
     if tables.get("checkpoints", set()) >= _CHECKPOINT_COLUMNS:
         results.append(_report("checkpoints", _copy_threads(database)))
-        remaining -= _SAVER_TABLES
+        unread_tables -= _SAVER_TABLES
     if tables.get("store", set()) >= _STORE_COLUMNS:
         results.append(_report("store items", _copy_store(database)))
-        remaining.remove("store")
+        unread_tables.remove("store")
     # The OpenAI Agents SDK lets applications name this table.
-    for table in sorted(remaining):
+    for table in sorted(unread_tables):
         if tables[table] >= _SESSION_COLUMNS and table.isidentifier():
             results.append(_report("items", asyncio.run(_copy_sessions(database, table))))
-            remaining.remove(table)
-    skipped = list(_skipped_tables(database, remaining))
+            unread_tables.remove(table)
+    skipped = list(_skipped_tables(database, unread_tables))
     if not results and not skipped:
         raise click.ClickException(
             "the source contains no LangGraph threads, LangGraph store or OpenAI sessions"
         )
     for line in skipped:
         click.echo(line, err=True)
-    if remaining:
-        click.echo(f"tables that were not read: {', '.join(sorted(remaining))}", err=True)
+    if unread_tables:
+        click.echo(f"tables that were not read: {', '.join(sorted(unread_tables))}", err=True)
     return all(results) and not skipped
 
 
-def _skipped_tables(database: Database, remaining: set[str]) -> Iterator[str]:
+def _skipped_tables(database: Database, unread_tables: set[str]) -> Iterator[str]:
     """Describe the framework tables that were not copied."""
     for table, content in _UNSUPPORTED_TABLES.items():
         if count := database.count(table):
             yield f"table {table}: not copied: {count} {content}, which Statehouse does not store"
-    for table in sorted(remaining):
+    for table in sorted(unread_tables):
         columns = database.tables[table]
         if {"thread_ts", "checkpoint"} <= columns:
             yield f"table {table}: not copied: LangGraph 0.2 and later cannot read its schema"

@@ -10,12 +10,12 @@ from typing import Any, Final
 
 from statehouse._extras import requires_extra
 
-_SQLITE_COLUMNS: Final = """
+_SQLITE_COLUMNS_QUERY: Final = """
 SELECT t.name, c.name FROM sqlite_master t, pragma_table_info(t.name) c
 WHERE t.type = 'table' AND t.name NOT LIKE 'sqlite_%' AND t.sql NOT LIKE 'CREATE VIRTUAL%'
 """
 # Unlike information_schema, this includes tables that the user may not read: reading them fails.
-_POSTGRES_COLUMNS: Final = """
+_POSTGRES_COLUMNS_QUERY: Final = """
 SELECT t.oid::regclass::text, a.attname
 FROM pg_class t
 JOIN pg_namespace n ON n.oid = t.relnamespace
@@ -61,18 +61,18 @@ def open_sqlite(file: Path) -> Iterator[Database]:
     """Open a SQLite file read-only."""
     file = file.resolve()
     address = f"{file.as_uri()}?mode=ro"
-    # Reading in WAL mode creates a -shm file in the directory. Without one there is no writer, so
-    # locks are not needed, and in exclusive mode SQLite keeps the index of the log in memory.
-    is_in_use = any(file.with_name(file.name + end).exists() for end in ("-shm", "-journal"))
-    is_unlocked = not is_in_use and not os.access(file.parent, os.W_OK)
-    if is_unlocked:
+    # Reading in WAL mode creates a -shm file, which fails in a read-only directory. If none exists,
+    # there is no writer, so locking can be skipped. Exclusive mode keeps the WAL index in memory.
+    is_in_use = any(file.with_name(file.name + suffix).exists() for suffix in ("-shm", "-journal"))
+    skips_locking = not is_in_use and not os.access(file.parent, os.W_OK)
+    if skips_locking:
         has_log = file.with_name(f"{file.name}-wal").exists()
         address += "&vfs=unix-none" if has_log else "&immutable=1"
     with closing(sqlite3.connect(address, uri=True)) as connection:
-        if is_unlocked:
+        if skips_locking:
             connection.execute("PRAGMA locking_mode = EXCLUSIVE")
         connection.execute("BEGIN")
-        yield _load_schema(connection, _SQLITE_COLUMNS)
+        yield _load_schema(connection, _SQLITE_COLUMNS_QUERY)
 
 
 @contextmanager
@@ -83,7 +83,7 @@ def open_postgres(url: str) -> Iterator[Database]:
 
     with closing(psycopg.connect(url)) as connection:
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
-        yield _load_schema(connection, _POSTGRES_COLUMNS)
+        yield _load_schema(connection, _POSTGRES_COLUMNS_QUERY)
 
 
 def _load_schema(connection: Any, columns_query: str) -> Database:

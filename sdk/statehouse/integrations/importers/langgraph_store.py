@@ -18,7 +18,7 @@ def item_rows(database: Database) -> Iterator[Any]:
     expiry = ", ".join(
         database.column("store", name, "NULL") for name in ("expires_at", "ttl_minutes")
     )
-    # Items that are dated in the future sort by their commits, so commit the oldest first.
+    # Import the oldest first: the store orders items with a future `updated_at` by commit time.
     return database.query(
         f"SELECT prefix, key, value, created_at, updated_at, {expiry}, CURRENT_TIMESTAMP FROM store"
         " ORDER BY updated_at"
@@ -34,14 +34,14 @@ async def copy_item(client: AsyncStatehouse, row: Any, counts: Counts) -> None:
         ValueError: The row is corrupt, exceeds a limit, or differs from the item in Statehouse.
     """
     prefix, name, value, created_at, updated_at, expires_at, ttl_minutes, now = row
-    remaining = None if expires_at is None else _utc(expires_at) - _utc(now)
-    if remaining is not None and remaining.total_seconds() <= 0:
+    remaining_ttl = None if expires_at is None else _utc(expires_at) - _utc(now)
+    if remaining_ttl is not None and remaining_ttl.total_seconds() <= 0:
         counts.expired += 1
         return
     value = json.loads(value) if isinstance(value, bytes | str) else value
     if not isinstance(value, dict):
         raise ValueError("its value is not a JSON object")
-    # The store's `put` drops "imported".
+    # A later `put` by the application drops the "imported" flag, so imports never overwrite it.
     record = {"value": value, "imported": True}
     times = {"created_at": created_at, "updated_at": updated_at}
     record |= {field: _utc(time).isoformat() for field, time in times.items() if time}
@@ -58,7 +58,7 @@ async def copy_item(client: AsyncStatehouse, row: Any, counts: Counts) -> None:
         raise ValueError("Statehouse has a different value for it")
 
     async def write(writer: ValueWriter) -> Any:
-        ttl = None if remaining is None else server_ttl(remaining.total_seconds() / 60)
+        ttl = None if remaining_ttl is None else server_ttl(remaining_ttl.total_seconds() / 60)
         writer.release(agent_id, [stored])
         put_record(writer, namespace, name, record, ttl=ttl, if_version=stored.version)
         return writer.tx

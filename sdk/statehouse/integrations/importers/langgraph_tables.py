@@ -21,7 +21,7 @@ from statehouse._layouts.langgraph import WHOLE_CHECKPOINT, GraphKeys, Serialize
 from statehouse.integrations.importers.database import Database
 from statehouse.integrations.langgraph.writer import Checkpoint
 
-_SPLITTABLE: Final[dict[str, Any]] = {"json": msgspec.json, "msgpack": msgspec.msgpack}
+_SPLITTABLE_CODECS: Final[dict[str, Any]] = {"json": msgspec.json, "msgpack": msgspec.msgpack}
 _SENDS_CHANNEL_FORMAT: Final = 4
 """The first checkpoint format that stores pending sends as a channel."""
 
@@ -136,8 +136,8 @@ def _serialized(kind: str | None, data: bytes | str | None) -> Serialized:
 
 def _split(serialized: Serialized, checkpoint_id: str) -> dict[str, Any]:
     """The fields of a SQLite checkpoint, with each channel's bytes as they were."""
-    if serialized.kind in _SPLITTABLE:
-        decode, raw_map = _SPLITTABLE[serialized.kind].decode, dict[str, msgspec.Raw]
+    if serialized.kind in _SPLITTABLE_CODECS:
+        decode, raw_map = _SPLITTABLE_CODECS[serialized.kind].decode, dict[str, msgspec.Raw]
         if serialized.kind == "json":
             # Python's parser accepts NaN, which msgspec rejects; anything else is corruption.
             json.loads(serialized.data)

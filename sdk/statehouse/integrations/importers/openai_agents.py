@@ -9,7 +9,7 @@ from statehouse.integrations.importers.counts import Counts
 from statehouse.integrations.importers.database import Database
 from statehouse.integrations.openai_agents import StatehouseSession
 
-_NOT_ON_MAIN: Final = """
+_OTHER_BRANCH_MESSAGES_QUERY: Final = """
 SELECT message_id FROM message_structure WHERE branch_id != 'main'
 EXCEPT SELECT message_id FROM message_structure WHERE branch_id = 'main'
 """
@@ -33,7 +33,7 @@ def _items(database: Database, table: str, session_id: str, counts: Counts) -> l
     """Read the items of the main branch. Other branches and corrupt rows are reported."""
     query = f"SELECT id, message_data FROM {table} WHERE session_id = ?"
     if branches := _branches(database, session_id):
-        query += f" AND id NOT IN ({_NOT_ON_MAIN})"
+        query += f" AND id NOT IN ({_OTHER_BRANCH_MESSAGES_QUERY})"
         counts.skipped.append(f"session {session_id}: not copied: {', '.join(branches)}")
     items = []
     for row_id, text in database.query(f"{query} ORDER BY id", session_id):
@@ -60,14 +60,14 @@ async def copy_session(
     items = _items(database, table, session_id, counts)
     session = StatehouseSession(session_id, client)
     stored = await session.get_items()
-    common = min(len(items), len(stored))
-    if items[:common] != stored[:common]:
+    common_length = min(len(items), len(stored))
+    if items[:common_length] != stored[:common_length]:
         counts.skipped.append(f"session {session_id}: Statehouse already has different items")
         return
-    for batch in batches(items[common:], lambda item: len(json.dumps(item))):
+    for batch in batches(items[common_length:], lambda item: len(json.dumps(item))):
         await session.add_items(batch)
-    if common < len(items) and await session.get_items() != items:
+    if common_length < len(items) and await session.get_items() != items:
         counts.skipped.append(f"session {session_id}: another client wrote it during the import")
         return
-    counts.present += common
-    counts.new += len(items) - common
+    counts.present += common_length
+    counts.new += len(items) - common_length

@@ -122,11 +122,16 @@ async def prune(
         record: Any = await client.get_state(thread, newest[graph])
         if not record.exists:
             continue
-        # The namespace of one call has a task id; that of a subgraph with its own memory has none.
-        is_call = ":" in graph.named(record.value.get("names")).ns
+        # A per-call subgraph has a task id in its namespace. One with its own memory does not.
+        is_subgraph_call = ":" in graph.named(record.value.get("names")).ns
         caller = (codec.metadata(record.value["metadata"]).get("parents") or {}).get("")
         # LangGraph commits in the background, so a running call's caller may not be stored yet.
-        if is_call and caller and (key := root.checkpoint(caller)) in keys and key not in retained:
+        if (
+            is_subgraph_call
+            and caller
+            and (key := root.checkpoint(caller)) in keys
+            and key not in retained
+        ):
             continue
         retained |= {record.key, *await _dependencies(client, codec, graph, record)}
     if erase:

@@ -83,7 +83,7 @@ async def erase_deleted(client: AsyncStatehouse, codec: Codec, begin: Begin, thr
     state: dict[GraphKeys, GraphState | None] = {}
     for key in await client.list_keys(thread, prefix=CHECKPOINTS):
         graph, _ = GraphKeys.of_checkpoint(thread, key)
-        state[graph] = await _rewrite(client, begin, graph, key, state.get(graph))
+        state[graph] = await _rewrite_checkpoint(client, begin, graph, key, state.get(graph))
     await erase_values(
         client, thread, prefixes=[THREAD_KEYS], before=start, actor="langgraph", reason=_REASON
     )
@@ -131,7 +131,7 @@ async def _unreachable_entries(
     return unreachable
 
 
-async def _rewrite(
+async def _rewrite_checkpoint(
     client: AsyncStatehouse, begin: Begin, graph: GraphKeys, key: str, state: GraphState | None
 ) -> GraphState | None:
     """Commit a checkpoint again, unless it was deleted, and return the graph's new state."""

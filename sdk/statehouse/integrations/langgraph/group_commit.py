@@ -51,7 +51,7 @@ class GroupCommit:
 
     def __init__(self) -> None:
         self._checkpoints: dict[Hashable, CheckpointCommit] = {}
-        """The latest call of each thread."""
+        """The latest `aput` call of each LangGraph thread, by (event loop, thread)."""
         self._results: dict[Hashable, list[TaskResult]] = {}
         self._writes: dict[Hashable, set[asyncio.Event]] = {}
         """The calls of `aput_writes` of each graph. Each event is set when its call ends."""
@@ -73,7 +73,7 @@ class GroupCommit:
     async def wait_for_writes(self, graph: GraphKeys) -> None:
         """Wait for the calls of `aput_writes` that have started, as the PostgreSQL saver does.
 
-        A cancelled run may leave some behind. A run that resumes without them repeats their nodes.
+        A cancelled run may still have writes in flight. Resuming before they commit reruns nodes.
         """
         self.flush(graph.thread)
         for ended in list(self._writes.get((asyncio.get_running_loop(), graph), ())):

@@ -23,15 +23,15 @@ from statehouse.integrations.sorted_index import Entry, Indexes, Source, query_b
 _ROOT_CHECKPOINTS: Final = GraphKeys("", "").checkpoints
 _UNKNOWN_GROUP: Final = -1
 """For checkpoints whose metadata is not in their record. `hash` never returns it."""
-_FIRST_BATCH_THREADS: Final = 4
-_BATCH_THREADS_MAX: Final = 256
+_THREADS_PER_BATCH_MIN: Final = 4
+_THREADS_PER_BATCH_MAX: Final = 256
 
 Position = tuple[str, str]
 """A checkpoint's id and thread. Listings are in descending order of these."""
 
 
 @dataclass(frozen=True)
-class _Threads(Source):
+class _ThreadSummaries(Source):
     """Indexes each thread's oldest and newest checkpoint id, grouped by the metadata `fields`."""
 
     fields: tuple[str, ...]
@@ -46,8 +46,10 @@ class _Threads(Source):
     def scans(self, agent_id: str) -> list[Scan]:
         if self.fields:
             return super().scans(agent_id)
-        ends = [Scan(agent_id, _ROOT_CHECKPOINTS, 1, reverse) for reverse in (False, True)]
-        return ends + _subgraph_scans(agent_id)
+        oldest_and_newest = [
+            Scan(agent_id, _ROOT_CHECKPOINTS, 1, reverse) for reverse in (False, True)
+        ]
+        return oldest_and_newest + _subgraph_scans(agent_id)
 
     async def entries(self, client: AsyncStatehouse, agent_id: str, rows: list[Any]) -> list[Entry]:
         return [
@@ -85,7 +87,7 @@ class _Listing:
         self._ns = configurable.get("checkpoint_ns")
         self._requested_id = configurable.get("checkpoint_id")
         self._filter = filter or {}
-        self._until = get_checkpoint_id(before) if before else None
+        self._before_id = get_checkpoint_id(before) if before else None
         self._limit = limit
         self._matches: list[tuple[Position, Match]] = []
 
@@ -97,7 +99,7 @@ class _Listing:
     async def search_all_threads(self, client: AsyncStatehouse, indexes: Indexes) -> None:
         """Search threads by newest checkpoint, until the remaining ones cannot change the page."""
         fields = sorted(name for name, value in self._filter.items() if type(value) in (str, int))
-        source = _Threads(None, CHECKPOINTS, tuple(fields), self._codec)
+        source = _ThreadSummaries(None, CHECKPOINTS, tuple(fields), self._codec)
         index = await indexes.current(client, source)
         groups = source.group(self._filter), _UNKNOWN_GROUP
         entries = heapq.merge(
@@ -106,10 +108,10 @@ class _Listing:
             reverse=True,
         )
         threads = self._candidates(entries)
-        count = _BATCH_THREADS_MAX if self._limit is None else _FIRST_BATCH_THREADS
+        count = _THREADS_PER_BATCH_MAX if self._limit is None else _THREADS_PER_BATCH_MIN
         while batch := list(islice(threads, count)):
             await self.search(client, batch)
-            count = min(2 * count, _BATCH_THREADS_MAX)
+            count = min(2 * count, _THREADS_PER_BATCH_MAX)
 
     async def search(self, client: AsyncStatehouse, threads: list[str]) -> None:
         """Search threads. A scan continues with a doubled limit while it can change the page."""
@@ -136,7 +138,7 @@ class _Listing:
             newest, oldest, thread = entry.rank, entry.detail, entry.agent_id
             if not self._fits_in_page((newest, thread)):
                 return
-            is_too_new = self._until and oldest >= self._until
+            is_too_new = self._before_id and oldest >= self._before_id
             is_outside = self._requested_id and not oldest <= self._requested_id <= newest
             if not (is_too_new or is_outside or thread in seen_threads):
                 seen_threads.add(thread)
@@ -153,7 +155,7 @@ class _Listing:
         if self._requested_id:
             scan = Scan(thread, graph.checkpoint(self._requested_id))
         else:
-            after = graph.checkpoints + quoted(self._until) if self._until else ""
+            after = graph.checkpoints + quoted(self._before_id) if self._before_id else ""
             scan = Scan(thread, graph.checkpoints, self._limit, reverse=True, after=after)
         return [scan] if self._ns is not None else [scan, *_subgraph_scans(thread)]
 
@@ -161,7 +163,7 @@ class _Listing:
         graph, checkpoint_id = GraphKeys.of_checkpoint(thread, record.key)
         if self._requested_id and checkpoint_id != self._requested_id:
             return
-        if self._until and checkpoint_id >= self._until:
+        if self._before_id and checkpoint_id >= self._before_id:
             return
         metadata = self._codec.metadata(record.value["metadata"]) if self._filter else {}
         if self._filter and LARGE_METADATA in record.value["values"]:

@@ -87,12 +87,12 @@ def calling_step(client: AsyncStatehouse) -> CallingStep:
 
 
 def _task_of(settings: Mapping[str, Any]) -> Task | None:
-    task_id, levels = settings.get("__pregel_task_id"), settings.get("checkpoint_map")
-    if not task_id or not levels or settings.get("thread_id") is None:
+    task_id, checkpoint_map = settings.get("__pregel_task_id"), settings.get("checkpoint_map")
+    if not task_id or not checkpoint_map or settings.get("thread_id") is None:
         return None
     # A function's `@task` has its own checkpoint namespace, but is stored with its caller's
     # checkpoint.
-    by_id = {levels[ns]: ns for ns in sorted(levels, key=len, reverse=True)}
+    by_id = {checkpoint_map[ns]: ns for ns in sorted(checkpoint_map, key=len, reverse=True)}
     checkpoints = {ns: checkpoint_id for checkpoint_id, ns in by_id.items()}
     names = {"thread_id": settings["thread_id"], "checkpoint_ns": max(checkpoints, key=len)}
     return Task(

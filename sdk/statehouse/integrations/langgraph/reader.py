@@ -95,7 +95,7 @@ async def load_first(
 
     They are deserialized lazily. Those with an erased or trimmed value are skipped.
     """
-    batch = next(batches(matches, _bytes_max, operations=2, bytes_max=LOAD_BYTES_MAX))
+    batch = next(batches(matches, _size_upper_bound, operations=2, bytes_max=LOAD_BYTES_MAX))
     while True:
         try:
             results = await client.read(*chain.from_iterable(_scans(*item) for item in batch))
@@ -117,6 +117,7 @@ def _scans(graph: GraphKeys, record: Any) -> tuple[Scan, Scan]:
 
 
 def _readable(codec: Codec, matches: list[Match], results: list[Any]) -> Iterator[CheckpointTuple]:
+    """Decode the checkpoints, skipping those with an erased or trimmed value."""
     for item, channels, writes in zip(matches, results[::2], results[1::2], strict=True):
         try:
             checkpoint = _decode(codec, *item, channels, writes)
@@ -132,7 +133,7 @@ def _decode(
     return checkpoint_of(codec, graph, record, values, ordered_writes(codec, graph, writes)[0])
 
 
-def _bytes_max(match: Match) -> int:
+def _size_upper_bound(match: Match) -> int:
     """Return an upper bound on the size of a checkpoint's values."""
     counts = (
         count for descriptor in match[1].value["values"].values() for _, count in descriptor[2]
@@ -217,6 +218,7 @@ async def _unsplit_values(
 async def _seed(
     client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any, name: str
 ) -> Any:
+    """Load a delta channel's last full value, to which LangGraph applies the later writes."""
     if WHOLE_CHECKPOINT in record.value["values"]:
         return (await _unsplit_values(client, codec, graph, record))[name]
     return await load_channel(client, codec, graph, record, name)

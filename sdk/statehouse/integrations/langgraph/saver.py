@@ -166,9 +166,9 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         await check_thread_id(client, graph.thread)
         full_metadata = get_checkpoint_metadata(config, metadata)
         parent_id = config["configurable"].get("checkpoint_id")
-        new = writer.Checkpoint(checkpoint, full_metadata, parent_id, new_versions)
+        new_checkpoint = writer.Checkpoint(checkpoint, full_metadata, parent_id, new_versions)
         inputs = self.step_inputs.take_for_checkpoint(graph, checkpoint["id"], parent_id)
-        new = new.with_small_metadata(self.codec)
+        new_checkpoint = new_checkpoint.with_small_metadata(self.codec)
 
         def begin(task_reasons: Sequence[str] = ()) -> AsyncTransaction:
             reason = reasons.with_tasks(
@@ -197,7 +197,14 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
                 state = None
             try:
                 tx, state = await writer.put(
-                    client, self.codec, begin, graph, state, new, inputs, begin_with_results
+                    client,
+                    self.codec,
+                    begin,
+                    graph,
+                    state,
+                    new_checkpoint,
+                    inputs,
+                    begin_with_results,
                 )
                 break
             except ConflictError:
@@ -285,16 +292,18 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         writes, orphaned = ordered_writes(self.codec, graph, rows)
         values = read_channels(self.codec, graph, records[0], channels)
         versions = records[0].value["channel_versions"]
-        current = {name: (versions.get(name), value) for name, (value, _) in values.items()}
+        channel_layouts = {name: (versions.get(name), value) for name, (value, _) in values.items()}
         checkpoint = checkpoint_of(self.codec, graph, records[0], values, writes)
-        referenced = writer.keys_of(graph, current)
+        referenced = writer.keys_of(graph, channel_layouts)
         deltas = set(delta_channels(checkpoint.metadata)).difference(values)
         delta_prefixes = tuple(
             prefix for name in deltas for prefix in chunk_prefixes(graph.channel(name))
         )
         keys = [row.key for row in channels if not row.key.startswith(delta_prefixes)]
         orphaned += [key for key in keys if key not in referenced]
-        state = GraphState(newest.value, newest.version, current, tuple(orphaned), newest.served_at)
+        state = GraphState(
+            newest.value, newest.version, channel_layouts, tuple(orphaned), newest.served_at
+        )
         self._cache_state(graph, state)
         return checkpoint
 
@@ -304,8 +313,8 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         thread = _agent_id(thread_id)
         await check_thread_id(client, thread)
         # Removing the agent would release this saver's own claim.
-        is_held = self._claim is not None and self._claim.agent_id == thread
-        delete = deletion.delete_thread_keys if is_held else deletion.delete_thread
+        holds_claim = self._claim is not None and self._claim.agent_id == thread
+        delete = deletion.delete_thread_keys if holds_claim else deletion.delete_thread
         # Unlike an erasure, the deletion is rejected while another client holds a claim.
         await delete(client, self._begin, thread)
         if self._erase_on_delete:

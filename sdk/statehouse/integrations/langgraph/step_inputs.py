@@ -21,7 +21,7 @@ from statehouse.limits import PROVENANCE_ENTRIES_MAX
 SIZE_MAX: Final = 100_000
 """The maximum total of buffered tasks and reads. Only abandoned runs leave any behind."""
 
-CHECKPOINTS_MAX: Final = 10_000
+TRACKED_CHECKPOINTS_MAX: Final = 10_000
 
 WRITES_MAX: Final = 100
 """The maximum number of store writes that one commit lists."""
@@ -89,7 +89,7 @@ NO_INPUTS: Final = Inputs()
 
 
 @dataclass(slots=True)
-class _Pending:
+class _PendingTask:
     task: Task
     graphs: set[str]
     """The graphs, among its own and the enclosing ones, that have not committed it yet."""
@@ -106,9 +106,9 @@ class StepInputs:
         self.location: Location | None = None
         """Where the saver stores its threads. It is known before any task runs."""
         self._lock = threading.Lock()
-        self._threads: dict[str, dict[str, _Pending]] = {}
+        self._threads: dict[str, dict[str, _PendingTask]] = {}
         self._size = 0
-        self._with_inputs: dict[tuple[str, str], None] = {}
+        self._checkpoints_with_inputs: dict[tuple[str, str], None] = {}
         """The checkpoints, by thread and id, whose tasks may have inputs."""
 
     def add(self, task: Task, namespace: str, rows: Iterable[tuple[str, StateResult]]) -> None:
@@ -119,11 +119,11 @@ class StepInputs:
             tasks = self._threads[thread] = self._threads.pop(thread, {})
             pending = tasks.get(task.id)
             if pending is None:
-                pending = tasks[task.id] = _Pending(task, set())
+                pending = tasks[task.id] = _PendingTask(task, set())
                 self._size += 1
             pending.graphs.update(task.checkpoints)
             for checkpoint_id in task.checkpoints.values():
-                self._mark(thread, checkpoint_id)
+                self._mark_has_inputs(thread, checkpoint_id)
             reads, before = pending.reads, len(pending.reads)
             for agent_id, row in rows:
                 # Keep one read more than a commit can hold, so that it is marked as truncated.
@@ -142,7 +142,7 @@ class StepInputs:
     def resume(self, thread: str, checkpoint_id: str) -> None:
         """Record that tasks of a checkpoint have already run, perhaps in another process."""
         with self._lock:
-            self._mark(thread, checkpoint_id)
+            self._mark_has_inputs(thread, checkpoint_id)
 
     def take_for_task(self, graph: GraphKeys, checkpoint_id: str, task_id: str) -> Inputs:
         """Remove and return the inputs of a task, and of the subgraphs that it ran."""
@@ -156,8 +156,8 @@ class StepInputs:
             inputs.links.append(graph.checkpoint(checkpoint_id))
             # A subgraph's first checkpoint has no link to the enclosing graph's conversation.
             inputs.links += [
-                GraphKeys(graph.thread, ns).checkpoint(outer_id)
-                for ns, outer_id in tasks[0].checkpoints.items()
+                GraphKeys(graph.thread, ns).checkpoint(outer_checkpoint_id)
+                for ns, outer_checkpoint_id in tasks[0].checkpoints.items()
                 if len(ns) < len(graph.ns)
             ]
         return inputs
@@ -174,10 +174,10 @@ class StepInputs:
             return started_from == parent_id and not task.id_in(graph.ns)
 
         inputs, _ = self._take(graph, graph.checkpoint(checkpoint_id), is_covered)
-        if parent_id is not None and (graph.thread, parent_id) in self._with_inputs:
+        if parent_id is not None and (graph.thread, parent_id) in self._checkpoints_with_inputs:
             inputs.links.append(graph.writes(parent_id))
             with self._lock:
-                self._with_inputs.pop((graph.thread, parent_id), None)
+                self._checkpoints_with_inputs.pop((graph.thread, parent_id), None)
         return inputs
 
     def _take(
@@ -205,10 +205,10 @@ class StepInputs:
                 self._threads.pop(graph.thread, None)
         return inputs, covered
 
-    def _mark(self, thread: str, checkpoint_id: str) -> None:
-        self._with_inputs[thread, checkpoint_id] = None
-        if len(self._with_inputs) > CHECKPOINTS_MAX:
-            del self._with_inputs[next(iter(self._with_inputs))]
+    def _mark_has_inputs(self, thread: str, checkpoint_id: str) -> None:
+        self._checkpoints_with_inputs[thread, checkpoint_id] = None
+        if len(self._checkpoints_with_inputs) > TRACKED_CHECKPOINTS_MAX:
+            del self._checkpoints_with_inputs[next(iter(self._checkpoints_with_inputs))]
 
     def _evict(self) -> None:
         thread = next(iter(self._threads))

@@ -160,8 +160,8 @@ class StatehouseStore(ClientOwner, BaseStore):
                 for item, embedding in zip(outdated, embeddings, strict=True)
                 if embedding
             ]
-            fitting = [item for item in embedded if _vectors_fit(item)]
-            written = await store_writer.rewrite(client, fitting)
+            within_limit = [item for item in embedded if _vectors_fit(item)]
+            written = await store_writer.rewrite(client, within_limit)
             progress = progress.advanced(len(batch), written, len(embedded) - written)
             if on_progress is not None:
                 on_progress(progress)

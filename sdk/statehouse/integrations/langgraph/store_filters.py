@@ -18,13 +18,13 @@ from statehouse.integrations.langgraph.store_items import to_json
 
 Filter = Callable[[Mapping[str, Any]], bool]
 
-_ORDERINGS: Final = {
+_COMPARISONS: Final = {
     "$gt": operator.gt,
     "$gte": operator.ge,
     "$lt": operator.lt,
     "$lte": operator.le,
 }
-_OPERATORS: Final = ("$eq", "$ne", *_ORDERINGS)
+_OPERATORS: Final = ("$eq", "$ne", *_COMPARISONS)
 _LEADING_NUMBER: Final = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", re.ASCII)
 
 
@@ -46,16 +46,17 @@ def compile_filter(filter: Mapping[str, Any] | None) -> Filter:
                 f" '{field}.{name}' for a nested field"
             )
     return lambda value: all(
-        _holds(field_at(value, field), name, operand) for field, name, operand in conditions
+        _evaluate_operator(field_at(value, field), name, operand)
+        for field, name, operand in conditions
     )
 
 
 def matches(condition: MatchCondition, namespace: Namespace) -> bool:
     """Return whether a namespace has a prefix or suffix, in which "*" is any one label."""
-    extra = len(namespace) - len(condition.path)
-    labels = namespace[extra:] if condition.match_type == "suffix" else namespace
+    extra_labels = len(namespace) - len(condition.path)
+    labels = namespace[extra_labels:] if condition.match_type == "suffix" else namespace
     pairs = zip(condition.path, labels, strict=False)
-    return extra >= 0 and all(pattern in ("*", label) for pattern, label in pairs)
+    return extra_labels >= 0 and all(pattern in ("*", label) for pattern, label in pairs)
 
 
 def field_at(value: Any, path: str) -> Any:
@@ -67,7 +68,7 @@ def field_at(value: Any, path: str) -> Any:
     return value
 
 
-def _holds(value: Any, name: str, operand: Any) -> bool:
+def _evaluate_operator(value: Any, name: str, operand: Any) -> bool:
     if name == "$eq":
         return bool(value == operand)
     if name == "$ne":
@@ -75,8 +76,8 @@ def _holds(value: Any, name: str, operand: Any) -> bool:
     if value is None or operand is None:
         return False
     if isinstance(operand, int | float):
-        return bool(_ORDERINGS[name](_as_number(value), operand))
-    return bool(_ORDERINGS[name](_sort_key(value), _sort_key(operand)))
+        return bool(_COMPARISONS[name](_as_number(value), operand))
+    return bool(_COMPARISONS[name](_sort_key(value), _sort_key(operand)))
 
 
 def _as_number(value: Any) -> float:

@@ -26,7 +26,7 @@ from statehouse.integrations.langgraph.store_filters import compile_filter, matc
 from statehouse.integrations.langgraph.store_items import StoredItem
 from statehouse.integrations.sorted_index import Entry, Indexes, Source, in_pages, query_bytes
 
-_AFTER_RESERVED: Final = RESERVED.replace("/", "0")
+_RESERVED_RANGE_END: Final = RESERVED.replace("/", "0")
 _RECENT_KEYS_MAX: Final = 256
 _PREVIEW_BYTES: Final = 64 * 1024
 """Recent keys include the parts of large items, which a search must not download."""
@@ -44,7 +44,10 @@ class _Items(Source):
         if self.prefix:
             return super().scans(agent_id)
         # Scan around the reserved keys, which hold the parts of large items.
-        return [Scan(agent_id, reverse=True, after=RESERVED), Scan(agent_id, after=_AFTER_RESERVED)]
+        return [
+            Scan(agent_id, reverse=True, after=RESERVED),
+            Scan(agent_id, after=_RESERVED_RANGE_END),
+        ]
 
     def includes(self, key: str) -> bool:
         return is_item(key)
@@ -162,10 +165,10 @@ def _entry(item: StoredItem) -> Entry:
 async def _recent(
     client: AsyncStatehouse, source: _Items, limit: int
 ) -> tuple[list[StoredItem], bool]:
-    """Return the first items of a source without an index, and whether those are all of them.
+    """Return the newest items without building an index, and whether there are no others.
 
-    The server orders keys by their last write. That is later than `updated_at` if an item was
-    imported or its TTL was renewed, so items that sort after the last key read are dropped.
+    The server orders keys by commit time, which is later than `updated_at` for an imported item or
+    a renewed TTL. Items older than the last key read are dropped, because unread ones may be newer.
     """
     agent_id, limit = agent_of(source.namespace), max(limit, 1)
     try:

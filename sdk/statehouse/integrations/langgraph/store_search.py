@@ -34,16 +34,18 @@ async def search(
     )
     options = {"embedder": index.embedder, "mode": index.mode} if index else {}
     matches = await _ranked(client, op, agents, count, options)
-    others: list[StoredItem] = []
+    unscored_items: list[StoredItem] = []
     if len(matches) < count and index is None:
         # Without an index, the official stores return the newest items, whatever the query.
-        others = await store_reader.newest(client, listings, op._replace(offset=0, limit=count))
+        unscored_items = await store_reader.newest(
+            client, listings, op._replace(offset=0, limit=count)
+        )
     elif len(matches) < count and options["mode"] == "semantic":
         # Items without a vector are found by keyword search, whose scores are not comparable.
         keyword_matches = await _ranked(client, op, agents, count, options | {"mode": "keyword"})
-        others = [match.item for match in keyword_matches]
+        unscored_items = [match.item for match in keyword_matches]
     matched_names = {match.item.names for match in matches}
-    matches += [Match(item) for item in others if item.names not in matched_names]
+    matches += [Match(item) for item in unscored_items if item.names not in matched_names]
     return [Match(await item.loaded(client), score) for item, score in matches[op.offset : count]]
 
 
@@ -52,11 +54,11 @@ async def _ranked(
 ) -> list[Match]:
     matches: list[Match] = []
     for agent_id in agents:
-        matches += await _ranked_in(client, op, agent_id, count, options)
+        matches += await _ranked_in_agent(client, op, agent_id, count, options)
     return sorted(matches, key=lambda match: -(match.score or 0))[:count]
 
 
-async def _ranked_in(
+async def _ranked_in_agent(
     client: AsyncStatehouse, op: SearchOp, agent_id: str, count: int, options: dict[str, Any]
 ) -> list[Match]:
     """Return at least the best `count` items of one agent, if it has that many."""

@@ -61,12 +61,18 @@ async def write(
 
     With `erase`, deleted items are erased first, even if the batch writes them again.
     """
-    last = {item_address(change.op.namespace, change.op.key): change for change in changes}
+    last_change_by_key = {
+        item_address(change.op.namespace, change.op.key): change for change in changes
+    }
     for change in changes if erase else ():
         if change.record is None:
             agent_id, key = item_address(change.op.namespace, change.op.key)
             await erase_values(client, agent_id, keys=[key], actor=_ACTOR, reason="store")
-    pending = [change for change in last.values() if change.record or (change.old and not erase)]
+    pending = [
+        change
+        for change in last_change_by_key.values()
+        if change.record or (change.old and not erase)
+    ]
     for batch in batches(pending, _change_bytes):
         tx = await transact(
             client, partial(_apply, batch, step), actor=_ACTOR, reason="store", extra=step.names()

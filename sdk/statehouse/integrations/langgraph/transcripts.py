@@ -65,7 +65,7 @@ async def prepare(
     own_key, parent = graph.checkpoint(checkpoint["id"]), graph.checkpoint(parent_id or "-")
     records = await client.get_many(graph.thread, [*keys.values(), own_key, parent])
     if records[own_key].exists:
-        await _check_repeated(client, codec, graph, records[own_key], writes)
+        await _check_repeated_put(client, codec, graph, records[own_key], writes)
         return values | refs, []
     stored = await _refs(client, codec, graph, records[parent], writes)
     heads = {ref.transcript_id: ref.head for ref in stored.values()}
@@ -83,14 +83,14 @@ async def prepare(
 async def read(client: AsyncStatehouse, codec: Codec, graph: GraphKeys, ref: Any) -> Any:
     """Read a transcript up to a pointer, including the entries inherited through forks."""
     entries: list[Any] = []
-    has_later, was_stored = None, False
+    has_later_entries, was_stored = None, False
     transcript_id, head = ref.transcript_id, ref.head
     while transcript_id is not None:
         key = graph.transcript(transcript_id)
         log, rows = await client.read(Get(graph.thread, key), Scan(graph.thread, f"{key}/"))
         record = log.value or {"fork": None, "last": 0}
-        if has_later is None:
-            has_later = record["last"] > ref.head
+        if has_later_entries is None:
+            has_later_entries = record["last"] > ref.head
             was_stored = record["last"] >= ref.head if log.exists else log.version > 0
         for packed in unpack_records(graph.thread, rows)[0]:
             first = int(packed.key.rpartition("/")[2])
@@ -105,7 +105,9 @@ async def read(client: AsyncStatehouse, codec: Codec, graph: GraphKeys, ref: Any
             f"transcript {ref.transcript_id} of thread {graph.thread} has {len(entries)} entries up"
             f" to {ref.head}"
         )
-    return _Transcript(ref.transcript_id, sorted(entries, key=lambda entry: entry.seq), has_later)
+    return _Transcript(
+        ref.transcript_id, sorted(entries, key=lambda entry: entry.seq), has_later_entries
+    )
 
 
 def pointers(values: Iterable[Any]) -> list[Any]:
@@ -189,7 +191,7 @@ def _check_origin(
         )
 
 
-async def _check_repeated(
+async def _check_repeated_put(
     client: AsyncStatehouse,
     codec: Codec,
     graph: GraphKeys,

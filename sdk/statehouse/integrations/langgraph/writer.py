@@ -28,7 +28,13 @@ BeginWithResults = Callable[[], tuple[AsyncTransaction, dict[str, bytes]]]
 """Also returns the records of task results that the transaction must create, by key."""
 
 METADATA_BYTES_MAX: Final = 250_000
-_OWN_METADATA: Final = ("source", "step", "parents", "run_id", "counters_since_delta_snapshot")
+_LANGGRAPH_METADATA_FIELDS: Final = (
+    "source",
+    "step",
+    "parents",
+    "run_id",
+    "counters_since_delta_snapshot",
+)
 """LangGraph's own fields, which the saver reads from the record."""
 
 DELETES_MAX: Final = 500
@@ -65,7 +71,11 @@ class Checkpoint:
         """Move large metadata fields to a channel, so that unchanged ones are stored only once."""
         if len(to_bytes(codec.plain(self.metadata))) <= METADATA_BYTES_MAX:
             return self
-        small = {name: field for name, field in self.metadata.items() if name in _OWN_METADATA}
+        small = {
+            name: field
+            for name, field in self.metadata.items()
+            if name in _LANGGRAPH_METADATA_FIELDS
+        }
         large = {name: field for name, field in self.metadata.items() if name not in small}
         values = self.content["channel_values"] | {LARGE_METADATA: large}
         return replace(self, content=self.content | {"channel_values": values}, metadata=small)
@@ -104,14 +114,14 @@ async def put(
     if sum(map(len, chunks.values())) > INLINE_BYTES_MAX:
         channels, chunks = _split_changed(codec, graph, state, new, values, f"-{checkpoint_id}")
         chunks, parts = {}, parts | chunks
-    required = await write_parts(begin, thread, parts)
+    part_versions = await write_parts(begin, thread, parts)
     tx, results = (begin(), {}) if begin_with_results is None else begin_with_results()
     inputs.add_to(tx, thread)
     if state is None and new.parent_id is not None:
         # If `state` is given, `explain` finds the parent through the version condition below.
         tx.link(thread, graph.checkpoint(new.parent_id))
-    condition = None if state is None else state.version
-    tx.write(thread, graph.newest, checkpoint_id, if_version=condition)
+    expected_version = None if state is None else state.version
+    tx.write(thread, graph.newest, checkpoint_id, if_version=expected_version)
     names = {"names": graph.shortened_names} if graph.shortened_names else {}
     tx.write(thread, graph.checkpoint(checkpoint_id), names | new.record(codec, channels))
     for key, part in (chunks | records).items():
@@ -134,7 +144,7 @@ async def put(
             # A task may be about to commit the record that references these parts.
             record = key.rsplit(".", 2)[0]
             tx.require(thread, record, unchanged_since=state.read_at)
-    _require(tx, thread, required)
+    _require(tx, thread, part_versions)
     await tx.commit()
     remaining, read_at = tuple(orphaned[DELETES_MAX:]), 0 if state is None else state.read_at
     return tx, GraphState(checkpoint_id, tx.versions[0], retained, remaining, read_at)
@@ -146,14 +156,14 @@ async def put_writes(
     """Commit the result of `pack_writes`, and return the transaction."""
     while True:
         records, parts = pack_records(packed, token_hex(6))
-        required = await write_parts(begin, thread, parts)
+        part_versions = await write_parts(begin, thread, parts)
         tx = begin()
         inputs.add_to(tx, thread)
         for key, value in records.items():
             # Errors and interrupts are overwritten. Otherwise the first wins.
             write = tx.write if is_error_or_interrupt(key) else tx.create
             write(thread, key, value)
-        _require(tx, thread, required)
+        _require(tx, thread, part_versions)
         try:
             await tx.commit()
         except ConflictError:

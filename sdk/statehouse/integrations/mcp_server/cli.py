@@ -21,11 +21,13 @@ MEMORY = (
     " work. Remember facts that will matter later, one per key, each with a reason. history shows"
     " who changed what and why, and undo reverts a change."
 )
+"""The server's instructions for the model, in key-value mode."""
 GRAPH = (
     "A knowledge graph that survives this conversation: entities with observations, and relations"
     " between them. Call search_nodes before you answer about earlier work. history shows who"
     " changed what, and undo reverts a change."
 )
+"""The server's instructions for the model, with `--graph`."""
 READ_ONLY_TOOLS = ("recall", "history", "read_graph", "search_nodes", "open_nodes")
 DESTRUCTIVE_TOOLS = ("forget", "delete_")
 
@@ -112,14 +114,14 @@ def _run(agent_id: str, graph: bool, file: TextIO | None, erase_on_delete: bool)
     with requires_extra("mcp"):
         from statehouse.integrations.mcp_server.graph import Graph, Imported
 
-    nodes = Graph(client, agent_id, erase_on_delete=erase_on_delete)
+    knowledge_graph = Graph(client, agent_id, erase_on_delete=erase_on_delete)
     if file is None:
-        server(client, GRAPH, [*nodes.tools(), memory.history, memory.undo]).run("stdio")
+        server(client, GRAPH, [*knowledge_graph.tools(), memory.history, memory.undo]).run("stdio")
         return
 
     async def load(lines: Iterable[str]) -> Imported:
         async with client:
-            return await nodes.load(lines)
+            return await knowledge_graph.load(lines)
 
     imported = asyncio.run(load(file))
     click.echo(

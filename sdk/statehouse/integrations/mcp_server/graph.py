@@ -33,8 +33,8 @@ from statehouse.integrations.mcp_server.index import Lookup, NameIndex
 
 Result = TypeVar("Result")
 
-ENTITIES: Final = "entity/"
-RELATIONS: Final = "relation/"
+ENTITY_PREFIX: Final = "entity/"
+RELATION_PREFIX: Final = "relation/"
 
 Record = dict[str, Any]
 Identity = tuple[str, ...]
@@ -103,7 +103,7 @@ class _Snapshot:
 
     def write(self, tx: AsyncTransaction, agent_id: str, record: Record) -> None:
         identity = identity_of(record)
-        prefix = ENTITIES if len(identity) == 1 else RELATIONS
+        prefix = ENTITY_PREFIX if len(identity) == 1 else RELATION_PREFIX
         keys = self.keys.get(identity) or [self._new_key(prefix)]
         for key in keys:
             tx.write(agent_id, key, record)
@@ -128,8 +128,8 @@ class Graph:
         self._client = verifying(client)
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
-        self._scans = (Scan(agent_id, ENTITIES), Scan(agent_id, RELATIONS))
-        prefixes = (ENTITIES, RELATIONS)
+        self._scans = (Scan(agent_id, ENTITY_PREFIX), Scan(agent_id, RELATION_PREFIX))
+        prefixes = (ENTITY_PREFIX, RELATION_PREFIX)
         self._index = NameIndex(
             self._client, agent_id, lambda version: identity_of(version.value), prefixes, prefixes
         )
@@ -191,7 +191,7 @@ class Graph:
         names = set(entityNames)
         deleted = await self._delete(lambda identity: bool(names & {identity[0], identity[-1]}))
         count = sum(len(identity) == 1 for identity in deleted)
-        return self._deleted(count, len(names), "entities")
+        return self._deletion_result(count, len(names), "entities")
 
     async def delete_observations(self, deletions: list[Deletions]) -> dict[str, Any]:
         """Delete observations of entities. The result says whether history keeps them."""
@@ -223,12 +223,12 @@ class Graph:
         count = await self._transact(delete, _one_of(to_remove))
         await self._finish_erasures()
         requested = sum(len(deletion["observations"]) for deletion in deletions)
-        return self._deleted(count, requested, "observations")
+        return self._deletion_result(count, requested, "observations")
 
     async def delete_relations(self, relations: list[Relation]) -> dict[str, Any]:
         """Delete relations. The result says whether history keeps them."""
         deleted = await self._delete(_one_of(map(identity_of, relations)))
-        return self._deleted(len(deleted), len(relations), "relations")
+        return self._deletion_result(len(deleted), len(relations), "relations")
 
     async def read_graph(self) -> dict[str, Any]:
         """Read the whole graph."""
@@ -241,10 +241,10 @@ class Graph:
 
     async def search_nodes(self, query: str) -> dict[str, Any]:
         """Find entities by a substring of their name, type or observations, with relations."""
-        part = query.lower()
+        substring = query.lower()
         return await self._select(
             lambda entity: any(
-                part in text.lower()
+                substring in text.lower()
                 for text in (entity["name"], entity["entityType"], *entity["observations"])
             )
         )
@@ -353,7 +353,7 @@ class Graph:
         keys: set[str] = set()
         if not self._erase_on_delete:
             return keys
-        for prefix in (ENTITIES, RELATIONS):
+        for prefix in (ENTITY_PREFIX, RELATION_PREFIX):
             async for event in self._client.replay(self._agent_id, prefix=prefix):
                 for operation in event.operations:
                     identity = identity_of(operation.value)
@@ -365,7 +365,7 @@ class Graph:
         if self._erase_on_delete:
             await finish_erasures(self._client, self._agent_id, actor="mcp")
 
-    def _deleted(self, count: int, requested: int, noun: str) -> dict[str, Any]:
+    def _deletion_result(self, count: int, requested: int, noun: str) -> dict[str, Any]:
         history = "erased from history too" if self._erase_on_delete else "history keeps them"
         return {"success": True, "message": f"Deleted {count} of {requested} {noun}; {history}"}
 

@@ -27,10 +27,10 @@ from statehouse import (
 
 _ID_PREFIX: Final = "0000"
 """An id consists of this prefix, a 12-digit hex sequence number, and 16 random hex digits."""
-_NUMBER: Final = re.compile(rf".*/{_ID_PREFIX}([0-9a-f]{{12}})[0-9a-f]{{16}}")
+_KEY_SEQUENCE_NUMBER: Final = re.compile(rf".*/{_ID_PREFIX}([0-9a-f]{{12}})[0-9a-f]{{16}}")
 _GETS_MAX: Final = 500
 """More keys than this are read with a scan."""
-_EVENTS_MAX: Final = 1000
+_CATCH_UP_EVENTS_MAX: Final = 1000
 """An index that lags by this many events is rebuilt."""
 
 
@@ -68,7 +68,7 @@ class NameIndex:
         self._client = client
         self._agent_id = agent_id
         self._name_of = name_of
-        self._scanned = tuple(scanned)
+        self._scanned_prefixes = tuple(scanned)
         self._scans = [Scan(agent_id, prefix) for prefix in scanned]
         self._last_key_scans = [
             Scan(agent_id, key + _ID_PREFIX, limit=1, reverse=True) for key in created
@@ -80,7 +80,7 @@ class NameIndex:
         """Read the items whose names match, in a transaction."""
         # This read comes first, so the index is at least as new as the transaction's snapshot.
         last_ids = [
-            _NUMBER.fullmatch(row.key)
+            _KEY_SEQUENCE_NUMBER.fullmatch(row.key)
             for rows in await tx.read(*self._last_key_scans)
             for row in rows
         ]
@@ -100,10 +100,12 @@ class NameIndex:
         if last_event is None:
             return False
         with suppress(TrimmedError):
-            replay = self._client.replay(self._agent_id, last_event.commit_ts, limit=_EVENTS_MAX)
+            replay = self._client.replay(
+                self._agent_id, last_event.commit_ts, limit=_CATCH_UP_EVENTS_MAX
+            )
             events = [event async for event in replay]
         # The known event is missing if the cluster was restored from a backup.
-        if not 0 < len(events) < _EVENTS_MAX or events[0].txn_id != last_event.txn_id:
+        if not 0 < len(events) < _CATCH_UP_EVENTS_MAX or events[0].txn_id != last_event.txn_id:
             return False
         operations = [operation for event in events[1:] for operation in event.operations]
         # A system record, such as an erasure or a removal, changes keys without listing them.
@@ -125,7 +127,7 @@ class NameIndex:
 
     def _apply(self, versions: Iterable[Any]) -> None:
         for version in versions:
-            if version.key.startswith(self._scanned) and (name := self._name_of(version)):
+            if version.key.startswith(self._scanned_prefixes) and (name := self._name_of(version)):
                 self._names[version.key] = name
             else:
                 self._names.pop(version.key, None)

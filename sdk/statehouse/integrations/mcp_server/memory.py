@@ -36,8 +36,10 @@ from statehouse.integrations.deletion import PENDING, finish_erasures, schedule_
 from statehouse.integrations.mcp_server.index import NameIndex
 from statehouse.integrations.sorted_index import Entry, Indexes, Source
 
-_FACTS: Final = "fact/"
-_GENERATED: Final = re.compile(rf"({_FACTS}|entity/|relation/|/memories/|{PENDING})[0-9a-f]{{32}}")
+_FACT_PREFIX: Final = "fact/"
+_GENERATED_KEY: Final = re.compile(
+    rf"({_FACT_PREFIX}|entity/|relation/|/memories/|{PENDING})[0-9a-f]{{32}}"
+)
 """Keys that are ids, not names: those of facts, and of integrations that may share the agent."""
 
 
@@ -68,7 +70,7 @@ class Memory:
         self._client = verifying(client)
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
-        self._index = NameIndex(self._client, agent_id, _fact_key, [""], [_FACTS])
+        self._index = NameIndex(self._client, agent_id, _fact_key, [""], [_FACT_PREFIX])
         self._listings = Indexes()
         self._lock = asyncio.Lock()
         """Serializes writes, which share the index and could conflict."""
@@ -210,7 +212,7 @@ class Memory:
         lookup = await self._index.read(tx, lambda name: name == key)
         storage_keys = [row.key for row in lookup.rows if _fact_key(row) == key]
         return storage_keys, next(
-            filter(_GENERATED.fullmatch, storage_keys), lookup.new_key(_FACTS)
+            filter(_GENERATED_KEY.fullmatch, storage_keys), lookup.new_key(_FACT_PREFIX)
         )
 
     async def _newest(
@@ -270,10 +272,10 @@ def _fact(version: StateResult | Operation) -> dict[str, Any]:
     fields = version.to_dict()
     if not version.key or version.erased or version.trimmed or fields.get("deleted"):
         return {}
-    if not _GENERATED.fullmatch(version.key):
+    if not _GENERATED_KEY.fullmatch(version.key):
         return {"key": version.key, "value": fields["value"]}
     match version.value:
-        case {"key": str()} as fact if version.key.startswith(_FACTS):
+        case {"key": str()} as fact if version.key.startswith(_FACT_PREFIX):
             return dict(fact)
     return {}
 
