@@ -93,6 +93,8 @@ class Admission:
         """Members that peers have confirmed but that are not in this node's log yet, by name."""
         self._unverified_peers: set[str] = set()
         """Peers that were admitted without verification while this node was joining."""
+        self._unconfirmed_moves: dict[str, Hello] = {}
+        """The hellos of admitted peers that advertise an address which no member has confirmed."""
         self._next_member_query_at = float("-inf")
 
     def address_of(self, name: str) -> str:
@@ -145,6 +147,9 @@ class Admission:
             raft.set_client_listen(hello.name, hello.client_listen)
             raft.set_serves_read_index(hello.name, is_supported=hello.serves_read_index)
             self._unverified_peers.discard(hello.name)
+            self._unconfirmed_moves.pop(hello.name, None)
+            if hello.peer_address != member.peer_address:
+                self._unconfirmed_moves[hello.name] = hello
         return reply
 
     def _reject_outdated(self, hello: Hello, reply: HelloReply) -> HelloReply:
@@ -159,8 +164,25 @@ class Admission:
         if name in self._unverified_peers and raft.is_member():
             self._unverified_peers.discard(name)
             self._disconnect(name)
+        elif name in self._unconfirmed_moves and self._is_move_confirmed(name, message):
+            del self._unconfirmed_moves[name]
+            self._disconnect(name)
         else:
             raft.received(name, message)
+
+    def _is_move_confirmed(self, name: str, message: dict[str, object]) -> bool:
+        """Ask again about a peer's new address if this node needs to connect to it.
+
+        A peer can connect before its move is committed. If its old address then stops working, a
+        lagging node could neither respond to it nor download the snapshot that records the move.
+        """
+        raft, hello = self._raft(), self._unconfirmed_moves[name]
+        member = raft.configuration().get(name)
+        if member is None or member.peer_address == hello.peer_address:
+            return False
+        if raft.is_connected(name) and message["type"] != "x_snap_offer":
+            return False
+        return self._relocated(member, hello).peer_address == hello.peer_address
 
     def on_peer_closed(self, name: str) -> None:
         raft = self._raft()
@@ -168,6 +190,7 @@ class Admission:
         self.record_progress()
         raft.peer_closed(name)
         self._unverified_peers.discard(name)
+        self._unconfirmed_moves.pop(name, None)
         has_peers = raft.applied_configuration().members or raft.non_members()
         if self.me.cluster_id and not has_peers:
             self._set_cluster_id("")
