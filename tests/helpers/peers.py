@@ -55,8 +55,10 @@ class Peer:
         self.messages: list[tuple[str, dict[str, object]]] = []
         self.closed_by: list[str] = []
         self.fetchers: list[tuple[Stream, Hello]] = []
+        """The connection and hello of each snapshot request."""
         self.reports: list[str] = []
         self.react: Callable[[str, dict[str, object]], None] = lambda name, message: None
+        """Called with each received message."""
         self.ahead_s = 0.0
         """Clock offset, which lets a test fire timers without waiting."""
         self.links = PeerLinks(
@@ -85,6 +87,7 @@ class Peer:
         self.links.dial(other.name, other.address)
 
     def turn(self, wait_s: float = 0.002) -> None:
+        """Run one iteration of the event loop: poll the sockets, then fire the timers."""
         self.poller.poll(wait_s)
         self.links.tick()
 

@@ -102,7 +102,9 @@ class Recorder:
         self._prices = prices
         self._redaction = Redaction(redact)
         self._served_kinds = served
+        """The kinds of calls that are served from the tape, or None for all kinds."""
         self._earlier_calls = earlier
+        """The calls of earlier attempts of this run."""
         incomplete = [call for call in (*tape.remaining, *earlier) if "incomplete" in call.info]
         self._secret_placeholders = set(
             PLACEHOLDER.findall(str([call.response for call in incomplete]))

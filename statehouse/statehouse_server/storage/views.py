@@ -119,6 +119,7 @@ class StateView:
         self.committed_at_us = head.committed_at_us
         self.chain_head = head.chain_hash
         self.access_at = head.access[0]
+        """The commit_ts of the last change to the access rules."""
         self._lineage = Lineage(
             rows,
             head.commit_ts,

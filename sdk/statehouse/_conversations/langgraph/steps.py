@@ -312,8 +312,9 @@ class StepBuilder:
         the checkpoint, so a fork inherits them. LangGraph reuses those results unless the call
         passes the checkpoint's id.
         """
-        _, sends, _ = checkpoint.descriptors.get(SENDS, ("", "", ()))
-        has_work = self._path or next_nodes(checkpoint) or sends not in ("", "90")
+        _, sends_header, _ = checkpoint.descriptors.get(SENDS, ("", "", ()))
+        # The header is in hex, and 0x90 is an empty array in msgpack.
+        has_work = self._path or next_nodes(checkpoint) or sends_header not in ("", "90")
         if status == "interrupted":
             argument = "Command(resume=...)"
         else:

@@ -41,9 +41,9 @@ def _keys_by_agent(request: Any, queries: Iterable[Any]) -> dict[Agent, Collecti
     for query in queries:
         query_keys = getattr(query, "keys", ()) or (getattr(query, "key", ""),)
         # A listing or a historical read may touch any key.
-        read = ("",) if is_historical or query.HasField("at") else query_keys
-        keys.setdefault((query.namespace, query.agent_id), set()).update(read)
-    return {agent: () if "" in read else read for agent, read in keys.items()}
+        keys_read = ("",) if is_historical or query.HasField("at") else query_keys
+        keys.setdefault((query.namespace, query.agent_id), set()).update(keys_read)
+    return {agent: () if "" in keys_read else keys_read for agent, keys_read in keys.items()}
 
 
 def _verifiers(view: StateView, request: Any, queries: Iterable[Any]) -> dict[Agent, Verifier]:

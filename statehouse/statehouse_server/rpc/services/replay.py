@@ -113,30 +113,30 @@ class Replays:
 
         Yields None every half second before that.
         """
-        turns, now_s = self._reads.pacer.start(), self._reads.pacer.now_s
-        scanned = 0
+        time_slices, now_s = self._reads.pacer.start(), self._reads.pacer.now_s
+        match_count = 0
         # A scan may read many events for each match; an index lookup reads only matches.
         batch_size = min(count, _COUNT_BATCH_SIZE) if scope.is_indexed else _COUNT_BATCH_SIZE
         try:
-            while not await turns.resume():
+            while not await time_slices.resume():
                 yield None
             keepalive_at_s = now_s() + KEEPALIVE_INTERVAL_S
             for event in scope.events(view, start, end, batch_size, newest_first=True):
-                scanned += event is not None
-                if event is not None and scanned == count:
-                    turns.pause()
+                match_count += event is not None
+                if event is not None and match_count == count:
+                    time_slices.pause()
                     yield event.commit_ts
                     return
-                if turns.has_time():
+                if time_slices.has_time():
                     continue
-                turns.pause()
+                time_slices.pause()
                 if now_s() >= keepalive_at_s:
                     yield None
                     keepalive_at_s = now_s() + KEEPALIVE_INTERVAL_S
-                while not await turns.resume():
+                while not await time_slices.resume():
                     yield None
         finally:
-            turns.pause()
+            time_slices.pause()
 
     async def _stream_range(
         self, scope: EventScope, view: StateView, start: int, end: int, limit: int

@@ -142,7 +142,7 @@ def test_joined_node_verifies_its_peers(cluster: Cluster) -> None:
     def has_verified_leader() -> bool:
         identity = joiner.directory.load()
         assert identity is not None
-        return leader.consensus.status().uuid in {disk.uuid for disk in identity.peers}
+        return leader.consensus.status().uuid in {peer.uuid for peer in identity.peers}
 
     eventually(has_verified_leader, description="n4 has verified the leader")
     cluster.commit("on")
