@@ -336,7 +336,7 @@ class Activity:
             return
         at = min(points[-1], self._last)
         spans = []
-        before = 0
+        inherited_count = 0
         for segment in reversed(self._lineage.event_segments(namespace, agent_id, at)):
             first = self._rows.first(Table.AGENT_EVENTS, segment.agent + u64(segment.since + 1))
             if (
@@ -346,9 +346,9 @@ class Activity:
             ):
                 continue
             # Event numbers continue across generations.
-            offset = number_of(first[1]) - 1 - before
+            offset = number_of(first[1]) - 1 - inherited_count
             spans.append((segment.agent, number_of(first[0]), segment.through, offset))
-            before = self._event_count_at(segment.agent, segment.through) - offset
+            inherited_count = self._event_count_at(segment.agent, segment.through) - offset
         spans.reverse()
         for point in points:
             started_spans = (span for span in spans if span[1] <= point)

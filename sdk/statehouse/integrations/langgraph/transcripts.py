@@ -44,6 +44,8 @@ async def prepare(
 ) -> tuple[dict[str, Any], list[Append]]:
     """Return the values to store, with pointers in place of transcripts, and the appends.
 
+    `changed` has the names of the channels that have a new version.
+
     Raises:
         ValueError: A write does not continue the parent's transcript.
         TranscriptConflictError: Another branch wrote different entries at that position.

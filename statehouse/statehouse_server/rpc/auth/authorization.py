@@ -44,6 +44,7 @@ from statehouse_server.rpc.backend import Backend
 
 Headers = tuple[tuple[str, str], ...] | None
 Merged = list[tuple[str, int]]
+"""The agents that a merge source includes, each with the last commit_ts that it includes."""
 
 _log = Log("access")
 
