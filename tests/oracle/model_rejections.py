@@ -74,11 +74,11 @@ def _check_range(model, txn):
         if later_versions:
             # Report the current state of the smallest changed key; system records sort first.
             key = min(version.name[2] for version in later_versions)
-            first = [version for version in later_versions if version.name[2] == key][-1]
+            latest = [version for version in later_versions if version.name[2] == key][-1]
             unchanged = Expectation.UNCHANGED_SINCE.value
-            precondition = Precondition(*first.name, unchanged, read_range.commit_ts)
-            exists = first.kind != Kind.TOMBSTONE
-            return (Conflict(precondition, first.version, first.commit_ts, exists),)
+            precondition = Precondition(*latest.name, unchanged, read_range.commit_ts)
+            exists = latest.kind != Kind.TOMBSTONE
+            return (Conflict(precondition, latest.version, latest.commit_ts, exists),)
     return None
 
 
