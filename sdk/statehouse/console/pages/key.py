@@ -27,7 +27,7 @@ async def show(context: RequestContext) -> Response:
         view.versions(agent_id, key, at, before, VERSIONS_MAX, TEXT_LENGTH_MAX),
         view.explain(agent_id, key, at, EXPLAIN_COMMITS_MAX),
     )
-    entries = list_causes(explanation)
+    causes = list_causes(explanation)
     origin = await read_origin(view, agent_id, key, versions[0].version) if versions else None
     return context.page(
         "key.html",
@@ -35,11 +35,12 @@ async def show(context: RequestContext) -> Response:
         at=context.number("at"),
         blame=blame(versions),
         key=key,
+        # The pagination cursor for older versions.
         more=versions[-1].version if len(versions) == VERSIONS_MAX else None,
         origin=origin if origin and origin.commit.agent_id != agent_id else None,
         paged=before is not None,
-        reasons=entries,
-        omitted=len(explanation.commits) - len({entry.commit.commit_ts for entry in entries}),
+        reasons=causes,
+        omitted=len(explanation.commits) - len({cause.commit.commit_ts for cause in causes}),
         versions=versions,
     )
 
