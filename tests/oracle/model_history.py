@@ -1,4 +1,4 @@
-"""The reference model's history queries."""
+"""The reference model's history queries. `last` is the latest commit_ts that a query can see."""
 
 import json
 
@@ -26,9 +26,9 @@ def events(model, last, namespace=None, agent_id=None, start_ts=1, end_ts=None, 
         if filters.get("caused_by") and filters["caused_by"] not in txn.metadata.caused_by:
             continue
         operations = [
-            (scoped.name, scoped.version, *scoped.in_event)
-            for scoped in _in_scope(model, commit_ts, until, last, namespace, agent_id, prefix)
-            if not prefix or _affects(scoped, prefix)
+            (operation.name, operation.version, *operation.in_event)
+            for operation in _in_scope(model, commit_ts, until, last, namespace, agent_id, prefix)
+            if not prefix or _affects(operation, prefix)
         ]
         if operations or (namespace is None and not prefix):
             matching.append((commit_ts, time_us, txn.txn_id, operations))

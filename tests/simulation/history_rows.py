@@ -54,7 +54,7 @@ def _event(event: model.Event) -> Event:
 
 
 def _txn_id(event: Event) -> str:
-    """Return the transaction id, made unique where leaders reuse one."""
+    """Return the transaction id, or a unique placeholder if only other agents were written."""
     agents = {operation.agent_id for operation in event.operations}
     return (
         f"{_PLACEHOLDER_TXN_PREFIX}{event.commit_ts}"

@@ -303,7 +303,7 @@ def failure_of(
 def _rechecking_errors(caller: Caller) -> Iterator[None]:
     """Authorize the call again before it fails, because an error may reveal data such as labels.
 
-    A follower may apply a revocation only during the call's read barrier.
+    A lagging follower might not learn of a revocation until the call's read barrier.
     """
     try:
         yield

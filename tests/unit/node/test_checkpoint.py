@@ -37,9 +37,9 @@ def test_checkpoint_is_complete_and_skips_known_files(tmp_path):
             assert sha256(first[-16 * 1024 :]).digest() == tables[0].fingerprint
 
             known = [file.fingerprint for file in tables]
-            repeated, rest = unpacked(await node.call("cluster", "CopyState", known=known))
-            new_files = [file for file in repeated.files if file.fingerprint not in known]
-            assert len(rest) == sum(file.size_bytes for file in new_files) < len(data)
+            new_header, new_data = unpacked(await node.call("cluster", "CopyState", known=known))
+            new_files = [file for file in new_header.files if file.fingerprint not in known]
+            assert len(new_data) == sum(file.size_bytes for file in new_files) < len(data)
             error = await node.expect_error("cluster", "CopyState", known=[b"short"])
             assert error.reason == "REASON_INVALID_ARGUMENT"
             await wait_for_cleanup(tmp_path)

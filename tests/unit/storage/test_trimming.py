@@ -30,7 +30,7 @@ HOUR_US = 60 * 60 * 1_000_000
 
 
 class History:
-    """One commit per minute; stored results expire an hour later."""
+    """One commit per minute; the results that deduplicate retries expire an hour later."""
 
     def __init__(self, store):
         self.store = store

@@ -59,8 +59,8 @@ def read_channels(
         keys = chunk_keys(graph.channel(name), descriptor)
         if any(key not in parts for key in keys):
             raise _lost_value_error(graph, record, f"channel {name}")
-        value, data = join(descriptor, keys, [parts[key] for key in keys])
-        channels[name] = value, codec.loads(value.kind, data)
+        layout, data = join(descriptor, keys, [parts[key] for key in keys])
+        channels[name] = layout, codec.loads(layout.kind, data)
     return channels
 
 

@@ -83,7 +83,7 @@ class Checkpoint:
     def record(self, codec: Codec, channels: dict[str, tuple[Any, Layout]]) -> dict[str, Any]:
         """Build the checkpoint's record: everything except the channel values."""
         record = {name: part for name, part in self.content.items() if name != "channel_values"}
-        values = {name: value.descriptor() for name, (_, value) in channels.items()}
+        values = {name: layout.descriptor() for name, (_, layout) in channels.items()}
         # Lost channels reference a nonexistent chunk, so reading them still raises LostValueError.
         values |= {name: ["lost", "", [["-lost", 1]]] for name in self.lost}
         fields = {"parent": self.parent_id, "metadata": codec.plain(self.metadata)}
@@ -189,17 +189,19 @@ def _split_changed(
             channels[name] = previous
             continue
         kind, data = codec.serde.dumps_typed(content)
-        value, parts = split(kind, data, previous and previous[1], suffix)
-        channels[name] = version, value
+        layout, parts = split(kind, data, previous and previous[1], suffix)
+        channels[name] = version, layout
         if parts:
-            keys = value.keys(graph.channel(name))[-len(parts) :]
+            keys = layout.keys(graph.channel(name))[-len(parts) :]
             chunks |= zip(keys, parts, strict=True)
     return channels, chunks
 
 
 def keys_of(graph: GraphKeys, channels: dict[str, tuple[Any, Layout]]) -> set[str]:
     """Return the keys that store these channels."""
-    return {key for name, (_, value) in channels.items() for key in value.keys(graph.channel(name))}
+    return {
+        key for name, (_, layout) in channels.items() for key in layout.keys(graph.channel(name))
+    }
 
 
 def _orphaned_keys(
