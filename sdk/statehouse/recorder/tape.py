@@ -74,6 +74,7 @@ class Tape:
         self._executes_unrecorded = live
         self.is_resuming = resuming
         # Concurrent calls interleave differently each time, so only one thread's order is checked.
+        # The stored field "line" is the index of the thread or task that made the call.
         self._in_order = in_order and all(call.info.get("line", 0) == 0 for call in self.remaining)
         self._has_begun = not live
         self._failed_model_calls: list[Call] = []

@@ -72,13 +72,13 @@ class ClusterService:
     ) -> AsyncGenerator[cluster_pb2.CopyStateResponse, None]:
         if any(len(fingerprint) != HASH_BYTES for fingerprint in request.known):
             raise invalid_argument(f"known: each fingerprint must be {HASH_BYTES} bytes")
-        read = self._pacer.start()
+        time_slices = self._pacer.start()
         async with aclosing(self._backend.copy_state(frozenset(request.known))) as parts:
             async for part in parts:
-                while not await read.resume():
+                while not await time_slices.resume():
                     yield cluster_pb2.CopyStateResponse()
                 message = cluster.copy_to_wire(part, self._backend.status())
-                read.pause()
+                time_slices.pause()
                 yield message
 
     async def record_backup(
