@@ -25,6 +25,7 @@ class ExpiryBacklog:
 
     Each value is examined once, when it becomes due, and a few per user overtake the backlog. All
     others expire oldest first, including any that the scan missed because their commit was slow.
+    The `number` of an `Expiration` is its expiry time in microseconds.
     """
 
     def __init__(self) -> None:

@@ -167,15 +167,15 @@ class Verification:
     ) -> Iterator[Match]:
         """Yields an agent's events up to the first that breaks the chain, and sets `fault`."""
         scope = self._events.scope(namespace, segments, "")
-        at = before = 0
+        checked_ts = previous_ts = 0
         for commit_ts in chain(self._events.of_agent(segments, after + 1, last), [0]):
             try:
-                if before and commit_ts != before + 1:
-                    at = min(before + 1, last)
-                    self._check_next(before, last, head)
+                if previous_ts and commit_ts != previous_ts + 1:
+                    checked_ts = min(previous_ts + 1, last)
+                    self._check_next(previous_ts, last, head)
                 if not commit_ts:
                     return
-                at = before = commit_ts
+                checked_ts = previous_ts = commit_ts
                 previous = self._events.hash_at(commit_ts - 1)
                 row = self._events.row(commit_ts)
                 body = _checked_body(row, commit_ts, previous)
@@ -185,7 +185,7 @@ class Verification:
                     and compacted_range_at(self._rows, commit_ts) is not None
                 ):
                     continue
-                self.fault = at, str(fault)
+                self.fault = checked_ts, str(fault)
                 return
             yield row, body, scope.operations(body)
 
@@ -428,15 +428,15 @@ class KeyIndexCheck:
         if key == self._key and not self._is_dense:
             return ""
         commit_ts, version = decode_record_suffix(record)
-        before, self._version = self._version, version
+        later_version, self._version = self._version, version
         later_ts, self._commit_ts = self._commit_ts, commit_ts
         if key == self._key:
             # Version numbers have a gap where the agent was removed between two records.
-            if version == before - 1 or (
+            if version == later_version - 1 or (
                 0 < next_removal(self._rows, agent_of(key), commit_ts) < later_ts
             ):
                 return ""
-            return f"version {before - 1} of key {names(key)[-1]!r} is missing"
+            return f"version {later_version - 1} of key {names(key)[-1]!r} is missing"
         self._key = key
         self._next_latest = _skip(self._latest, self._next_latest, key)
         self._next_live = _skip(self._live, self._next_live, key)
@@ -533,14 +533,14 @@ class Rules:
 
     def _links_to_neighbors(self, row: bytes, commit_ts: int) -> bool:
         """Whether an event links to both its neighbors in the hash chain."""
-        row_hash, before = row[:HASH_BYTES], GENESIS
+        row_hash, previous_hash = row[:HASH_BYTES], GENESIS
         if commit_ts > 1:
-            before = (self._rows.get(Table.EVENTS, u64(commit_ts - 1)) or b"")[:HASH_BYTES]
-        if event_hash(before, row[HASH_BYTES:]) != row_hash:
+            previous_hash = (self._rows.get(Table.EVENTS, u64(commit_ts - 1)) or b"")[:HASH_BYTES]
+        if event_hash(previous_hash, row[HASH_BYTES:]) != row_hash:
             return False
-        after = self._rows.first(Table.EVENTS, u64(commit_ts + 1))
-        if after is None:
+        next_row = self._rows.first(Table.EVENTS, u64(commit_ts + 1))
+        if next_row is None:
             return True
-        if is_compacted_range(after[1]):
-            return decode_compacted_range(*after).previous_hash == row_hash
-        return event_hash(row_hash, after[1][HASH_BYTES:]) == after[1][:HASH_BYTES]
+        if is_compacted_range(next_row[1]):
+            return decode_compacted_range(*next_row).previous_hash == row_hash
+        return event_hash(row_hash, next_row[1][HASH_BYTES:]) == next_row[1][:HASH_BYTES]
