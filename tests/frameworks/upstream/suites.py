@@ -58,7 +58,7 @@ def check_suite(package, files, url, report_conformance, title):
         counts = ET.parse(report).find("testsuite").attrib
     failed, skipped = int(counts["failures"]) + int(counts["errors"]), int(counts["skipped"])
     passed = int(counts["tests"]) - failed - skipped
-    lacks = [f"[{skipped} tests are excluded](#langgraphs-own-tests)"] if skipped else []
-    report_conformance(package, title, passed=passed, failed=failed, lacks=lacks)
+    limitations = [f"[{skipped} tests are excluded](#langgraphs-own-tests)"] if skipped else []
+    report_conformance(package, title, passed=passed, failed=failed, lacks=limitations)
     assert result.returncode == 0
     assert passed
