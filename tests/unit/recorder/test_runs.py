@@ -437,7 +437,7 @@ def test_load_rebuilds_non_json_results(client, agent_id, caplog):
 class Table:
     """Compares element-wise, like data frames and arrays."""
 
-    def __eq__(self, diverging_replay):
+    def __eq__(self, other):
         return self
 
     __hash__ = None
