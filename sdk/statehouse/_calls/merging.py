@@ -195,10 +195,10 @@ class _MergeState:
         latest = {name: max(side.get(name, 0) for side in points) for name in points[0]}
         common = common_states(*points)
         bases: Bases = ()
-        contained: dict[str, int] = {}
+        ancestor_ts: dict[str, int] = {}
         while common:
             base, *common = common
-            if await self._is_unchanged(base, contained.get(base.agent_id)):
+            if await self._is_unchanged(base, ancestor_ts.get(base.agent_id)):
                 continue
             later = State(base.agent_id, latest[base.agent_id])
             removed_at = 0 if later == base else (await self._ancestry(later)).removed_at
@@ -217,9 +217,11 @@ class _MergeState:
             bases += (base,)
             if common:
                 for agent_id, point in (await self._ancestry(base)).points(key).items():
-                    contained[agent_id] = max(point, contained.get(agent_id, -1))
+                    ancestor_ts[agent_id] = max(point, ancestor_ts.get(agent_id, -1))
                 common = [
-                    other for other in common if contained.get(other.agent_id, -1) < other.commit_ts
+                    other
+                    for other in common
+                    if ancestor_ts.get(other.agent_id, -1) < other.commit_ts
                 ]
         return bases
 
@@ -237,8 +239,8 @@ class _MergeState:
         # also read the labels as of `commit_ts`, in this agent and in those merged into it.
         for other_id, through in side.points(key).items():
             # A label covers only the latest agent with a name, so search the merged states too.
-            contained = await self._ancestry(State(other_id, through))
-            point = max(point, contained.point_before(agent_id, commit_ts, key))
+            merged_ancestry = await self._ancestry(State(other_id, through))
+            point = max(point, merged_ancestry.point_before(agent_id, commit_ts, key))
             if other_id == agent_id:
                 continue
             earlier_ancestry = await self._ancestry(State(other_id, min(through, commit_ts)))

@@ -43,11 +43,11 @@ class RecentActivity:
             response = history_pb2.ActivityResponse(served_at=view.commit_ts)
             boundaries = _columns(view, request, response)
             response.points.extend(boundaries)
-            before = -1
+            previous_count = -1
             for index, count in enumerate(view.activity.counts(*names, boundaries)):
                 if index:
-                    response.counts.append(count - before)
-                before = response.events = count
+                    response.counts.append(count - previous_count)
+                previous_count = response.events = count
                 if index % _COUNT_BATCH_SIZE == 0:
                     await asyncio.sleep(0)
             return response

@@ -171,6 +171,8 @@ class TestPreconditions:
 
 
 class TestContentNeverStopsTheNode:
+    """Invalid or unusual client input never stops the node."""
+
     @pytest.mark.parametrize(
         "garbage",
         [
@@ -210,6 +212,8 @@ class TestContentNeverStopsTheNode:
 
 
 class TestContradictionsStopTheNode:
+    """Inconsistent stored data is an invariant violation, which stops the node."""
+
     def test_key_written_by_a_future_commit(self, store, writer):
         key = latest_key("default", "a", "k")
         store.rows.write([(Table.LATEST, key, codec.encode_latest(1, 5, 1, 0))], [])
