@@ -16,7 +16,7 @@ from statehouse import AsyncStatehouse, AsyncTransaction, ManagedKeyError
 
 
 def run(client, operation, *arguments, **options):
-    Clients(client).run(lambda inline: operation(inline, *arguments, **options))
+    Clients(client).run(lambda async_client: operation(async_client, *arguments, **options))
 
 
 def stored_values(client):

@@ -41,6 +41,7 @@ class Row:
     commit_ts: int
     title: str
     address: str
+    """The URL of the run's page."""
     agents: tuple[str, ...]
     status: str
     error: str
@@ -110,7 +111,7 @@ async def _namespace_runs(context: RequestContext, view: NamespaceView) -> Listi
     run_id_rows = await asyncio.gather(*(_run_id_row(context, view, run) for run in runs))
     rows += [row for row in run_id_rows if row.status or row.title not in conversation_run_ids]
     truncated = [(page.agent_id, page.path) for page in pages if page.earlier]
-    truncated += [address for _, omitted in per_agent for address in omitted]
+    truncated += [conversation for _, omitted in per_agent for conversation in omitted]
     return Listing(rows, {"before": oldest_commit_ts} if oldest_commit_ts else {}, truncated)
 
 
