@@ -3,6 +3,9 @@
 A run has two phases. First, faults are injected while clients work. Then the cluster is healed and
 must recover (convergence.py). A failed check, an exception in a node, or a cluster that does not
 converge is a Violation.
+
+The workloads: `Clients` send requests directly to a node, `Users` go through the SDK,
+`LeaseHolders` use leases, `Bookings` compete for slots with range reads, and `Erasers` erase data.
 """
 
 from tests.simulation.bookings import Bookings

@@ -101,9 +101,9 @@ class _MergeState:
     async def attempt(self) -> Merge:
         """Merge what remains. Raises ConflictError if the target changes concurrently."""
         request = self._request
-        now = (await history.now(self._session, request.namespace)).commit_ts
-        source = State(request.source, now if self._source_ts is None else self._source_ts)
-        target = State(request.target, now)
+        head_ts = (await history.now(self._session, request.namespace)).commit_ts
+        source = State(request.source, head_ts if self._source_ts is None else self._source_ts)
+        target = State(request.target, head_ts)
         groups = await self._ranges_by_bases(source, target)
         base = max((bases[0] for bases in groups), key=lambda state: state.commit_ts)
         keys: list[KeyValues] = []
@@ -115,7 +115,7 @@ class _MergeState:
         check_no_references("merge", request.target, {change.key: change.source for change in keys})
         outcome = merge(keys, request.choices)
         if request.dry_run:
-            return self._result(base, source, now, outcome)
+            return self._result(base, source, head_ts, outcome)
         if outcome.conflicts:
             raise self._conflict_error(outcome)
         if keys or await self._has_new_commits(source, target):
@@ -130,17 +130,17 @@ class _MergeState:
                 embeddings=embeddings,
             )
             for step in steps:
-                await self._commit(step, embeddings, base, source, now)
-        return self._result(base, source, now, outcome)
+                await self._commit(step, embeddings, base, source, head_ts)
+        return self._result(base, source, head_ts, outcome)
 
-    def _result(self, base: State, source: State, now: int, outcome: Outcome) -> Merge:
+    def _result(self, base: State, source: State, head_ts: int, outcome: Outcome) -> Merge:
         return Merge(
             source=source.agent_id,
             target=self._request.target,
             base_agent_id=base.agent_id,
             base_ts=base.commit_ts,
             source_ts=source.commit_ts,
-            target_ts=now,
+            target_ts=head_ts,
             written=outcome.written if self._request.dry_run else self._written,
             conflicts=outcome.conflicts,
             commit_ts=self._commit_ts,
@@ -192,7 +192,7 @@ class _MergeState:
     async def _merge_bases(self, source: Ancestry, target: Ancestry, key: str) -> Bases:
         """Return the common ancestor states, except those that are ancestors of another."""
         points = source.points(key), target.points(key)
-        latest = {name: max(side.get(name, 0) for side in points) for name in points[0]}
+        latest_points = {name: max(side.get(name, 0) for side in points) for name in points[0]}
         common = common_states(*points)
         bases: Bases = ()
         ancestor_ts: dict[str, int] = {}
@@ -200,18 +200,20 @@ class _MergeState:
             base, *common = common
             if await self._is_unchanged(base, ancestor_ts.get(base.agent_id)):
                 continue
-            later = State(base.agent_id, latest[base.agent_id])
-            removed_at = 0 if later == base else (await self._ancestry(later)).removed_at
+            latest_state = State(base.agent_id, latest_points[base.agent_id])
+            removed_at = (
+                0 if latest_state == base else (await self._ancestry(latest_state)).removed_at
+            )
             if removed_at > base.commit_ts:
                 # The name was reused. Both sides may contain a state of the agent that had it
                 # before.
-                earlier = [
-                    await self._point_before(side, later.agent_id, removed_at, key)
+                points_before_removal = [
+                    await self._point_before(side, latest_state.agent_id, removed_at, key)
                     for side in (source, target)
                 ]
-                latest[later.agent_id] = max(earlier)
-                if min(earlier):
-                    common.append(State(later.agent_id, min(earlier)))
+                latest_points[latest_state.agent_id] = max(points_before_removal)
+                if min(points_before_removal):
+                    common.append(State(latest_state.agent_id, min(points_before_removal)))
                     common.sort(key=newest_first)
                 continue
             bases += (base,)
@@ -244,9 +246,11 @@ class _MergeState:
             if other_id == agent_id:
                 continue
             earlier_ancestry = await self._ancestry(State(other_id, min(through, commit_ts)))
-            earlier = earlier_ancestry.point_before(agent_id, commit_ts, key)
-            if earlier > point and await self._is_same_generation(other_id, commit_ts, through):
-                point = earlier
+            earlier_point = earlier_ancestry.point_before(agent_id, commit_ts, key)
+            if earlier_point > point and await self._is_same_generation(
+                other_id, commit_ts, through
+            ):
+                point = earlier_point
         return point
 
     async def _is_same_generation(self, agent_id: str, first: int, last: int) -> bool:
@@ -363,7 +367,7 @@ class _MergeState:
         embeddings: dict[str, Embedding],
         base: State,
         source: State,
-        now: int,
+        head_ts: int,
     ) -> None:
         request, versions = self._request, self._label_versions
         metadata = _metadata(request.metadata, base, source)
@@ -371,11 +375,11 @@ class _MergeState:
         ttls = await self._ttls(step, source)
         for merged in step.written:
             if merged.value is ABSENT:
-                tx.delete(request.target, merged.key, if_unchanged_since=now)
+                tx.delete(request.target, merged.key, if_unchanged_since=head_ts)
             else:
                 ttl = ttls.get(merged.key)
                 value = Embedded(merged.value, embeddings.get(merged.key))
-                tx.write(request.target, merged.key, value, ttl=ttl, if_unchanged_since=now)
+                tx.write(request.target, merged.key, value, ttl=ttl, if_unchanged_since=head_ts)
         for label in step.labels:
             tx._buffer_system_change(request.target, label, if_version=versions.get(label.name, 0))
         advice = "merge again to resume"
