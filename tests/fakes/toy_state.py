@@ -34,6 +34,7 @@ class ToyState:
         self.expired_clients = set()
         self.executed = Counter()
         self.acknowledged = {}
+        """The highest sequence that each client has acknowledged, by client id."""
 
     @property
     def commit_ts(self):
