@@ -195,8 +195,8 @@ def test_a_delta_channel_is_rebuilt_in_few_calls(saver, monkeypatch):
         app.invoke({"log": [number]}, THREAD)
     # Branch from an older checkpoint, so that the ancestors are not contiguous.
     app.invoke({"log": ["branch"]}, list(app.get_state_history(THREAD))[9].config)
-    for position in [THREAD, *[state.config for state in app.get_state_history(THREAD)]]:
-        arguments = {"config": position, "channels": ["log", "other"]}
+    for config in [THREAD, *[state.config for state in app.get_state_history(THREAD)]]:
+        arguments = {"config": config, "channels": ["log", "other"]}
         expected = BaseCheckpointSaver.get_delta_channel_history(saver, **arguments)
         assert saver.get_delta_channel_history(**arguments) == expected
     unary = client._session.unary
@@ -315,22 +315,20 @@ def test_transcripts_match_the_in_memory_saver(saver):
         messages = theirs.get_state(THREAD).values.get("messages", [])
         kinds = ["turn", "remove", "edit", "branch"]
         kind = rng.choices(kinds, [55, 15, 15, 15])[0] if messages else "turn"
-        positions = [THREAD, THREAD]
+        configs = [THREAD, THREAD]
         if kind == "branch":
             index = rng.randrange(len(history(theirs)))
-            positions = [
-                list(app.get_state_history(THREAD))[index].config for app in (ours, theirs)
-            ]
+            configs = [list(app.get_state_history(THREAD))[index].config for app in (ours, theirs)]
         message_id = rng.choice(messages).id if messages else ""
-        for app, position in zip((ours, theirs), positions, strict=True):
+        for app, config in zip((ours, theirs), configs, strict=True):
             if kind == "remove":
-                app.update_state(position, {"messages": [RemoveMessage(id=message_id)]})
+                app.update_state(config, {"messages": [RemoveMessage(id=message_id)]})
             elif kind == "edit":
                 edited = HumanMessage(content=f"edited {step}", id=message_id)
-                app.update_state(position, {"messages": [edited]})
+                app.update_state(config, {"messages": [edited]})
             else:
                 message = HumanMessage(content=f"{kind} {step}", id=f"h{step}")
-                app.invoke({"messages": [message]}, position)
+                app.invoke({"messages": [message]}, config)
         assert history(ours) == history(theirs), (step, kind)
 
 

@@ -40,7 +40,9 @@ def put(client, value, key="key", agent_id="agent", **options):
         return writer.tx
 
     return (
-        Clients(client).run(lambda inline: transact(inline, write, actor="", attempts=2)).commit_ts
+        Clients(client)
+        .run(lambda async_client: transact(async_client, write, actor="", attempts=2))
+        .commit_ts
     )
 
 
