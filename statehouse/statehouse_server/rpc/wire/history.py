@@ -32,8 +32,8 @@ def version_to_wire(row: VersionRow) -> history_pb2.VersionedRecord:
 
 
 def version_bytes(row: VersionRow) -> int:
-    names = len(row.txn_id) + len(row.agent_id)
-    return state.record_bytes(row.record) + names + state.metadata_bytes(row.metadata)
+    name_bytes = len(row.txn_id) + len(row.agent_id)
+    return state.record_bytes(row.record) + name_bytes + state.metadata_bytes(row.metadata)
 
 
 def key_blame_to_wire(row: KeyBlame) -> history_pb2.KeyBlame:
@@ -49,14 +49,14 @@ def _field_blame(field: FieldBlame) -> history_pb2.FieldBlame:
 
 
 def key_blame_bytes(row: KeyBlame) -> int:
-    fields = [
+    field_sizes = [
         len(field.field)
         + len(field.txn_id)
         + len(field.agent_id)
         + state.metadata_bytes(field.metadata)
         for field in row.fields
     ]
-    return version_bytes(row.last) + sum(fields)
+    return version_bytes(row.last) + sum(field_sizes)
 
 
 def explained_to_wire(row: ExplainedCommit) -> history_pb2.ExplainedCommit:
@@ -71,8 +71,8 @@ def explained_to_wire(row: ExplainedCommit) -> history_pb2.ExplainedCommit:
 
 
 def explained_bytes(row: ExplainedCommit) -> int:
-    reads = [len(read.namespace) + len(read.agent_id) + len(read.key) for read in row.reads]
-    return state.event_size_bytes(row.event) + sum(reads) + 8 * len(row.linked)
+    read_sizes = [len(read.namespace) + len(read.agent_id) + len(read.key) for read in row.reads]
+    return state.event_size_bytes(row.event) + sum(read_sizes) + 8 * len(row.linked)
 
 
 def impact_to_wire(rows: list[Event | ScanEnd], served_at: int) -> history_pb2.ImpactResponse:
@@ -98,8 +98,8 @@ def diff_to_wire(row: DiffRow) -> history_pb2.KeyDiff:
 
 
 def diff_bytes(row: DiffRow) -> int:
-    sides = [state.record_bytes(side) for side in (row.a, row.b) if side is not None]
-    return len(row.key) + sum(sides)
+    side_sizes = [state.record_bytes(side) for side in (row.a, row.b) if side is not None]
+    return len(row.key) + sum(side_sizes)
 
 
 def label_to_wire(row: LabelRow) -> history_pb2.Label:
