@@ -31,7 +31,10 @@ LARGE = "large" * 1000
 
 
 class Driver:
-    """Adds texts to, reads them from, and deletes the data that one integration calls `name`."""
+    """Adds texts to, reads them from, and deletes the data that one integration calls `name`.
+
+    Drivers of conversations also set `items`, the key prefix of their messages.
+    """
 
     prefix = ""
     """The prefix of the agent id."""
