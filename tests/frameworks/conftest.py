@@ -68,6 +68,7 @@ def report_conformance(record_property):
 
     Call it with (package, tests, store="Statehouse", passed=, failed=, lacks=). Without counts, the
     calling test counts as one pass or failure. Rows with the same labels are summed.
+    `lacks` lists known limitations.
     """
 
     def record(package, tests, store="Statehouse", **results):

@@ -90,7 +90,8 @@ def later_erasures(
     Returns the index of the ancestor's segment by the erasure's commit_ts.
     """
     indexes: dict[int, int] = {}
-    # A reused name can have two segments; the nearer one covers everything after its start.
+    # If an agent id was reused, it can have two segments. Erasures after the start of the newer
+    # segment belong to that one, so the search in the older segment ends there.
     ends = {segment.agent: segment.since for segment in segments[:1]}
     for index, segment in enumerate(segments[1:], 1):
         # The fork point can precede the parent's creation; skip erasures from before that.
