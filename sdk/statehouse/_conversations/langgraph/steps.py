@@ -128,6 +128,8 @@ class StepBuilder:
         steps = self._task_steps(transition)
         if child is None:
             return steps + self._pending_steps(transition, steps)
+        # `earlier` collects the messages that may predate this transition, and `final` the changes
+        # that no task made.
         earlier = Step(f"{child.id}/earlier", child.commit_ts, EARLIER, path=self._path)
         if parent is not None and parent.loss and not self._has_steps:
             earlier = replace(earlier, messages=(unreadable(parent.loss),))

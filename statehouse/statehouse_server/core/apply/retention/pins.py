@@ -178,7 +178,8 @@ class Pins:
                 return True
             return self._is_inherited(agent, holder, commit_ts, since_us)
         if since_us is None:
-            # Trimming deletes the row of a removed fork together with the first version it needed.
+            # A removed fork's pin is valid as long as its row exists: trimming deletes that row as
+            # soon as it trims any version that the fork needed.
             return self._commits.level >= REMOVED_FORK_LEVEL
         removed_at_us = self._removed_at_us(agent, commit_ts)
         return removed_at_us is None or removed_at_us >= since_us

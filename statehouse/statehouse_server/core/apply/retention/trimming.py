@@ -159,6 +159,7 @@ class Trimming:
             self.trimmed.unread += 1
             replacements = [None]
         # Some events contain only creates that were skipped because the key existed.
+        # `is_skip_needed` returns whether the event of such a skipped create must be kept.
         skipped = [action.skipped for action in event.actions if action.skipped]
         at_us, is_skip_needed = event.committed_at_us, self._policy.is_skip_needed
         is_needed = (
