@@ -66,7 +66,7 @@ class Rows:
         self.database.release()
 
     def versions(self, prefix):
-        """The versions of the keys with this prefix, oldest first, as (storage key, key, row)."""
+        """Each ((commit_ts, version), storage key, row) under this prefix, oldest first."""
         scan_prefix = self.agent + prefix.encode()
         versions = [
             (decode_record_suffix(key), key, row)
@@ -178,6 +178,7 @@ class Thread(MemoryAdapter):
                         "id": names(checkpoint[1][:-SUFFIX_BYTES])[-1].rpartition("/")[2],
                         "thread": thread,
                         "value": state[2][codec.RECORD_HEADER_BYTES :].hex(),
+                        # "about" holds the checkpoint's row, in hex.
                         "about": checkpoint[2].hex(),
                     },
                 )
