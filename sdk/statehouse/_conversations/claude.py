@@ -84,7 +84,7 @@ class ClaudeDecoder(SessionDecoder):
         self, source: Source, path: str, limit: int | None, before: str | None
     ) -> tuple[list[Entry], str | None]:
         """Leave out the branches that were abandoned by resuming at an earlier message."""
-        entries, earlier = await super().page(source, path, limit, before)
+        entries, earlier_cursor = await super().page(source, path, limit, before)
         positions: dict[str, int] = {}
         parent_positions: list[int] = []
         has_reply = False
@@ -94,7 +94,7 @@ class ClaudeDecoder(SessionDecoder):
             content = as_dict(item.get("message")).get("content")
             is_prompt = item.get("type") == "user" and not tool_results_of(content)
             parent = as_text(item.get("parentUuid")) if is_prompt else ""
-            if parent and parent not in positions and earlier and has_reply:
+            if parent and parent not in positions and earlier_cursor and has_reply:
                 return await self.page(source, path, None, before)
             parent_positions.append(positions.get(parent, position - 1) if parent else position - 1)
             positions[as_text(item.get("uuid"))] = position
@@ -103,7 +103,7 @@ class ClaudeDecoder(SessionDecoder):
         while position >= 0:
             branch.append(entries[position])
             position = parent_positions[position]
-        return branch[::-1], earlier
+        return branch[::-1], earlier_cursor
 
     async def complete(
         self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]

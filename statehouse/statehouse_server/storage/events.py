@@ -326,19 +326,19 @@ class Events:
         if newest_first:
             yield from rows_of(self._rows, commits, newest_first=True)
             return
-        window, after = _SAMPLE, 0
+        window, scanned_through = _SAMPLE, 0
         while sample := list(islice(commits, _SAMPLE)):
             if len(sample) < _SAMPLE or sample[-1] - sample[0] >= _DENSE_COMMITS:
                 sparse = chain(sample, islice(commits, _WINDOW_MAX - _SAMPLE))
                 yield from rows_of(self._rows, sparse, newest_first=False)
                 continue
             # The end of a dense run is unknown, so double the window while it continues.
-            if sample[0] - after > _DENSE_COMMITS - _SAMPLE:
+            if sample[0] - scanned_through > _DENSE_COMMITS - _SAMPLE:
                 window = _SAMPLE
             window = min(2 * window, _WINDOW_MAX)
-            after = min(sample[0] + window - 1, last)
-            yield from self.scan_all(sample[0], after)
-            commits = self.of_agent(segments, after + 1, last)
+            scanned_through = min(sample[0] + window - 1, last)
+            yield from self.scan_all(sample[0], scanned_through)
+            commits = self.of_agent(segments, scanned_through + 1, last)
 
     def walk_prefix(
         self,
