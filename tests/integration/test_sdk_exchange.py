@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Callable
 
+import pytest
 from statehouse._session.session import Session
 from statehouse._transport import framing
 from statehouse.testing import LocalCluster
@@ -153,6 +154,7 @@ def test_graceful_leader_stop_fails_no_call_on_open_streams(
         check_history(client, writers.outcomes)
 
 
+@pytest.mark.network
 def test_only_long_scans_open_a_stream(cluster: LocalCluster, agent_id: str, monkeypatch) -> None:
     streams, stream = [], Session.stream
     monkeypatch.setattr(Session, "stream", lambda *call: streams.append(call[1]) or stream(*call))
@@ -169,6 +171,7 @@ def test_only_long_scans_open_a_stream(cluster: LocalCluster, agent_id: str, mon
         assert streams == ["Scan"]
 
 
+@pytest.mark.network
 def test_status_is_called_only_if_the_members_differ(
     cluster: LocalCluster, agent_id: str, monkeypatch
 ) -> None:
@@ -186,6 +189,7 @@ def test_status_is_called_only_if_the_members_differ(
         assert calls == ["Status"]
 
 
+@pytest.mark.network
 def test_a_repeated_scan_skips_the_exchange_while_it_is_long(
     cluster: LocalCluster, agent_id: str, monkeypatch
 ) -> None:
