@@ -111,6 +111,7 @@ class Options:
     seed: int
     nodes: int
     adversarial: bool
+    """Whether messages are lost, duplicated and reordered. Otherwise the network acts like TCP."""
     rocksdb: bool
     """Whether the state is in RocksDB rather than in memory."""
     timing: Timing
@@ -137,7 +138,7 @@ class Options:
     fault_s: float
     """The maximum duration of a network fault, full disk or pause."""
     client_rate: float
-    """Bursts of plain requests per virtual second."""
+    """Bursts of requests per virtual second from the clients that bypass the SDK (clients.py)."""
     burst: int
     payload_bytes: int
     read_fraction: float

@@ -177,8 +177,8 @@ def test_read_validates_each_query(run_with_client):
                     await tx.commit()
             else:
                 await tx.commit()
-                async with client.begin_transaction() as retry:
-                    retry.write("room", "b3", 1)
+                async with client.begin_transaction() as restore_tx:
+                    restore_tx.write("room", "b3", 1)
         assert await client.begin_transaction().read() == []
         with pytest.raises(InvalidRequestError, match="reads from one snapshot"):
             await client.begin_transaction().read(Get("room", "a", at=1))
