@@ -78,7 +78,7 @@ HOLDERS_FROM = 2_000_000
 """The first seed with lease holders and expiring values."""
 
 BOOKINGS_FROM = 3_000_000
-"""The first seed with booking clients."""
+"""The first seed with clients that compete to book the same slots; see bookings.py."""
 
 ERASERS_FROM = 4_000_000
 """The first seed with clients that erase values and remove agents."""
@@ -90,7 +90,7 @@ MAINTENANCE_FROM = 6_000_000
 """The first seed in which members move to other addresses, and slow leaders step down."""
 
 FOLLOWER_READS_FROM = 7_000_000
-"""The first seed in which followers serve linearizable reads, and stale reads rotate."""
+"""The first seed in which followers serve linearizable reads, and clients load-balance reads."""
 
 _REATTACH_DIGITS = (3, 6)
 """Seeds that end in these digits reattach the disks of removed members.

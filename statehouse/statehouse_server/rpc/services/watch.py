@@ -59,6 +59,7 @@ _SENT_BYTES_PER_SECOND: Final = 100_000_000
 """The bandwidth limit while commits are in flight."""
 _LAGGING_WATCHERS_MAX: Final = 256
 _READ_S_MAX: Final = 0.002
+"""How long to read events before yielding to the event loop. Also used as a polling interval."""
 _TOUCHED_COMMITS_MAX: Final = 64
 """All feeds are read if the number of new commits exceeds both this and the number of feeds."""
 
@@ -420,6 +421,7 @@ class _Watcher:
         self.feed = feed
         self.through = through
         self.stale = stale
+        # `taken_at_s` is when its last message was handed to gRPC; `sent_at_s`, when that returned.
         self.started_at_s = self.sent_at_s = self.taken_at_s = now_s
         self.is_queued = False
         self.turn: asyncio.Future[None] | None = None
