@@ -26,9 +26,11 @@ main()
 
 def install(monkeypatch) -> None:
     """Make nodes that start from now on obey `set_disk`."""
-    python, *_, option, reserve = processes.DAEMON
+    python, *_, reserve_flag, reserve_mib = processes.DAEMON
     monkeypatch.setattr(
-        processes, "DAEMON", (python, "-P", "-c", _SLOW_DISK_DAEMON_SCRIPT, option, reserve)
+        processes,
+        "DAEMON",
+        (python, "-P", "-c", _SLOW_DISK_DAEMON_SCRIPT, reserve_flag, reserve_mib),
     )
 
 

@@ -150,7 +150,10 @@ async def commit_no_op(session: Session) -> int:
 async def copy_state(
     session: Session, address: str, known: Collection[bytes]
 ) -> AsyncGenerator[Iterable[StateCopy | bytes], None]:
-    """Yield the manifest of a node's checkpoint, then the contents of its files in order."""
+    """Yield the manifest of a node's checkpoint, then the contents of its files in order.
+
+    `known` has the fingerprints of SST files from an earlier backup, which are not sent again.
+    """
     request = cluster.CopyStateRequest(known=known)
     try:
         route = await session.route_to(address)

@@ -84,17 +84,17 @@ class GoogleAdkDecoder(SessionDecoder):
         self, source: Source, path: str, limit: int | None, before: str | None
     ) -> tuple[list[Entry], str | None]:
         """Leave out the events that were rewound."""
-        entries, earlier = await super().page(source, path, limit, before)
+        entries, earlier_cursor = await super().page(source, path, limit, before)
         branch: list[Entry] = []
         for entry in entries:
             target = as_dict(as_dict(entry.item).get("actions")).get("rewind_before_invocation_id")
             runs = [as_dict(item).get("invocation_id") for _, item in branch] if target else []
             if target in runs:
                 del branch[runs.index(target) :]
-            elif target and earlier:
+            elif target and earlier_cursor:
                 return await self.page(source, path, None, before)
             branch.append(entry)
-        return branch, earlier
+        return branch, earlier_cursor
 
     async def complete(
         self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]

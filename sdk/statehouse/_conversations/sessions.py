@@ -75,7 +75,7 @@ class SessionDecoder(ABC):
         self, source: Source, paths: list[str], path: str, limit: int | None, before: str | None
     ) -> Conversation:
         """Read one page of a conversation."""
-        entries, earlier = await self.page(source, path, limit, before)
+        entries, earlier_cursor = await self.page(source, path, limit, before)
         steps = _link_steps([self._step_of(source, path, entry, path) for entry in entries])
         conversation = Conversation(
             self.framework,
@@ -85,7 +85,7 @@ class SessionDecoder(ABC):
             steps=tuple(steps),
             messages=tuple(message for step in steps for message in step.messages),
             interrupts=tuple(_pending_interrupts(steps)),
-            earlier=earlier,
+            earlier=earlier_cursor,
         )
         return await self.complete(source, conversation, entries, paths)
 
@@ -122,7 +122,7 @@ class SessionDecoder(ABC):
     async def scan(
         self, source: Source, prefix: str, limit: int | None, before: str | None
     ) -> tuple[list[Entry], bool]:
-        """Return the last entries before a key, and whether there are earlier ones."""
+        """Return the last entries before a key, and the cursor of earlier ones, if any."""
         page: dict[str, Any] = {
             "limit": limit and limit + 1,
             "reverse": True,

@@ -55,7 +55,7 @@ def test_single_node_prepares_and_commits_immediately():
     assert decide(A, (A,), ["a"], {}) == Commit(cluster_id_of([A]))
 
 
-def test_waits_for_all_nodes_before_binding_and_committing():
+def test_waits_for_all_nodes_before_preparing_and_committing():
     assert decide(A, (), NAMES, {}) == Wait("no response yet from b, c")
     assert decide(A, (), NAMES, {"b": reply(member("b"))}) == Wait("no response yet from c")
     assert decide(A, (), NAMES, others()) == Prepare(members())
