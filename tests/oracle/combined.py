@@ -58,12 +58,12 @@ class Scenario:
     """One seed's run: simulated days of steps, with a restart or restore between days."""
 
     def __init__(self, seed, directory):
-        secure = directory / "secure"
-        CertificateAuthority.create(secure, {"n1": ["127.0.0.1"]}, 1, datetime.now(UTC), 90)
-        flags = "--certs-dir", secure / "n1", "--client-auth", "tokens", "--log-level", "debug"
+        certs_dir = directory / "secure"
+        CertificateAuthority.create(certs_dir, {"n1": ["127.0.0.1"]}, 1, datetime.now(UTC), 90)
+        flags = "--certs-dir", certs_dir / "n1", "--client-auth", "tokens", "--log-level", "debug"
         self.node = ShiftedNode(directory, *flags)
         self.steps = Steps(Random(seed), self.node)
-        self.admin_file, self.limited_file = secure / "admin.toml", secure / "limited.toml"
+        self.admin_file, self.limited_file = certs_dir / "admin.toml", certs_dir / "limited.toml"
         self.clients = contextlib.ExitStack()
 
     def run(self):
@@ -90,7 +90,7 @@ class Scenario:
             admin.auth.export_credentials(admin.auth.create_token("limited"))
         )
         self.steps.limited = self.connect(self.limited_file)
-        self.steps.adopt()
+        self.steps.adopt()  # Apply these commits to the oracle.
 
     def run_day(self, recovery):
         """Runs one day's steps; returns a mid-day copy of the oracle, for the next restore."""
