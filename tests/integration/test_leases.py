@@ -26,8 +26,8 @@ def with_client(scenario):
     """Run the test in a thread, with a client of a node served on this thread."""
 
     async def serve(directory):
-        async with serving(directory) as served:
-            with Statehouse(served.address, timeout=60) as client:
+        async with serving(directory) as served_node:
+            with Statehouse(served_node.address, timeout=60) as client:
                 await asyncio.to_thread(scenario, client)
 
     def test(tmp_path):
@@ -173,11 +173,11 @@ def test_revoking_an_unheld_lease_fails(client):
 
 def test_closed_client_stops_renewing(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            client = AsyncStatehouse(served.address)
+        async with serving(tmp_path) as served_node:
+            client = AsyncStatehouse(served_node.address)
             await client.lease("a", "lock", ttl=1).acquire()
             await client.close()
-            other = AsyncStatehouse(served.address, timeout=60)
+            other = AsyncStatehouse(served_node.address, timeout=60)
             async with other, other.lease("a", "lock") as lease:
                 lease.check()
 
@@ -229,8 +229,8 @@ with client.lease("a", "lock", ttl=5) as lease:
 
 def test_forked_child_cannot_release_its_parents_lease(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            command = [sys.executable, "-W", "ignore", "-c", FORK, served.address]
+        async with serving(tmp_path) as served_node:
+            command = [sys.executable, "-W", "ignore", "-c", FORK, served_node.address]
             child = await asyncio.create_subprocess_exec(*command)
             assert await child.wait() == 0
 
@@ -239,13 +239,13 @@ def test_forked_child_cannot_release_its_parents_lease(tmp_path):
 
 def test_v1_commit_to_a_claimed_agent_names_the_owner(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served, AsyncStatehouse(served.address) as client:
+        async with serving(tmp_path) as served_node, AsyncStatehouse(served_node.address) as client:
             async with client.claim("a", holder="owner"):
-                txn_id = (await served.call("v1", "BeginTransaction")).txn_id
-                await served.call(
+                txn_id = (await served_node.call("v1", "BeginTransaction")).txn_id
+                await served_node.call(
                     "v1", "Write", txn_id=txn_id, agent_id="a", key="k", value={"string_value": "v"}
                 )
-                error = await served.expect_error("v1", "Commit", txn_id=txn_id)
+                error = await served_node.expect_error("v1", "Commit", txn_id=txn_id)
                 assert "'owner'" in error.text
             assert not (await client.get_state("a", "k")).exists
 
@@ -254,7 +254,7 @@ def test_v1_commit_to_a_claimed_agent_names_the_owner(tmp_path):
 
 def test_lease_serializes_asyncio_tasks(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served, AsyncStatehouse(served.address) as client:
+        async with serving(tmp_path) as served_node, AsyncStatehouse(served_node.address) as client:
             held = []
 
             async def work(number):

@@ -127,17 +127,17 @@ class Clock:
     def __call__(self):
         return time.time_ns() // 1000 + self.ahead_us
 
-    async def trim(self, served, client, hours=2):
+    async def trim(self, served_node, client, hours=2):
         """Advances the clock, and trims everything older than one hour."""
         self.ahead_us += hours * 3_600_000_000
         await client.put("clock", "now", 1)
         for _ in range(2):
-            await served.node.commit(TRIM)
-            while self._is_sweeping(served):
-                await served.node.commit(TRIM)
+            await served_node.node.commit(TRIM)
+            while self._is_sweeping(served_node):
+                await served_node.node.commit(TRIM)
 
-    def _is_sweeping(self, served):
-        with served.files.store.view() as view:
+    def _is_sweeping(self, served_node):
+        with served_node.files.store.view() as view:
             return view.sweep.through > 0
 
 
@@ -145,8 +145,8 @@ async def compare(directory, seed, *, steps=STEPS, trim_every=0):
     """Runs one history; returns the number of merges, and of those with conflicts."""
     clock = Clock()
     async with (
-        serving(directory, clock) as served,
-        AsyncStatehouse(served.address, namespace=f"n{seed}") as client,
+        serving(directory, clock) as served_node,
+        AsyncStatehouse(served_node.address, namespace=f"n{seed}") as client,
     ):
         history = History(client, seed)
         await history.write()
@@ -155,7 +155,7 @@ async def compare(directory, seed, *, steps=STEPS, trim_every=0):
         for step in range(1, steps + 1):
             await history.step()
             if trim_every and step % trim_every == 0:
-                await clock.trim(served, client)
+                await clock.trim(served_node, client)
                 history.past.clear()
             await history.check()
         return history.merges, history.conflicts
@@ -188,7 +188,7 @@ def test_retention_changes_no_merge(tmp_path, seed):
 
 def test_branch_with_a_reused_name_reverts_nothing(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served, AsyncStatehouse(served.address) as client:
+        async with serving(tmp_path) as served_node, AsyncStatehouse(served_node.address) as client:
             first = await client.put("main", "k", "old")
             await client.put("main", "k", "new")
             await client.fork("main", "branch")
@@ -216,7 +216,10 @@ def test_branch_with_a_reused_name_reverts_nothing(tmp_path):
 def test_key_merged_through_a_third_agent_stays_deleted_after_name_reuse(tmp_path, is_trimmed):
     async def scenario():
         clock = Clock()
-        async with serving(tmp_path, clock) as served, AsyncStatehouse(served.address) as client:
+        async with (
+            serving(tmp_path, clock) as served_node,
+            AsyncStatehouse(served_node.address) as client,
+        ):
             await client.put("main", "k", 0)
             for name in ("branch", "third", "source", "target"):
                 await client.fork("main", name)
@@ -233,7 +236,7 @@ def test_key_merged_through_a_third_agent_stays_deleted_after_name_reuse(tmp_pat
             if is_trimmed:
                 await client.label("third", "draft")
                 await client.set_retention(versions=1)
-                await clock.trim(served, client)
+                await clock.trim(served_node, client)
             merge = await client.merge("source", "target")
             assert [change.key for change in merge.written] == ["later"]
 
@@ -243,7 +246,10 @@ def test_key_merged_through_a_third_agent_stays_deleted_after_name_reuse(tmp_pat
 def test_a_merge_whose_base_was_trimmed_writes_nothing(tmp_path):
     async def scenario():
         clock = Clock()
-        async with serving(tmp_path, clock) as served, AsyncStatehouse(served.address) as client:
+        async with (
+            serving(tmp_path, clock) as served_node,
+            AsyncStatehouse(served_node.address) as client,
+        ):
             await client.put("main", "k", 0)
             for name in ("branch", "source", "target"):
                 await client.fork("main", name)
@@ -259,7 +265,7 @@ def test_a_merge_whose_base_was_trimmed_writes_nothing(tmp_path):
             await client.merge("branch", "target")
             await client.delete("target", "first")
             await client.set_retention(versions=1)
-            await clock.trim(served, client)
+            await clock.trim(served_node, client)
             with pytest.raises(TrimmedError, match=r"nothing was merged.*merge base"):
                 await client.merge("source", "target")
             assert await client.get("target", "first") is None

@@ -16,16 +16,16 @@ CALLS = re.compile(r'statehouse_requests_total\{code="(.+)",method="(.+)"\}')
 SAMPLE_PATTERN = re.compile(r'([a-z_]+)(\{(?:[a-z_]+="(?:[^"\\\n]|\\.)*",?)+\})? [-+.e0-9]+')
 
 
-def monitor_of(served, build=("1.2.3", "abc")):
+def monitor_of(served_node, build=("1.2.3", "abc")):
     monitor = Monitor(
         HttpServer(),
-        served.node,
-        served.files,
+        served_node.node,
+        served_node.files,
         disk_reserve_bytes=7,
         build=build,
         now_us=lambda: 5_000_000,
     )
-    monitor._disk = disk_usage(served.files.directory)
+    monitor._disk = disk_usage(served_node.files.directory)
     return monitor
 
 
@@ -69,13 +69,15 @@ def test_commits_are_counted_by_outcome(tmp_path):
 
 def test_linearizable_read_records_the_barrier_latency(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            monitor = monitor_of(served)
+        async with serving(tmp_path) as served_node:
+            monitor = monitor_of(served_node)
             name = "statehouse_read_barrier_duration_seconds_count"
-            await served.call("state", "Get", namespace="ns", agent_id="agent", key="key")
+            await served_node.call("state", "Get", namespace="ns", agent_id="agent", key="key")
             assert samples(monitor)[name] == 1
-            served.consensus.confirms_reads = False
-            await served.expect_error("state", "Get", namespace="ns", agent_id="agent", key="key")
+            served_node.consensus.confirms_reads = False
+            await served_node.expect_error(
+                "state", "Get", namespace="ns", agent_id="agent", key="key"
+            )
             assert samples(monitor)[name] == 1
 
     run(scenario)
@@ -83,17 +85,19 @@ def test_linearizable_read_records_the_barrier_latency(tmp_path):
 
 def test_calls_are_counted_by_method_and_code_on_every_path(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            monitor = monitor_of(served)
-            await served.commit(("agent", "key", "1"))
-            exchange = served.channel.stream_stream("/statehouse.v2.StateService/Exchange")()
+        async with serving(tmp_path) as served_node:
+            monitor = monitor_of(served_node)
+            await served_node.commit(("agent", "key", "1"))
+            exchange = served_node.channel.stream_stream("/statehouse.v2.StateService/Exchange")()
             key = {"namespace": "ns", "agent_id": "agent", "key": "key"}
             for call in ({"get": key}, {"get": {**key, "key": ""}}, {}):
                 message = state_pb2.ExchangeRequest(calls=[{"id": 1, **call}])
                 await exchange.write(message.SerializeToString())
                 await exchange.read()
             await exchange.done_writing()
-            await served.expect_error("history", "Resolve", namespace="ns", at={"commit_ts": 99})
+            await served_node.expect_error(
+                "history", "Resolve", namespace="ns", at={"commit_ts": 99}
+            )
             # A call is counted after its last message was sent.
             final_calls = {"StateService/Exchange OK", "HistoryService/Resolve OUT_OF_RANGE"}
             while not final_calls <= calls_of(samples(monitor)).keys():
@@ -125,12 +129,12 @@ def calls_of(metrics):
 
 def test_history_confirmed_age(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            monitor, name = monitor_of(served), "statehouse_history_confirmed_age_seconds"
+        async with serving(tmp_path) as served_node:
+            monitor, name = monitor_of(served_node), "statehouse_history_confirmed_age_seconds"
             assert name not in samples(monitor)
-            served.node.counts.confirm_history()
+            served_node.node.counts.confirm_history()
             assert 0 <= samples(monitor)[name] < 60
-            served.node.phase = Phase.REMOVED
+            served_node.node.phase = Phase.REMOVED
             assert name not in samples(monitor)
 
     run(scenario)
@@ -138,8 +142,8 @@ def test_history_confirmed_age(tmp_path):
 
 def test_follower_omits_leader_only_metrics(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            monitor = monitor_of(served)
+        async with serving(tmp_path) as served_node:
+            monitor = monitor_of(served_node)
             leader_metrics = samples(monitor)
             assert leader_metrics["statehouse_is_leader"] == 1
             assert (
@@ -148,7 +152,7 @@ def test_follower_omits_leader_only_metrics(tmp_path):
                 == 2
             )
             assert 'statehouse_peer_behind_entries{peer="n2"}' in leader_metrics
-            served.consensus.follow(served.consensus.other)
+            served_node.consensus.follow(served_node.consensus.other)
             follower_metrics = samples(monitor)
             assert follower_metrics["statehouse_is_leader"] == 0
             assert follower_metrics["statehouse_has_leader"] == 1
@@ -160,10 +164,10 @@ def test_follower_omits_leader_only_metrics(tmp_path):
 
 def test_scrape_has_every_metric_and_no_user_data(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            await served.commit(("secret-agent", "secret-key", '"secret-value"'))
-            served.node.counts.confirm_history()
-            text = monitor_of(served)._metrics().text
+        async with serving(tmp_path) as served_node:
+            await served_node.commit(("secret-agent", "secret-key", '"secret-value"'))
+            served_node.node.counts.confirm_history()
+            text = monitor_of(served_node)._metrics().text
             # This node has no certificate.
             names = [metric.name for metric in METRICS if "_certificate_" not in metric.name]
             assert re.findall(r"^# HELP (\S+)", text, re.M) == names
@@ -174,8 +178,8 @@ def test_scrape_has_every_metric_and_no_user_data(tmp_path):
 
 def test_label_values_are_escaped(tmp_path):
     async def scenario():
-        async with serving(tmp_path) as served:
-            metrics = samples(monitor_of(served, ('1"} 5\n\\', "abc")))
+        async with serving(tmp_path) as served_node:
+            metrics = samples(monitor_of(served_node, ('1"} 5\n\\', "abc")))
             assert 'statehouse_build_info{git_sha="abc",version="1\\"} 5\\n\\\\"}' in metrics
 
     run(scenario)
@@ -192,12 +196,12 @@ def test_label_values_are_escaped(tmp_path):
 )
 def test_node_is_ready_while_it_can_serve_or_redirect(tmp_path, phase, leader, text):
     async def scenario():
-        async with serving(tmp_path) as served:
-            served.node.phase = phase
-            known_leader = leader and getattr(served.consensus, leader)
-            status = dataclasses.replace(served.consensus.status(), leader=known_leader)
-            served.consensus._status = status
-            page = monitor_of(served)._readyz()
+        async with serving(tmp_path) as served_node:
+            served_node.node.phase = phase
+            known_leader = leader and getattr(served_node.consensus, leader)
+            status = dataclasses.replace(served_node.consensus.status(), leader=known_leader)
+            served_node.consensus._status = status
+            page = monitor_of(served_node)._readyz()
             assert (page.text, page.status) == (text, 200 if text == "ready\n" else 503)
 
     run(scenario)
@@ -205,12 +209,12 @@ def test_node_is_ready_while_it_can_serve_or_redirect(tmp_path, phase, leader, t
 
 def test_debug_level_logs_each_call_without_its_data(tmp_path, caplog):
     async def scenario():
-        async with serving(tmp_path) as served:
+        async with serving(tmp_path) as served_node:
             names = {"namespace": "ns", "agent_id": "secret-agent", "key": "secret-key"}
-            await served.call("state", "Get", **names)
+            await served_node.call("state", "Get", **names)
             assert "Call completed" not in caplog.messages
             with caplog.at_level("DEBUG", logger="statehouse"):
-                await served.call("state", "Get", **names)
+                await served_node.call("state", "Get", **names)
 
     run(scenario)
     (fields,) = [record.fields for record in caplog.records if record.message == "Call completed"]
