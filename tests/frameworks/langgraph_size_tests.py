@@ -292,7 +292,7 @@ def test_checkpoints_that_were_erased_are_not_listed(url, namespace, saver):
 
 
 def die_between_parts(url, namespace):
-    """Puts a small checkpoint, and dies before the third commit of the next one, a large one."""
+    """Puts a small checkpoint, and dies after the third commit of the next one, a large one."""
     saver = StatehouseSaver(url, namespace=namespace)
     checkpoint_writer = CheckpointWriter(saver)
     checkpoint_writer.put(text="before")

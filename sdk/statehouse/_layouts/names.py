@@ -36,7 +36,10 @@ def fit_name(name: str, bytes_max: int = NAME_BYTES_MAX) -> str:
 
 
 def fit_prefix(prefix: str, bytes_max: int = NAME_BYTES_MAX) -> str:
-    """Return a prefix of `fit_name(name)` for each name with this prefix. Others may share it."""
+    """Return the prefix to scan for names that start with `prefix`, even if they were shortened.
+
+    The scan may also return other names.
+    """
     data = _INVALID_CHARACTERS.sub("_", prefix[:bytes_max]).encode()
     return data[: bytes_max - SUFFIX_BYTES].decode(errors="ignore")
 

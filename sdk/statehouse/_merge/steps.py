@@ -14,7 +14,9 @@ from statehouse.models.events import LabelChange
 from statehouse.models.merge import MergedKey
 
 _STEP_BYTES_MAX: Final = TRANSACTION_BYTES_MAX // 2
-"""A commit ends at the key that reaches this size. A value is at most 1/3 of a transaction."""
+"""A commit takes no more keys once it has reached this size. It still fits in a transaction,
+because its last value adds at most a third of the transaction limit.
+"""
 
 _KEY_OVERHEAD_BYTES: Final = 64
 

@@ -52,6 +52,7 @@ _PROGRESS_YIELDS = 16
 """Progress is reported once per this many pauses of the scan."""
 
 _HEADER = codec.RECORD_HEADER_BYTES
+"""The length of a record header, in bytes."""
 
 _TOMBSTONE = Kind.TOMBSTONE.value
 _AFTER_ALL_KEYS = b"\xff"
@@ -481,9 +482,10 @@ class Rules:
     """All rules that were ever set, by scope.
 
     Rule changes are events in the hash chain, and the last one for each scope is never trimmed,
-    even for a deleted rule. So a rule cannot be forged without the permission to set it. After a
-    restore to a point before a rule that trimmed the remaining history, that rule is recorded
-    again as deleted.
+    even for a deleted rule. So a rule cannot be forged without the permission to set it.
+
+    A point-in-time restore may go back to before a rule was set, although that rule has already
+    trimmed older history. The restore then records the rule as deleted, to account for the gaps.
     """
 
     def __init__(self, rows: Rows) -> None:
