@@ -122,7 +122,7 @@ class SessionDecoder(ABC):
     async def scan(
         self, source: Source, prefix: str, limit: int | None, before: str | None
     ) -> tuple[list[Entry], bool]:
-        """Return the last entries before a key, and the cursor of earlier ones, if any."""
+        """Return the last entries before a key, and whether there are earlier ones."""
         page: dict[str, Any] = {
             "limit": limit and limit + 1,
             "reverse": True,
