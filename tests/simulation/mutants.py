@@ -81,6 +81,8 @@ _LAST_FLUSH = """self.log.flush()
 _FIRST_FLUSH = """self.log.flush()
     super()._onTick("""
 
+# In these names, a "round" is the round of heartbeats with which ReadIndex confirms leadership, and
+# an "echo" is the round number that a follower returns in its response.
 _ALL = (
     _mutant(
         "stale acknowledgements accepted",

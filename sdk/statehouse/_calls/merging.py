@@ -237,10 +237,11 @@ class _MergeState:
     async def _point_before(self, side: Ancestry, agent_id: str, commit_ts: int, key: str) -> int:
         """Return an agent's last commit before `commit_ts` that is in a side's ancestry, or 0."""
         point = side.point_before(agent_id, commit_ts, key)
-        # The label that records a merge moves when a later agent with the same name is merged. So
-        # also read the labels as of `commit_ts`, in this agent and in those merged into it.
+        # A merge is recorded in a label on the target. If the source's name is reused and merged
+        # again, that label is overwritten. So also read the labels as they were at `commit_ts`, in
+        # this side's agent and in every agent that was merged into it.
         for other_id, through in side.points(key).items():
-            # A label covers only the latest agent with a name, so search the merged states too.
+            # An agent that was merged into this side may still have the older label.
             merged_ancestry = await self._ancestry(State(other_id, through))
             point = max(point, merged_ancestry.point_before(agent_id, commit_ts, key))
             if other_id == agent_id:
