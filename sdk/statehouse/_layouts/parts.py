@@ -34,7 +34,10 @@ def parts_of_key(key: str) -> str:
 
 
 def parts_of_prefix(prefix: str) -> str | None:
-    """Return the key prefix of the parts of exactly the keys with a prefix, if there is one."""
+    """Return the key prefix of the parts of all keys that start with `prefix`.
+
+    Returns None if `prefix` would be shortened or escaped, and so match other keys' parts too.
+    """
     return PARTS + prefix if fit_prefix(prefix, _OWNER_KEY_BYTES_MAX) == prefix else None
 
 

@@ -99,7 +99,7 @@ NO_MASK = Mask({})
 # -- Progress
 
 DONE: Final = b"\xff"
-"""No agent key starts with this byte."""
+"""The key prefix of the rows that record completed erasures. No agent key starts with it."""
 
 
 class Job(Struct, frozen=True, array_like=True, gc=False):
