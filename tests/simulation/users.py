@@ -87,6 +87,7 @@ class User:
         """The most recent error message."""
         self._last_read_rows: dict[str, Row] = {}
         self._count = 0
+        """The number of transactions that it has started."""
         self._call = 0
         """The number of the current call. Responses to earlier calls are ignored."""
         self._server: tuple[SimulatedNode, str] | None = None

@@ -117,12 +117,12 @@ class Admission:
         raft = self._raft()
         if hello.seen is not None and (reason := check_own_rollback(self.me, hello.seen)):
             self._stop_as_stale(reason)
-        me = self._own_reply(hello)
+        own_reply = self._own_reply(hello)
         if hello.uuid in raft.applied_configuration().removed and hello.purpose != "probe":
-            text = f"{hello.name} was removed from the cluster {me.cluster_id}"
-            return rejected(me, "removed", text, rejected_uuid=hello.uuid)
+            text = f"{hello.name} was removed from the cluster {own_reply.cluster_id}"
+            return rejected(own_reply, "removed", text, rejected_uuid=hello.uuid)
         known_members = self._known_members()
-        reply = check_hello(hello, me, known_members)
+        reply = check_hello(hello, own_reply, known_members)
         if reply.code in ("unknown-member", "wrong-uuid"):
             self._query_members(hello)
         if not reply.ok or hello.purpose == "probe":
