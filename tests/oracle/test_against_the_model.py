@@ -299,6 +299,7 @@ class Histories(RuleBasedStateMachine):
 
 
 def _observed(result):
+    """Returns a result as the model reports it: a commit, its conflicts, or a reason."""
     if isinstance(result, Committed):
         return result
     is_conflict = result.reason == Reason.CONFLICT and result.conflicts

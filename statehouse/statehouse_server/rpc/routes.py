@@ -143,7 +143,7 @@ def v1_handlers(factory: Handlers, gateway: V1Gateway) -> MethodHandlers:
             prefix=prefix["Write"],
             pass_caller=True,
             is_large=True,
-            expands=True,
+            expands=True,  # The decoded request is much larger than the encoded one.
         ),
         "Delete": factory.unary(
             method["Delete"], gateway.delete, prefix=prefix["Delete"], pass_caller=True

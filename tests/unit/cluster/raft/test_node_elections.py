@@ -102,7 +102,7 @@ def test_busy_follower_reads_pending_heartbeats_before_starting_an_election():
 
 @pytest.fixture
 def with_leader():
-    """A is the leader of B and C."""
+    """A cluster in which A is the leader of B and C."""
     cluster = RaftCluster("ABC", batch_bytes=4 * LONG_BYTES)
     cluster.campaign("A")
     cluster.settle("ABC")

@@ -87,7 +87,7 @@ def test_deleting_an_entity_deletes_its_relations(with_graph):
             "1 of 2"
             in (await graph.delete_relations([LIVES_IN, LIVES_IN | {"to": "Ada"}]))["message"]
         )
-        # More than one transaction can delete.
+        # Too many relations to delete in a single transaction.
         visits = [
             LIVES_IN | {"type": "relation", "relationType": f"visit {n}"} for n in range(1100)
         ]
