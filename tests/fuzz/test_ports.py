@@ -41,6 +41,7 @@ class Canary:
 
 @pytest.fixture
 def node(fresh_cluster: StartCluster) -> LocalCluster:
+    """A single-node cluster."""
     return fresh_cluster(nodes=1)
 
 
