@@ -94,7 +94,7 @@ class ConcurrencyLimit:
             self._latency_min_s, self._baseline_confirmed_s = latency_s, now_s
         delay_s = latency_s - self._latency_min_s
         if delay_s > CONGESTED_S:
-            # With so few calls in flight, this one was probably just large, such as a long scan.
+            # If few calls are in flight, this one was probably just large, such as a long scan.
             if self._in_flight > self._minimum:
                 self.record_overload(started_s, now_s)
         elif self._waiting:

@@ -55,7 +55,9 @@ class Selection:
     older: int | None
     newer: int | None
     number: int
+    """The event's position in the agent's history, starting at 1."""
     events: int
+    """The total number of events in that history."""
 
 
 @dataclass(frozen=True, slots=True)

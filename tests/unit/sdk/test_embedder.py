@@ -23,6 +23,7 @@ def test_stored_vectors_are_invisible_to_json_parsers():
 
 
 def test_whitespace_that_is_not_the_embedding_of_the_text_is_ignored():
+    """An embedding is encoded as whitespace after the JSON text."""
     stored = values.encode(EMBEDDER.embed("dog")).data
     for tampered in (stored.replace(b"dog", b"cat"), stored[:-4], b"1\n", b"1" + embedding.MARKER):
         assert embedding.detach(tampered) == (tampered, None)
