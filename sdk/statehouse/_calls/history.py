@@ -79,7 +79,7 @@ async def read_range(
             yield batch
 
 
-# -- Versions, differences and causes
+# -- Versions, diffs and provenance
 
 
 class _VersionsPosition:

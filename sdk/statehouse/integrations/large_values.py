@@ -3,6 +3,8 @@
 Parts are committed first, and the transaction that writes the reference requires them unchanged, so
 a value becomes visible atomically. Afterwards `sweep` deletes the parts that nothing refers to. It
 decides from the stored keys alone, so it also removes what a crashed writer left.
+
+The owner of an upload is the key whose value it holds. A marker key next to the parts names it.
 """
 
 import logging

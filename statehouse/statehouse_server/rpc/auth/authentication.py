@@ -143,10 +143,10 @@ class AccessController:
 
     def _cached_caller(self, context: Context) -> KnownCaller | None:
         """The fast path: return the caller if the current rules have already accepted its token."""
-        clients = self.rules().clients
-        for name, value in context.invocation_metadata() or () if clients else ():
-            if name == HEADER and value in clients:
-                return KnownCaller(self, context, header=value, permissions=clients[value])
+        token_cache = self.rules().clients
+        for name, value in context.invocation_metadata() or () if token_cache else ():
+            if name == HEADER and value in token_cache:
+                return KnownCaller(self, context, header=value, permissions=token_cache[value])
         return None
 
     async def caller(self, context: Context) -> Caller:
