@@ -481,6 +481,7 @@ class Session:
         return address
 
     def _next_reader(self, *, stale: bool) -> str:
+        """Return the address of the node for the next load-balanced read (the "reader"), or ""."""
         if stale and not self._endpoints.contacted:
             # Use the first address, because the others may belong to a cluster that was replaced.
             return ""

@@ -118,7 +118,11 @@ async def _writes(view: NamespaceView, step_event: ReplayEvent) -> list[Read]:
 
 
 async def _is_written_by(view: NamespaceView, item: Read, step_event: ReplayEvent) -> bool:
-    """Confirm a write, because commits get other numbers when they move to another cluster."""
+    """Return whether the step really wrote this version.
+
+    The step's metadata lists its writes by commit_ts. After a move to another cluster, those
+    numbers may refer to unrelated commits.
+    """
     writer = await view.written_by(item.agent_id, item.key, item.version)
     if writer is None or writer.steps:
         return writer is not None and writer.commit_ts == step_event.commit_ts

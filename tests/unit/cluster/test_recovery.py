@@ -69,21 +69,21 @@ def test_joining_node_starts_at_index_zero_without_configuration(journal: Journa
 def test_interrupted_bootstrap_is_repeated(journal: Journal, marker: InstallMarker) -> None:
     bootstrap(journal, Machine(), INITIAL_CONFIGURATION)
     fill(journal, 5)
-    empty = Machine()
-    bootstrap(journal, empty, INITIAL_CONFIGURATION)
-    assert empty.applied == Position(1, 0)
+    empty_machine = Machine()
+    bootstrap(journal, empty_machine, INITIAL_CONFIGURATION)
+    assert empty_machine.applied == Position(1, 0)
     assert journal.last_index == 5
-    reconcile(journal, empty.applied, marker, print)
+    reconcile(journal, empty_machine.applied, marker, print)
 
 
 def test_lost_state_with_compacted_journal_is_rejected(
     journal: Journal, marker: InstallMarker
 ) -> None:
     journal.reset(10, 2)
-    lost = Machine()
-    bootstrap(journal, lost, INITIAL_CONFIGURATION)
+    lost_machine = Machine()
+    bootstrap(journal, lost_machine, INITIAL_CONFIGURATION)
     with pytest.raises(DivergedError, match="entries 10 to 10"):
-        reconcile(journal, lost.applied, marker, print)
+        reconcile(journal, lost_machine.applied, marker, print)
 
 
 def test_state_ahead_of_journal_is_rejected(journal: Journal, marker: InstallMarker) -> None:
