@@ -159,7 +159,7 @@ class _Tool:
                     else self.replay_result(pending)
                 )
             try:
-                with pending.inside():
+                with pending.inside():  # Nested calls are attributed to this call.
                     result = self.function(*args, **kwargs)
             except BaseException as error:
                 recorder.wait(_record_failure(pending, error))
