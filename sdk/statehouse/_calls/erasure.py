@@ -169,7 +169,8 @@ async def _erase_agent(
 ) -> ErasureStatus:
     """Erase the selected keys of one agent, and the chunks (parts) of their large values."""
     parts = await _preview_parts(session, request)
-    # Parts first: a write that loses its parts then conflicts, and cannot commit without them.
+    # Erase the parts first. A concurrent write whose parts are erased then fails with a conflict,
+    # instead of committing a reference to missing parts.
     for change, part_preview in parts:
         if part_preview.key_count:
             await _commit(session, request._replace(change=change, remove=False), part_preview)
