@@ -290,9 +290,9 @@ class FakeNode:
 
     def _AddMember(self, request, context):
         self._check_leader()
-        phases = cluster.AddMemberResponse
-        yield phases(phase=phases.PHASE_CATCHING_UP, entries_behind=5)
-        yield phases(phase=phases.PHASE_VOTING, member=cluster.Member(name="n9", voter=True))
+        response = cluster.AddMemberResponse
+        yield response(phase=response.PHASE_CATCHING_UP, entries_behind=5)
+        yield response(phase=response.PHASE_VOTING, member=cluster.Member(name="n9", voter=True))
 
     def _ListKeys(self, request, context):
         for response in self._Scan(request, context):

@@ -152,7 +152,11 @@ async def _recorded_runs(
 def _axis(
     runs: list[CallInfo], events: list[ReplayEvent], calls: list[Call], now: datetime
 ) -> Axis:
-    """Return the time axis. A run's recorded times exclude copied calls and later repricing."""
+    """Return the time axis, from the runs' recorded start and end times if they have them.
+
+    The times of calls and commits can lie outside a run: a fork copies earlier calls from its
+    origin, and a run's costs may be recalculated after it has ended.
+    """
     times = [event.committed_at for event in events if event.committed_at]
     times += [timestamp for call in calls for timestamp in (call.started_at, call.finished_at)]
     starts = [as_time(run["began_at"]) for run in runs]
