@@ -46,6 +46,7 @@ class SeriesResult:
     missed: list[str] = field(default_factory=list)
     """Points that the run never reached."""
     reopened_s: list[float] = field(default_factory=list)
+    """The time that each recovery took."""
     violations: list[str] = field(default_factory=list)
 
 

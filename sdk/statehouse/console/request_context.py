@@ -131,5 +131,5 @@ class RequestContext:
             path=self.request.url.path,
             **variables,
         )
-        # `visible` escapes the control characters that stored data may contain.
+        # `visible` escapes the invisible characters that stored data may contain.
         return HTMLResponse(formatting.visible(html), status, {"Cache-Control": "no-store"})

@@ -21,6 +21,7 @@ FILES = {
     "000002.sst": Random(2).randbytes(2 * MIB),
 }
 SMALL = {"CURRENT": b"MANIFEST-1\n", "empty": b"", "000001.sst": b"row" * 100}
+"""The files of a small snapshot."""
 TOTAL_BYTES = sum(map(len, FILES.values()))
 
 
