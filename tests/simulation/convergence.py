@@ -135,6 +135,7 @@ class Convergence:
                 lost = self._lost_members(leader.raft)
                 if not lost:
                     return
+                # "rem" is the value of Change.REMOVE.
                 request = self._clients.change(leader, "rem a member")
                 leader.requests.append(partial(_remove, lost[0], request))
                 self._world.run_until(self._world.now + 5.0, partial(self._is_finished, request))

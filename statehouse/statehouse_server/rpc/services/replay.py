@@ -52,7 +52,8 @@ class Replays:
                 and start > 1
                 and not view.lineage(request.namespace, request.agent_id)
             ):
-                # Not for a fork: its watcher may still be reading the events that it inherited.
+                # A resumed watch must see the removal of its agent, even if the name was reused.
+                # Forks are excluded: their watchers may still be reading inherited events.
                 scope = replace(scope, follows=True)
             if request.last:
                 async for first in self._start_of_last(scope, view, start, end, request.last):
