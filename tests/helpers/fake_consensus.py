@@ -42,6 +42,7 @@ class FakeConsensus:
         self.held: list[Outcome] = []
         self.stopped = False
         self.full = ()
+        """The names of the members that are out of disk space."""
         self.clocks_ahead = {"n2": 0.0}
         self.transferred = []
         self.proposed = 0

@@ -15,6 +15,7 @@ from statehouse._layouts.names import RESERVED, fit_name, fit_prefix, is_shorten
 Namespace = tuple[str, ...]
 
 AGENTS: Final = "store/"
+"""The prefix of the store's agent ids."""
 
 
 def agent_of(namespace: Namespace) -> str:

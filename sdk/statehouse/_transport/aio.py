@@ -62,6 +62,7 @@ class AsyncTransport(ChannelPool[AsyncNodeChannel]):
     """The channels of one client on one event loop."""
 
     client = "AsyncStatehouse"
+    """The name of the client class, for error messages."""
 
     def open(self, address: str, credentials: grpc.ChannelCredentials | None) -> AsyncNodeChannel:
         return AsyncNodeChannel(self, address, credentials)

@@ -53,6 +53,7 @@ class Transport(ChannelPool[_NodeChannel]):
     """The channels of one client; thread-safe. Its coroutines never suspend."""
 
     client = "Statehouse"
+    """The name of the client class, for error messages."""
 
     def open(self, address: str, credentials: grpc.ChannelCredentials | None) -> _NodeChannel:
         timeout_s = self.connect_timeout_s(address)
