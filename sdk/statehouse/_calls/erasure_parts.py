@@ -1,4 +1,8 @@
-"""Finds the chunks (parts) of the large values that an erasure of a key or a prefix covers."""
+"""Finds the chunks (parts) of the large values that an erasure of a key or a prefix covers.
+
+An upload is the parts of one write, named by their common key prefix. Its marker record names the
+owner: the key that the value was written to. See `_layouts/parts.py`.
+"""
 
 from contextlib import aclosing
 from dataclasses import replace

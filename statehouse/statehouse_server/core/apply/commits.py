@@ -50,8 +50,11 @@ class Commits:
         self.committed_at_us = head.committed_at_us
         self.chain_hash = head.chain_hash
         self.removals = head.removals
+        """The number of agent removals so far."""
         self.rules = head.rules
+        """The number of retention rules."""
         self.access = head.access
+        """The last access change and the admin counts; see `Head.access`."""
         self.version = head.version
         """The highest version of any key."""
         self.events: list[bytes] = []
@@ -229,6 +232,7 @@ class Commits:
     def end_agent(self, agent: bytes) -> None:
         """Ends the agent's current generation at the last commit."""
         # Every key of the agent now reads as a tombstone with this version, so it must be unused.
+        # Lower feature levels do not reserve a new version: they use the highest one so far.
         is_reserved = self.level >= feature_levels.GENERATION_LEVEL
         self.agents.end(agent, self.commit_ts, self.version + is_reserved)
         self.removals += 1
