@@ -86,7 +86,7 @@ class StaleDataDirectory(Operation):
         Until then, the rollback loses nothing that it acknowledged and need not be detected.
         """
         last_indexes: list[int] = []
-        """The node's last log index at each poll; the first covers its previous run."""
+        """The last log index at each poll. The copy has no entry beyond the first of these."""
 
         def has_acknowledged() -> bool:
             node_status, leader_status = cluster.status(node), cluster.status(cluster.wait_leader())

@@ -268,17 +268,17 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         append = partial(self._append, session=session, event=_as_json(event), delta=delta)
         # Tasks that share one `Session` object must not make each other stale.
         async with self._locks.setdefault((asyncio.get_running_loop(), agent_id), asyncio.Lock()):
-            tx, marker = await transact(
+            tx, dedup_record = await transact(
                 self._client, append, actor=_ACTOR, run_id=event.invocation_id
             )
-            if marker is None:
+            if dedup_record is None:
                 session._storage_update_marker = str(tx.commit_ts)
                 self._shared_reads.pop(id(session), None)
             elif event in session.events:
                 return event
-            elif marker.value["revision"] == getattr(session, "_storage_update_marker", None):
+            elif dedup_record.value["revision"] == getattr(session, "_storage_update_marker", None):
                 # The call that stored it failed after its commit.
-                session._storage_update_marker = str(marker.commit_ts)
+                session._storage_update_marker = str(dedup_record.commit_ts)
             event = await super().append_event(session, event)
             session.last_update_time = event.timestamp
             return event
@@ -286,24 +286,24 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
     async def _append(
         self, writer: ValueWriter, session: Session, event: dict[str, Any], delta: dict[str, Any]
     ) -> tuple[AsyncTransaction, Any]:
-        """Store the event. Return the transaction, and the marker if it was already stored."""
+        """Store the event. Return the transaction and, for a duplicate, its `stored/` record."""
         tx, agent_id = writer.tx, _agent_id(session.app_name, session.user_id, session.id)
-        marker_key, digest = f"stored/{_digest([event['id'], event['timestamp']])}", _digest(event)
-        session_record, marker = await tx.read(Get(agent_id, "session"), Get(agent_id, marker_key))
+        dedup_key, digest = f"stored/{_digest([event['id'], event['timestamp']])}", _digest(event)
+        session_record, dedup_record = await tx.read(
+            Get(agent_id, "session"), Get(agent_id, dedup_key)
+        )
         if not session_record.exists:
             raise SessionNotFoundError(f"Session {session.id} not found.")
-        if marker.exists and marker.value["digest"] == digest:
+        if dedup_record.exists and dedup_record.value["digest"] == digest:
             tx.abort()
-            return tx, marker
+            return tx, dedup_record
         if await self._is_stale(tx, agent_id, session, session_record):
             raise StaleSessionError(
                 f"Session {session.id} was modified in storage after it was loaded, so the event"
                 " was not appended. Reload the session before appending more events."
             )
         await writer.append(agent_id, "event/", [encoded(event)[0]])
-        tx.write(
-            agent_id, marker_key, {"digest": digest, "revision": str(session_record.commit_ts)}
-        )
+        tx.write(agent_id, dedup_key, {"digest": digest, "revision": str(session_record.commit_ts)})
         tx.write(agent_id, "session", event["timestamp"])
         for shared_id, row in self._shared_reads.get(id(session), ()):
             tx.observe(shared_id, row)
