@@ -73,7 +73,7 @@ class Nemesis:
         self._began_s = time.monotonic()
 
     def run(self, lasts_s: float, faults_min: int, operations_min: int) -> None:
-        """Inject faults until the time is up and the minimum counts are reached.
+        """Inject faults for at least `lasts_s` seconds, and until the minimum counts are reached.
 
         On a slow machine the run may take up to twice as long. Raises StateNotReachedError if the
         cluster does not recover from a fault.
@@ -104,9 +104,9 @@ class Nemesis:
         """Wait until a write succeeds and all nodes serve; return the seconds until the write."""
         started_s = time.monotonic()
         self._cluster.wait_until(self._write, "no write succeeded", WRITE_RECOVERY_TIMEOUT_S)
-        writes_again_s = time.monotonic() - started_s
+        write_recovery_s = time.monotonic() - started_s
         self._cluster.wait_until(self._cluster.serving, "not every node served", RECOVERY_TIMEOUT_S)
-        return writes_again_s
+        return write_recovery_s
 
     def _inject(self, fault: Fault) -> None:
         cluster = self._cluster
@@ -121,14 +121,14 @@ class Nemesis:
         fault.heal(cluster)
         healed_s = self._now_s()
         self._log_event(fault.kind, "healed")
-        writes_again_s = self.wait_recovered()
-        self._log_event(fault.kind, f"recovered; writes succeeded after {writes_again_s:.2f} s")
+        write_recovery_s = self.wait_recovered()
+        self._log_event(fault.kind, f"recovered; writes succeeded after {write_recovery_s:.2f} s")
         cluster.restart_crashed_nodes()
         time.sleep(QUIET_S)
         self.wait_busy(verdict.ACKNOWLEDGED_BETWEEN_FAULTS_MIN)
         self.injected.append(
             InjectedFault(
-                fault.kind, target, from_s, healed_s, writes_again_s, started_ns, now_ns()
+                fault.kind, target, from_s, healed_s, write_recovery_s, started_ns, now_ns()
             )
         )
 

@@ -139,6 +139,7 @@ _FOLLOWER, _CANDIDATE, _LEADER = 0, 1, 2
 _STATE_NAMES: Final = ("follower", "candidate", "leader")
 
 _NEVER: Final = -math.inf
+"""The time of something that has not happened yet. As a deadline, it has already expired."""
 
 _REQUEST_TYPES: Final = frozenset(
     {"append_entries", "x_snap_offer", "request_vote", "x_timeout_now"}

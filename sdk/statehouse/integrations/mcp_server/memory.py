@@ -2,8 +2,8 @@
 
 The model chooses the key of a fact and writes the reasons, so both may contain user data. Key names
 and commit metadata cannot be erased, so a fact is stored as `fact/<opaque id>` with the value
-``{"key": ..., "value": ..., "reason": ...}``, and a `NameIndex` finds it by its key. The reason
-for a delete is a version without "value", which the deleting commit writes just before the delete.
+``{"key": ..., "value": ..., "reason": ...}``, and a `NameIndex` finds it by its key. To record
+why a fact is deleted, the commit first writes a version with a "reason" but no "value".
 
 Any other key of the agent, as earlier releases and the SDK write them, is a fact named by that key.
 Remembering it again moves it to the layout above.

@@ -270,7 +270,8 @@ class _Rollback:
     def _set_watermark(self) -> None:
         """Lowers the watermark if it covers events after `last`, whose numbers will be reused.
 
-        Only events that wrote nothing can be among them, and those belong to no namespace.
+        Any trimmed event after `last` wrote nothing, so it raised only the global watermark. The
+        watermarks of the namespaces need no change.
         """
         watermark = watermark_of(self._database, EVERYTHING)
         if watermark.events <= self._last:
