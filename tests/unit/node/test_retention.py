@@ -29,6 +29,7 @@ DAY_US = 24 * 60 * 60 * 1_000_000
     ids=["in progress", "too few new commits", "enough new commits", "a day later"],
 )
 def test_conditions_that_trigger_a_retention_pass(sweep, reachable, now_us, due):
+    """`reachable` is the commit_ts of the last event that is old enough to trim."""
     assert retention.is_due(sweep, reachable, now_us) == due
 
 

@@ -99,4 +99,5 @@ def test_concurrent_verified_reads_share_one_verification():
 
     asyncio.run(scenario())
     assert View.is_confirmed
+    # Each verification (proof) takes 100 steps.
     assert steps < 400, "twenty proofs take 2000"
