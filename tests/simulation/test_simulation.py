@@ -1,4 +1,7 @@
-"""Runs the simulation on fixed seeds, and checks that it is deterministic."""
+"""Runs the simulation on fixed seeds, and checks that it is deterministic.
+
+Each `*_FROM` constant is the first seed that enables a workload or feature; see options.py.
+"""
 
 import os
 import re
@@ -32,7 +35,7 @@ from tests.simulation.world import World
 
 ROOT = Path(__file__).resolve().parents[2]
 SIMULATE = ROOT / "scripts" / "simulate.py"
-LINE = re.compile(
+SUMMARY_LINE = re.compile(
     r"(?P<seeds>\d+) seeds, (?P<hours>[\d.]+) virtual hours \(\d+ x real time\), "
     r"(?P<operations>\d+) operations \(.*\), (?P<faults>\d+) faults, (?P<violations>\d+) violations"
 )
@@ -210,7 +213,7 @@ def test_seeds_cover_every_kind_of_cluster_and_fault():
 def test_guarantees_hold_under_faults():
     run = simulate("--seeds", SEEDS, "--jobs", 2, timeout=TIMEOUT_S - 10)
     assert run.returncode == 0, run.stdout + run.stderr
-    line = LINE.match(run.stdout)
+    line = SUMMARY_LINE.match(run.stdout)
     assert line, run.stdout
     assert int(line["seeds"]) >= SEEDS
     assert float(line["hours"]) >= HOURS_MIN

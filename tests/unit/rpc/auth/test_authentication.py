@@ -98,6 +98,7 @@ class Call:
 
 
 def controller_for(node, *, clients="tokens", now_us=0, leader=None, bound_s=0):
+    """`bound_s` is how long the node may serve stale reads without a leader; 0 means no limit."""
     return AccessController(node, clients, lambda: now_us, leader or Leader(), bound_s)
 
 
