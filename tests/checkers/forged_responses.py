@@ -81,15 +81,17 @@ def session_goes_back(rng: random.Random, run: RecordedRun) -> RecordedRun | Non
     candidates = []
     for before, after in _consecutive_pairs(run):
         if isinstance(before, Commit) and isinstance(after, Get) and after.at is None:
-            earlier = replace(after, called_at_ns=before.returned_at_ns or 0)
+            backdated_read = replace(after, called_at_ns=before.returned_at_ns or 0)
             if not after.stale and before.outcome == OK:
-                candidates.append((before.commit_ts - 1, after, earlier))
+                candidates.append((before.commit_ts - 1, after, backdated_read))
     choice = pick(rng, candidates)
     if choice is None:
         return None
-    served_at, old, earlier = choice
-    response = with_response(store_of(log_of(run.events)), replace(earlier, served_at=served_at))
-    return swapped(run, old, response)
+    served_at, original_read, backdated_read = choice
+    response = with_response(
+        store_of(log_of(run.events)), replace(backdated_read, served_at=served_at)
+    )
+    return swapped(run, original_read, response)
 
 
 def _consecutive_pairs(run: RecordedRun) -> list[tuple[Operation, Operation]]:
