@@ -36,16 +36,16 @@ _LOW_SPACE_INTERVAL_US: Final = 15 * 1_000_000
 """A cluster with full disks has few new events, but more history becomes trimmable over time."""
 
 
-def is_due(sweep: Sweep, reachable: int, now_us: int, *, is_low_on_space: bool = False) -> bool:
+def is_due(sweep: Sweep, trimmable_ts: int, now_us: int, *, is_low_on_space: bool = False) -> bool:
     """Whether to run a retention pass.
 
     Args:
-        reachable: The last event that is old enough to trim.
+        trimmable_ts: The last event that is old enough to trim.
         is_low_on_space: Whether a member is low on disk space.
     """
     if sweep.through:
         return True
-    new_events = reachable - sweep.ended_through
+    new_events = trimmable_ts - sweep.ended_through
     interval_us = _LOW_SPACE_INTERVAL_US if is_low_on_space else _DAY_US
     return new_events > sweep.kept // 2 or now_us - sweep.ended_at_us > interval_us
 

@@ -19,7 +19,7 @@ DAY_US = 24 * 60 * 60 * 1_000_000
 
 
 @pytest.mark.parametrize(
-    ("sweep", "reachable", "now_us", "due"),
+    ("sweep", "trimmable_ts", "now_us", "due"),
     [
         (Sweep(through=7), 0, 0, True),
         (Sweep(kept=100, ended_through=500), 550, 0, False),
@@ -28,9 +28,8 @@ DAY_US = 24 * 60 * 60 * 1_000_000
     ],
     ids=["in progress", "too few new commits", "enough new commits", "a day later"],
 )
-def test_conditions_that_trigger_a_retention_pass(sweep, reachable, now_us, due):
-    """`reachable` is the commit_ts of the last event that is old enough to trim."""
-    assert retention.is_due(sweep, reachable, now_us) == due
+def test_conditions_that_trigger_a_retention_pass(sweep, trimmable_ts, now_us, due):
+    assert retention.is_due(sweep, trimmable_ts, now_us) == due
 
 
 def test_low_disk_space_triggers_a_sweep_even_without_new_events():
