@@ -93,8 +93,8 @@ class Admission:
         """Members that peers have confirmed but that are not in this node's log yet, by name."""
         self._unverified_peers: set[str] = set()
         """Peers that were admitted without verification while this node was joining."""
-        self._unconfirmed_moves: dict[str, Hello] = {}
-        """The hellos of admitted peers that advertise an address which no member has confirmed."""
+        self._moved_peers: dict[str, Hello] = {}
+        """The hellos of admitted peers that advertise another address than the log lists."""
         self._next_member_query_at = float("-inf")
 
     def address_of(self, name: str) -> str:
@@ -130,7 +130,8 @@ class Admission:
         member = next((member for member in known_members if member.uuid == hello.uuid), None)
         if member is None:
             return self._admit_while_joining(hello, reply)
-        if hello.peer_address != member.peer_address:
+        has_moved = hello.peer_address != member.peer_address
+        if has_moved:
             member = self._relocated(member, hello)
         code, text = self._rollback_detector.check(
             hello, member, self.me, raft.reported_position(member.name)
@@ -147,9 +148,9 @@ class Admission:
             raft.set_client_listen(hello.name, hello.client_listen)
             raft.set_serves_read_index(hello.name, is_supported=hello.serves_read_index)
             self._unverified_peers.discard(hello.name)
-            self._unconfirmed_moves.pop(hello.name, None)
-            if hello.peer_address != member.peer_address:
-                self._unconfirmed_moves[hello.name] = hello
+            self._moved_peers.pop(hello.name, None)
+            if has_moved:
+                self._moved_peers[hello.name] = hello
         return reply
 
     def _reject_outdated(self, hello: Hello, reply: HelloReply) -> HelloReply:
@@ -164,25 +165,27 @@ class Admission:
         if name in self._unverified_peers and raft.is_member():
             self._unverified_peers.discard(name)
             self._disconnect(name)
-        elif name in self._unconfirmed_moves and self._is_move_confirmed(name, message):
-            del self._unconfirmed_moves[name]
+        elif name in self._moved_peers and self._has_wrong_address(name, message):
+            del self._moved_peers[name]
             self._disconnect(name)
         else:
             raft.received(name, message)
 
-    def _is_move_confirmed(self, name: str, message: dict[str, object]) -> bool:
-        """Ask again about a peer's new address if this node needs to connect to it.
+    def _has_wrong_address(self, name: str, message: dict[str, object]) -> bool:
+        """Return whether a moved peer must repeat the handshake, to be dialed at another address.
 
         A peer can connect before its move is committed. If its old address then stops working, a
         lagging node could neither respond to it nor download the snapshot that records the move.
+        Conversely, a move that a member has confirmed can be reverted by the next leader.
         """
-        raft, hello = self._raft(), self._unconfirmed_moves[name]
+        raft, hello = self._raft(), self._moved_peers[name]
         member = raft.configuration().get(name)
-        if member is None or member.peer_address == hello.peer_address:
+        if member is None or member.uuid != hello.uuid or member.peer_address == hello.peer_address:
             return False
-        if raft.is_connected(name) and message["type"] != "x_snap_offer":
+        is_reachable = raft.is_connected(name) and message["type"] != "x_snap_offer"
+        if is_reachable and not raft.is_leader():
             return False
-        return self._relocated(member, hello).peer_address == hello.peer_address
+        return self._relocated(member, hello).peer_address != raft.peer(name).peer_address
 
     def on_peer_closed(self, name: str) -> None:
         raft = self._raft()
@@ -190,7 +193,7 @@ class Admission:
         self.record_progress()
         raft.peer_closed(name)
         self._unverified_peers.discard(name)
-        self._unconfirmed_moves.pop(name, None)
+        self._moved_peers.pop(name, None)
         has_peers = raft.applied_configuration().members or raft.non_members()
         if self.me.cluster_id and not has_peers:
             self._set_cluster_id("")
@@ -254,6 +257,9 @@ class Admission:
 
     def _relocated(self, member: Member, hello: Hello) -> Member:
         """Return the member at its new address, if a peer confirms a move that our log lacks."""
+        if self._raft().is_leader():
+            # The leader's log contains every committed move.
+            return member
         confirmed = self._confirmed_members.get(member.name, member)
         if (confirmed.uuid, confirmed.peer_address) == (hello.uuid, hello.peer_address):
             return confirmed

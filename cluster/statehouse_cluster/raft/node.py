@@ -1482,6 +1482,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             # The existing connections belong to another data directory with the same name.
             self._disconnect(member.name)
         if listed_peer is not None and _is_same_peer(listed_peer, member):
+            self._non_members.pop(member.name, None)
             self._links.dial(listed_peer.name, listed_peer.peer_address, listed_peer.uuid)
             return
         if len(self._non_members) >= _NON_MEMBERS_MAX:
