@@ -268,14 +268,14 @@ def test_small_checkpoints_are_listed_in_few_calls_and_large_ones_one_by_one(sav
         saver.put_writes(checkpoint_writer.put(log=[*range(number)]), [("log", number)], "task")
     calls = record_rpc_names(saver, monkeypatch)
     checkpoints = list(saver.list(THREAD))
-    assert calls == ["Scan", "ReadMany", "ReadMany"]
+    assert calls == ["ReadMany"] * 3
     assert checkpoints[49:] == [saver.get_tuple(saved.config) for saved in checkpoints[49:]]
     # Treat every checkpoint as large.
     monkeypatch.setattr(reader, "LOAD_BYTES_MAX", 1)
     calls.clear()
     listing = saver.list(THREAD)
     assert [next(listing), next(listing)] == checkpoints[:2]
-    assert calls == ["Scan", "ReadMany", "ReadMany"]
+    assert calls == ["ReadMany"] * 3
 
 
 def test_checkpoints_that_were_erased_are_not_listed(url, namespace, saver):
