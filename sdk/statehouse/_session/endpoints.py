@@ -38,6 +38,8 @@ class _Node:
     """The node is avoided until this time."""
     has_responded: bool = False
     skip_reads_until_s: float = 0.0
+    removed_responses: int = 0
+    """How often it has reported that it was removed, since it last reached a leader."""
 
 
 class Endpoints:
@@ -121,7 +123,10 @@ class Endpoints:
         confirmed = {
             address: node for address, node in self._nodes.items() if self.is_confirmed(address)
         }
-        has_candidate = any(node.failures < REROUTE_AFTER_FAILURES for node in confirmed.values())
+        has_candidate = any(
+            node.failures + node.removed_responses < REROUTE_AFTER_FAILURES
+            for node in confirmed.values()
+        )
         return confirmed if has_candidate else self._nodes
 
     def _choose_node(self, now_s: float, *, leader: bool) -> tuple[str, float]:
@@ -149,6 +154,8 @@ class Endpoints:
             node.failures = 0
             node.avoid_until_s = 0.0
             node.has_responded = True
+            if as_leader:
+                node.removed_responses = 0
         # A late response must not restore a forwarded route after forwarding has stopped.
         if as_leader and (route == address or self.is_forwarding):
             if address != self.leader:
@@ -208,6 +215,14 @@ class Endpoints:
             self.confirmed_leader = ""
         self.leader, self._leader_term = leader_address, leader_term
         self._nodes.setdefault(leader_address, _Node())
+
+    def removed(self, route: str) -> None:
+        """Record that the node was removed from its cluster, and so cannot forward calls.
+
+        The address stays in use, because it may be that of a load balancer.
+        """
+        if (node := self._nodes.get(routes.address_of(route))) is not None:
+            node.removed_responses += 1
 
     def _is_presumed_unreachable(self, address: str) -> bool:
         node = self._nodes.get(address)

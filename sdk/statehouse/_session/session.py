@@ -523,6 +523,8 @@ class Session:
                 self._endpoints.overloaded(address)
             elif failure.retry:
                 self._endpoints.redirected(address, failure.leader_address, failure.leader_term)
+                if failure.is_removed:
+                    self._endpoints.removed(address)
             else:
                 self._endpoints.succeeded(address, as_leader=False)
 

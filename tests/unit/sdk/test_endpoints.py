@@ -11,6 +11,7 @@ from statehouse._session.endpoints import (
     SKIP_READS_S,
     Endpoints,
 )
+from statehouse._transport import routes
 
 
 def choose(endpoints, now_s=0.0, *, leader=True):
@@ -241,3 +242,15 @@ class TestReaders:
         endpoints.skip_reader("b", 0.0)
         assert set(self.turns(endpoints)) == {""}
         assert set(self.turns(endpoints, SKIP_READS_S)) == {"a", "b"}
+
+
+def test_other_members_are_tried_once_the_forwarding_node_was_removed():
+    endpoints = Endpoints(["gateway:1"])
+    endpoints.set_members(["gateway:1", "member:1"])
+    endpoints.failed("member:1", 0.0)
+    for _ in range(REROUTE_AFTER_FAILURES):
+        route, _ = endpoints.choose(10.0)
+        assert route == routes.to_leader("gateway:1")
+        endpoints.redirected(route, "", 0)
+        endpoints.removed(route)
+    assert endpoints.choose(10.0) == (routes.to_leader("member:1"), 0.0)
