@@ -49,6 +49,8 @@ def test_search_page_ranks_records_now_and_in_the_past(browser, client, agent_id
 
     assert "lives in Porto" in browser.get(address).text
     assert "lives in &lt;Lisbon&gt;" in browser.get(f"{address}&at={at}").text
+    assert "nothing was searched" in browser.get(f"{address}&prefix=pet").text
+    client.put(agent_id, "pet", "dog")
     assert "No record has" in browser.get(f"{address}&prefix=pet").text
     browser.wait_for_text(f'href="/search?id={agent_id}"', f"/agent?id={agent_id}")
 

@@ -25,5 +25,8 @@ def search(settings: Settings, agent: str, query: tuple[str, ...], **options: An
             for hit in hits
         ]
         output.table(("SCORE", "KEY", "COMMIT", "VALUE"), rows)
+    elif not settings.client.list_keys(agent, prefix=options["prefix"], at=options["at"], limit=1):
+        scope = f" with the prefix {options['prefix']!r}" if options["prefix"] else ""
+        output.line(f"Agent {agent!r} has no records{scope}, so nothing was searched.")
     else:
         output.line(f"No record of agent {agent!r} matches.")

@@ -12,4 +12,13 @@ def test_search_ranks_records_now_and_in_the_past(ctl, ts):
     assert [line.split()[1] for line in past.lines] == ["KEY", "home", "pet"]
     (hit,) = json.loads(ctl("search", "a", "Ada lives", "-o", "json").out)
     assert (hit["key"], hit["value"], hit["score"] > 0) == ("pet", "Ada has a dog", True)
-    assert ctl("search", "a", "dog", "--prefix", "h").out == "No record of agent 'a' matches.\n"
+    assert ctl("search", "a", "dog", "--prefix", "h", "--at", str(ts(2))).out == (
+        "No record of agent 'a' matches.\n"
+    )
+
+
+def test_search_says_when_there_was_nothing_to_search(ctl):
+    ctl("put", "a", "pet", '"Ada has a dog"')
+
+    assert ctl("search", "b", "dog").out == "Agent 'b' has no records, so nothing was searched.\n"
+    assert "no records with the prefix 'h'" in ctl("search", "a", "dog", "--prefix", "h").out

@@ -1,6 +1,6 @@
 """The search page: an agent's records that match some words, now or at an earlier point."""
 
-from typing import Final
+from typing import Any, Final
 
 from starlette.responses import Response
 
@@ -14,21 +14,21 @@ async def show(context: RequestContext) -> Response:
     """Search the agent `id` for `q`. `at` is a commit or a label, and defaults to now."""
     agent_id, query, at = context.text("id"), context.text("q"), context.text("at")
     view = await context.view()
-    hits = []
+    client, hits, has_records = context.console.client, [], True
+    scope: dict[str, Any] = {
+        "prefix": context.text("prefix"),
+        "at": (at or None) if number_in(at) is None else number_in(at),
+        "namespace": context.namespace,
+    }
     if query.strip():
-        hits = await context.console.client.search(
-            agent_id,
-            query,
-            prefix=context.text("prefix"),
-            at=(at or None) if number_in(at) is None else number_in(at),
-            limit=HITS_SHOWN,
-            namespace=context.namespace,
-        )
+        hits = await client.search(agent_id, query, limit=HITS_SHOWN, **scope)
+        has_records = bool(hits or await client.list_keys(agent_id, limit=1, **scope))
     return context.page(
         "search.html",
         HITS_SHOWN=HITS_SHOWN,
         agent_id=agent_id,
         at=at,
+        has_records=has_records,
         hits=hits,
         labels=await view.labels(agent_id),
         prefix=context.text("prefix"),
