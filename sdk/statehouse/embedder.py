@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import inspect
+import logging
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, islice
 from typing import Any, Final
@@ -13,6 +14,8 @@ from statehouse._search.text import text_of
 from statehouse.embedding import Embedded, Embedding
 from statehouse.errors import EmbeddingError, InvalidRequestError
 from statehouse.limits import NAME_BYTES_MAX
+
+_log = logging.getLogger("statehouse")
 
 
 class Embedder:
@@ -28,8 +31,8 @@ class Embedder:
     Args:
         function: Maps a list of texts to one vector each; it may be async. Or a LangChain
             `Embeddings` object, whose `embed_query` is then used for queries.
-        model: The name to store with each vector. A search ignores vectors stored under other
-            names, so change it whenever `function` or `text` changes.
+        model: The name to store with each vector. Change it whenever `function` or `text` changes:
+            a search skips the vectors of other names, and logs a warning.
         dims: The number of dimensions of a vector.
         text: Maps a JSON value to the text to embed, or to a list of texts, of which the most
             similar one counts. By default, all field names, strings and numbers are one text.
@@ -61,6 +64,9 @@ class Embedder:
         self._function = function
         self._text = text
         self._quantize = quantize
+        self._query_vectors: dict[str, bytes] | None = None
+        self._reported_models: set[tuple[str, int] | None] = set()
+        """Shared with copies of this embedder."""
 
     def __repr__(self) -> str:
         return f"<Embedder {self.model!r} dims={self.dims}>"
@@ -69,6 +75,15 @@ class Embedder:
         """Return an embedder with the same model and another `text` function."""
         other = copy.copy(self)
         other._text = text
+        return other
+
+    def with_query_cache(self) -> "Embedder":
+        """Return an embedder that embeds each query once, for one search of several agents.
+
+        The cache is never evicted, so discard the result afterwards.
+        """
+        other = copy.copy(self)
+        other._query_vectors = {}
         return other
 
     def embed(self, value: Any) -> Embedded:
@@ -107,6 +122,35 @@ class Embedder:
     def matches(self, embedding: Embedding | None) -> bool:
         """Return whether a record's `embedding` was computed by this model."""
         return bool(embedding and embedding.model == self.model and embedding.dims == self.dims)
+
+    async def _query_vector(self, query: str, is_blocking: bool) -> bytes:
+        cache = {} if self._query_vectors is None else self._query_vectors
+        if query not in cache:
+            if is_blocking:
+                (cache[query],) = self._vectors([query], is_query=True)
+            else:
+                (cache[query],) = await self._avectors([query], is_query=True)
+        return cache[query]
+
+    def _warn_of_skipped(self, agent_id: str, stored: tuple[str, int] | None, count: int) -> None:
+        """Warn, once per stored model and dimension, of records that a query cannot be compared to.
+
+        `stored` is None for records without a vector.
+        """
+        if stored in self._reported_models:
+            return
+        self._reported_models.add(stored)
+        problem, advice = "no vector", "Call backfill_embeddings() to embed them."
+        if stored is not None:
+            model, dims = stored
+            problem = f"vectors of model {model!r} with dims={dims}"
+            if dims == self.dims:
+                advice += f" Or, if both are the same model, set the `model` option to {model!r}."
+        _log.warning(
+            "search with model %r and dims=%d cannot find %d record(s) of agent %r by meaning,"
+            " because they have %s. %s Other agents may be affected; this is logged only once.",
+            *(self.model, self.dims, count, agent_id, problem, advice),
+        )
 
     def _texts_of(self, value: Any) -> Sequence[str]:
         texts = [] if isinstance(value, bytes) else self._text(value)

@@ -1,8 +1,13 @@
 """Search through LangGraph's store, langmem and the ADK memory service."""
 
+import sqlite3
+from contextlib import closing
+from itertools import product
+from random import Random
 from typing import TypedDict
 from uuid import uuid4
 
+import numpy as np
 import pytest
 from google.adk.events import Event, EventActions
 from google.adk.memory.memory_entry import MemoryEntry
@@ -11,11 +16,12 @@ from google.genai.types import Content, Part
 from langgraph.graph import START, StateGraph
 from langgraph.store.base import PutOp
 from langgraph.store.memory import InMemoryStore
+from langgraph.store.sqlite import SqliteStore
 from langmem import create_manage_memory_tool, create_search_memory_tool
 from statehouse.integrations.google_adk_memory import StatehouseMemoryService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
-from statehouse import EmbeddingError, InvalidRequestError, Statehouse
+from statehouse import Embedder, EmbeddingError, InvalidRequestError, Statehouse
 from tests.helpers.embeddings import DIMS, EMBEDDER, bag_of_words
 
 INDEX = {"embed": bag_of_words, "dims": DIMS, "fields": ["text"]}
@@ -51,6 +57,93 @@ def test_scores_equal_those_of_the_official_store(client):
     assert ours.get(ADA_NAMESPACE, "pet").value == official.get(ADA_NAMESPACE, "pet").value
 
 
+def scattered(texts):
+    """Gives each text its own direction, so that no two scores are equal."""
+    return [[Random(f"{text}{axis}").uniform(-1, 1) for axis in range(DIMS)] for text in texts]
+
+
+class VectorConnection(sqlite3.Connection):
+    """Provides sqlite-vec's distance function: some Python builds cannot load extensions."""
+
+    def enable_load_extension(self, _):
+        pass
+
+    def load_extension(self, _):
+        def distance(*blobs):
+            first, second = (np.frombuffer(blob, np.float32) for blob in blobs)
+            return float(1 - first @ second / np.linalg.norm(first) / np.linalg.norm(second))
+
+        self.create_function("vec_distance_cosine", 2, distance)
+
+
+def generated_puts(random):
+    """Items with and without indexed fields. Some are deleted, and some are replaced."""
+    for number in range(80):
+        namespace = (random.choice(["ada", "bob", "cy"]), random.choice(["notes", "notes2"]))
+        value = {"text": f"text {number}", "title": f"title {number}", "rank": number % 4}
+        if number % 7 == 0:
+            del value["text"]
+        index = random.choice([None, None, None, False, [], ["title"], ["missing"]])
+        yield PutOp(namespace, str(number), value, index=index)
+        if number % 11 == 0:
+            yield PutOp(namespace, str(number), None)
+        elif number % 13 == 0 and index is None:
+            yield PutOp(namespace, str(number), value | {"text": f"new text {number}"})
+
+
+def test_generated_searches_equal_those_of_the_sqlite_store(client, caplog):
+    index = INDEX | {"embed": scattered}
+    ours = StatehouseStore(client, index=index)
+    with closing(VectorConnection(":memory:", isolation_level=None)) as connection:
+        sql = SqliteStore(connection, index=index | {"text_fields": ["text"]})
+        sql.setup()
+        puts = list(generated_puts(Random(1)))
+        for store in (ours, sql):
+            store.batch(puts)
+        found = 0
+        for prefix, query, where, (limit, offset) in product(
+            [(), ("ada",), ("bob", "notes"), ("nobody",)],
+            ["text", "title 3"],
+            [None, {"rank": {"$gte": 2}}],
+            [(3, 0), (4, 3), (100, 0)],
+        ):
+            options = {"query": query, "filter": where, "limit": limit, "offset": offset}
+            actual, expected = (store.search(prefix, **options) for store in (ours, sql))
+            assert [(item.namespace, item.key, item.value) for item in actual] == [
+                (item.namespace, item.key, item.value) for item in expected
+            ]
+            scores = [item.score for item in expected]
+            assert [item.score for item in actual] == pytest.approx(scores, abs=1e-4)
+            found += len(actual)
+    assert found > 100
+    assert "backfill_embeddings" not in caplog.text
+
+
+@pytest.mark.parametrize("mode", ["semantic", "hybrid"])
+async def test_a_search_of_many_users_embeds_its_query_once(client, mode):
+    calls = []
+
+    def embed(texts):
+        calls.append(texts)
+        return bag_of_words(texts)
+
+    async with StatehouseStore(client, index=INDEX | {"embed": embed, "mode": mode}) as store:
+        await store.abatch([PutOp((user, "memories"), "pet", {"text": "dog"}) for user in "abc"])
+        calls.clear()
+        assert len(store.search((), query="puppy")) == 3
+        assert len(await store.asearch((), query="hound")) == 3
+    assert calls == [["puppy"], ["hound"]]
+
+
+def test_a_search_with_another_model_name_warns_and_names_the_fix(client, caplog):
+    populate(StatehouseStore(client, index=INDEX | {"model": "small"}))
+
+    assert search_keys(StatehouseStore(client, index=INDEX), "puppy") == []
+    assert "set the `model` option to 'small'" in caplog.text
+    renamed = StatehouseStore(client, index=INDEX | {"model": "small"})
+    assert search_keys(renamed, "puppy", limit=1) == ["pet"]
+
+
 def test_without_an_index_matches_come_before_the_newest_items(client):
     store = populate(StatehouseStore(client))
 
@@ -63,12 +156,13 @@ def test_without_an_index_matches_come_before_the_newest_items(client):
     assert search_keys(store, "Which dogs?", offset=1, limit=1) == ["home"]
 
 
-def test_items_without_vectors_are_found_by_words_until_a_backfill(client):
+def test_items_without_vectors_are_reported_until_a_backfill(client, caplog):
     old = populate(StatehouseStore(client))
     old.put(ADA_NAMESPACE, "private", {"text": "secret"}, index=False)
     before = old.get(ADA_NAMESPACE, "pet")
     store = StatehouseStore(client, index=INDEX)
-    assert (search_keys(store, "dog"), search_keys(store, "puppy")) == (["pet"], [])
+    assert search_keys(store, "dog") == []
+    assert "3 record(s) of agent 'store/ada'" in caplog.text
 
     progress = []
     assert store.backfill_embeddings(on_progress=progress.append).embedded == 3
@@ -90,8 +184,10 @@ def test_a_backfill_skips_an_item_whose_vectors_do_not_fit(client):
 
 def test_hybrid_mode_ranks_by_words_too(client):
     store = populate(StatehouseStore(client, index=INDEX | {"mode": "hybrid"}))
-    store.put(ADA_NAMESPACE, "database", {"text": "PostgreSQL"}, index=False)
-    assert search_keys(store, "postgres", limit=1) == ["database"]
+    store.put(ADA_NAMESPACE, "database", {"text": "uses", "product": "PostgreSQL"})
+    store.put(ADA_NAMESPACE, "private", {"text": "postgres"}, index=False)
+    found = search_keys(store, "postgres")
+    assert (found[0], "private" in found) == ("database", False)
 
 
 def test_a_renewed_ttl_keeps_the_vector_and_an_erasure_removes_it(client):
@@ -214,6 +310,15 @@ async def test_adk_drops_rewound_events_but_keeps_their_history(client):
 
         assert await search_ids(service, "dog Lisbon") == ["home"]
         assert await search_ids(service, "dog", at=at) == ["pet"]
+
+
+async def test_adk_warns_of_memories_of_another_model(client, caplog):
+    async with StatehouseMemoryService(client, embedder=EMBEDDER) as service:
+        await service.add_events_to_memory(**USER, events=[event("pet", "dog")])
+    renamed = Embedder(bag_of_words, model="renamed", dims=DIMS)
+    async with StatehouseMemoryService(client, embedder=renamed) as service:
+        assert await search_ids(service, "puppy") == []
+    assert "vectors of model 'bag-of-words'" in caplog.text
 
 
 async def test_adk_searches_by_meaning_after_a_backfill(client):

@@ -186,6 +186,49 @@ def test_hybrid_search_also_finds_records_without_a_vector(client, agent_id):
     assert client.search(agent_id, "puppy", embedder=EMBEDDER) == []
 
 
+@pytest.mark.parametrize("mode", ["semantic", "hybrid"])
+def test_a_search_warns_once_of_records_that_it_cannot_compare(client, agent_id, caplog, mode):
+    def warnings_of(embedder):
+        caplog.clear()
+        client.search(agent_id, "puppy", embedder=embedder, mode=mode)
+        return [message for message in caplog.messages if "backfill_embeddings()" in message]
+
+    client.put(agent_id, "photo", b"has no text to embed")
+    client.put(agent_id, "pet", EMBEDDER.embed("dog"))
+    renamed = Embedder(bag_of_words, model="renamed", dims=DIMS)
+    missing, other = warnings_of(renamed)
+    assert f"3 record(s) of agent {agent_id!r} by meaning, because they have no vector" in missing
+    assert "set the `model` option to 'bag-of-words'" in other
+    assert warnings_of(renamed) == warnings_of(renamed.with_query_cache()) == []
+
+    client.backfill_embeddings(agent_id, renamed)
+    assert warnings_of(Embedder(bag_of_words, model="renamed", dims=DIMS)) == []
+    (resized,) = warnings_of(Embedder(lambda _: [[1, 0]], model="renamed", dims=2))
+    assert f"dims={DIMS}" in resized
+    assert "`model` option" not in resized
+
+
+def test_a_transaction_that_repeats_a_search_embeds_its_query_once(client, agent_id):
+    queries = []
+
+    async def main():
+        async with AsyncStatehouse(client._config.endpoints[0]) as aio:
+            tx = aio.begin_transaction()
+
+            async def embed(texts):
+                queries.extend(texts)
+                await tx.get(agent_id, "pet")  # Chooses a snapshot while the search is in flight.
+                await aio.put(agent_id, "pet", "has a cat")
+                return bag_of_words(texts)
+
+            hits = await tx.search(agent_id, "dog", embedder=Embedder(embed, model="m", dims=DIMS))
+            tx.abort()
+            return hits
+
+    assert keys(asyncio.run(main())) == ["pet"]
+    assert queries == ["dog"]
+
+
 def test_no_read_shows_the_vector(client, agent_id):
     value = {"text": "dog"}
     at = client.put(agent_id, "new", EMBEDDER.embed(value))

@@ -7,7 +7,7 @@ the index is rebuilt. The hits are then read from the cluster, which checks the 
 
 import threading
 from collections.abc import Callable, Hashable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import islice
 from typing import Any, Final, get_args
@@ -76,6 +76,10 @@ class Search:
             return schema
         return schema._replace(model=self.embedder.model, dims=self.embedder.dims)
 
+    def repeatable(self) -> "Search":
+        """Return the same search, which embeds its query only once however often it runs."""
+        return replace(self, embedder=self.embedder and self.embedder.with_query_cache())
+
     def request(self, kind: Callable[..., Any], **fields: Any) -> Any:
         return requests.build(kind, namespace=self.namespace, agent_id=self.agent_id, **fields)
 
@@ -124,9 +128,7 @@ async def _query_vector(session: Session, query: Search) -> bytes:
     embedder = query.embedder
     if embedder is None or query.mode == "keyword" or not query.query.strip():
         return b""
-    if session.is_blocking:
-        return embedder._vectors([query.query], is_query=True)[0]
-    return (await embedder._avectors([query.query], is_query=True))[0]
+    return await embedder._query_vector(query.query, session.is_blocking)
 
 
 async def _resolve(session: Session, query: Search, at: At | None) -> Head:
@@ -159,6 +161,9 @@ async def _rank(
 
 
 def _top_hits(index: Index, query: Search, vector: bytes) -> list[SearchHit]:
+    if vector and query.embedder is not None:
+        for stored, count in index.skipped_models().items():
+            query.embedder._warn_of_skipped(query.agent_id, stored, count)
     ranked = index.rank(query.query, vector, query.mode or ("hybrid" if vector else "keyword"))
     selected = (SearchHit(*hit) for hit in ranked if not query.where or query.where(hit[0]))
     return list(islice(selected, query.limit))

@@ -837,6 +837,7 @@ class BaseTransaction:
         self._check_usable()
         if self._idempotency_key is not None and self._read_at is None:
             await self._choose_snapshot(session, self._idempotency_key)
+        query = query.repeatable()
         hits, served_at = await search.search(session, query, self._read_at)
         if self._read_at is None:
             self._read_at = served_at

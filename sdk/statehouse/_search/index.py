@@ -2,11 +2,13 @@
 
 import heapq
 import sys
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
 from datetime import datetime
 from typing import Final, NamedTuple
 
 from statehouse import values
+from statehouse._search.text import text_of
 from statehouse._search.words import WordIndex
 from statehouse.models.search import SearchMode
 from statehouse.models.state import StateResult
@@ -45,6 +47,8 @@ class Index:
         self._keys_by_identity: dict[Hashable, set[str]] = {}
         self._entry_bytes = 0
         self._words = WordIndex()
+        self._skipped: dict[str, tuple[str, int] | None] = {}
+        """The records that need a vector of this model, and the model and dims that they have."""
         self._vectors = None
         if schema.dims:
             from statehouse._search.vectors import VectorIndex  # numpy is optional.
@@ -59,6 +63,10 @@ class Index:
         """An estimate of its memory."""
         vector_bytes = self._vectors.size_bytes if self._vectors else 0
         return self._entry_bytes + self._words.size_bytes + vector_bytes
+
+    def skipped_models(self) -> Counter[tuple[str, int] | None]:
+        """Count the records that lack a usable vector, by their model and dims, or None."""
+        return Counter(self._skipped.values())
 
     def update(self, record: StateResult, value: values.Encoded) -> None:
         """Replace a key with a later version, which may be a tombstone. `value` is its encoding."""
@@ -77,9 +85,15 @@ class Index:
         self._entry_bytes += _size_bytes(key, value)
         if identity is not None:
             self._keys_by_identity.setdefault(identity, set()).add(key)
-        embedding = record.embedding
-        if self._vectors and embedding and (embedding.model, embedding.dims) == schema[2:]:
+        if self._vectors is None:
+            return
+        if (embedding := record.embedding) is None:
+            if text_of(record.value).strip():
+                self._skipped[key] = None
+        elif (embedding.model, embedding.dims) == (schema.model, schema.dims):
             self._vectors.add(key, embedding.data)
+        else:
+            self._skipped[key] = embedding.model, embedding.dims
 
     def rank(
         self, query: str, vector: bytes, mode: SearchMode
@@ -105,6 +119,7 @@ class Index:
         entry = self._entries.pop(key)
         self._entry_bytes -= _size_bytes(key, entry.value)
         self._words.remove(key)
+        self._skipped.pop(key, None)
         if self._vectors:
             self._vectors.remove(key)
         if entry.identity is not None:

@@ -1,13 +1,38 @@
 """The store's `index=` setting: which texts of an item are embedded, and by which model."""
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any, Final
 
 from langgraph.store.base import ensure_embeddings, get_text_at_path
 
-from statehouse import Embedder, Embedding, InvalidRequestError
+from statehouse import Embedder, Embedding, InvalidRequestError, StateResult
+from statehouse._layouts.items import decoded
+from statehouse.integrations.langgraph.store_items import searchable_text
 
 _MODES: Final = ("semantic", "hybrid")
+
+
+@dataclass(frozen=True)
+class _Fields:
+    """The paths that are embedded by default. Stores with equal ones share their search indexes."""
+
+    paths: tuple[str, ...]
+
+    def texts(self, record: Mapping[str, Any]) -> list[str]:
+        """Return what to embed for a loaded item."""
+        paths = record.get("index", self.paths) or ()
+        return [text for path in paths for text in get_text_at_path(record["value"], path)]
+
+    def __call__(self, row: StateResult) -> str | None:
+        """Return an item's keywords, or None to leave out an item that has nothing to embed."""
+        text = searchable_text(row)
+        if text is None or row.embedding is not None:
+            return text
+        record = decoded(row.value)
+        if "value" not in record:  # It is large, and not loaded.
+            return text if record.get("index", self.paths) else None
+        return text if any(map(str.strip, self.texts(record))) else None
 
 
 class StoreIndex:
@@ -29,20 +54,21 @@ class StoreIndex:
         self.embedder = Embedder(self.embeddings, model=_model_name(config), dims=config["dims"])
         # The SQLite store reads only "text_fields".
         fields = config.get("fields") or config.get("text_fields") or ["$"]
-        self._fields = [fields] if isinstance(fields, str) else list(fields)
+        self._fields = _Fields((fields,) if isinstance(fields, str) else tuple(fields))
+
+    def search_options(self) -> dict[str, Any]:
+        """Return the arguments of `client.search` for one query, in any number of agents."""
+        embedder = self.embedder.with_query_cache()
+        return {"embedder": embedder, "mode": self.mode, "text": self._fields}
 
     async def embed(
         self, records: Iterable[Mapping[str, Any] | None], is_blocking: bool
     ) -> list[Embedding | None]:
         """Compute the vectors of items' records, in one call of the model."""
-        texts = [[] if record is None else self._texts(record) for record in records]
+        texts = [[] if record is None else self._fields.texts(record) for record in records]
         if is_blocking:
             return self.embedder.embed_texts(texts)
         return await self.embedder.aembed_texts(texts)
-
-    def _texts(self, record: Mapping[str, Any]) -> list[str]:
-        paths = record.get("index", self._fields) or ()
-        return [text for path in paths for text in get_text_at_path(record["value"], path)]
 
 
 def _model_name(config: Mapping[str, Any]) -> str:

@@ -6,13 +6,21 @@ from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from functools import cached_property
 from typing import Any, Self, TypeVar
+from urllib.parse import unquote
 
 from langgraph.store.base import Item
 
-from statehouse import AsyncStatehouse, converter
+from statehouse import AsyncStatehouse, StateResult, converter
 from statehouse._layouts.items import decoded
 from statehouse._layouts.parts import is_reference
-from statehouse._layouts.store import Namespace, has_names_in_record, item_address, item_names
+from statehouse._layouts.store import (
+    Namespace,
+    has_names_in_record,
+    is_item,
+    item_address,
+    item_names,
+)
+from statehouse._search.text import text_of
 from statehouse.integrations.batching import encoded
 from statehouse.integrations.large_values import ValueWriter, load_rows
 from statehouse.limits import TTL_US_MAX, TTL_US_MIN
@@ -72,6 +80,13 @@ class StoredItem:
     def _time(self, field: str) -> datetime:
         text = self.record.get(field)
         return datetime.fromisoformat(text) if text else self.row.committed_at
+
+
+def searchable_text(row: StateResult) -> str | None:
+    """Return the text of an item for a keyword search, or None for any other record."""
+    if not is_item(row.key):
+        return None
+    return f"{unquote(row.key.rpartition(':')[2])}\n{text_of(decoded(row.value).get('value'))}"
 
 
 def copy_result(result: Any) -> Any:

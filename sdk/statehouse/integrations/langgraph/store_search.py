@@ -2,18 +2,15 @@
 
 from functools import partial
 from typing import Any, NamedTuple
-from urllib.parse import unquote
 
 from langgraph.store.base import SearchOp
 
 from statehouse import AsyncStatehouse, StateResult
-from statehouse._layouts.items import decoded
-from statehouse._layouts.store import AGENTS, agent_of, is_item, key_prefix
-from statehouse._search.text import text_of
+from statehouse._layouts.store import AGENTS, agent_of, key_prefix
 from statehouse.integrations.langgraph import store_reader
 from statehouse.integrations.langgraph.store_filters import compile_filter
 from statehouse.integrations.langgraph.store_index import StoreIndex
-from statehouse.integrations.langgraph.store_items import StoredItem
+from statehouse.integrations.langgraph.store_items import StoredItem, searchable_text
 from statehouse.integrations.sorted_index import Indexes
 
 
@@ -32,20 +29,13 @@ async def search(
     agents = (
         [agent_of(namespace)] if namespace else await client.list_agents(prefix=AGENTS, live=True)
     )
-    options = {"embedder": index.embedder, "mode": index.mode} if index else {}
+    options = index.search_options() if index else {"text": searchable_text}
     matches = await _ranked(client, op, agents, count, options)
-    unscored_items: list[StoredItem] = []
     if len(matches) < count and index is None:
         # Without an index, the official stores return the newest items, whatever the query.
-        unscored_items = await store_reader.newest(
-            client, listings, op._replace(offset=0, limit=count)
-        )
-    elif len(matches) < count and options["mode"] == "semantic":
-        # Items without a vector are found by keyword search, whose scores are not comparable.
-        keyword_matches = await _ranked(client, op, agents, count, options | {"mode": "keyword"})
-        unscored_items = [match.item for match in keyword_matches]
-    matched_names = {match.item.names for match in matches}
-    matches += [Match(item) for item in unscored_items if item.names not in matched_names]
+        newest = await store_reader.newest(client, listings, op._replace(offset=0, limit=count))
+        matched_names = {match.item.names for match in matches}
+        matches += [Match(item) for item in newest if item.names not in matched_names]
     return [Match(await item.loaded(client), score) for item, score in matches[op.offset : count]]
 
 
@@ -69,7 +59,7 @@ async def _ranked_in_agent(
         is_in_namespace = item.names[0][: len(namespace)] == namespace
         return is_in_namespace and ("value" not in item.record or is_match(item.record["value"]))
 
-    find = partial(client.search, prefix=key_prefix(namespace), where=may_match, text=_text)
+    find = partial(client.search, prefix=key_prefix(namespace), where=may_match)
     limit = count
     while True:
         hits = await find(agent_id, op.query, limit=limit, **options)
@@ -81,9 +71,3 @@ async def _ranked_in_agent(
         if len(matches) >= count or len(hits) < limit:
             return matches
         limit *= 2
-
-
-def _text(row: StateResult) -> str | None:
-    if not is_item(row.key):
-        return None
-    return f"{unquote(row.key.rpartition(':')[2])}\n{text_of(decoded(row.value).get('value'))}"
