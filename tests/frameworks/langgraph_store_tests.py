@@ -13,7 +13,7 @@ import pytest
 from langgraph.store.base import GetOp, ListNamespacesOp, MatchCondition, PutOp, SearchOp
 from langgraph.store.postgres import PostgresStore
 from langgraph.store.sqlite import SqliteStore
-from statehouse.integrations.langgraph import StatehouseStore
+from statehouse.integrations.langgraph import StatehouseStore, store_writer
 
 from statehouse import Grant, PermissionDeniedError, Statehouse
 from tests.helpers.secure_cluster import SecureCluster
@@ -180,6 +180,22 @@ def test_item_expires_unless_it_is_read(url):
             assert store.get(("user",), "kept").updated_at == updated_at
             time.sleep(0.2)
         assert store.get(("user",), "kept") is not None
+
+
+def test_renewal_does_not_overwrite_an_item_of_a_replaced_agent(url, monkeypatch):
+    refresh = store_writer.refresh
+
+    async def replace_and_refresh(client, items):
+        await client.remove_agent("store/ada")
+        await client.fork("store/draft", "store/ada")
+        await refresh(client, items)
+
+    with StatehouseStore(url, namespace="replaced") as store:
+        for user in ("draft", "ada"):
+            store.put((user,), "plan", {"of": user}, ttl=60)
+        monkeypatch.setattr(store_writer, "refresh", replace_and_refresh)
+        assert store.get(("ada",), "plan", refresh_ttl=True).value == {"of": "ada"}
+        assert store.get(("ada",), "plan", refresh_ttl=False).value == {"of": "draft"}
 
 
 def test_a_read_only_user_gets_an_item_without_renewing_it(tmp_path):

@@ -259,6 +259,24 @@ def test_a_thread_moves_to_a_host_whose_clock_is_behind(saver, monkeypatch):
     assert app.get_state(THREAD).values["log"][::3] == ["60", "0", "0"]
 
 
+def test_a_run_whose_thread_is_replaced_stores_its_own_state(saver):
+    class Approval(TypedDict):
+        account: str
+        approved: str
+
+    def approve(state):
+        other.delete_thread("t")
+        other.copy_thread("draft", "t")
+        return {"approved": f"for {state['account']}"}
+
+    other = StatehouseSaver(saver._clients.blocking)
+    graph = StateGraph(Approval).add_node(approve).add_edge(START, "approve")
+    paused = graph.compile(checkpointer=other, interrupt_before=["approve"])
+    paused.invoke({"account": "Bob"}, {"configurable": {"thread_id": "draft"}}, durability="sync")
+    graph.compile(checkpointer=saver).invoke({"account": "Ada"}, THREAD, durability="sync")
+    assert paused.get_state(THREAD).values == {"account": "Ada", "approved": "for Ada"}
+
+
 def test_empty_run_id_deletes_nothing(saver):
     two_steps(saver).invoke({"log": []}, THREAD)
     saver.delete_for_runs([""])

@@ -150,7 +150,7 @@ def form(**fields):
 
 def test_change_requires_a_reason_and_the_current_version(browser, client, clerk):
     path = f"/change?do=write&id={clerk}&key=policy"
-    fields = {"value": '{"limit": 5}', "version": "2"}
+    fields = {"value": '{"limit": 5}', "version": "2", "served_at": client.head().commit_ts}
     origin = {"origin": browser.base}
     assert "a reason is required" in browser.get(path, form(**fields), **origin).text
     stale = browser.get(path, form(**fields | {"reason": "x", "version": "1"}), **origin)
@@ -164,7 +164,7 @@ def test_change_requires_a_reason_and_the_current_version(browser, client, clerk
 
 def test_resubmitted_form_does_not_overwrite_a_newer_version(browser, client, clerk):
     path = f"/change?do=write&id={clerk}&key=policy"
-    fields = {"value": '{"limit": 5}', "version": "2"}
+    fields = {"value": '{"limit": 5}', "version": "2", "served_at": client.head().commit_ts}
     client.put(clerk, "policy", {"limit": 7})
     browser.wait_for_text("v3", f"/key?id={clerk}&key=policy")
     repeated = browser.get(path, form(**fields), origin=browser.base).text
@@ -172,6 +172,26 @@ def test_resubmitted_form_does_not_overwrite_a_newer_version(browser, client, cl
     page = browser.get(path, form(**fields, reason="x"), origin=browser.base).text
     assert "expected version 2" in page
     assert 'name="version" value="3"' in page
+
+
+@pytest.mark.parametrize("action", ["write", "delete"])
+def test_form_does_not_change_another_agent_with_the_same_name(browser, client, agent_id, action):
+    client.put(f"{agent_id}-draft", "policy", "second")
+    client.put(agent_id, "policy", "first")
+    path = f"/change?do={action}&id={agent_id}&key=policy"
+    browser.wait_for_text("first", f"/key?id={agent_id}&key=policy")
+
+    def submit(page):
+        fields = dict(re.findall(r'name="(version|served_at)" value="(\d+)"', page.text))
+        return browser.get(path, form(**fields, value="1", reason="x"), origin=browser.base)
+
+    opened = browser.get(path)
+    client.remove_agent(agent_id)
+    client.fork(f"{agent_id}-draft", agent_id)
+    browser.wait_for_text("second", f"/key?id={agent_id}&key=policy")
+    rejected = submit(opened)
+    assert (rejected.status, client.get(agent_id, "policy")) == (409, "second")
+    assert submit(rejected).status == 303
 
 
 @pytest.mark.parametrize("action", ["restore", "revert"])

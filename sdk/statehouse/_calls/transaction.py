@@ -149,8 +149,10 @@ class BaseTransaction:
         """Buffer a write.
 
         The value is encoded now, so mutating it later has no effect. The `if_` conditions refer to
-        the key before this transaction; if one fails, `commit` raises a ConflictError. Use
-        `if_version` for compare-and-swap. A write without `ttl` clears the key's TTL.
+        the key before this transaction; if one fails, `commit` raises a ConflictError. For
+        compare-and-swap, pass the `version` and `served_at` of a read: a version alone can repeat
+        if the agent is removed and its name reused for a fork. A write without `ttl` clears the
+        key's TTL.
 
         Args:
             agent_id: The agent that owns the key. Its first write creates it.
@@ -173,7 +175,13 @@ class BaseTransaction:
             await client.put("scout", "goal", "shade")
             record = await client.get_state("scout", "goal")
             async with client.begin_transaction() as tx:
-                tx.put("scout", "goal", "water", if_version=record.version)
+                tx.put(
+                    "scout",
+                    "goal",
+                    "water",
+                    if_version=record.version,
+                    if_unchanged_since=record.served_at,
+                )
             ```
         """
         self._check_usable()

@@ -228,7 +228,7 @@ def _write(settings: Settings, agent: str, entries: list[Entry], before: Snapsho
                 if existing is None:
                     tx.write(agent, entry.key, entry.value, if_absent=True)
                 else:
-                    tx.write(agent, entry.key, entry.value, if_version=existing.version)
+                    tx.write(agent, entry.key, entry.value, if_unchanged_since=before.commit_ts)
             commits.append(tx.commit())
             written += len(batch)
     except BaseException:  # including KeyboardInterrupt

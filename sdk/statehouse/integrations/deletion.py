@@ -119,6 +119,6 @@ async def finish_erasures(client: AsyncStatehouse, agent_id: str, **metadata: An
 async def delete_job(client: AsyncStatehouse, agent_id: str, job: Any, **metadata: Any) -> None:
     """Delete a finished erasure job, unless it was already deleted or its agent removed."""
     tx = client.begin_transaction(**metadata)
-    tx.delete(agent_id, job.key, if_version=job.version)
+    tx.delete(agent_id, job.key, if_unchanged_since=job.served_at)
     with suppress(ConflictError):
         await tx.commit()

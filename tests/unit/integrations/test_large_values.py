@@ -94,7 +94,7 @@ def test_a_fork_and_its_parent_replace_a_value_independently(statehouse):
 def test_a_failed_write_leaves_no_parts(statehouse, monkeypatch):
     put(statehouse, "small")
     with pytest.raises(ConflictError):
-        put(statehouse, FIRST, if_version=7)
+        put(statehouse, FIRST, if_unchanged_since=0)
     monkeypatch.setattr(large_values, "LARGE_VALUE_BYTES_MAX", len(FIRST))
     with pytest.raises(TooLargeError):
         put(statehouse, SECOND)

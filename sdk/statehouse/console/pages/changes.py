@@ -19,6 +19,7 @@ from statehouse import (
     NotFoundError,
     Preview,
     StatehouseError,
+    StateResult,
     values,
 )
 from statehouse.console import formatting
@@ -81,7 +82,7 @@ async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -
             f'the value is not valid JSON (strings need "quotes"): {error}'
         ) from None
     async with context.console.client.begin_transaction(**options) as tx:
-        tx.write(agent_id, key, value, if_version=_version(form))
+        tx.write(agent_id, key, value, **_conditions(form))
     return tx.commit_ts, context.link("key", id=agent_id, key=key)
 
 
@@ -89,15 +90,18 @@ async def _delete(context: RequestContext, form: Form, options: dict[str, Any]) 
     agent_id, key = context.text("id"), context.text("key")
     check_unmanaged("edit", agent_id, [key])
     async with context.console.client.begin_transaction(**options) as tx:
-        tx.delete(agent_id, key, if_version=_version(form))
+        tx.delete(agent_id, key, **_conditions(form))
     return tx.commit_ts, context.link("key", id=agent_id, key=key)
 
 
-def _version(form: Form) -> int:
-    version = number_in(form.get("version", ""))
-    if version is None:
+def _conditions(form: Form) -> dict[str, Any]:
+    """Return the conditions that the key is still as the form showed it."""
+    version, served_at = (number_in(form.get(name, "")) for name in ("version", "served_at"))
+    if version == 0:
+        return {"if_absent": True}
+    if version is None or served_at is None:
         raise InvalidRequestError("the form has no version to compare with; open it again")
-    return version
+    return {"if_version": version, "if_unchanged_since": served_at}
 
 
 def _required_commit_ts(context: RequestContext) -> int:
@@ -241,6 +245,7 @@ async def show(context: RequestContext) -> Response:
             if isinstance(rejection, ConflictError):
                 # The user has now seen the conflict. After other errors, keep the old version.
                 form.pop("version", None)
+                form.pop("served_at", None)
         else:
             await wait_until_visible(context, commit_ts)
             return RedirectResponse(result, 303) if isinstance(result, str) else result
@@ -250,7 +255,7 @@ async def show(context: RequestContext) -> Response:
         # Submitting the form reports the same error.
         with suppress(StatehouseError):
             erasure_preview = await _erasure(context, dry_run=True, namespace=context.namespace)
-    value, version, hint = await _current_value(context)
+    value, current, hint = await _current_value(context)
     return context.page(
         "change.html",
         status=409 if error else 200,
@@ -263,16 +268,17 @@ async def show(context: RequestContext) -> Response:
         hint=hint,
         key=context.text("key"),
         note=change.note.format(at=context.text("at")),
+        served_at=form.get("served_at", current.served_at if current is not None else 0),
         value=form.get("value", value),
-        version=form.get("version", version),
+        version=form.get("version", current.version if current is not None else 0),
     )
 
 
-async def _current_value(context: RequestContext) -> tuple[str, int, str]:
-    """Return the form's initial text, the key's current version, and a hint if not editable."""
+async def _current_value(context: RequestContext) -> tuple[str, StateResult | None, str]:
+    """Return the form's initial text, the key's current record, and a hint if not editable."""
     key = context.text("key")
     if context.text("do") not in ("write", "delete") or not key:
-        return "", 0, ""
+        return "", None, ""
     options: dict[str, Any] = {"namespace": context.namespace, "stale": True}
     current = await context.console.client.get_state(
         context.text("id"), key, preview_bytes=formatting.TEXT_LENGTH_MAX, **options
@@ -286,5 +292,5 @@ async def _current_value(context: RequestContext) -> tuple[str, int, str]:
     if isinstance(value, bytes | Preview):
         size = formatting.size_text(formatting.size_bytes(value))
         hint = f"It holds {size}, which cannot be edited here. What you write replaces all of it."
-        return "", current.version, hint
-    return formatting.text(value) if current.exists or version else "", current.version, ""
+        return "", current, hint
+    return formatting.text(value) if current.exists or version else "", current, ""

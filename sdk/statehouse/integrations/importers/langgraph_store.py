@@ -60,7 +60,8 @@ async def copy_item(client: AsyncStatehouse, row: Any, counts: Counts) -> None:
     async def write(writer: ValueWriter) -> Any:
         ttl = None if remaining_ttl is None else server_ttl(remaining_ttl.total_seconds() / 60)
         writer.release(agent_id, [stored])
-        put_record(writer, namespace, name, record, ttl=ttl, if_version=stored.version)
+        writer.tx.require(agent_id, key, version=stored.version, unchanged_since=stored.served_at)
+        put_record(writer, namespace, name, record, ttl=ttl)
         return writer.tx
 
     try:

@@ -191,15 +191,15 @@ async def _delete_channels(
     Older checkpoints read their channels from history, and the next writer rewrites all channels.
     """
     keys = await client.list_keys(thread, prefix=channels)
+    since = newest.served_at
     for start in range(0, len(keys) or 1, OPERATIONS_MAX):
         tx = begin(client, thread, reason="the newest checkpoint is deleted")
+        tx.require(thread, newest.key, unchanged_since=since)
         if start == 0:
-            tx.delete(thread, newest.key, if_version=newest.version)
-        else:
-            tx.require(thread, newest.key, version=newest.version + 1)
+            tx.delete(thread, newest.key)
         for key in keys[start : start + OPERATIONS_MAX]:
             tx.delete(thread, key)
         try:
-            await tx.commit()
+            since = await tx.commit()
         except ConflictError:
             return

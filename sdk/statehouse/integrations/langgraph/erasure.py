@@ -104,9 +104,9 @@ async def _rewrite_rows(
         tx = begin()
         for row in batch:
             if row.key.startswith(CHANNELS):
-                tx.delete(thread, row.key, if_version=row.version)
+                tx.delete(thread, row.key, if_unchanged_since=row.served_at)
             else:
-                tx.write(thread, row.key, row.value, if_version=row.version)
+                tx.write(thread, row.key, row.value, if_unchanged_since=row.served_at)
         await tx.commit()
 
 
@@ -156,7 +156,7 @@ async def _rewrite_checkpoint(
 
 def _begin_unchanged(begin: Begin, thread: str, record: Any) -> AsyncTransaction:
     tx = begin()
-    tx.require(thread, record.key, version=record.version)
+    tx.require(thread, record.key, unchanged_since=record.served_at)
     return tx
 
 

@@ -21,8 +21,6 @@ COMMIT_BYTES_MAX: Final = 2_900_000
 INLINE_BYTES_MAX: Final = 1_000_000
 """Bytes that one `pack_records` call stores inline. The rest is committed earlier, as parts."""
 
-Versions = dict[str, int]
-
 
 class _PassThrough:
     """Leaves values serialized, so copying needs neither their classes nor an encryption key."""
@@ -82,20 +80,19 @@ class RawCodec(Codec):
 
 async def write_parts(
     begin: Callable[[], AsyncTransaction], thread: str, parts: dict[str, bytes]
-) -> Versions:
-    """Commit the parts that do not fit in the main transaction, and return their versions.
+) -> dict[str, int]:
+    """Commit the parts that do not fit in the main transaction, and return each one's commit_ts.
 
     Nothing references them yet, so another writer may delete them as orphans. The main transaction
-    must therefore require these versions.
+    must therefore require that they are unchanged.
     """
-    versions: Versions = {}
+    commits: dict[str, int] = {}
     for batch in batches(parts, lambda key: len(parts[key]), bytes_max=COMMIT_BYTES_MAX):
         tx = begin()
         for key in batch:
             tx.write(thread, key, parts[key])
-        await tx.commit()
-        versions |= zip(batch, tx.versions, strict=True)
-    return versions
+        commits |= dict.fromkeys(batch, await tx.commit())
+    return commits
 
 
 def pack_records(values: Iterable[Packed], token: str) -> tuple[dict[str, bytes], dict[str, bytes]]:

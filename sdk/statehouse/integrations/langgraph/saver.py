@@ -301,8 +301,9 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         )
         keys = [row.key for row in channels if not row.key.startswith(delta_prefixes)]
         orphaned += [key for key in keys if key not in referenced]
+        read_at = newest.served_at
         state = GraphState(
-            newest.value, newest.version, channel_layouts, tuple(orphaned), newest.served_at
+            newest.value, newest.version, read_at, channel_layouts, tuple(orphaned), read_at
         )
         self._cache_state(graph, state)
         return checkpoint

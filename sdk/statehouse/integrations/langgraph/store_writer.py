@@ -122,7 +122,7 @@ async def _rewrite_batch(client: AsyncStatehouse, items: dict[tuple[str, str], S
             record: dict[str, Any] = item.record | {
                 name: time.isoformat() for name, time in times.items()
             }
-            options = {"if_version": item.row.version, "embedding": item.row.embedding}
+            options = {"if_unchanged_since": item.row.served_at, "embedding": item.row.embedding}
             ttl = server_ttl(item.record.get("ttl_minutes"))
             put_record(writer, *item.names, record, ttl=ttl, **options)
 

@@ -26,10 +26,11 @@ from statehouse.integrations.langgraph.records import Codec
 
 @dataclass(frozen=True, slots=True)
 class Append:
-    """What a checkpoint appends to a transcript, if its record still has this version."""
+    """What a checkpoint appends to a transcript, if its record is unchanged since `read_at`."""
 
     key: str
     version: int
+    read_at: int
     record: dict[str, Any]
     entries: Packed | None
 
@@ -78,7 +79,8 @@ async def prepare(
         if record is not None:
             key = keys[write.transcript_id]
             entries = _pack(codec, key, write.entries)
-            appends.append(Append(key, records[key].version, record, entries))
+            row = records[key]
+            appends.append(Append(key, row.version, row.served_at, record, entries))
     return values | refs, appends
 
 

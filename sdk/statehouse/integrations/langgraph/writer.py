@@ -17,7 +17,6 @@ from statehouse.integrations.langgraph import transcripts
 from statehouse.integrations.langgraph.records import (
     INLINE_BYTES_MAX,
     Codec,
-    Versions,
     pack_records,
     write_parts,
 )
@@ -48,6 +47,8 @@ class GraphState:
     checkpoint_id: str
     version: int
     """The version of the key `GraphKeys.newest`, which changes with every checkpoint."""
+    current_at: int
+    """A commit_ts at which this was the state. Versions alone repeat if a thread is replaced."""
     channels: dict[str, tuple[Any, Layout]]
     """The version of each channel, and how its value is stored."""
     orphaned: tuple[str, ...] = ()
@@ -114,20 +115,22 @@ async def put(
     if sum(map(len, chunks.values())) > INLINE_BYTES_MAX:
         channels, chunks = _split_changed(codec, graph, state, new, values, f"-{checkpoint_id}")
         chunks, parts = {}, parts | chunks
-    part_versions = await write_parts(begin, thread, parts)
+    part_commits = await write_parts(begin, thread, parts)
     tx, results = (begin(), {}) if begin_with_results is None else begin_with_results()
     inputs.add_to(tx, thread)
     if state is None and new.parent_id is not None:
         # If `state` is given, `explain` finds the parent through the version condition below.
         tx.link(thread, graph.checkpoint(new.parent_id))
-    expected_version = None if state is None else state.version
-    tx.write(thread, graph.newest, checkpoint_id, if_version=expected_version)
+    if state is not None:
+        tx.require(thread, graph.newest, version=state.version, unchanged_since=state.current_at)
+    tx.write(thread, graph.newest, checkpoint_id)
     names = {"names": graph.shortened_names} if graph.shortened_names else {}
     tx.write(thread, graph.checkpoint(checkpoint_id), names | new.record(codec, channels))
     for key, part in (chunks | records).items():
         tx.write(thread, key, part)
     for append in appends:
-        tx.write(thread, append.key, append.record, if_version=append.version)
+        tx.require(thread, append.key, version=append.version, unchanged_since=append.read_at)
+        tx.write(thread, append.key, append.record)
     for key, result in results.items():
         tx.create(thread, key, result)
     # Retention may trim deleted keys, and later checkpoints need those of delta channels.
@@ -144,10 +147,10 @@ async def put(
             # A task may be about to commit the record that references these parts.
             record = key.rsplit(".", 2)[0]
             tx.require(thread, record, unchanged_since=state.read_at)
-    _require(tx, thread, part_versions)
-    await tx.commit()
+    _require_parts(tx, thread, part_commits)
+    commit_ts = await tx.commit()
     remaining, read_at = tuple(orphaned[DELETES_MAX:]), 0 if state is None else state.read_at
-    return tx, GraphState(checkpoint_id, tx.versions[0], retained, remaining, read_at)
+    return tx, GraphState(checkpoint_id, tx.versions[0], commit_ts, retained, remaining, read_at)
 
 
 async def put_writes(
@@ -156,14 +159,14 @@ async def put_writes(
     """Commit the result of `pack_writes`, and return the transaction."""
     while True:
         records, parts = pack_records(packed, token_hex(6))
-        part_versions = await write_parts(begin, thread, parts)
+        part_commits = await write_parts(begin, thread, parts)
         tx = begin()
         inputs.add_to(tx, thread)
         for key, value in records.items():
             # Errors and interrupts are overwritten. Otherwise the first wins.
             write = tx.write if is_error_or_interrupt(key) else tx.create
             write(thread, key, value)
-        _require(tx, thread, part_versions)
+        _require_parts(tx, thread, part_commits)
         try:
             await tx.commit()
         except ConflictError:
@@ -239,6 +242,6 @@ def is_error_or_interrupt(key: str) -> bool:
     return key.rpartition("/")[2].startswith("-")
 
 
-def _require(tx: AsyncTransaction, thread: str, versions: Versions) -> None:
-    for key, version in versions.items():
-        tx.require(thread, key, version=version)
+def _require_parts(tx: AsyncTransaction, thread: str, commits: dict[str, int]) -> None:
+    for key, commit_ts in commits.items():
+        tx.require(thread, key, unchanged_since=commit_ts)
