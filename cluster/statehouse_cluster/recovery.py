@@ -3,6 +3,9 @@
 The journal must contain the last applied entry, because replay resumes after it. The only
 legitimate exception is a crash between installing a snapshot and resetting the journal. A marker
 file, written before the installation, distinguishes that case from corruption.
+
+Raft identifies an entry by its index and term, but two copies of a directory that both ran have
+used the same ones for different entries. So the content is compared too.
 """
 
 import contextlib
@@ -11,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from statehouse_cluster.disk.entries import APPLICATION
 from statehouse_cluster.disk.files import Files, read_file, write_durably
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.disk.record import LOST_JOURNAL_ADVICE
@@ -21,7 +25,7 @@ from statehouse_cluster.raft.configuration import (
     decode_configuration,
     encode_configuration,
 )
-from statehouse_cluster.raft.log import APPLICATION, MEMBERSHIP
+from statehouse_cluster.raft.log import MEMBERSHIP
 
 BOOTSTRAP_POSITION = Position(1, 0)
 MARKER_FILE = "installing.json"
@@ -87,9 +91,10 @@ def bootstrap(journal: Journal, machine: StateMachine, initial: Configuration) -
 
 
 def reconcile(
-    journal: Journal, applied: Position, marker: InstallMarker, report: Callable[[str], None]
+    journal: Journal, machine: StateMachine, marker: InstallMarker, report: Callable[[str], None]
 ) -> None:
     """Ensure that the journal contains the last applied entry, or raise DivergedError."""
+    applied = machine.position()
     first, last = journal.first_index, journal.last_index
     is_in_log = first <= applied.index <= last and journal.term_at(applied.index) == applied.term
     pending_install = marker.read()
@@ -101,7 +106,13 @@ def reconcile(
                 f"corrupt or belongs to another node. {LOST_JOURNAL_ADVICE}"
             )
         report(f"completing the installation of the snapshot at entry {applied.index}")
-        journal.reset(*applied)
+        journal.reset(*applied, machine.digest())
+    elif journal.digest_at(applied.index) != machine.digest():
+        raise DivergedError(
+            "the journal and the state are from different copies of the data directory: their "
+            f"histories differ at or before entry {applied.index}. Nothing was applied or removed. "
+            f"If one of the copies is complete and current, use that. {LOST_JOURNAL_ADVICE}"
+        )
     if pending_install is not None:
         marker.remove()
 
@@ -133,4 +144,4 @@ def make_sole_member(journal: Journal, machine: StateMachine, member: Member) ->
         machine.apply(commands, Position(entries[-1].index, entries[-1].term), None)
     machine.apply([], last, encode_configuration(Configuration((member,), level=level)))
     machine.sync()
-    journal.reset(*last)
+    journal.reset(*last, machine.digest())

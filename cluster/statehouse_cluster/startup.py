@@ -184,7 +184,7 @@ def open_disk(
     journal = open_journal(directory.journal, files, report=report)
     marker = InstallMarker(directory.path, files)
     bootstrap(journal, machine, Configuration(identity.initial_members))
-    reconcile(journal, machine.position(), marker, report)
+    reconcile(journal, machine, marker, report)
     applied = machine.position().index
     required = configuration_on_disk(journal, applied, machine.configuration()).level
     if required > settings.level:

@@ -1,11 +1,6 @@
-"""Data of release 0.1.0 is rejected untouched, and stays readable once it was converted.
-
-tests/data/level-5/converted.tar.xz is a data directory that 0.1.0 wrote and commit 868b382c then
-started on once. Its events still have feature level 1, and its values have no salts.
-"""
+"""Data of release 0.1.0 is rejected untouched."""
 
 import json
-import tarfile
 import zlib
 
 import msgspec
@@ -16,33 +11,11 @@ from statehouse_server.storage.files.loader import examine
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreOpenError
 
-from statehouse import Statehouse
-from tests.compat.level_5_data import FIXTURE, expected
-from tests.helpers.daemon import DAEMON, running
-
 
 @pytest.fixture
 def data(tmp_path):
-    with tarfile.open(FIXTURE / "converted.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    StateStore(tmp_path / "data" / "state", now_us=lambda: 0).close()
     return tmp_path / "data"
-
-
-def test_converted_data_is_readable_verifiable_and_writable(data, tmp_path):
-    original = expected("converted")
-    commit_ts, chain_hash = original["head"]
-    command = [*DAEMON, "--name", "n1", "--listen", "127.0.0.1:0", "--data", str(data)]
-    for start in ("first", "second"):
-        with running(command, tmp_path / start) as (_, address), Statehouse(address) as client:
-            keys = {agent: client.list_keys(agent) for agent in client.list_agents()}
-            assert keys == original["keys"]
-            for agent, versions in original["state"].items():
-                records = client.snapshot(agent).records
-                assert {key: record.version for key, record in records.items()} == versions
-            [last] = client.replay(start_ts=commit_ts, end_ts=commit_ts, namespace="other")
-            assert last.hash.hex() == chain_hash
-            assert list(client.verify(address=address))[-1].ok
-            client.put("a", start, start, namespace="new")
 
 
 def test_unconverted_store_is_rejected_untouched(data, tmp_path):

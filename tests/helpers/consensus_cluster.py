@@ -16,6 +16,7 @@ from statehouse_cluster.interfaces import (
     Outcome,
     OutcomeUnknownError,
     Position,
+    entry_digest,
 )
 from statehouse_cluster.settings import Bounds, ClusterSettings, Timing
 
@@ -36,6 +37,7 @@ class WordList:
         self.levels: list[int] = []
         """The feature level of each entry that this node proposed."""
         self._position = Position(0, 0)
+        self._digest = 0
         self._configuration = b""
         if path.exists():
             self._load(path)
@@ -44,10 +46,14 @@ class WordList:
         stored = json.loads(path.read_text())
         self.words = stored["words"]
         self._position = Position(*stored["position"])
+        self._digest = stored["digest"]
         self._configuration = bytes.fromhex(stored["configuration"])
 
     def position(self) -> Position:
         return self._position
+
+    def digest(self) -> int:
+        return self._digest
 
     def configuration(self) -> bytes:
         return self._configuration
@@ -67,6 +73,7 @@ class WordList:
             words = entry.payload.decode().split(" ")
             results.append([len(self.words) + n for n in range(1, len(words) + 1)])
             self.words += words
+            self._digest = entry_digest(entry.payload)
         self._position = position
         self._configuration = self._configuration if configuration is None else configuration
         self._store(self._path)
@@ -77,6 +84,7 @@ class WordList:
         stored = {
             "words": self.words,
             "position": self._position,
+            "digest": self._digest,
             "configuration": self._configuration.hex(),
         }
         temporary = path.with_suffix(".new")

@@ -4,11 +4,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
-from statehouse_cluster.interfaces import Entry, Position
+from statehouse_cluster.interfaces import Entry, Position, entry_digest
 
 from tests.simulation.checker import Checker
 
-Snapshot = tuple[Position, bytes, tuple[bytes, ...]]
+Snapshot = tuple[Position, int, bytes, tuple[bytes, ...]]
 
 
 def commands_of(payload: bytes) -> list[bytes]:
@@ -25,10 +25,14 @@ class ListMachine:
         self._checker = checker
         self._checkpoints = checkpoints
         self._position = Position(0, 0)
+        self._digest = 0
         self._configuration = b""
 
     def position(self) -> Position:
         return self._position
+
+    def digest(self) -> int:
+        return self._digest
 
     def configuration(self) -> bytes:
         return self._configuration
@@ -46,6 +50,7 @@ class ListMachine:
         for entry in entries:
             self._checker.applied(self.name, entry)
             commands = commands_of(entry.payload)
+            self._digest = entry_digest(entry.payload)
             start = len(self.commands)
             self.commands.extend(commands)
             results.append(range(start, start + len(commands)))
@@ -59,9 +64,14 @@ class ListMachine:
         """Do nothing: scenarios kill processes, but never cut the power."""
 
     def checkpoint(self, directory: Path) -> None:
-        self._checkpoints[directory] = self._position, self._configuration, tuple(self.commands)
+        self._checkpoints[directory] = (
+            self._position,
+            self._digest,
+            self._configuration,
+            tuple(self.commands),
+        )
 
     def install(self, directory: Path) -> None:
-        self._position, self._configuration, commands = self._checkpoints[directory]
+        self._position, self._digest, self._configuration, commands = self._checkpoints[directory]
         self.commands = list(commands)
         self._checker.reached(self.name, self._position, commands)

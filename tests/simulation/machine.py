@@ -23,6 +23,7 @@ class SimulatedMachine:
         self.after_install: Callable[[], None] = lambda: None
         """Called once a snapshot is installed and durable, before the log is reset."""
         self.position = store.position
+        self.digest = store.digest
         self.configuration = store.configuration
         self.build_payload = store.build_payload
         self.now_us = store.now_us

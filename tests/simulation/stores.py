@@ -15,7 +15,7 @@ from typing import Protocol
 
 import msgspec
 from statehouse_cluster.disk.files import read_file
-from statehouse_cluster.interfaces import LEVEL_MIN, Entry, Position, StateMachine
+from statehouse_cluster.interfaces import LEVEL_MIN, Entry, Position, StateMachine, entry_digest
 from statehouse_server.core import codec, feature_levels
 from statehouse_server.core.apply.engine import Engine, batches
 from statehouse_server.core.apply.retention.watermarks import TRIM
@@ -44,8 +44,8 @@ class Store(StateMachine, Protocol):
     def lose_power(self, random: Random) -> None: ...
 
 
-_AppliedState = tuple[Position, Head, bytes]
-"""Position, head and configuration after one batch."""
+_AppliedState = tuple[Position, Head, bytes, int]
+"""Position, head, configuration and digest after one batch."""
 
 
 class MemoryStore:
@@ -55,7 +55,7 @@ class MemoryStore:
         self.rows = MemoryRows()
         self._files = files
         self._now_us = now_us
-        self._states: list[_AppliedState] = [(Position(0, 0), Head(), b"")]
+        self._states: list[_AppliedState] = [(Position(0, 0), Head(), b"", 0)]
         """The last durable state, followed by one for each later batch."""
 
     @property
@@ -67,6 +67,9 @@ class MemoryStore:
 
     def position(self) -> Position:
         return self._states[-1][0]
+
+    def digest(self) -> int:
+        return self._states[-1][3]
 
     def configuration(self) -> bytes:
         return self._states[-1][2]
@@ -107,7 +110,8 @@ class MemoryStore:
         self.rows.write(puts, deletes)
         if configuration is None:
             configuration = self.configuration()
-        self._states.append((position, head, configuration))
+        digest = entry_digest(batch[-1][0].payload) if batch else self.digest()
+        self._states.append((position, head, configuration, digest))
         return results
 
     def sync(self) -> None:
@@ -124,7 +128,9 @@ class MemoryStore:
     def install(self, directory: Path) -> None:
         checkpoint = msgspec.msgpack.decode(_unpack(self._files, directory), type=_Checkpoint)
         self.rows.replace(checkpoint.tables)
-        self._states = [(checkpoint.position, checkpoint.head, checkpoint.configuration)]
+        self._states = [
+            (checkpoint.position, checkpoint.head, checkpoint.configuration, checkpoint.digest)
+        ]
 
     def take_over(self, other: MemoryStore) -> None:
         """Replace the state with a durable copy of another store's."""
@@ -148,6 +154,7 @@ class _Checkpoint(msgspec.Struct, array_like=True):
     position: Position
     head: Head
     configuration: bytes
+    digest: int
     tables: list[dict[bytes, bytes]]
 
 

@@ -12,6 +12,7 @@ from tests.simulation.files import SimulatedFiles
 from tests.simulation.scenarios import write_all
 from tests.simulation.scripted_cluster import RaftCluster
 from tests.simulation.stock_cluster import StockCluster
+from tests.simulation.stores import MemoryStore
 
 # The library leaves open files to the garbage collector.
 IGNORE_UNCLOSED_FILES = pytest.mark.filterwarnings(
@@ -122,7 +123,7 @@ def test_stock_acknowledges_alone_after_its_log_was_lost(make_cluster, tmp_path)
 def test_ours_refuses_to_start_without_the_entries_it_applied():
     disk = SimulatedFiles()
     journal = Journal(Path("/disk/journal"), disk, report=lambda line: None)
+    machine = MemoryStore(disk, lambda: 0)
+    machine.apply([], Position(50, 3), None)
     with pytest.raises(DivergedError, match="has applied entry 50 of term 3"):
-        reconcile(
-            journal, Position(50, 3), InstallMarker(Path("/disk"), disk), report=lambda line: None
-        )
+        reconcile(journal, machine, InstallMarker(Path("/disk"), disk), report=lambda line: None)

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple, overload
+from typing import Final, NamedTuple, overload
+
+APPLICATION: Final = b"\x00"
+"""The first byte of an entry for the state machine."""
 
 
 class LogEntry(NamedTuple):

@@ -22,6 +22,21 @@ network while it waits."""
 TEMP_SUFFIX = ".new"
 """Suffix of a temporary file. A crash may leave one behind; its content is ignored."""
 
+_OPEN_FLAGS = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
+_FILE_MANAGER_FILES = {
+    ".DS_Store",
+    ".directory",
+    ".localized",
+    "Icon\r",
+    "Thumbs.db",
+    "desktop.ini",
+}
+
+
+def is_file_manager_file(name: str) -> bool:
+    """Whether this is metadata that Finder, Explorer or Dolphin may leave in any directory."""
+    return name in _FILE_MANAGER_FILES or name.startswith("._")
+
 
 class Files(Protocol):
     """A file system. Every method may raise OSError; sizes and offsets are in bytes."""
@@ -30,7 +45,7 @@ class Files(Protocol):
         """Open an existing file for reading and writing. The handle is specific to this object."""
 
     def create(self, path: Path) -> int:
-        """Create or truncate a file, and open it for reading and writing."""
+        """Create or replace a file, and open it for reading and writing."""
 
     def close(self, handle: int) -> None:
         """Close the handle without syncing."""
@@ -66,7 +81,7 @@ class Files(Protocol):
         """Create the directory and its parents, unless it exists."""
 
     def list_directory(self, path: Path) -> list[str]:
-        """Return the sorted names in a directory."""
+        """Return the sorted names in a directory, except those of file managers' files."""
 
     def remove_tree(self, path: Path) -> None:
         """Remove a directory recursively, if it exists."""
@@ -82,10 +97,12 @@ class RealFiles:
     """
 
     def open(self, path: Path) -> int:
-        return os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        return os.open(path, _OPEN_FLAGS)
 
     def create(self, path: Path) -> int:
-        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        # Replace a leftover instead of truncating it, because it may be a link.
+        path.unlink(missing_ok=True)
+        return os.open(path, _OPEN_FLAGS | os.O_CREAT | os.O_EXCL, 0o600)
 
     def close(self, handle: int) -> None:
         os.close(handle)
@@ -130,7 +147,7 @@ class RealFiles:
         path.mkdir(parents=True, exist_ok=True)
 
     def list_directory(self, path: Path) -> list[str]:
-        return sorted(os.listdir(path))
+        return sorted(name for name in os.listdir(path) if not is_file_manager_file(name))
 
     def remove_tree(self, path: Path) -> None:
         with contextlib.suppress(FileNotFoundError):

@@ -22,13 +22,15 @@ from statehouse_cluster.disk.files import Files, RealFiles, read_file, write_dur
 from statehouse_cluster.disk.incarnation import BootHistory, LastSeen
 from statehouse_cluster.interfaces import Member
 
-FORMAT_VERSION: Final = 2
+FORMAT_VERSION: Final = 3
 IDENTITY_FILE: Final = "identity.json"
 LOCK_FILE: Final = "LOCK"
 
 _NODE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _DATA_SUBDIRECTORIES: Final = ("journal", "state")
 LAYOUT: Final = (*_DATA_SUBDIRECTORIES, "incoming", "outgoing")
+_LOCAL_SUBDIRECTORY: Final = "local"
+"""Holds the address of the node's Unix socket, and an embedded node's log."""
 CORRUPT_IDENTITY_ADVICE: Final = (
     "do not repair it: remove this member from the cluster, start it with --join and a new data "
     "directory, and add it again. If it is the only member, restore a backup"
@@ -126,9 +128,11 @@ class DataDirectory:
         Raises:
             DirectoryInUseError: It is already locked, by this process or another.
             DirectoryPermissionError: This user cannot read and write one of its files.
+            IdentityError: It contains a symbolic link.
         """
         files = files or RealFiles()
         files.make_directory(path)
+        check_no_symlinks(path)
         lock = _take_lock(path)
         try:
             # Check only our own files: the root of a volume may also contain lost+found.
@@ -216,6 +220,26 @@ class DataDirectory:
             self._lock = -1
 
 
+def check_no_symlinks(path: Path) -> None:
+    """Raise IdentityError if a path that a node writes to is a symbolic link.
+
+    A directory may come from a repository or an archive, with a link to any of the user's files.
+    """
+    roots = [path / name for name in (LOCK_FILE, IDENTITY_FILE, *LAYOUT, _LOCAL_SUBDIRECTORY)]
+    contents = (
+        Path(parent, name)
+        for root in roots
+        for parent, directories, files in os.walk(root)
+        for name in directories + files
+    )
+    for file in chain(roots, contents):
+        if file.is_symlink():
+            raise IdentityError(
+                f"{file} is a symbolic link, and a node never writes through one; nothing was "
+                "changed. Remove it, or move its target there if that is part of the data"
+            )
+
+
 def _take_lock(path: Path) -> int:
     try:
         lock = os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -244,10 +268,10 @@ def _encode(identity: Identity) -> bytes:
 def _decode(path: Path, data: bytes) -> Identity:
     try:
         version = msgspec.json.decode(data, type=dict)["format_version"]
-        if version == 1:
+        if version in range(1, FORMAT_VERSION):
             raise IdentityError(
-                f"{path} has format version 1, which is no longer supported; nothing was changed. "
-                "To convert the data directory, run the node once with commit 868b382c"
+                f"{path} has format version {version}, an unreleased development format; nothing "
+                "was changed. The commit that wrote it still reads it"
             )
         if version != FORMAT_VERSION:
             raise IdentityError(

@@ -1,7 +1,8 @@
 """The journal: the durable Raft log, current term and vote.
 
 `append` buffers entries in memory, and `flush` writes and syncs them as one batch. Changes to the
-term and vote, truncation and reset are durable when the call returns. Payloads are opaque.
+term and vote, truncation and reset are durable when the call returns. Payloads are opaque, apart
+from the first byte, which `digest_at` reads.
 
 The log is a sequence of segment files (segment.py) of one generation. Its first entry, the base,
 always exists. A reset starts a new generation, so it takes effect with a single rename. The
@@ -22,7 +23,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
-from statehouse_cluster.disk.entries import EntryCache, LogEntry, LogView
+from statehouse_cluster.disk.entries import APPLICATION, EntryCache, LogEntry, LogView
 from statehouse_cluster.disk.files import TEMP_SUFFIX, Files, RunLong, run_inline
 from statehouse_cluster.disk.record import (
     PAYLOAD_BYTES_MAX,
@@ -31,6 +32,7 @@ from statehouse_cluster.disk.record import (
 )
 from statehouse_cluster.disk.segment import Segment, parse_segment_name
 from statehouse_cluster.disk.vote import TERM_MAX, VOTE_NAME, Vote, load_vote, store_vote
+from statehouse_cluster.interfaces import entry_digest
 
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
 CACHE_BYTES: Final = 20 * 1024 * 1024
@@ -122,6 +124,18 @@ class Journal:
         if index > flushed_index:
             return self._pending[index - flushed_index - 1].term
         return self._segment_of(index).term_at(index)
+
+    def digest_at(self, index: int) -> int:
+        """Return the `entry_digest` of the last application entry up to `index`, or 0 if none.
+
+        That entry may have been compacted. Raises IndexError if `index` is not in the log.
+        """
+        self._check_contains(index)
+        segment = self._segment_of(index)
+        for entry in reversed(self.view(segment.base_index, index + 1)):
+            if entry.payload[:1] == APPLICATION:
+                return entry_digest(entry.payload[1:])
+        return segment.previous_digest
 
     def entry(self, index: int) -> LogEntry:
         """Return an entry. Raises IndexError if it is not in the log."""
@@ -238,8 +252,8 @@ class Journal:
         if self.first_index != first_index:
             self._cache.keep(range(self.first_index, self.last_index + 1))
 
-    def reset(self, index: int, term: int) -> None:
-        """Durably replace the whole log with a single base entry.
+    def reset(self, index: int, term: int, digest: int = 0) -> None:
+        """Durably replace the whole log with a single base entry, whose `digest_at` is `digest`.
 
         A crash during the call leaves either the old log or the new one. Old segment files may
         reappear after a crash; the next start recognizes them by their generation.
@@ -250,7 +264,7 @@ class Journal:
         base = LogEntry(BASE_PAYLOAD, index, term)
         with self._disk():
             self._segments[-1].close(self._files)
-            segment = Segment(self._directory, self._generation + 1, index)
+            segment = Segment(self._directory, self._generation + 1, index, digest)
             segment.create(self._files, [base])
             replaced, self._segments = self._segments, [segment]
             for old in replaced:
@@ -300,8 +314,9 @@ class Journal:
         return entries[0]
 
     def _begin_segment(self, previous: Segment) -> Segment:
+        digest = self.digest_at(previous.last_index)
         previous.close(self._files)
-        segment = Segment(self._directory, self._generation, previous.last_index + 1)
+        segment = Segment(self._directory, self._generation, previous.last_index + 1, digest)
         segment.create(self._files, [], self.run_long)
         self._segments.append(segment)
         return segment
@@ -421,6 +436,9 @@ def _load(
         if len(segment) and segment.term_at(base_index) < term:
             reason = f"entry {base_index} has a lower term than the previous entry's term {term}"
             raise JournalCorruptError(segment.path, segment.size_bytes, reason)
+        if segments and segments[-1].loaded_digest != segment.previous_digest:
+            reason = "the segment and the previous one are from different copies of the directory"
+            raise JournalCorruptError(segment.path, 0, reason)
         if len(segment):
             term = segment.term_at(segment.last_index)
         if torn_tail:

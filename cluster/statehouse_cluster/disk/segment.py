@@ -1,8 +1,9 @@
 """A journal segment: one file of consecutive log entries.
 
 The file name contains the generation and the index of the first entry, and the checksummed header
-repeats both. A new segment is written to a temporary file and renamed once it is durable, so a
-crash never leaves a segment with an invalid header. Checks across segments are in journal.py.
+repeats both. The header also has the digest of the log before the segment, which outlives the
+compaction of that log. A new segment is written to a temporary file and renamed once it is durable,
+so a crash never leaves a segment with an invalid header. Checks across segments are in journal.py.
 """
 
 import re
@@ -14,7 +15,7 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from statehouse_cluster.disk.entries import LogEntry
+from statehouse_cluster.disk.entries import APPLICATION, LogEntry
 from statehouse_cluster.disk.files import Files, RunLong, read_file, run_inline, write_durably
 from statehouse_cluster.disk.record import (
     Fault,
@@ -23,6 +24,7 @@ from statehouse_cluster.disk.record import (
     later_batch,
     read_record,
 )
+from statehouse_cluster.interfaces import entry_digest
 
 READ_AHEAD_BYTES: Final = 128 * 1024
 """Read-ahead size: old entries are usually read sequentially."""
@@ -31,9 +33,9 @@ LONG_BYTES: Final = 128 * 1024
 """Writes of at least this size are worth the cost of offloading them to another thread."""
 
 _MAGIC = b"SHlog\r\n\x1a"
-_FORMAT_VERSION = 1
-_HEADER = struct.Struct("<8sIQQ")
-"""Magic, format version, generation, index of the first entry."""
+_FORMAT_VERSION = 2
+_HEADER = struct.Struct("<8sIQQQ")
+"""Magic, format version, generation, index of the first entry, digest of the log before it."""
 _HEADER_BYTES: Final = _HEADER.size + 4
 _FILE_NAME = re.compile(r"(\d{10})-(\d{20})\.log", re.ASCII)
 
@@ -53,23 +55,28 @@ class Segment:
     """One segment file. Only the journal's last segment is open for writing."""
 
     __slots__ = (
+        "_generation",
         "_handle",
         "_header",
         "_offsets",
         "_seed",
         "_terms",
         "base_index",
+        "loaded_digest",
         "path",
+        "previous_digest",
         "size_bytes",
     )
 
-    def __init__(self, path: Path, generation: int, base_index: int) -> None:
+    def __init__(self, path: Path, generation: int, base_index: int, digest: int = 0) -> None:
+        """`digest` is that of the log before the segment. `load` reads it from the file."""
         self.path = path / segment_name(generation, base_index)
         self.base_index = base_index
         self.size_bytes = _HEADER_BYTES
-        fields = _HEADER.pack(_MAGIC, _FORMAT_VERSION, generation, base_index)
-        self._seed = crc32(fields)
-        self._header = fields + self._seed.to_bytes(4, "little")
+        self.loaded_digest = 0
+        """The digest of the log up to the last entry that `load` found."""
+        self._generation = generation
+        self._set_header(digest)
         self._offsets = array("Q")
         self._terms = array("Q")
         self._handle: int | None = None
@@ -170,13 +177,15 @@ class Segment:
         Only the last segment may have a torn tail. Any other invalid content is corruption.
         """
         data = read_file(files, self.path)
-        self._check_header(data)
+        self._load_header(data)
         offset = _HEADER_BYTES
         batch, term = -1, 0
+        torn_tail, last_payload = "", None
         while offset < len(data):
             record = read_record(data, offset, offset=0, seed=self._seed)
             if isinstance(record, Fault):
-                return data, self._check_torn_tail(data, offset, record, last=last)
+                torn_tail = self._check_torn_tail(data, offset, record, last=last)
+                break
             if record.index != self.last_index + 1 or record.batch not in (batch, record.index):
                 raise JournalCorruptError(
                     self.path,
@@ -192,7 +201,18 @@ class Segment:
             self._terms.append(record.term)
             batch, term = record.batch, record.term
             self.size_bytes = offset = record.stop
-        return data, ""
+            if data.startswith(APPLICATION, record.payload_start, record.payload_stop):
+                last_payload = slice(record.payload_start + 1, record.payload_stop)
+        self.loaded_digest = (
+            self.previous_digest if last_payload is None else entry_digest(data[last_payload])
+        )
+        return data, torn_tail
+
+    def _set_header(self, digest: int) -> None:
+        self.previous_digest = digest
+        fields = _HEADER.pack(_MAGIC, _FORMAT_VERSION, self._generation, self.base_index, digest)
+        self._seed = crc32(fields)
+        self._header = fields + self._seed.to_bytes(4, "little")
 
     def _check_torn_tail(self, data: bytes, offset: int, fault: Fault, *, last: bool) -> str:
         index = self.last_index + 1
@@ -210,10 +230,10 @@ class Segment:
             )
         return f"{self.path}, byte {offset}: {reason}; {len(data) - offset} bytes were never synced"
 
-    def _check_header(self, data: bytes) -> None:
+    def _load_header(self, data: bytes) -> None:
         if len(data) < _HEADER_BYTES:
             raise JournalCorruptError(self.path, 0, f"the file is too short, {len(data)} bytes")
-        magic, version, _, _ = _HEADER.unpack_from(data)
+        magic, version, _, _, digest = _HEADER.unpack_from(data)
         if magic != _MAGIC:
             raise JournalCorruptError(self.path, 0, "invalid segment header")
         if version != _FORMAT_VERSION:
@@ -223,6 +243,7 @@ class Segment:
                 f"unsupported format version {version} (expected {_FORMAT_VERSION}); use the "
                 "release that wrote it",
             )
+        self._set_header(digest)
         if data[:_HEADER_BYTES] != self._header:
             raise JournalCorruptError(
                 self.path, 0, "the header does not match its checksum or file name"

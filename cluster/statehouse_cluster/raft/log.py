@@ -11,13 +11,13 @@ from typing import Any, Final, cast
 import msgspec
 from pysyncobj.journal import Journal as LibraryJournal
 
+from statehouse_cluster.disk.entries import APPLICATION
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.raft.configuration import decode_change
 
-APPLICATION: Final = b"\x00"
 NO_OP: Final = b"\x01"
 MEMBERSHIP: Final = b"\x02"
-"""The first byte of an entry. These are the only pysyncobj command types that we use."""
+"""The first byte of an entry. With APPLICATION, the only pysyncobj command types that we use."""
 
 
 def entry_error(payload: bytes, level: int) -> str:
@@ -100,8 +100,8 @@ class RaftLog(LibraryJournal):  # type: ignore[misc]  # pysyncobj has no types
         self.journal.compact_to(index)
         self._changes = [c for c in self._changes if c[0] >= self.first_index]
 
-    def reset(self, index: int, term: int) -> None:
-        self.journal.reset(index, term)
+    def reset(self, index: int, term: int, digest: int) -> None:
+        self.journal.reset(index, term, digest)
         self._changes = []
         self.changes_epoch += 1
 

@@ -78,7 +78,7 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 import pysyncobj.syncobj as library
 from pysyncobj import SyncObj, SyncObjConf
 
-from statehouse_cluster.disk.entries import LogEntry
+from statehouse_cluster.disk.entries import APPLICATION, LogEntry
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.interfaces import (
     LEVEL_MIN,
@@ -103,7 +103,6 @@ from statehouse_cluster.raft import configuration, rules
 from statehouse_cluster.raft.configuration import Change, Configuration, quorum_size
 from statehouse_cluster.raft.follower_reads import FollowerReads
 from statehouse_cluster.raft.log import (
-    APPLICATION,
     MEMBERSHIP,
     NO_OP,
     RaftLog,
@@ -1595,7 +1594,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if self.log.contains(*position):
             self.log.compact(position.index)
         else:
-            self.log.reset(*position)
+            self.log.reset(*position, self.machine.digest())
         self._debug("installed the snapshot at index %d, term %d", position.index, position.term)
         self._SyncObj__raftLastApplied = position.index
         self._SyncObj__raftCommitIndex = max(self.commit_index(), position.index)
@@ -1652,7 +1651,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if not self.is_leader() and self._erase_index < applied == log.last_index:
             # Compaction cannot remove the last segment, and the next entry may not come soon.
             self.machine.sync()
-            log.reset(applied, log.term_at(applied))
+            log.reset(applied, log.term_at(applied), self.machine.digest())
             self._debug("reset the log to index %d", applied)
             return
         cutoff = self._now() - _FOLLOWER_STALL_S

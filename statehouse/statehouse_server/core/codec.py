@@ -111,6 +111,8 @@ class State(Struct, frozen=True, array_like=True, gc=False):
     term: int
     head: Head
     origin: Origin = Origin()
+    digest: int = 0
+    """The digest of the last applied entry, which ties the state to its journal."""
 
 
 Latest = tuple[int, int, int, int]

@@ -13,17 +13,24 @@ from statehouse_cluster.disk.identity import (
     LOCK_FILE,
     DataDirectory,
     Identity,
+    check_no_symlinks,
 )
 from statehouse_cluster.interfaces import is_standalone
 from statehouse_proto import local_socket
 
+from statehouse_server.embedded import git
 from statehouse_server.embedded.report import EmbeddedOpenError
 
 _MIB: Final = 1024 * 1024
 _OPEN_BYTES_MIN: Final = 32 * _MIB
 """Opening a database flushes its write-ahead log."""
 
-_IGNORED_FILES: Final = {"lost+found", ".DS_Store", ".gitignore", ".gitkeep"}
+_IGNORED_FILES: Final = {
+    "lost+found",
+    ".gitkeep",
+    *git.FILES,
+    *(name + TEMP_SUFFIX for name in git.FILES),
+}
 _INITIAL_FILES: Final = {LOCK_FILE, IDENTITY_FILE + TEMP_SUFFIX, local_socket.SUBDIRECTORY, *LAYOUT}
 """What a node creates before its identity."""
 
@@ -70,8 +77,9 @@ def check_standalone(identity: Identity) -> None:
 
 
 def _identity(path: Path) -> Identity | None:
-    names = set(os.listdir(path)) - _IGNORED_FILES
+    names = set(RealFiles().list_directory(path)) - _IGNORED_FILES
     if IDENTITY_FILE in names:
+        check_no_symlinks(path)
         if (path / IDENTITY_FILE).stat().st_uid != os.geteuid():
             # Even for root, whose new files would lock the owner out.
             raise EmbeddedOpenError("it belongs to another user; run this program as that user")

@@ -13,7 +13,7 @@ from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server import build, process
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
-from statehouse_server.embedded import checks
+from statehouse_server.embedded import checks, git
 from statehouse_server.embedded.report import EmbeddedOpenError, Reporter
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.node.node import Node, bounds
@@ -42,6 +42,7 @@ def run(directory: DataDirectory, reserve_bytes: int, reporter: Reporter) -> Non
     identity = directory.load()
     if identity is not None:
         checks.check_standalone(identity)
+    git.write_rules(directory)
     name = _DEFAULT_NAME if identity is None else identity.name
     clock = process.Clock()
     files = NodeFiles(directory, name, now_us=clock, reserve_bytes=reserve_bytes)

@@ -248,6 +248,7 @@ class NotifyingMachine:
         self._notifier = notifier
         self._apply_durations = apply_durations
         self.position = machine.position
+        self.digest = machine.digest
         self.configuration = machine.configuration
         self.build_payload = machine.build_payload
         self.now_us = machine.now_us

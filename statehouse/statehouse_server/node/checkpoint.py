@@ -15,6 +15,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
+from statehouse_cluster.disk.files import RealFiles, is_file_manager_file
 from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server.core.codec import Head
@@ -79,10 +80,10 @@ def list_checkpoints(settings: ClusterSettings) -> set[Path]:
     """List the checkpoints for backups and Raft snapshots, under their final names."""
     parents = settings.directory.outgoing, settings.directory.incoming
     return {
-        parent / path.name.partition(".")[0]
+        parent / name.partition(".")[0]
         for parent in parents
         if parent.exists()
-        for path in parent.iterdir()
+        for name in RealFiles().list_directory(parent)
     }
 
 
@@ -132,6 +133,7 @@ def _describe(directory: Path, head: Head) -> StateCopy:
         # SST files first: an interrupted client can keep those it received in full.
         for path in sorted(directory.iterdir(), key=lambda path: (path.suffix != _SST_SUFFIX, path))
         if path.name.startswith(_ROCKSDB_FILE_AFFIXES) or path.name.endswith(_ROCKSDB_FILE_AFFIXES)
+        if not is_file_manager_file(path.name)
     ]
     return StateCopy(
         head.commit_ts, head.committed_at_us, head.chain_hash, tuple(files), head.level

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from statehouse_cluster import recovery
-from statehouse_cluster.disk.files import TEMP_SUFFIX, RealFiles
+from statehouse_cluster.disk.files import TEMP_SUFFIX, RealFiles, is_file_manager_file
 from statehouse_cluster.disk.identity import (
     IDENTITY_FILE,
     LAYOUT,
@@ -104,7 +104,7 @@ def examine(source: Path, *, without_log: bool = False) -> Survivor:
         scratch = Path(temporary)
         (scratch / "state").mkdir()
         state, stored_configuration = loader.examine(source / "state", scratch / "state")
-        applied = Position(state.index, state.term)
+        applied = Position(state.index, state.term), state.digest
         # Opening a journal runs crash recovery, which writes, so open a copy.
         with closing(_copy_log(source, scratch / "journal", applied, without_log)) as journal:
             configuration = recovery.configuration_on_disk(
@@ -264,7 +264,7 @@ def take_over(
         expirations = tuple(leases[start : start + limits.EXPIRATIONS_MAX])
         append(store, codec.encode_submission(Submission(0, 0, b"", expirations=expirations)))
     store.set_origin(origin)
-    journal.reset(*store.position())
+    journal.reset(*store.position(), store.digest())
 
 
 def append(store: state_store.StateStore, *commands: bytes) -> Sequence[CommitResult]:
@@ -307,20 +307,28 @@ def _copy(
         pending_install.write(position)
     with (
         closing(state_store.StateStore(directory.state, now_us=now_us)) as store,
-        closing(_copy_log(source, directory.journal, store.position(), without_log)) as journal,
+        closing(
+            _copy_log(source, directory.journal, (store.position(), store.digest()), without_log)
+        ) as journal,
     ):
-        recovery.reconcile(journal, store.position(), pending_install, _ignore)
+        recovery.reconcile(journal, store, pending_install, _ignore)
         take_over(journal, store, member, identity.cluster_id, after_epoch)
         return store.head, store.origin.epoch
 
 
-def _copy_log(source: Path, directory: Path, applied: Position, without_log: bool) -> Journal:
-    """Copy and open a member's log. With `without_log`, create an empty one after `applied`."""
+def _copy_log(
+    source: Path, directory: Path, applied: tuple[Position, int], without_log: bool
+) -> Journal:
+    """Copy and open a member's log. With `without_log`, create an empty one after `applied`.
+
+    `applied` is the position and the digest of the state.
+    """
     if not without_log:
         shutil.copytree(source / "journal", directory, dirs_exist_ok=True)
     journal = Journal(directory, RealFiles(), report=_ignore)
     if without_log:
-        journal.reset(*applied)
+        position, digest = applied
+        journal.reset(*position, digest)
     return journal
 
 
@@ -366,10 +374,11 @@ def _check_empty(target: Path) -> None:
         )
     was_killed = (target / "journal" / _UNFINISHED_MARKER).exists()
     for path in target.iterdir():
-        if path.name == "lost+found":  # At the root of every ext4 volume.
+        # lost+found is at the root of every ext4 volume.
+        if path.name == "lost+found" or is_file_manager_file(path.name):
             continue
         if path.name not in _LEFTOVERS or (
-            path.is_dir() and any(path.iterdir()) and not was_killed
+            path.is_dir() and RealFiles().list_directory(path) and not was_killed
         ):
             raise RecoveryError(
                 f"{target} is not empty: it contains {path.name}. Choose an empty --data directory"

@@ -189,7 +189,7 @@ def restore(
         store = StateStore(directory.state, now_us=now_us)
         try:
             store.install(database)
-            journal.reset(*store.position())
+            journal.reset(*store.position(), store.digest())
             take_over(journal, store, member, manifest.cluster_id, after_epoch)
             for namespace, rule in rules:
                 # `verify` accepts trimmed history only if a retention rule covers it.
@@ -199,7 +199,7 @@ def restore(
                 if isinstance(result, Rejected):
                     raise RecoveryError(f"a retention rule cannot be recorded: {result.message}")
             reapply_erasures(store, erasures)
-            journal.reset(*store.position())
+            journal.reset(*store.position(), store.digest())
             return store.head, store.origin.epoch
         except SnapshotRejectedError as error:
             raise BackupError(f"{backup} cannot be used: {error}") from None

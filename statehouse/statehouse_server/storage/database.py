@@ -50,6 +50,8 @@ _LARGE_TABLE_BATCH_ROWS = 6
 _BATCH_ROWS_MAX = 64
 _LARGE_TABLES = (Table.EVENTS, Table.RECORDS)
 _LARGE_ROW_BYTES = 16 * 1024
+# Not "*.log", which would match the "._000012.log" that macOS leaves on some disks.
+_WAL_FILES, _TABLE_FILES = "[0-9]*.log", "[0-9]*.sst"
 _PURGE_FREE_BYTES_MIN = 1024 * 1024  # Even a tiny flush stops the node if it does not fit.
 _PENDING_FLUSHES_PROPERTY = "rocksdb.num-immutable-mem-table"
 # Line formats of the property rocksdb.sstables. `live_files` does not report a file's table.
@@ -160,7 +162,7 @@ class Database:
         """Makes all earlier writes durable."""
         with self._wrap_errors("sync"):
             # RocksDB's own sync holds the GIL, so do the slow part here first.
-            for log in self.path.glob("*.log"):
+            for log in self.path.glob(_WAL_FILES):
                 _sync_file(log)
             self._db.flush_wal(sync=True)
             # On macOS, RocksDB's syncs leave its files in the drive's cache. This one flushes it.
@@ -228,7 +230,7 @@ class Database:
 
     def wal_files(self) -> dict[Path, int]:
         """The files of the write-ahead log that are not empty, with their sizes in bytes."""
-        return {path: size for path, size in self._file_sizes("*.log").items() if size}
+        return {path: size for path, size in self._file_sizes(_WAL_FILES).items() if size}
 
     def size_bytes(self) -> int:
         """The size of all files, obsolete ones included."""
@@ -236,7 +238,7 @@ class Database:
 
     def obsolete_files(self) -> set[Path]:
         """SST files outside the current state: replaced but not deleted yet, or being written."""
-        files = set(self.path.glob("*.sst"))
+        files = set(self.path.glob(_TABLE_FILES))
         with self._wrap_errors("read"):
             return files - {self.path / file["name"].strip("/") for file in self._db.live_files()}
 

@@ -15,7 +15,7 @@ from secrets import token_bytes
 from threading import Lock
 
 import msgspec
-from statehouse_cluster.interfaces import Entry, Position, SnapshotRejectedError
+from statehouse_cluster.interfaces import Entry, Position, SnapshotRejectedError, entry_digest
 
 from statehouse_server.core import codec, feature_levels, limits
 from statehouse_server.core.access import Access
@@ -234,6 +234,10 @@ class StateStore:
         """Returns the last applied position; (0, 0) for a new store."""
         return Position(self._state.index, self._state.term)
 
+    def digest(self) -> int:
+        """Returns the digest of the last applied entry; 0 if there was none."""
+        return self._state.digest
+
     def configuration(self) -> bytes:
         """Returns the last configuration applied or installed; b"" if there was none."""
         return self._configuration
@@ -289,7 +293,8 @@ class StateStore:
         if position.index < index:
             raise InvariantViolation(f"position {position.index} is before entry {index}")
         puts, deletes, head, latest, live, leases = engine.effects()
-        state = State(position.index, position.term, head, self._state.origin)
+        digest = entry_digest(entries[-1][0].payload) if entries else self._state.digest
+        state = State(position.index, position.term, head, self._state.origin, digest)
         puts.append((Table.META, META_STATE, codec.encode_state(state)))
         if configuration is not None:
             puts.append((Table.META, META_CONFIGURATION, configuration))

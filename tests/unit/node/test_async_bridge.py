@@ -73,9 +73,8 @@ def test_notify_after_the_loop_has_closed_is_harmless():
 
 
 class Machine:
-    position = configuration = now_us = build_payload = sync = prepare_checkpoint = checkpoint = (
-        None
-    )
+    position = digest = configuration = now_us = None
+    build_payload = sync = prepare_checkpoint = checkpoint = None
 
     def __init__(self):
         self.calls = []

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 from statehouse_cluster import recovery
+from statehouse_cluster.disk.entries import APPLICATION
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.disk.record import JournalCorruptError
@@ -18,7 +19,7 @@ from statehouse_cluster.raft.configuration import (
     decode_configuration,
     encode_change,
 )
-from statehouse_cluster.raft.log import APPLICATION, MEMBERSHIP
+from statehouse_cluster.raft.log import MEMBERSHIP
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.recovery import force_new_cluster
 from statehouse_server.recovery.force_new_cluster import (

@@ -14,7 +14,6 @@ from statehouse._conversations.source import Source
 from statehouse.testing import Server
 
 from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError, Statehouse
-from tests.compat.level_5_data import unpack
 from tests.helpers.conversations import EXPECTED, load_recording, outline
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
@@ -204,25 +203,6 @@ def test_trimmed_history_leaves_the_current_messages(tmp_path):
             for agent in CHAT_AGENTS:
                 assert texts(client.conversation(agent)) == expected
                 assert client.decode_commits(agent, client.replay(agent))
-
-
-@pytest.mark.slow
-def test_data_of_commit_868b382c_decodes(tmp_path):
-    with ShiftedNode(tmp_path) as node:
-        unpack(tmp_path)
-        node.start()
-        frameworks, outlines = set(), {}
-        with Statehouse(node.url) as client:
-            for namespace in client.list_namespaces():
-                for agent in client.list_agents(namespace=namespace):
-                    for path in client.list_conversations(agent, namespace=namespace):
-                        conversation = client.conversation(agent, path=path, namespace=namespace)
-                        assert "<malformed>" not in str(conversation.to_dict())
-                        frameworks.add(conversation.framework)
-                        outlines[agent] = outline(conversation)
-    assert len(frameworks) == 5
-    assert outlines["copy"][-1] == "answer> assistant: ONLY IN THE COPY"
-    assert outlines["interrupted"][1:] == ["input> user: Refund", 'answer> interrupted: "Approve?"']
 
 
 def test_a_removed_session_has_no_conversation(client):

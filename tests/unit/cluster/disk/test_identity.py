@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.identity import (
+    FORMAT_VERSION,
     DataDirectory,
     DirectoryInUseError,
     DirectoryPermissionError,
@@ -63,7 +64,11 @@ def test_unknown_fields_from_newer_release_are_ignored(directory, path):
     stored = directory.identify("n1")
     extended = msgspec.json.encode({**msgspec.to_builtins(stored), "new": {"and": 1}, "more": []})
     digest = hashlib.sha256(extended).hexdigest()
-    original = {"format_version": 2, "identity": msgspec.Raw(extended), "sha256": digest}
+    original = {
+        "format_version": FORMAT_VERSION,
+        "identity": msgspec.Raw(extended),
+        "sha256": digest,
+    }
     (path / "identity.json").write_bytes(msgspec.json.encode(original))
     assert directory.identify("n1") == stored
 
@@ -116,7 +121,15 @@ def test_bit_flip_is_rejected_or_harmless(directory, path):
 
 @pytest.mark.parametrize(
     "content",
-    [b"", b"{", b"[]", b"null", b"\xff\xfe", b"[" * 5000, b'{"format_version": 2}'],
+    [
+        b"",
+        b"{",
+        b"[]",
+        b"null",
+        b"\xff\xfe",
+        b"[" * 5000,
+        b'{"format_version": %d}' % FORMAT_VERSION,
+    ],
 )
 def test_corrupt_file_error_names_the_file(directory, path, content):
     (path / "identity.json").write_bytes(content)
@@ -134,14 +147,16 @@ def test_checksum_mismatch_is_corruption(directory, path):
 
 
 def test_newer_format_version_is_rejected(directory, path):
-    (path / "identity.json").write_text('{"format_version": 3, "more": true}')
-    with pytest.raises(IdentityError, match="format version 3, but this release reads 2"):
+    (path / "identity.json").write_text('{"format_version": 99, "more": true}')
+    with pytest.raises(
+        IdentityError, match=f"format version 99, but this release reads {FORMAT_VERSION}"
+    ):
         directory.load()
 
 
 def test_format_1_is_rejected_untouched_and_names_the_converter(directory, path):
     (path / "identity.json").write_text(FORMAT_1_IDENTITY)
-    with pytest.raises(IdentityError, match=r"format version 1.*commit 868b382c"):
+    with pytest.raises(IdentityError, match=r"unreleased development format.*still reads it"):
         directory.identify("n1")
     assert (path / "identity.json").read_text() == FORMAT_1_IDENTITY
 

@@ -3,9 +3,10 @@
 from pathlib import Path
 
 import pytest
+from statehouse_cluster.disk.entries import APPLICATION
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.journal import Journal
-from statehouse_cluster.raft.log import APPLICATION, MEMBERSHIP, RaftLog, SafetyViolationError
+from statehouse_cluster.raft.log import MEMBERSHIP, RaftLog, SafetyViolationError
 
 from tests.simulation.files import SimulatedFiles
 
@@ -88,7 +89,7 @@ def test_changes_are_indexed_at_startup(log, journal):
 
 
 def test_a_reset_leaves_one_base_and_no_changes(log):
-    log.reset(9, 3)
+    log.reset(9, 3, 0)
     assert len(log) == 1
     assert log.last_position == (3, 9)
     assert log.changes_above(0) == []
