@@ -37,7 +37,8 @@ async def status(session: Session, address: str | None) -> NodeStatus:
     )
     if node_status.lifecycle != "serving":
         node_status = await _status_of_member(session) or node_status
-    session.learn_members([member.client_address for member in node_status.members])
+    addresses = [member.client_address for member in node_status.members]
+    session.learn_members(addresses, has_leader=bool(node_status.leader_name))
     return node_status
 
 

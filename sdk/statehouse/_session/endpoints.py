@@ -2,6 +2,11 @@
 
 A client calls the leader directly if it can. If the addresses that the cluster advertises are
 unreachable, as behind a load balancer, it asks a reachable node to forward its calls.
+
+A client leaves a node as soon as it does not serve a call, whatever the reason, and tries the
+others in turn. While it relies on forwarding, it skips the addresses that have never responded, but
+only until calls have gone unserved for `FORWARDING_PATIENCE_S`. No address is given up for good,
+because it may be that of a load balancer.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -18,9 +23,9 @@ AVOID_AFTER_TIMEOUT_S: Final = 1.0
 redirecting to it until then.
 """
 REROUTE_AFTER_FAILURES: Final = 5
-"""After this many failures in a row, a client switches how it reaches the leader: forwarding if it
-was calling directly, and untried members if it was relying on forwarding.
-"""
+"""After this many failures in a row to reach the leader directly, a client asks for forwarding."""
+FORWARDING_PATIENCE_S: Final = 2.0
+"""Longer than a usual election, which attempts at unreachable addresses would only prolong."""
 READS_PER_NODE: Final = 100
 """How many reads go to one node before the client moves to the next. Consecutive reads then share a
 connection and can be batched, and a stale read rarely waits for its node to catch up.
@@ -38,8 +43,6 @@ class _Node:
     """The node is avoided until this time."""
     has_responded: bool = False
     skip_reads_until_s: float = 0.0
-    removed_responses: int = 0
-    """How often it has reported that it was removed, since it last reached a leader."""
 
 
 class Endpoints:
@@ -63,6 +66,10 @@ class Endpoints:
         """Whether any node was ever reached."""
         self.is_forwarding = False
         """Whether calls for the leader go through another node."""
+        self._unserved_s: dict[bool, tuple[float, float]] = {}
+        """For forwarded calls (True) and for others: the times of the first and the latest attempt
+        since one was served. A node without a leader may still serve stale reads.
+        """
         self.members: frozenset[str] = frozenset()
         """The advertised addresses of the cluster's members."""
 
@@ -116,18 +123,14 @@ class Endpoints:
         node = self._nodes[address]
         node.skip_reads_until_s = now_s + SKIP_READS_S * 2 ** min(node.failures, 5)
 
-    def _candidates(self) -> dict[str, _Node]:
+    def _candidates(self, *, leader: bool) -> dict[str, _Node]:
         """Skip the addresses that are probably unreachable: each attempt may take a second."""
-        if not self.is_forwarding:
+        first_s, latest_s = self._unserved_s.get(leader, (0.0, 0.0))
+        if not self.is_forwarding or latest_s - first_s >= FORWARDING_PATIENCE_S:
             return self._nodes
-        confirmed = {
+        return {
             address: node for address, node in self._nodes.items() if self.is_confirmed(address)
         }
-        has_candidate = any(
-            node.failures + node.removed_responses < REROUTE_AFTER_FAILURES
-            for node in confirmed.values()
-        )
-        return confirmed if has_candidate else self._nodes
 
     def _choose_node(self, now_s: float, *, leader: bool) -> tuple[str, float]:
         self._turn += 1
@@ -137,7 +140,7 @@ class Endpoints:
             preferred.last_turn = self._turn
             return address, 0.0
         address, node = min(
-            self._candidates().items(),
+            self._candidates(leader=leader).items(),
             key=lambda item: (max(item[1].avoid_until_s - now_s, 0.0), item[1].last_turn),
         )
         node.last_turn = self._turn
@@ -147,21 +150,24 @@ class Endpoints:
 
     def succeeded(self, route: str, *, as_leader: bool) -> None:
         """Record a response. `as_leader` means that only a leader could have sent it."""
-        self.contacted = True
         address = routes.address_of(route)
-        node = self._nodes.get(address)
-        if node is not None:
-            node.failures = 0
-            node.avoid_until_s = 0.0
-            node.has_responded = True
-            if as_leader:
-                node.removed_responses = 0
+        self._responded(address)
+        self._unserved_s.pop(False, None)
+        if as_leader or route != address:
+            self._unserved_s.pop(True, None)
         # A late response must not restore a forwarded route after forwarding has stopped.
         if as_leader and (route == address or self.is_forwarding):
             if address != self.leader:
                 # Its term is unknown, so any hint may replace it.
                 self.leader, self._leader_term = address, 0
-            self.confirmed_leader = route if node is not None else ""
+            self.confirmed_leader = route if address in self._nodes else ""
+
+    def _responded(self, address: str) -> None:
+        self.contacted = True
+        if (node := self._nodes.get(address)) is not None:
+            node.failures = 0
+            node.avoid_until_s = 0.0
+            node.has_responded = True
 
     def reached_leader(self, address: str) -> None:
         """Stop forwarding, because the leader has responded at its own address."""
@@ -181,9 +187,10 @@ class Endpoints:
         self._invalidate(address)
         node = self._nodes.get(address)
         self.unreachable(address)
+        self.not_served(route, now_s)
         # When a connection breaks, all its calls fail at once: that counts as one failure.
         if node is not None and node.avoid_until_s <= now_s:
-            has_alternatives = len(self._candidates()) > 1
+            has_alternatives = len(self._candidates(leader=route != address)) > 1
             minimum_s = AVOID_AFTER_TIMEOUT_S if timed_out and has_alternatives else AVOID_FIRST_S
             avoid_s = max(minimum_s, AVOID_FIRST_S * 2 ** min(node.failures, 10))
             node.failures += 1
@@ -200,7 +207,7 @@ class Endpoints:
     def redirected(self, route: str, leader_address: str, leader_term: int) -> None:
         """Record a follower's redirect. `leader_address` is empty if it knows no leader."""
         address = routes.address_of(route)
-        self.succeeded(address, as_leader=False)
+        self._responded(address)
         self._invalidate(address)
         if not leader_address or leader_term < self._leader_term:
             return
@@ -216,13 +223,11 @@ class Endpoints:
         self.leader, self._leader_term = leader_address, leader_term
         self._nodes.setdefault(leader_address, _Node())
 
-    def removed(self, route: str) -> None:
-        """Record that the node was removed from its cluster, and so cannot forward calls.
-
-        The address stays in use, because it may be that of a load balancer.
-        """
-        if (node := self._nodes.get(routes.address_of(route))) is not None:
-            node.removed_responses += 1
+    def not_served(self, route: str, now_s: float) -> None:
+        """Record an attempt that failed, or that the node rejected because it cannot serve it."""
+        is_forwarded = route != routes.address_of(route)
+        first_s, _ = self._unserved_s.get(is_forwarded, (now_s, now_s))
+        self._unserved_s[is_forwarded] = first_s, now_s
 
     def _is_presumed_unreachable(self, address: str) -> bool:
         node = self._nodes.get(address)

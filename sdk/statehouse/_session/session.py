@@ -523,8 +523,7 @@ class Session:
                 self._endpoints.overloaded(address)
             elif failure.retry:
                 self._endpoints.redirected(address, failure.leader_address, failure.leader_term)
-                if failure.is_removed:
-                    self._endpoints.removed(address)
+                self._endpoints.not_served(address, time.monotonic())
             else:
                 self._endpoints.succeeded(address, as_leader=False)
 
@@ -533,10 +532,19 @@ class Session:
         with self._lock:
             return self._endpoints.addresses
 
-    def learn_members(self, addresses: list[str]) -> None:
-        """Adopt the members' client addresses, as reported by a node."""
+    def learn_members(self, addresses: list[str], *, has_leader: bool = True) -> None:
+        """Adopt the members' client addresses, as reported by a node.
+
+        A node without a leader may have been removed, or wait to be added, so its list never
+        replaces another.
+        """
         with self._lock:
-            self._endpoints.set_members(addresses)
+            if addresses and (has_leader or not self._endpoints.members):
+                self._endpoints.set_members(addresses)
+
+    def _learn_from(self, status: cluster.StatusResponse) -> None:
+        addresses = [member.client_address for member in status.members]
+        self.learn_members(addresses, has_leader=bool(status.leader_name))
 
     async def status(self) -> cluster.StatusResponse:
         """Fetch any node's status, and learn the members and the leader from it."""
@@ -544,7 +552,7 @@ class Session:
         async def attempt(address: str, *call: Any) -> cluster.StatusResponse:
             status: cluster.StatusResponse = await self._transport.call(address, *call)
             is_leader = status.role == cluster.ROLE_LEADER
-            self.learn_members([member.client_address for member in status.members])
+            self._learn_from(status)
             with self._lock:
                 self._endpoints.expect_leader(address if is_leader else status.leader_address)
             return status
@@ -673,12 +681,10 @@ class Session:
             )
         except FailedAttempt:
             return
-        # A node without a leader may have been removed, or be out of date.
-        if status.leader_name:
-            self.learn_members([member.client_address for member in status.members])
-            if should_probe and status.leader_address:
-                round_trip_s = time.monotonic() - now_s
-                await self._probe_leader(status.leader_address, 2 * round_trip_s + PROBE_SLACK_S)
+        self._learn_from(status)
+        if should_probe and status.leader_address:
+            round_trip_s = time.monotonic() - now_s
+            await self._probe_leader(status.leader_address, 2 * round_trip_s + PROBE_SLACK_S)
 
     def _has_same_members(self, address: str) -> bool:
         """Return whether the node's replies show that this client's member list is current."""

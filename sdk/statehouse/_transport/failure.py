@@ -33,8 +33,6 @@ class FailedAttempt(Exception):
     leader_term: int = 0
     needs_new_op_id: bool = False
     """The op id (idempotency key) has expired, or a copy of this process has already used it."""
-    is_removed: bool = False
-    """Whether the node was removed from its cluster."""
 
     def __post_init__(self) -> None:
         super().__init__(str(self.error))

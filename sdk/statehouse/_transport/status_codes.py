@@ -257,7 +257,6 @@ def rejection_from_details(details: common.ErrorDetails, address: str) -> Failed
         leader_address=details.leader.address,
         leader_term=details.leader.term,
         needs_new_op_id=details.reason in _NEEDS_NEW_OP_ID,
-        is_removed=details.reason == common.REASON_REMOVED,
     )
 
 

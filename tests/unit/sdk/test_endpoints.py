@@ -6,6 +6,7 @@ from statehouse._session.endpoints import (
     AVOID_AFTER_TIMEOUT_S,
     AVOID_FIRST_S,
     AVOID_MAX_S,
+    FORWARDING_PATIENCE_S,
     READS_PER_NODE,
     REROUTE_AFTER_FAILURES,
     SKIP_READS_S,
@@ -244,13 +245,28 @@ class TestReaders:
         assert set(self.turns(endpoints, SKIP_READS_S)) == {"a", "b"}
 
 
-def test_other_members_are_tried_once_the_forwarding_node_was_removed():
-    endpoints = Endpoints(["gateway:1"])
-    endpoints.set_members(["gateway:1", "member:1"])
-    endpoints.failed("member:1", 0.0)
-    for _ in range(REROUTE_AFTER_FAILURES):
-        route, _ = endpoints.choose(10.0)
-        assert route == routes.to_leader("gateway:1")
-        endpoints.redirected(route, "", 0)
-        endpoints.removed(route)
-    assert endpoints.choose(10.0) == (routes.to_leader("member:1"), 0.0)
+def reject_forwarded_call(endpoints, now_s):
+    """Respond as a node that was removed, waits to be added, or knows no leader."""
+    route = choose(endpoints, now_s)
+    assert route == routes.to_leader("lb")
+    endpoints.redirected(route, "", 0)
+    endpoints.not_served(route, now_s)
+
+
+def test_other_members_are_tried_if_the_forwarding_node_serves_only_stale_reads():
+    endpoints = behind_a_balancer()
+    for now_s in (10.0, 10.0 + FORWARDING_PATIENCE_S):
+        reject_forwarded_call(endpoints, now_s)
+        endpoints.succeeded("lb", as_leader=False)
+    assert choose(endpoints, now_s, leader=False) in endpoints.configured
+    tried = {routes.address_of(choose(endpoints, now_s)) for _ in range(4)}
+    assert tried == {"lb", *endpoints.members}
+
+
+def test_elections_do_not_send_a_client_to_unreachable_addresses():
+    endpoints = behind_a_balancer()
+    for start_s in (10.0, 20.0):
+        for attempt in range(100):
+            reject_forwarded_call(endpoints, start_s + FORWARDING_PATIENCE_S * attempt / 100)
+        # A conflict, for example.
+        endpoints.succeeded(routes.to_leader("lb"), as_leader=False)
