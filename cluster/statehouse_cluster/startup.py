@@ -356,12 +356,15 @@ def _open_snapshot(
     hello = msgspec.structs.replace(
         admission.me, purpose="snapshot", target_name=leader, snapshot_id=snapshot_id
     )
-    try:
-        address = admission.address_of(leader)
-        connection, reply = open_stream(address, hello, _CONNECT_TIMEOUT_S, certificates)
-    except (ProbeError, KeyError) as error:
-        raise ConnectionError(str(error)) from error
-    if not reply.ok:
+    reason = f"{leader} is no longer a peer"
+    for address in admission.addresses_of(leader):
+        try:
+            connection, reply = open_stream(address, hello, _CONNECT_TIMEOUT_S, certificates)
+        except ProbeError as error:
+            reason = str(error)
+            continue
+        if reply.ok:
+            return connection
         connection.close()
-        raise ConnectionError(f"{leader} rejected the snapshot request: {reply.text}")
-    return connection
+        reason = f"{leader} rejected the snapshot request: {reply.text}"
+    raise ConnectionError(reason)

@@ -44,13 +44,14 @@ class SimulatedLinks:
     def held_bytes(self) -> int:
         return sum(len(payload) for _, payload in self._held)
 
-    def dial(self, name: str, address: str, uuid: str = "") -> None:
+    def dial(self, name: str, *addresses: str, uuid: str = "") -> None:
         link = self._outgoing.get(name)
         if link is not None:
-            if (link.address, link.uuid) == (address, uuid):
+            if link.uuid == uuid and link.address in addresses:
+                link.addresses = addresses
                 return
             self._close(link)
-        link = self._outgoing[name] = Link(self.node, self, name, address, uuid)
+        link = self._outgoing[name] = Link(self.node, self, name, addresses, uuid)
         self._network.dial_soon(link)
 
     def drop(self, name: str) -> None:

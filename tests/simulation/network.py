@@ -38,12 +38,17 @@ _HELLO_TIMEOUT_S = 2.0
 class Link:
     """An outgoing link, which redials its peer until it is dropped."""
 
-    def __init__(self, node: Node, links: Any, name: str, address: str, uuid: str) -> None:
+    def __init__(
+        self, node: Node, links: Any, name: str, addresses: tuple[str, ...], uuid: str
+    ) -> None:
         self.node = node
         self.links = links
         """The `SimulatedLinks` of the process that dialed."""
         self.name = name
-        self.address = address
+        self.addresses = addresses
+        self.address = addresses[0]
+        """The address of the latest attempt."""
+        self.attempts = 0
         self.uuid = uuid
         """The expected UUID of the peer; not checked if empty."""
         self.is_closed = False
@@ -276,6 +281,8 @@ class Network:
         if link.is_closed or link.dial_at != due:
             return
         link.dial_at = None
+        link.address = link.addresses[link.attempts % len(link.addresses)]
+        link.attempts += 1
         receiver = self._world.at_address(link.address)
         if receiver is None or not receiver.is_up or receiver.paused or self._is_unreachable(link):
             self.dial_later(link)

@@ -8,6 +8,9 @@ The workloads: `Clients` send requests directly to a node, `Users` go through th
 `LeaseHolders` use leases, `Bookings` compete for slots with range reads, and `Erasers` erase data.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from tests.simulation.bookings import Bookings
 from tests.simulation.checker import Violation
 from tests.simulation.clients import Clients
@@ -24,20 +27,20 @@ class Simulation:
     """One run: a world, and the clients and faults that act on it. Not reused."""
 
     def __init__(self, options: Options) -> None:
-        world = self._world = World(options)
+        world = self.world = World(options)
         self._clients = Clients(world)
         with virtual_sdk(world):
-            self._users = Users(world)
+            self.users = Users(world)
         self._lease_holders = LeaseHolders(world)
         self._bookings = Bookings(world)
         self._erasers = Erasers(world)
         self._faults = Faults(world, self._clients)
-        world.stop_callbacks += [self._clients.on_node_stopped, self._users.on_node_stopped]
+        world.stop_callbacks += [self._clients.on_node_stopped, self.users.on_node_stopped]
 
     def run(self) -> Report:
         """Run the simulation. A violation is returned in the report, not raised."""
-        world = self._world
-        with world.virtual_environment(), virtual_sdk(world), world.store_directory():
+        world = self.world
+        with self.environment():
             try:
                 self._run_phases()
             except Violation as violation:
@@ -45,26 +48,38 @@ class Simulation:
             except Exception as error:  # any exception would stop a real node
                 world.report.violation = f"{type(error).__name__}: {error}"
                 world.report.cause = error
+        return world.final_report()
+
+    @contextmanager
+    def environment(self) -> Iterator[None]:
+        """Make production code run in the simulated world, and stop all nodes afterwards."""
+        world = self.world
+        with world.virtual_environment(), virtual_sdk(world), world.store_directory():
+            try:
+                yield
             finally:
                 for node in world.nodes.values():
                     node.machine.kill()
-        return world.final_report()
+
+    def settle(self) -> None:
+        """Heal the cluster, and raise Violation unless it recovers completely."""
+        Convergence(self.world, self._clients, self.users, self._bookings, self._erasers).settle()
 
     def _run_phases(self) -> None:
-        world = self._world
+        world = self.world
         heals_at = world.now + world.options.faulty_s
         world.bootstrap()
         self._faults.begin()
         self._run_clients()
-        self._users.begin()
+        self.users.begin()
         self._lease_holders.begin()
         self._bookings.begin()
         self._erasers.begin()
         world.run_until(heals_at)
-        Convergence(world, self._clients, self._users, self._bookings, self._erasers).settle()
+        self.settle()
 
     def _run_clients(self) -> None:
-        world = self._world
+        world = self.world
         if world.is_healed:
             return
         self._clients.send_burst()

@@ -83,10 +83,8 @@ class SnapshotConnection:
     def connect(self) -> None:
         """Connect to the leader, as startup.py does."""
         admission = self._follower.components.admission
-        try:
-            leader = self._world.at_address(admission.address_of(self._leader_name))
-        except KeyError:
-            leader = None
+        nodes = map(self._world.at_address, admission.addresses_of(self._leader_name))
+        leader = next(filter(None, nodes), None)
         if leader is None or not leader.is_up or self._is_cut(leader):
             self._end(ConnectionError("no response"))
             return

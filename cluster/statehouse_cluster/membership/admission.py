@@ -1,14 +1,26 @@
 """Decides which peers may connect, and routes their traffic to Raft and the snapshot transfer.
 
 Only members and learners are admitted, after rollback detection has verified their data directory.
-A lagging follower may not know a recently added or moved member, so it asks the other members.
 A joining node knows no members and accepts the first cluster that contacts it; once it is a member,
 those peers must repeat the handshake. Runs on the Raft thread and performs no I/O itself.
+
+Finding a peer
+--------------
+A peer is identified by its UUID and boot ID, never by its address. A process is verified once, at
+an address that a member's log lists for it. From then on it is dialed at the address that it
+advertises and the one in this node's log, in turn, until one works. So nothing depends on whether
+this node's log has an address update yet, or loses it again.
+
+The leader's log has every committed change. Any other node also asks the members that it knows for
+theirs. If it has no leader and cannot reach a quorum of them, it asks the peer itself: all of them
+may have moved or been replaced. That does not admit a copy of a data directory, whose log lists the
+address of the original.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final, NoReturn
 
 import msgspec
@@ -22,6 +34,7 @@ from statehouse_cluster.membership.rollback_detection import (
     check_own_rollback,
 )
 from statehouse_cluster.network.handshake import (
+    Code,
     Hello,
     HelloReply,
     State,
@@ -32,6 +45,7 @@ from statehouse_cluster.network.handshake import (
     unsupported,
 )
 from statehouse_cluster.network.tls import Stream
+from statehouse_cluster.raft.configuration import quorum_size
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
 
@@ -89,17 +103,18 @@ class Admission:
         self._rollback_detector = RollbackDetector(
             seen, send_probe, lambda peers: update(peers=peers)
         )
-        self._confirmed_members: dict[str, Member] = {}
-        """Members that peers have confirmed but that are not in this node's log yet, by name."""
+        self._reported_members: dict[tuple[str, str], Member] = {}
+        """Members as other nodes' logs list them, by the names of that node and the member."""
         self._unverified_peers: set[str] = set()
         """Peers that were admitted without verification while this node was joining."""
-        self._moved_peers: dict[str, Hello] = {}
-        """The hellos of admitted peers that advertise another address than the log lists."""
         self._next_member_query_at = float("-inf")
 
-    def address_of(self, name: str) -> str:
-        """Return a peer's address. Raises KeyError for an unknown name."""
-        return self._raft().peer(name).peer_address
+    def addresses_of(self, name: str) -> tuple[str, ...]:
+        """Return the addresses at which to try a peer, in order; none for an unknown name."""
+        try:
+            return self._raft().addresses_of(name)
+        except KeyError:
+            return ()
 
     def record_progress(self) -> None:
         """Persist each peer's replication progress, for rollback detection when it restarts."""
@@ -130,12 +145,7 @@ class Admission:
         member = next((member for member in known_members if member.uuid == hello.uuid), None)
         if member is None:
             return self._admit_while_joining(hello, reply)
-        has_moved = hello.peer_address != member.peer_address
-        if has_moved:
-            member = self._relocated(member, hello)
-        code, text = self._rollback_detector.check(
-            hello, member, self.me, raft.reported_position(member.name)
-        )
+        code, text = self._verify(hello, member)
         if code:
             return rejected(reply, code, text, rejected_uuid=hello.uuid)
         if hello.level < self._peer_level_min:
@@ -143,14 +153,11 @@ class Admission:
         if hello.level < raft.configuration().level:
             return self._reject_outdated(hello, reply)
         if hello.purpose == "raft":
-            raft.accept_peer(member)
+            raft.accept_peer(member, hello.peer_address)
             raft.set_peer_level(hello.name, hello.level)
             raft.set_client_listen(hello.name, hello.client_listen)
             raft.set_serves_read_index(hello.name, is_supported=hello.serves_read_index)
             self._unverified_peers.discard(hello.name)
-            self._moved_peers.pop(hello.name, None)
-            if has_moved:
-                self._moved_peers[hello.name] = hello
         return reply
 
     def _reject_outdated(self, hello: Hello, reply: HelloReply) -> HelloReply:
@@ -165,27 +172,8 @@ class Admission:
         if name in self._unverified_peers and raft.is_member():
             self._unverified_peers.discard(name)
             self._disconnect(name)
-        elif name in self._moved_peers and self._has_wrong_address(name, message):
-            del self._moved_peers[name]
-            self._disconnect(name)
         else:
             raft.received(name, message)
-
-    def _has_wrong_address(self, name: str, message: dict[str, object]) -> bool:
-        """Return whether a moved peer must repeat the handshake, to be dialed at another address.
-
-        A peer can connect before its move is committed. If its old address then stops working, a
-        lagging node could neither respond to it nor download the snapshot that records the move.
-        Conversely, a move that a member has confirmed can be reverted by the next leader.
-        """
-        raft, hello = self._raft(), self._moved_peers[name]
-        member = raft.configuration().get(name)
-        if member is None or member.uuid != hello.uuid or member.peer_address == hello.peer_address:
-            return False
-        is_reachable = raft.is_connected(name) and message["type"] != "x_snap_offer"
-        if is_reachable and not raft.is_leader():
-            return False
-        return self._relocated(member, hello).peer_address != raft.peer(name).peer_address
 
     def on_peer_closed(self, name: str) -> None:
         raft = self._raft()
@@ -193,7 +181,6 @@ class Admission:
         self.record_progress()
         raft.peer_closed(name)
         self._unverified_peers.discard(name)
-        self._moved_peers.pop(name, None)
         has_peers = raft.applied_configuration().members or raft.non_members()
         if self.me.cluster_id and not has_peers:
             self._set_cluster_id("")
@@ -252,19 +239,24 @@ class Admission:
         # Includes members removed by an uncommitted entry: one may become leader and revert it.
         return [
             *known_members,
-            *(m for m in self._confirmed_members.values() if m.uuid not in uuids),
+            *(m for m in self._reported_members.values() if m.uuid not in uuids),
         ]
 
-    def _relocated(self, member: Member, hello: Hello) -> Member:
-        """Return the member at its new address, if a peer confirms a move that our log lacks."""
-        if self._raft().is_leader():
-            # The leader's log contains every committed move.
-            return member
-        confirmed = self._confirmed_members.get(member.name, member)
-        if (confirmed.uuid, confirmed.peer_address) == (hello.uuid, hello.peer_address):
-            return confirmed
-        self._query_members(hello)
-        return member
+    def _verify(self, hello: Hello, member: Member) -> tuple[Code, str]:
+        """Return a rejection code and message, or ("", "") if `hello` comes from the member."""
+        raft = self._raft()
+        may_have_moved = hello.peer_address != member.peer_address and not raft.is_leader()
+        reported = [m for m in self._reported_members.values() if m.uuid == member.uuid]
+        code, text = self._rollback_detector.check(
+            hello,
+            member,
+            self.me,
+            raft.reported_position(member.name),
+            reported if may_have_moved else (),
+        )
+        if code and may_have_moved:
+            self._query_members(hello)
+        return code, text
 
     def _admit_while_joining(self, hello: Hello, reply: HelloReply) -> HelloReply:
         """Admit an unknown peer on a joining node, which any member of a cluster may contact."""
@@ -282,36 +274,39 @@ class Admission:
         self._adopt(cluster_id)
 
     def _query_members(self, hello: Hello) -> None:
-        """Ask the other members whether they know the sender of `hello`.
-
-        If none responds and there is no leader, ask the sender itself: together with this node, the
-        recently added members may form the only available quorum.
-        """
+        """Ask how other logs list the sender of `hello`; see the module docstring."""
         if self._clock() < self._next_member_query_at:
             return
         self._next_member_query_at = self._clock() + MEMBER_QUERY_INTERVAL_S
         members = self._raft().configuration().members
         addresses = {m.name: m.peer_address for m in members if m.name != self.me.name}
-        failures = 0
+        responses: list[bool] = []
 
-        def on_reply(reply: HelloReply | str) -> None:
-            nonlocal failures
-            if isinstance(reply, str):
-                failures += 1
-                if failures == len(addresses) and not self._raft().has_live_leader():
-                    ask(hello.name, hello.peer_address)
-            elif reply.ok and reply.state == "member" and reply.cluster_id == self.me.cluster_id:
-                matches = [member for member in reply.members if member.uuid == hello.uuid]
-                self._confirmed_members.update({member.name: member for member in matches})
+        def on_reply(name: str, reply: HelloReply | str) -> None:
+            responses.append(self._record_report(name, hello.uuid, reply))
+            if len(responses) != len(addresses):
+                return
+            has_quorum = 1 + sum(responses) >= quorum_size(len(members))
+            if not (has_quorum or self._raft().has_live_leader()):
+                ask(hello.name, hello.peer_address)
 
         def ask(name: str, address: str) -> None:
             request = msgspec.structs.replace(
                 self.me, purpose="probe", target_name=name, boots=BootHistory()
             )
-            self._send_probe(address, request, on_reply)
+            self._send_probe(address, request, partial(on_reply, name))
 
         for name, address in addresses.items():
             ask(name, address)
+
+    def _record_report(self, name: str, uuid: str, reply: HelloReply | str) -> bool:
+        """Record how a node lists the member with this UUID. Return whether a member replied."""
+        if isinstance(reply, str) or not reply.ok:
+            return False
+        if reply.state != "member" or reply.cluster_id != self.me.cluster_id:
+            return False
+        self._reported_members.update({(name, m.name): m for m in reply.members if m.uuid == uuid})
+        return True
 
     # -- This node's reply
 

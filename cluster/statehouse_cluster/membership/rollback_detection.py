@@ -45,18 +45,23 @@ class RollbackDetector:
         self._seen = {peer.uuid: peer for peer in seen}
         self._send_probe = send_probe
         self._persist = remember
-        self._probing: set[str] = set()
-        """UUIDs of the members with a probe in flight."""
+        self._probing: set[tuple[str, str]] = set()
+        """The member's UUID and the address of each probe in flight."""
         self._probe_results: dict[str, tuple[str, bool]] = {}
         """By UUID: a boot ID, and whether the process at the member's address owns it."""
 
     def check(
-        self, hello: Hello, member: Member, me: Hello, acknowledged: tuple[int, int]
+        self,
+        hello: Hello,
+        member: Member,
+        me: Hello,
+        acknowledged: tuple[int, int],
+        reported: Iterable[Member] = (),
     ) -> tuple[Code, str]:
         """Return a rejection code and message, or ("", "") if `hello` comes from the member.
 
         `acknowledged` is the latest (term, index) that this node knows the member to have
-        acknowledged.
+        acknowledged. `reported` is the same member as other logs list it, perhaps elsewhere.
         """
         boot = hello.boots.current
         seen = self._seen.get(member.uuid) or LastSeen(member.uuid, 0, "")
@@ -66,7 +71,8 @@ class RollbackDetector:
             return "", ""
         result = self._probe_results.get(member.uuid)
         if result != (boot, True):
-            self._verify_boot_id(member, boot, me)
+            for registered in dict.fromkeys((member, *reported)):
+                self._verify_boot_id(registered, boot, me)
             if result == (boot, False):
                 return "two-processes", _two_processes_message(member)
             return "unconfirmed", _unconfirmed_message(member, hello)
@@ -112,12 +118,13 @@ class RollbackDetector:
         self._persist(tuple(self._seen.values()))
 
     def _verify_boot_id(self, member: Member, boot: str, me: Hello) -> None:
-        if member.uuid in self._probing:
+        target = member.uuid, member.peer_address
+        if target in self._probing:
             return
-        self._probing.add(member.uuid)
+        self._probing.add(target)
 
         def done(reply: HelloReply | str) -> None:
-            self._probing.discard(member.uuid)
+            self._probing.discard(target)
             if isinstance(reply, HelloReply) and reply.ok:
                 is_owner = reply.uuid == member.uuid and reply.owns_boot
                 _, has_verified_owner = self._probe_results.get(member.uuid, ("", False))

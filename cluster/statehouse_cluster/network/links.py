@@ -86,18 +86,20 @@ class PeerLinks:
         """Accept peers on a socket from `open_listener`, which the caller still owns."""
         self._incoming.serve(listener)
 
-    def dial(self, name: str, address: str, uuid: str = "") -> None:
-        """Maintain an outgoing link to a peer. Does nothing if the same link already exists.
+    def dial(self, name: str, *addresses: str, uuid: str = "") -> None:
+        """Maintain an outgoing link to a peer, at whichever of its addresses works.
 
+        An existing link is kept if it uses one of these addresses.
         If the peer replies with another name, or with another UUID (unless `uuid` is empty), this
         node rejects it and calls `on_rejected`.
         """
         link = self._outgoing.get(name)
         if link is not None:
-            if (link.address, link.uuid) == (address, uuid):
+            if link.uuid == uuid and link.address in addresses:
+                link.addresses = addresses
                 return
             link.close()
-        self._outgoing[name] = OutgoingLink(name, address, uuid, self._context, self._callbacks)
+        self._outgoing[name] = OutgoingLink(name, addresses, uuid, self._context, self._callbacks)
 
     def drop(self, name: str) -> None:
         """Close both links with a peer and stop dialing it, without invoking callbacks."""

@@ -10,7 +10,7 @@ import errno
 import logging
 import os
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
@@ -99,18 +99,20 @@ class _Phase(Enum):
 
 
 class OutgoingLink:
-    """The link to one peer. It dials on the first tick and keeps redialing until `close`."""
+    """The link to one peer. From the first tick until `close`, it dials its addresses in turn."""
 
     def __init__(
         self,
         name: str,
-        address: str,
+        addresses: Sequence[str],
         uuid: str,
         context: LinkContext,
         callbacks: OutgoingCallbacks,
     ) -> None:
         self.name = name
-        self.address = address
+        self.addresses = addresses
+        self.address = addresses[0]
+        """The address of the current or latest attempt."""
         self.uuid = uuid
         """The peer's expected UUID; empty matches any."""
         self._context = context
@@ -164,6 +166,8 @@ class OutgoingLink:
         self._phase = _Phase.CLOSED
 
     def _start(self) -> None:
+        rounds, turn = divmod(self._attempt, len(self.addresses))
+        self.address = self.addresses[turn]
         self._attempt += 1
         attempt = self._attempt
         _log.debug("dialing %s at %s (attempt %d)", self.name, self.address, attempt)
@@ -178,7 +182,7 @@ class OutgoingLink:
             # The link may have been closed, or started another attempt, during the lookup.
             if self._phase is _Phase.RESOLVING and self._attempt == attempt:
                 if endpoints:
-                    self._connect(endpoints[attempt % len(endpoints)])
+                    self._connect(endpoints[(rounds + 1) % len(endpoints)])
                 else:
                     self._retry(reason)
 
@@ -286,9 +290,9 @@ class OutgoingLink:
         was_connected = self._phase is _Phase.CONNECTED
         self._drop_socket()
         backoff_s = BACKOFF_MIN_S * 2 ** min(self._failures, _BACKOFF_DOUBLINGS_MAX)
-        backoff_max_s = (
-            REJECTED_BACKOFF_MAX_S if code and code not in TRANSIENT_CODES else BACKOFF_MAX_S
-        )
+        # A rejection at one address says nothing about the next.
+        is_lasting = code and code not in TRANSIENT_CODES and len(self.addresses) == 1
+        backoff_max_s = REJECTED_BACKOFF_MAX_S if is_lasting else BACKOFF_MAX_S
         self._failures += 1
         self._phase = _Phase.WAITING
         jitter = self._context.random.uniform(0.5, 1.0)

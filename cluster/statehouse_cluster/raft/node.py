@@ -328,6 +328,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._learners: dict[str, Member] = {}
         self._non_members: dict[str, Member] = {}
         """Connected peers that are neither voters nor learners according to our log."""
+        self._advertised_addresses: dict[str, str] = {}
+        """By name: the address in a peer's latest accepted hello."""
 
     def _init_elections(self) -> None:
         self._votes = rules.VoteTally()
@@ -1330,7 +1332,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         progress = self._progress[member.name]
         progress.next_index, progress.match_index = self.log.last_index + 1, 0
         progress.responded_at = self._now()
-        self._links.dial(member.name, member.peer_address, member.uuid)
+        self._dial(member)
 
     def drop_learner(self, name: str) -> None:
         """Stop replicating to a learner, unless it has become a voter."""
@@ -1469,25 +1471,25 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def link_down(self, name: str) -> None:
         self._transport.link_down(name)
 
-    def accept_peer(self, member: Member) -> None:
-        """Connect back to a peer that has connected to us, so that it can get responses.
+    def accept_peer(self, member: Member, advertised_address: str = "") -> None:
+        """Connect back to a verified peer, so that it can get responses.
 
-        A peer that our log does not list at that address is treated as a non-member. It may have
-        been added or moved recently, or this node may be waiting to be added.
+        A peer whose UUID our log does not list is treated as a non-member. It may have been added
+        recently, or this node may be waiting to be added.
         """
         listed_peer = self._configuration.get(member.name) or self._learners.get(member.name)
         connected_peer = self._non_members.get(member.name, listed_peer)
         if connected_peer is not None and connected_peer.uuid != member.uuid:
             # The existing connections belong to another data directory with the same name.
             self._disconnect(member.name)
-        if listed_peer is not None and _is_same_peer(listed_peer, member):
+        if listed_peer is not None and listed_peer.uuid == member.uuid:
             self._non_members.pop(member.name, None)
-            self._links.dial(listed_peer.name, listed_peer.peer_address, listed_peer.uuid)
-            return
-        if len(self._non_members) >= _NON_MEMBERS_MAX:
-            self._disconnect(next(iter(self._non_members)))
-        self._non_members[member.name] = member
-        self._links.dial(member.name, member.peer_address, member.uuid)
+        else:
+            if len(self._non_members) >= _NON_MEMBERS_MAX:
+                self._disconnect(next(iter(self._non_members)))
+            self._non_members[member.name] = member
+        self._advertised_addresses[member.name] = advertised_address
+        self._dial(self._peer(member.name))
 
     def set_peer_level(self, name: str, level: int) -> None:
         """Record the highest feature level that a peer supports, until it disconnects."""
@@ -1518,7 +1520,16 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         """Return the names of connected peers that our log does not list."""
         return frozenset(self._non_members)
 
-    def peer(self, name: str) -> Member:
+    def addresses_of(self, name: str) -> tuple[str, ...]:
+        """Return the addresses at which to try a peer, in order, or raise KeyError."""
+        return self._addresses(self._peer(name))
+
+    def _addresses(self, peer: Member) -> tuple[str, ...]:
+        """See "Finding a peer" in membership/admission.py."""
+        advertised = self._advertised_addresses.get(peer.name) or peer.peer_address
+        return tuple(dict.fromkeys((advertised, peer.peer_address)))
+
+    def _peer(self, name: str) -> Member:
         """Return the non-member, learner or voter with this name, or raise KeyError."""
         members = {member.name: member for member in self._configuration.members}
         return {**members, **self._learners, **self._non_members}[name]
@@ -1537,12 +1548,16 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def _dial_members(self) -> None:
         for member in self._configuration.members:
             peer = self._non_members.get(member.name, member)
-            if member.name != self.name and _is_same_peer(peer, member):
+            if member.name != self.name and peer.uuid == member.uuid:
                 self._non_members.pop(member.name, None)
-                self._links.dial(member.name, member.peer_address, member.uuid)
+                self._dial(member)
+
+    def _dial(self, peer: Member) -> None:
+        self._links.dial(peer.name, *self._addresses(peer), uuid=peer.uuid)
 
     def _disconnect(self, name: str) -> None:
         self._non_members.pop(name, None)
+        self._advertised_addresses.pop(name, None)
         self._progress.reset(name, "feature_level", "committed_as_leader")
         self._SyncObj__connectedNodes.discard(NamedNode(name))
         self._links.drop(name)
@@ -1725,10 +1740,6 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             stop = min(stop, fromIDx + count)
         entries = self.log.journal.view(fromIDx, max(fromIDx, stop))
         return entries if maxSizeBytes is None else _take_bytes(entries, maxSizeBytes)
-
-
-def _is_same_peer(first: Member, second: Member) -> bool:
-    return (first.uuid, first.peer_address) == (second.uuid, second.peer_address)
 
 
 def _take_bytes(entries: Iterable[LogEntry], bytes_max: int) -> list[LogEntry]:

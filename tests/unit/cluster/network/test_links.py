@@ -82,6 +82,15 @@ def test_messages_arrive_in_order_in_both_directions(pair):
     assert first.links._incoming._links.keys() == {"b"}
 
 
+def test_addresses_are_dialed_in_turn_and_a_working_link_is_kept(peers):
+    first, second, other = peers("a"), peers("b"), peers("c")
+    first.links.dial("b", other.address, second.address)
+    until(lambda: first.connected == ["b"], first, second, other)
+    first.links.dial("b", "127.0.0.1:1", second.address)
+    assert first.links.send("b", vote(1))
+    until(lambda: terms(second) == [1], first, second)
+
+
 def test_send_fails_until_connected(peers):
     first, second = peers("a"), peers("b")
     assert not first.links.send("b", vote(1))
@@ -294,7 +303,7 @@ def test_peer_with_wrong_name_is_rejected(peers):
 
 def test_peer_with_wrong_uuid_is_rejected(peers):
     first, second = peers("a"), peers("b")
-    first.links.dial("b", second.address, "its previous UUID")
+    first.links.dial("b", second.address, uuid="its previous UUID")
     until(lambda: first.rejections, first, second)
     assert first.rejections[0] == ("b", "wrong-uuid")
     assert first.links.connected == frozenset()
