@@ -58,6 +58,38 @@ class Site:
     url: HttpUrl
 
 
+@dataclass
+class Upload:
+    data: bytes
+
+
+@dataclass
+class Chat:
+    messages: list[AnyMessage]
+
+
+class Image(BaseModel, ser_json_bytes="base64"):
+    data: bytes
+
+
+class Action(BaseModel):
+    """A base class without fields."""
+
+
+class Refund(Action):
+    cents: int
+
+
+class Article(BaseModel):
+    name: str = Field(alias="title")
+    title: str = Field(alias="heading")
+
+
+class Login(BaseModel):
+    hidden: SecretStr | None = Field(None, exclude=True)
+    shown: Annotated[SecretStr, pydantic.PlainSerializer(SecretStr.get_secret_value)]
+
+
 TOOL_CALL_MESSAGE = AIMessage("", tool_calls=[{"name": "look", "args": {}, "id": "1"}])
 
 
@@ -74,6 +106,9 @@ TOOL_CALL_MESSAGE = AIMessage("", tool_calls=[{"name": "look", "args": {}, "id":
         (HttpUrl("https://example.com"), HttpUrl),
         ([HumanMessage("hi"), TOOL_CALL_MESSAGE], list[AnyMessage]),
         (Page[AnyMessage](item=TOOL_CALL_MESSAGE), Page[AnyMessage]),
+        (Upload(b"abc"), Upload | Image),
+        ([Upload(b"\xff"), Cat()], list[Annotated[Upload, Field(title="file")] | Cat]),
+        (Chat([HumanMessage("hi"), TOOL_CALL_MESSAGE]), Chat),
     ],
 )
 def test_round_trip(value, hint):
@@ -92,17 +127,17 @@ def test_fields_are_stored_by_name_and_read_by_name_or_alias():
 @pytest.mark.parametrize(
     ("value", "path", "message"),
     [
-        (SecretStr("hunter2"), "$", "asterisks"),
-        ([Page[SecretStr](item="hunter2")], "$[0].item", "asterisks"),
-        (
-            Shipment([Page[Any](item={"a": SecretStr("hunter2")})]),
-            "$.orders[0].item.a",
-            "asterisks",
-        ),
-        (Page[float](item=math.nan), "$.item", "not JSON"),
-        (Page[Any](item=[math.inf]), "$.item[0]", "not JSON"),
+        (SecretStr("hunter2"), "$", "SecretStr would not read back equal"),
+        ([Page[SecretStr](item="hunter2")], "$[0].item", "SecretStr would not read back equal"),
+        (Page[Any](item={"a": SecretStr("hunter2")}), "$.item.a", "would read back as a str"),
+        (Login(hidden="hunter2", shown="b"), "$.hidden", "would read back as a NoneType"),
+        (Page[float](item=math.nan), "$.item", "float would not read back equal"),
+        (Page[Any](item=[math.inf]), "$.item[0]", "float would read back as a NoneType"),
+        (Page[list[Action]](item=[Refund(cents=500)]), "$.item[0]", "Refund would read back as"),
+        (Image(data=b"\xff\x00"), "$.data", "bytes would not read back equal"),
+        (Article(title="N", heading="T"), "$.name", "str would not read back equal"),
         (Page[bytes](item=b"\xff"), "$", "utf-8"),
-        (Page[BaseMessage](item=TOOL_CALL_MESSAGE), "$.item", "only the fields of BaseMessage"),
+        (Page[BaseMessage](item=TOOL_CALL_MESSAGE), "$.item", "read back as a BaseMessage"),
     ],
 )
 def test_what_pydantic_would_lose_is_rejected(value, path, message):
@@ -112,12 +147,8 @@ def test_what_pydantic_would_lose_is_rejected(value, path, message):
     assert "hunter2" not in str(caught.value)
 
 
-def test_secret_can_be_excluded_or_revealed():
-    class Login(BaseModel):
-        hidden: SecretStr = Field(exclude=True)
-        shown: Annotated[SecretStr, pydantic.PlainSerializer(SecretStr.get_secret_value)]
-
-    assert as_stored(Login(hidden="a", shown="b")) == {"shown": "b"}
+def test_secret_can_be_left_out_or_revealed():
+    assert as_stored(Login(shown="b")) == {"shown": "b"}
 
 
 def test_model_response_as_the_result_of_an_effect_and_of_a_tool(url):

@@ -5,7 +5,7 @@ import math
 import subprocess
 import sys
 from dataclasses import dataclass, field
-from datetime import UTC, date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Any, Generic, TypeVar
@@ -75,9 +75,9 @@ LONG_DECIMAL = "0.12345678901234567890123456789012345678900"
         (UUID(int=1), UUID, "00000000-0000-0000-0000-000000000001"),
         (Decimal(LONG_DECIMAL), Decimal, LONG_DECIMAL),
         ({"a": [Status.PAID]}, dict[str, list[Status]], {"a": ["paid"]}),
-        (Box(Path("a")), Box[Path], {"item": "a"}),
+        (Box[Path](Path("a")), Box[Path], {"item": "a"}),
         (Box(10**100), Box[int], {"item": 10**100}),
-        (Box(Box(Money(5))), Box[Box[Money]] | None, {"item": {"item": 5}}),
+        (Box[Box[Money]](Box(Money(5))), Box[Box[Money]] | None, {"item": {"item": 5}}),
         (
             Order(set(LETTERS), b"\xff", {1: Decimal("1.10")}),
             Order,
@@ -94,8 +94,35 @@ def test_round_trip(value, hint, stored):
     assert convert(stored, hint) == value
 
 
+@dataclass
+class Link:
+    next: "Link | None"
+
+
 def nested(depth):
-    return Box(nested(depth - 1)) if depth else None
+    return Link(nested(depth - 1)) if depth else None
+
+
+@dataclass
+class Log:
+    lines: list[str] = field(init=False)
+
+    def __post_init__(self):
+        self.lines = []
+
+
+@dataclass
+class Stamp:
+    at: datetime
+
+
+@dataclass(eq=False)
+class Incomparable:
+    items: list[Any]
+
+
+STARTED_LOG = Log()
+STARTED_LOG.lines.append("started")
 
 
 CYCLE = Box(None)
@@ -105,20 +132,46 @@ CYCLE.item = CYCLE
 @pytest.mark.parametrize(
     ("value", "path", "message"),
     [
-        ([Box(math.nan)], "$[0].item", "nan is not JSON"),
-        ({"a": Box({1: 1, "1": 2})}, "$.a.item", "equal as strings"),
-        (Box(datetime(1900, 1, 1, tzinfo=timezone(timedelta(seconds=61)))), "$.item", "offset"),
+        ([Box(math.nan)], "$[0].item", "float would not read back equal"),
+        ({"a": Box({1: 1, "1": 2})}, "$.a.item", "dict would not read back equal"),
+        (Stamp(datetime(1900, 1, 1, tzinfo=timezone(timedelta(seconds=61)))), "$.at", "equal"),
+        (STARTED_LOG, "$.lines", "list would not read back equal"),
+        (Box(date(2031, 5, 1)), "$.item", "date would read back as a str"),
+        (Incomparable([(1, 2)]), "$.items[0]", "tuple would read back as a list"),
+        (Stamp("soon"), "$", "could not be read back"),
         ({"a": Box(object())}, "$.a", "builtins.object is not a supported type"),
         (Box("\ud800"), "$", "surrogate"),
         (Box, "$", "not a supported type"),
         (CYCLE, "$", "cannot be encoded"),
     ],
-    ids=["nan", "keys", "offset", "unsupported", "surrogate", "class", "cycle"],
+    ids=[
+        *("nan", "keys", "offset", "reset", "untyped", "tuple", "invalid", "unsupported"),
+        *("surrogate", "class", "cycle"),
+    ],
 )
 def test_lossy_value_is_rejected(value, path, message):
     with pytest.raises(InvalidValueError, match=message) as caught:
         as_stored(value)
     assert caught.value.path == path
+
+
+def test_classes_without_equality_are_compared_by_their_content():
+    class Handle:
+        def __init__(self, name):
+            self.name = name
+
+    register_type(Handle, encode=lambda handle: handle.name, decode=lambda name: Handle(name[:2]))
+    assert as_stored([Incomparable([1]), Handle("ab")]) == [{"items": [1]}, "ab"]
+    with pytest.raises(InvalidValueError, match="would not read back equal"):
+        as_stored(Handle("abc"))
+
+
+def test_a_time_in_the_repeated_hour_of_daylight_saving_is_stored():
+    class FallBack(tzinfo):
+        def utcoffset(self, moment):
+            return timedelta(hours=1 - moment.fold)
+
+    assert as_stored(datetime(2031, 10, 26, 1, 30, tzinfo=FallBack())).endswith("01:30:00+01:00")
 
 
 def test_depth_limit_covers_plain_and_typed_levels_together():

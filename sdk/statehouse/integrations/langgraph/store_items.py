@@ -1,6 +1,7 @@
 """The records of the store's items. See `_layouts.store` for the format."""
 
 import copy
+import dataclasses
 import json
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
@@ -130,6 +131,9 @@ def to_json(value: Any) -> Any:
 def _typed_to_json(value: Any) -> Any:
     if isinstance(value, date | time):
         return value.isoformat()
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        # An item is read as plain JSON, so its annotations do not matter.
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     try:
         if not isinstance(value, bytes | bytearray | memoryview):
             return converter.to_json(value)
