@@ -62,13 +62,17 @@ async def acquire(session: Session, lease: HeldLease, wait_s: float) -> None:
 async def _wait_for_end(session: Session, lease: HeldLease, until_s: float) -> None:
     """Wait until the lease may have ended, whichever client holds it, or until `until_s`."""
 
-    async def attempt(address: str, _: object, request: Any, *_limits: float) -> Any:
-        timeout_s = request.wait_ms / 1000 + ATTEMPT_TIMEOUT_S
+    async def attempt(
+        address: str, _: object, request: Any, _timeout_s: float, deadline_s: float
+    ) -> Any:
+        time_left_s = max(deadline_s - time.monotonic(), 0.001)
+        # Leave half of the time for finding a new leader.
+        request.wait_ms = min(request.wait_ms, math.ceil(1000 * time_left_s / 2))
+        timeout_s = min(request.wait_ms / 1000 + ATTEMPT_TIMEOUT_S, time_left_s)
         return await session.call("WaitForLease", request, address, timeout_s)
 
     while (remaining_s := until_s - time.monotonic()) > 0:
-        # Leave half of the timeout for finding a new leader.
-        request = _wait_request(lease, min(remaining_s, session.timeout_s / 2))
+        request = _wait_request(lease, remaining_s)
         retry = session.retry_state("WaitForLease")
         # A long poll adds no load, and must not occupy a queue slot that other calls need.
         retry.skips_queue = True

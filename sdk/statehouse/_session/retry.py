@@ -5,6 +5,7 @@ from enum import Enum
 from typing import Final
 
 from statehouse import errors
+from statehouse._deadline import Deadline
 from statehouse._transport.failure import Certainty, FailedAttempt
 
 ATTEMPT_TIMEOUT_S: Final = 1.5
@@ -27,6 +28,9 @@ FIRST_CONTACT_S: Final = 5.0
 """How long a client that has never reached a node keeps trying; its address is probably wrong. A
 shorter time would fail while a single node restarts.
 """
+
+FIRST_CONTACT_ATTEMPTS: Final = 3
+"""It also makes this many attempts, because a stall of the client can use up that time in one."""
 
 LOG_AFTER_S: Final = 0.5
 """A call that waits longer than this is logged, with the reason."""
@@ -106,7 +110,7 @@ class RetryState:
             self._attempt_timeout_s = attempt_timeout_s
         self._rule = rule
         self._started_s = started_s
-        self.deadline_s = deadline_s
+        self.deadline = Deadline(started_s, deadline_s - started_s)
         self._random = random
         self._contacted = contacted
         self.uncertain = uncertain
@@ -114,18 +118,21 @@ class RetryState:
 
     def time_left_s(self, now_s: float) -> float:
         """Return the time until the call's deadline. Always positive."""
-        return max(self.deadline_s - now_s, 0.001)
+        if not self._failures:
+            # Whatever delayed the first attempt, it was not this attempt's node.
+            self.deadline.extend(now_s, min(ATTEMPT_TIMEOUT_S, self.deadline.timeout_s / 2))
+        return self.deadline.time_left_s(now_s)
 
     def timeout_s(self, now_s: float, request_bytes: int = 0) -> float:
         """Return the timeout for the next attempt. Always positive."""
-        remaining_s = self.deadline_s - now_s
+        remaining_s = self.time_left_s(now_s)
         if self._rule is not _NEVER:
             timeout_s = self._attempt_timeout_s + request_bytes // UPLOAD_BYTES_PER_S_MIN
             if remaining_s >= timeout_s:
                 return timeout_s
             # Later attempts are shortened too, because less time remains and their timeouts grow.
             self._is_timeout_shortened = True
-        return max(remaining_s, 0.001)
+        return remaining_s
 
     def queue_time_s(self, now_s: float) -> float:
         """Return how long the call may wait to be sent, and still have time for an attempt."""
@@ -143,6 +150,7 @@ class RetryState:
     def next_delay_s(self, failure: FailedAttempt, now_s: float) -> float:
         """Return the delay before the next attempt, or raise the final error."""
         self._failures += 1
+        self.deadline.extend_if_stalled(now_s)
         self._contacted = self._contacted or failure.reached
         if failure.certainty is Certainty.MAYBE_APPLIED:
             self.uncertain = True
@@ -186,9 +194,9 @@ class RetryState:
         return self._rule is Rule.NEVER and failure.certainty is Certainty.MAYBE_APPLIED
 
     def _give_up_at_s(self) -> float:
-        if self._contacted:
-            return self.deadline_s
-        return min(self.deadline_s, self._started_s + FIRST_CONTACT_S)
+        if self._contacted or self._failures < FIRST_CONTACT_ATTEMPTS:
+            return self.deadline.at_s
+        return min(self.deadline.at_s, self._started_s + FIRST_CONTACT_S)
 
     def _delay_s(self) -> float:
         # Usually the next node or the hinted leader responds, so retry once without delay.

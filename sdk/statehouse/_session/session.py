@@ -10,6 +10,7 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any, Final, Protocol
 
 from statehouse_proto import members
@@ -23,6 +24,7 @@ from statehouse_proto.services import (
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import common_pb2 as common
 
+from statehouse._deadline import Deadline
 from statehouse._session.cache import Cache
 from statehouse._session.concurrency import ConcurrencyLimit
 from statehouse._session.endpoints import Endpoints
@@ -225,14 +227,14 @@ class Session:
         if self.is_blocking or retry.skips_queue:
             return None
         limit = self._limits[name]
-        if limit.try_acquire() or await limit.acquire(retry.queue_time_s(time.monotonic())):
-            return limit
-        raise retry.unsent_error(
-            OverloadedError(
-                f"the {name} call was not sent, because this client's earlier calls are still "
-                "waiting for the cluster, which is overloaded or unavailable; make fewer calls"
-            )
-        )
+        while not limit.try_acquire():
+            now_s = time.monotonic()
+            wait_s = retry.queue_time_s(now_s)
+            if await limit.acquire(wait_s):
+                break
+            if not retry.deadline.extend_if_stalled(time.monotonic(), now_s + wait_s):
+                raise retry.unsent_error(_not_sent_error(name))
+        return limit
 
     async def _retry_call(
         self, name: str, request: Any, stale: bool, retry: RetryState, attempt: Attempt
@@ -253,7 +255,7 @@ class Session:
             message = _for_leader(request) if is_balanced and not reader else request
             try:
                 response = await attempt(
-                    address, _SPECS[name], message, timeout_s, retry.deadline_s
+                    address, _SPECS[name], message, timeout_s, retry.deadline.at_s
                 )
             except FailedAttempt as failure:
                 self.note_failure(address, failure, is_reader=bool(reader))
@@ -317,7 +319,10 @@ class Session:
     async def call_node(self, name: str, address: str, request: Any, timeout_s: float) -> Any:
         """Make one attempt at the given node, and raise its public error on failure."""
         try:
-            return await self.call(name, request, await self.route_to(address), timeout_s)
+            call = partial(self.call, name, request, await self.route_to(address))
+            if RULES[name] is Rule.READ:
+                return await _despite_stalls(call, timeout_s)
+            return await call(timeout_s)
         except FailedAttempt as failure:
             raise failure.error from None
 
@@ -597,17 +602,17 @@ class Session:
         """Return a route to the node and its status. Another node may forward to a member."""
         endpoints = self._endpoints
         if address not in endpoints.members:
-            return address, await self._transport.status(address, timeout_s)
+            return address, await self._status_at(address, timeout_s)
         is_confirmed = endpoints.is_confirmed(address)
         if not (is_confirmed or endpoints.is_forwarding):
             with suppress(FailedAttempt):
-                status = await self._transport.status(address, min(timeout_s, MEMBERS_TIMEOUT_S))
+                status = await self._status_at(address, min(timeout_s, MEMBERS_TIMEOUT_S))
                 if self._is_member_at(address, status):
                     self.note_success(address, as_leader=False)
                     return address, status
         if not is_confirmed and (located := await self._locate_via_gateway(address, timeout_s)):
             return located
-        status = await self._transport.status(address, timeout_s)
+        status = await self._status_at(address, timeout_s)
         if is_confirmed and not self._is_member_at(address, status):
             # A balancer or a tunnel may have the address that a member advertises.
             return await self._locate_via_gateway(address, timeout_s) or (address, status)
@@ -619,7 +624,7 @@ class Session:
         with self._lock:
             route = routes.to_member(address, self._endpoints.gateway())
         with suppress(FailedAttempt):
-            status = await self._transport.status(route, timeout_s)
+            status = await self._status_at(route, timeout_s)
             # An older release ignores the route, and responds with its own status.
             if self._is_member_at(address, status):
                 with self._lock:
@@ -627,6 +632,11 @@ class Session:
                 return route, status
         self._transport.redial(route)
         return None
+
+    async def _status_at(self, route: str, timeout_s: float) -> cluster.StatusResponse:
+        fetch = partial(self._transport.status, route)
+        status: cluster.StatusResponse = await _despite_stalls(fetch, timeout_s)
+        return status
 
     def _is_member_at(self, address: str, status: cluster.StatusResponse) -> bool:
         return status.cluster_id == self.cluster_id and advertised_address(status) == address
@@ -704,6 +714,26 @@ class Session:
 def is_stale(request: Any) -> bool:
     """Return whether any node may serve the request, even one that lags."""
     return bool(getattr(request, "consistency", 0) == common.CONSISTENCY_STALE)
+
+
+async def _despite_stalls(read: Callable[[float], Awaitable[Any]], timeout_s: float) -> Any:
+    """Make one attempt of `read(timeout_s)`, not counting those during which the client stalled."""
+    deadline = Deadline(time.monotonic(), timeout_s)
+    while True:
+        try:
+            return await read(timeout_s)
+        except FailedAttempt as failure:
+            now_s = time.monotonic()
+            if not (failure.retry and deadline.extend_if_stalled(now_s)):
+                raise
+            timeout_s = deadline.time_left_s(now_s)
+
+
+def _not_sent_error(name: str) -> OverloadedError:
+    return OverloadedError(
+        f"the {name} call was not sent, because this client's earlier calls are still "
+        "waiting for the cluster, which is overloaded or unavailable; make fewer calls"
+    )
 
 
 def _new_limits() -> defaultdict[str, ConcurrencyLimit]:

@@ -27,6 +27,7 @@ from statehouse import (
     TransactionAbortedError,
     UnavailableError,
 )
+from statehouse._deadline import Deadline
 from statehouse.integrations.batching import OPERATIONS_MAX
 from statehouse.recorder.connection import connect
 
@@ -134,11 +135,12 @@ class RunWriter:
 
     def wait(self, written: Future[None]) -> None:
         """Wait until the rows are committed, or the cluster has been unavailable for too long."""
-        if not self._is_behind:
+        deadline = Deadline(time.monotonic(), WAIT_TIMEOUT_S)
+        while not (self._is_behind or written.done()):
             try:
-                written.result(WAIT_TIMEOUT_S)
+                written.result(deadline.time_left_s(time.monotonic()))
             except TimeoutError:
-                self._start_buffering()
+                self._start_buffering_unless_stalled(deadline)
 
     async def wait_async(self, written: Future[None]) -> None:
         """The async version of `wait`."""
@@ -146,11 +148,13 @@ class RunWriter:
             asyncio.get_running_loop()
         except RuntimeError:  # Running under trio.
             self.wait(written)
-        if not (self._is_behind or written.done()):
+        deadline = Deadline(time.monotonic(), WAIT_TIMEOUT_S)
+        while not (self._is_behind or written.done()):
+            timeout_s = deadline.time_left_s(time.monotonic())
             try:
-                await asyncio.wait_for(asyncio.shield(asyncio.wrap_future(written)), WAIT_TIMEOUT_S)
+                await asyncio.wait_for(asyncio.shield(asyncio.wrap_future(written)), timeout_s)
             except TimeoutError:
-                self._start_buffering()
+                self._start_buffering_unless_stalled(deadline)
 
     def close(self) -> None:
         """Flush and stop the thread. Rows that cannot be committed are saved to a file."""
@@ -280,6 +284,10 @@ class RunWriter:
                     raise
             self._start_buffering()
             time.sleep(RETRY_S)
+
+    def _start_buffering_unless_stalled(self, deadline: Deadline) -> None:
+        if not deadline.extend_if_stalled(time.monotonic()):
+            self._start_buffering()
 
     def _start_buffering(self) -> None:
         with self._changed:

@@ -76,8 +76,32 @@ def test_attempt_timeout_grows_after_each_timeout():
 
 
 def test_no_attempt_outlives_the_deadline():
-    assert retry_state(Rule.OP_ID).timeout_s(29.5) == 0.5
-    assert 0 < retry_state(Rule.OP_ID).timeout_s(31.0) < 0.01
+    retry = retry_state(Rule.OP_ID)
+    retry.next_delay_s(RESPONSE_LOST, 0.0)
+    assert retry.timeout_s(29.5) == 0.5
+    assert 0 < retry.timeout_s(30.01) < 0.01
+
+
+class TestStalledClient:
+    @pytest.mark.parametrize("now_s", [29.99, 30.0, 32.0])
+    def test_a_late_first_attempt_gets_its_usual_timeout(self, now_s):
+        assert retry_state(Rule.OP_ID).timeout_s(now_s) == pytest.approx(ATTEMPT_TIMEOUT_S)
+
+    def test_a_failure_that_is_noticed_late_is_retried(self):
+        retry = retry_state(Rule.OP_ID)
+        assert retry.next_delay_s(TIMED_OUT, 32.0) == 0
+        assert retry.timeout_s(32.0) >= ATTEMPT_TIMEOUT_S
+
+    def test_a_backoff_that_ends_late_is_followed_by_a_full_attempt(self):
+        retry = retry_state(Rule.READ)
+        retry.next_delay_s(OVERLOADED, 0.0)
+        assert retry.timeout_s(3600.0) == ATTEMPT_TIMEOUT_S
+
+    def test_a_call_that_must_not_be_repeated_is_not(self):
+        assert "may or may not" in str(final_error(retry_state(Rule.NEVER), TIMED_OUT, now_s=99))
+
+    def test_the_first_connection_is_tried_again(self):
+        assert retry_state(Rule.READ, contacted=False).next_delay_s(UNREACHABLE, 20.0) == 0
 
 
 def test_non_retryable_call_gets_the_full_timeout():
@@ -167,7 +191,8 @@ class TestFirstContact:
         retry = retry_state(Rule.READ, contacted=False)
         assert retry.next_delay_s(UNREACHABLE, 1.0) >= 0
         assert isinstance(
-            final_error(retry, UNREACHABLE, now_s=FIRST_CONTACT_S), errors.ConnectionError
+            final_error(retry, UNREACHABLE, UNREACHABLE, now_s=FIRST_CONTACT_S),
+            errors.ConnectionError,
         )
 
     def test_any_contact_allows_the_full_timeout(self):

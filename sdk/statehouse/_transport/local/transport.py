@@ -22,6 +22,7 @@ from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import common_pb2 as common
 
 from statehouse import _version, errors
+from statehouse._deadline import Deadline
 from statehouse._transport import after_fork, status_codes
 from statehouse._transport.channel import CallSpec
 from statehouse._transport.failure import Certainty, FailedAttempt
@@ -231,10 +232,10 @@ class LocalTransport:
 
     def _connect(self) -> Connection:
         """Connect, starting the node if necessary. Raises FailedAttempt."""
-        deadline_s = time.monotonic() + self._config.timeout_s
+        deadline = Deadline(time.monotonic(), self._config.timeout_s)
         try:
             with self._start_lock:
-                sock, hello = self._find_or_start_node(deadline_s)
+                sock, hello = self._wait_for_node(deadline)
                 return self._adopt(Connection(sock), hello)
         except errors.DataDirectoryError as error:
             raise _not_sent(error) from None
@@ -257,6 +258,14 @@ class LocalTransport:
             connection.shut_down()
             raise
         return connection
+
+    def _wait_for_node(self, deadline: Deadline) -> tuple[socket.socket, frames.Hello]:
+        while True:
+            try:
+                return self._find_or_start_node(deadline.at_s)
+            except TimeoutError:
+                if not deadline.extend_if_stalled(time.monotonic()):
+                    raise
 
     def _find_or_start_node(self, deadline_s: float) -> tuple[socket.socket, frames.Hello]:
         if not IS_POSIX:
