@@ -33,7 +33,7 @@ EMBEDDED_FILES = [
     for name in (
         *("async_sdk", "console", "docstring_examples", "effects", "forks_and_merges", "leases"),
         *("managed_keys", "pagination_and_rollback", "queue", "sdk", "sdk_exchange"),
-        *("time_travel", "watches"),
+        *("callbacks", "time_travel", "watches"),
     )
 ]
 """`--embedded` runs the tests in these files that use `cluster` and are not marked `network`."""

@@ -16,7 +16,7 @@ from typing import Any, Final, Literal
 
 from statehouse_proto.v2 import history_pb2 as wire
 
-from statehouse import converter, values
+from statehouse import _callbacks, converter, values
 from statehouse._async.leases import AsyncLease
 from statehouse._async.transaction import AsyncTransaction
 from statehouse._calls import history, leases, reads
@@ -43,6 +43,11 @@ STATE_METADATA: Final = "effect.state"
 """A metadata key in each commit of an attempt. Commits that only copy the record lack it."""
 
 _ERROR_CHARACTERS_MAX: Final = 500
+
+_UNFINISHED_ACTION: Final = (
+    "The action was called, so the effect's outcome stays unknown; if it did nothing before"
+    ' returning, repeat the corrected call with on_unknown="retry"'
+)
 
 
 class EffectStore:
@@ -74,6 +79,9 @@ class EffectStore:
             raise InvalidRequestError(
                 f'on_unknown must be None, "retry" or a function, got {on_unknown!r}'
             )
+        is_awaited = not self._session.is_blocking
+        _callbacks.check_function(action, "action", is_awaited=is_awaited)
+        _callbacks.check_function(on_unknown, "on_unknown", is_awaited=is_awaited)
         if result_type is not None:
             converter.validator_for(result_type)  # Reject an unsupported type before the action.
         # A copy, because the action may mutate the original.
@@ -186,13 +194,10 @@ class EffectStore:
             key = recorded.idempotency_key or effect.idempotency_key
             effect, recorded = (replace(state, idempotency_key=key) for state in (effect, recorded))
             context = EffectContext(key, lease.token)
-            if (
-                callable(on_unknown)
-                and (recovered_result := await self._call(on_unknown, context)) is not None
-            ):
-                return await self._write(
-                    _completed_record(effect, recovered_result), read_at
-                ), recovered_result
+            if callable(on_unknown):
+                found = await self._call(on_unknown, context)
+                if _callbacks.checked_result(found, "on_unknown") is not None:
+                    return await self._write(_completed_record(effect, found), read_at), found
             if on_unknown is None or recorded.state == LOST:
                 raise _outcome_unknown(recorded)
         intent = await self._write(effect, read_at, lease)
@@ -202,6 +207,7 @@ class EffectStore:
         except failures as error:
             await self._finish(replace(intent, state=FAILED, error=str(error)))
             raise
+        _callbacks.checked_result(result, "action", _UNFINISHED_ACTION)
         return await self._finish(_completed_record(intent, result)), result
 
     async def _call(self, function: Action, context: EffectContext) -> Any:

@@ -15,7 +15,7 @@ from typing import Any, Final, get_args
 from statehouse_proto.v2 import history_pb2
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse import embedding, values
+from statehouse import _callbacks, embedding, values
 from statehouse._calls import history, reads
 from statehouse._search.index import Index, Schema
 from statehouse._search.text import key_and_value
@@ -56,6 +56,8 @@ class Search:
         requests.checked_name(self.agent_id, "agent_id")
         requests.checked_name(self.prefix, "prefix", empty=True)
         requests.checked_number(self.limit, "limit")
+        for name in ("text", "where", "distinct"):
+            _callbacks.check_function(getattr(self, name), name)
         if not isinstance(self.query, str):
             raise InvalidRequestError(f"query must be a string, got {self.query!r:.60}")
         if self.mode not in (None, *get_args(SearchMode)):
@@ -79,6 +81,9 @@ class Search:
     def repeatable(self) -> "Search":
         """Return the same search, which embeds its query only once however often it runs."""
         return replace(self, embedder=self.embedder and self.embedder.with_query_cache())
+
+    def selects(self, record: StateResult) -> bool:
+        return not self.where or bool(_callbacks.checked_result(self.where(record), "where"))
 
     def request(self, kind: Callable[..., Any], **fields: Any) -> Any:
         return requests.build(kind, namespace=self.namespace, agent_id=self.agent_id, **fields)
@@ -165,7 +170,7 @@ def _top_hits(index: Index, query: Search, vector: bytes) -> list[SearchHit]:
         for stored, count in index.skipped_models().items():
             query.embedder._warn_of_skipped(query.agent_id, stored, count)
     ranked = index.rank(query.query, vector, query.mode or ("hybrid" if vector else "keyword"))
-    selected = (SearchHit(*hit) for hit in ranked if not query.where or query.where(hit[0]))
+    selected = (SearchHit(*hit) for hit in ranked if query.selects(hit[0]))
     return list(islice(selected, query.limit))
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable, Iterator
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from statehouse import values
+from statehouse import _callbacks, values
 from statehouse._search.text import text_of
 from statehouse._search.words import WordIndex
 from statehouse.models.search import SearchMode
@@ -74,6 +74,8 @@ class Index:
         # The caller's functions run first, so that their failure changes nothing.
         text = schema.text(record) if record.exists else None
         identity = schema.distinct(record) if schema.distinct and text is not None else None
+        _callbacks.checked_result(text, "text")
+        _callbacks.checked_result(identity, "distinct")
         if key in self._entries:
             self._remove(key)
         if text is None:

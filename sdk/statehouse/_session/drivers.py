@@ -281,6 +281,9 @@ class InlineSession:
     It supports reads, transactions and streams, but not leases, which need background renewal.
     """
 
+    is_blocking = False
+    """Its client awaits the application's functions."""
+
     def __init__(self, session: BlockingSession) -> None:
         self._session = session
         self.jitter = session.jitter

@@ -1,0 +1,86 @@
+"""A function that would never do its work is rejected, and nothing is recorded as done."""
+
+import asyncio
+from functools import partial
+
+import pytest
+
+from statehouse import AsyncStatehouse, EffectUnknownError, InvalidRequestError, Statehouse
+
+
+async def coroutine(*_arguments):
+    raise AssertionError("it must not run")
+
+
+def generator(*_arguments):
+    yield
+
+
+async def async_generator(*_arguments):
+    yield
+
+
+class AsyncCallable:
+    async def __call__(self, *_arguments):
+        raise AssertionError("it must not run")
+
+
+@pytest.fixture
+def client(cluster):
+    with Statehouse(cluster.endpoints) as client:
+        yield client
+
+
+@pytest.mark.parametrize(
+    "function", [coroutine, partial(coroutine, 1), AsyncCallable(), generator, async_generator]
+)
+def test_function_is_rejected_before_anything_is_recorded(client, agent_id, function):
+    calls = [
+        lambda: client.effect(agent_id, "run", "charge", function),
+        lambda: client.effect(agent_id, "run", "charge", lambda: "receipt", on_unknown=function),
+        lambda: client.transact(function, idempotency_key=agent_id),
+        lambda: client.search(agent_id, "tea", where=function),
+        lambda: client.merge(agent_id, f"{agent_id}-target", resolve=function),
+        lambda: client.erase(agent_id, key="k", on_progress=function),
+    ]
+    for call in calls:
+        with pytest.raises(InvalidRequestError, match="did not run, and nothing was written"):
+            call()
+    assert not list(client.replay(agent_id))
+    assert client.effect(agent_id, "run", "charge", lambda: "receipt") == "receipt"
+
+
+def test_action_that_returns_an_awaitable_gets_no_outcome(client, agent_id):
+    charge = partial(client.effect, agent_id, "run", "charge")
+    with pytest.raises(InvalidRequestError, match="outcome stays unknown"):
+        charge(lambda: coroutine(), failures=(Exception,))
+    with pytest.raises(InvalidRequestError, match="on_unknown returned an awaitable"):
+        charge(lambda: "receipt", on_unknown=lambda: coroutine())
+    with pytest.raises(EffectUnknownError):
+        charge(lambda: "receipt")
+    assert charge(lambda: "receipt", on_unknown="retry") == "receipt"
+
+
+def test_transaction_that_returns_an_awaitable_keeps_its_idempotency_key(client, agent_id):
+    with pytest.raises(InvalidRequestError, match="Nothing was written"):
+        client.transact(lambda tx: coroutine(tx), idempotency_key=agent_id)
+    client.transact(lambda tx: tx.put(agent_id, "paid", 20), idempotency_key=agent_id)
+    assert client.get(agent_id, "paid") == 20
+
+
+def test_filter_that_returns_an_awaitable_does_not_select_everything(client, agent_id):
+    client.put(agent_id, "drink", "tea")
+    with pytest.raises(InvalidRequestError, match="where returned an awaitable"):
+        client.search(agent_id, "tea", where=lambda record: coroutine(record))
+
+
+def test_async_action_that_forgets_an_await_gets_no_outcome(cluster, agent_id):
+    async def action():
+        return coroutine()
+
+    async def scenario():
+        async with AsyncStatehouse(cluster.endpoints) as client:
+            with pytest.raises(InvalidRequestError, match="outcome stays unknown"):
+                await client.effect(agent_id, "run", "charge", action)
+
+    asyncio.run(scenario())
