@@ -16,9 +16,10 @@ import pytest
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
 from langgraph.channels.delta import DeltaChannel
 from langgraph.channels.transcript import TranscriptChannel
-from langgraph.checkpoint.base import BaseCheckpointSaver
+from langgraph.checkpoint.base import BaseCheckpointSaver, empty_checkpoint
 from langgraph.checkpoint.base import id as ids
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.graph import END, START, StateGraph
 from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, deletion, reader
 from statehouse_server.node import retention
@@ -249,14 +250,95 @@ def test_interrupted_deletion_can_be_retried(saver, monkeypatch):
     assert saver._clients.blocking.list_keys("t", prefix="langgraph/write/") == []
 
 
-def test_a_thread_moves_to_a_host_whose_clock_is_behind(saver, monkeypatch):
-    app = two_steps(saver)
-    for ahead_s in (60, 0, 0):
-        clock = SimpleNamespace(time_ns=lambda ahead_s=ahead_s: time.time_ns() + ahead_s * 10**9)
+@pytest.fixture
+def move_to_host(monkeypatch):
+    """Return a function that resets LangGraph's id clock, as in a process that is ahead."""
+
+    def move(ahead_s):
+        clock = SimpleNamespace(time_ns=lambda: time.time_ns() + ahead_s * 10**9)
         monkeypatch.setattr(ids, "time", clock)
         monkeypatch.setattr(ids, "_last_v6_timestamp", None)
+
+    return move
+
+
+def test_a_thread_moves_to_a_host_whose_clock_is_behind(saver, move_to_host):
+    app = two_steps(saver)
+    for ahead_s in (60, 0, 0):
+        move_to_host(ahead_s)
         app.invoke({"log": [str(ahead_s)]}, THREAD)
     assert app.get_state(THREAD).values["log"][::3] == ["60", "0", "0"]
+
+
+def test_a_branch_on_a_host_whose_clock_is_behind_becomes_the_latest(saver, move_to_host):
+    app = two_steps(saver)
+    app.invoke({"log": ["start"]}, THREAD)
+    start = app.get_state(THREAD).config
+    move_to_host(60)
+    app.invoke({"log": ["abandoned"]}, THREAD)
+    move_to_host(0)
+    app.invoke({"log": ["branch"]}, start)
+    assert app.get_state(THREAD).values["log"][::3] == ["start", "branch"]
+
+
+def test_a_turn_that_would_be_lost_is_rejected(saver, move_to_host):
+    app = two_steps(saver)
+    move_to_host(365 * 86400)
+    app.invoke({"log": ["next year"]}, THREAD)
+    move_to_host(0)
+    with pytest.raises(InvalidRequestError, match="older than that of its parent"):
+        app.invoke({"log": ["today"]}, THREAD)
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_made_up_checkpoint_id_does_not_affect_other_threads(saver, move_to_host, is_stored):
+    move_to_host(0)
+    app, made_up = two_steps(saver), "ffffffff-ffff-6fff-bfff-ffffffffffff"
+    app.invoke({"log": ["one"]}, THREAD)
+    mallory = {"thread_id": "mallory"}
+    if is_stored:
+        saver.put({"configurable": mallory}, empty_checkpoint() | {"id": made_up}, {}, {})
+    clock = ids._last_v6_timestamp
+    for names in (mallory, mallory | {"checkpoint_id": made_up}):
+        assert (saver.get_tuple({"configurable": names}) is not None) == is_stored
+    assert ids._last_v6_timestamp == clock
+    app.invoke({"log": ["two"]}, THREAD)
+    assert app.get_state(THREAD).values["log"][::3] == ["one", "two"]
+
+
+def test_a_run_from_an_unknown_checkpoint_id_is_stored(saver):
+    app, made_up = two_steps(saver), "ffffffff-ffff-6fff-bfff-ffffffffffff"
+    app.invoke({"log": []}, {"configurable": {"thread_id": "t", "checkpoint_id": made_up}})
+    assert app.get_state(THREAD).values == {"log": ["first", "second"]}
+
+
+class NonceCipher:
+    """Like a real cipher, it never returns the same bytes twice."""
+
+    def encrypt(self, plaintext):
+        return "nonce", os.urandom(16) + plaintext
+
+    def decrypt(self, ciphername, ciphertext):
+        return ciphertext[16:]
+
+
+@pytest.mark.parametrize("serde", [None, EncryptedSerializer(NonceCipher())])
+@pytest.mark.parametrize("keeps_id", [False, True])
+def test_edits_without_new_versions_are_stored_and_other_channels_are_not(url, serde, keeps_id):
+    values = {"title": "old", "count": 1, "tags": ["old"], "document": "unchanged"}
+    versions = dict.fromkeys(values, "1")
+    with StatehouseSaver(url, namespace=f"test-{uuid4()}", serde=serde) as saver:
+        first = empty_checkpoint() | {"channel_values": values, "channel_versions": versions}
+        saver.put(THREAD, first, {}, versions)
+        config, edited, *_ = saver.get_tuple(THREAD)
+        edited["channel_values"] |= {"title": "new", "count": 2}
+        edited["channel_values"]["tags"].append("new")
+        if not keeps_id:
+            edited["id"] = str(ids.uuid6())
+        saver.put(config, edited, {}, {})
+        assert saver.get_tuple(THREAD).checkpoint == edited
+        document = saver._clients.blocking.get_state("t", "langgraph/channel//document/000000")
+        assert document.version == 1
 
 
 def test_a_run_whose_thread_is_replaced_stores_its_own_state(saver):

@@ -7,9 +7,11 @@ import json
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from hashlib import blake2b
 from typing import Any, Final
 
 import msgspec
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 
 from statehouse import AsyncTransaction
 from statehouse._layouts.chunks import CHUNK_BYTES_MAX
@@ -51,6 +53,16 @@ class Codec:
         if kind == SERIALIZED_LIST:
             return [self.loads(*item) for item in msgspec.msgpack.decode(data)]
         return self.serde.loads_typed((kind, data))
+
+    def plaintext_digest(self, value: Any) -> bytes | None:
+        """Identify a value whose ciphertext differs each time. None if nothing is encrypted.
+
+        The digest stays in memory: it would reveal a value that can be guessed.
+        """
+        if not isinstance(self.serde, EncryptedSerializer):
+            return None
+        kind, data = self.serde.serde.dumps_typed(value)
+        return kind.encode() + blake2b(data, digest_size=16).digest()
 
     def plain(self, metadata: Any) -> dict[str, Any]:
         """Encode metadata as readable JSON, or with the serializer if JSON would change it."""

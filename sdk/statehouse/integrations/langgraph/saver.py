@@ -20,7 +20,6 @@ from langgraph.checkpoint.base import (
     get_checkpoint_id,
     get_checkpoint_metadata,
 )
-from langgraph.checkpoint.base import id as ids
 
 from statehouse import (
     AgentNotFoundError,
@@ -39,7 +38,14 @@ from statehouse._layouts.langgraph import CHECKPOINTS, GraphKeys, Packed, delta_
 from statehouse._layouts.names import fit_name
 from statehouse.errors import LostValueError
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients, HeadFile
-from statehouse.integrations.langgraph import deletion, group_commit, reasons, transcripts, writer
+from statehouse.integrations.langgraph import (
+    checkpoint_ids,
+    deletion,
+    group_commit,
+    reasons,
+    transcripts,
+    writer,
+)
 from statehouse.integrations.langgraph.group_commit import CheckpointCommit, GroupCommit, TaskResult
 from statehouse.integrations.langgraph.listing import find
 from statehouse.integrations.langgraph.reader import (
@@ -166,6 +172,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
         await check_thread_id(client, graph.thread)
         full_metadata = get_checkpoint_metadata(config, metadata)
         parent_id = config["configurable"].get("checkpoint_id")
+        await checkpoint_ids.check_order(client, graph, checkpoint["id"], parent_id)
         new_checkpoint = writer.Checkpoint(checkpoint, full_metadata, parent_id, new_versions)
         inputs = self.step_inputs.take_for_checkpoint(graph, checkpoint["id"], parent_id)
         new_checkpoint = new_checkpoint.with_small_metadata(self.codec)
@@ -191,7 +198,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
             return tx, {result.key: result.record for result in reversed(results)}
 
         while True:
-            # Only a child of the latest checkpoint may skip unchanged channels.
+            # Only a child of the latest checkpoint may reuse the stored chunks.
             state = self._states.get(graph)
             if state is not None and state.checkpoint_id != parent_id:
                 state = None
@@ -265,12 +272,17 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
 
     async def _read_tuple(self, client: AsyncStatehouse, config: Config) -> CheckpointTuple | None:
         graph, checkpoint_id = GraphKeys.of(config), get_checkpoint_id(config)
+        latest = Scan(graph.thread, graph.checkpoints, limit=1, reverse=True)
         if checkpoint_id:
-            _advance_id_clock(checkpoint_id)
-            record = await client.get_state(graph.thread, graph.checkpoint(checkpoint_id))
+            record, records = await client.read(
+                Get(graph.thread, graph.checkpoint(checkpoint_id)), latest
+            )
+            # A branch from an old checkpoint must also sort after the latest one.
+            for stored in filter(None, (record, *records)):
+                checkpoint_ids.follow(stored)
             return (await load(client, self.codec, graph, record)) if record.exists else None
         records, newest, channels, last_writes = await client.read(
-            Scan(graph.thread, graph.checkpoints, limit=1, reverse=True),
+            latest,
             Get(graph.thread, graph.newest),
             Scan(graph.thread, graph.channels),
             Scan(graph.thread, graph.all_writes, limit=1, reverse=True),
@@ -282,7 +294,7 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
             )
         if not records:
             return None
-        _advance_id_clock(records[0].value["id"])
+        checkpoint_ids.follow(records[0])
         if newest.commit_ts != records[0].commit_ts:  # Later checkpoints were deleted.
             return await load(client, self.codec, graph, records[0])
         # Only a run that did not finish has pending writes, and needs a second read.
@@ -291,8 +303,10 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
             rows = await client.scan_prefix(graph.thread, prefix)
         writes, orphaned = ordered_writes(self.codec, graph, rows)
         values = read_channels(self.codec, graph, records[0], channels)
-        versions = records[0].value["channel_versions"]
-        channel_layouts = {name: (versions.get(name), value) for name, (value, _) in values.items()}
+        channel_layouts = {
+            name: (self.codec.plaintext_digest(value), layout)
+            for name, (layout, value) in values.items()
+        }
         checkpoint = checkpoint_of(self.codec, graph, records[0], values, writes)
         referenced = writer.keys_of(graph, channel_layouts)
         deltas = set(delta_channels(checkpoint.metadata)).difference(values)
@@ -422,7 +436,8 @@ class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
             The config of the stored checkpoint.
 
         Raises:
-            InvalidRequestError: The thread id is reserved for another integration.
+            InvalidRequestError: The thread id is reserved for another integration, or the
+                checkpoint's id is older than its parent's.
             StaleOwnerError: Another client has claimed the thread.
         """
         return self._clients.run(self._put, config, checkpoint, metadata, new_versions)
@@ -586,14 +601,3 @@ def _task_result(reason: str, packed: Sequence[Packed]) -> TaskResult | None:
         return None
     records, _ = pack_records(packed, token="")
     return TaskResult(reason, first.key, records[first.key])
-
-
-def _advance_id_clock(checkpoint_id: str) -> None:
-    """Make this process generate ids above this one, even if its clock is behind.
-
-    LangGraph treats the highest id as the latest checkpoint, and ids start with a timestamp.
-    """
-    with suppress(ValueError):
-        parsed = ids.UUID(checkpoint_id)
-        if parsed.version == 6:
-            ids._last_v6_timestamp = max(parsed.time, ids._last_v6_timestamp or 0)

@@ -26,6 +26,9 @@ Begin = Callable[[], AsyncTransaction]
 BeginWithResults = Callable[[], tuple[AsyncTransaction, dict[str, bytes]]]
 """Also returns the records of task results that the transaction must create, by key."""
 
+StoredChannels = dict[str, tuple[bytes | None, Layout]]
+"""For each channel, the `Codec.plaintext_digest` of its value, and how the value is stored."""
+
 METADATA_BYTES_MAX: Final = 250_000
 _LANGGRAPH_METADATA_FIELDS: Final = (
     "source",
@@ -49,8 +52,7 @@ class GraphState:
     """The version of the key `GraphKeys.newest`, which changes with every checkpoint."""
     current_at: int
     """A commit_ts at which this was the state. Versions alone repeat if a thread is replaced."""
-    channels: dict[str, tuple[Any, Layout]]
-    """The version of each channel, and how its value is stored."""
+    channels: StoredChannels
     orphaned: tuple[str, ...] = ()
     """Keys that the latest checkpoint does not reference. Older ones read them from history."""
     read_at: int = 0
@@ -81,7 +83,7 @@ class Checkpoint:
         values = self.content["channel_values"] | {LARGE_METADATA: large}
         return replace(self, content=self.content | {"channel_values": values}, metadata=small)
 
-    def record(self, codec: Codec, channels: dict[str, tuple[Any, Layout]]) -> dict[str, Any]:
+    def record(self, codec: Codec, channels: StoredChannels) -> dict[str, Any]:
         """Build the checkpoint's record: everything except the channel values."""
         record = {name: part for name, part in self.content.items() if name != "channel_values"}
         values = {name: layout.descriptor() for name, (_, layout) in channels.items()}
@@ -109,11 +111,11 @@ async def put(
     values, appends = await transcripts.prepare(
         client, codec, graph, new.parent_id, new.content, new.changed
     )
-    channels, chunks = _split_changed(codec, graph, state, new, values)
+    channels, chunks = _split_changed(codec, graph, state, values)
     entries = [append.entries for append in appends if append.entries]
     records, parts = pack_records(entries, checkpoint_id[-12:])
     if sum(map(len, chunks.values())) > INLINE_BYTES_MAX:
-        channels, chunks = _split_changed(codec, graph, state, new, values, f"-{checkpoint_id}")
+        channels, chunks = _split_changed(codec, graph, state, values, f"-{checkpoint_id}")
         chunks, parts = {}, parts | chunks
     part_commits = await write_parts(begin, thread, parts)
     tx, results = (begin(), {}) if begin_with_results is None else begin_with_results()
@@ -178,29 +180,30 @@ def _split_changed(
     codec: Codec,
     graph: GraphKeys,
     state: GraphState | None,
-    new: Checkpoint,
     values: dict[str, Any],
     suffix: str = "",
-) -> tuple[dict[str, tuple[Any, Layout]], dict[str, bytes]]:
-    """Return the new layout of all channels, and the chunks to write by key."""
-    versions = new.content["channel_versions"]
+) -> tuple[StoredChannels, dict[str, bytes]]:
+    """Return the new layout of all channels, and the chunks to write by key.
+
+    Values are compared, not their versions: an application may edit one and keep its version.
+    """
     before = {} if state is None else state.channels
     channels, chunks = {}, dict[str, bytes]()
     for name, content in values.items():
-        version, previous = versions.get(name), before.get(name)
-        if previous and name not in new.changed and version is not None and previous[0] == version:
+        digest, previous = codec.plaintext_digest(content), before.get(name)
+        if previous and digest is not None and digest == previous[0]:
             channels[name] = previous
             continue
         kind, data = codec.serde.dumps_typed(content)
         layout, parts = split(kind, data, previous and previous[1], suffix)
-        channels[name] = version, layout
+        channels[name] = digest, layout
         if parts:
             keys = layout.keys(graph.channel(name))[-len(parts) :]
             chunks |= zip(keys, parts, strict=True)
     return channels, chunks
 
 
-def keys_of(graph: GraphKeys, channels: dict[str, tuple[Any, Layout]]) -> set[str]:
+def keys_of(graph: GraphKeys, channels: StoredChannels) -> set[str]:
     """Return the keys that store these channels."""
     return {
         key for name, (_, layout) in channels.items() for key in layout.keys(graph.channel(name))
@@ -208,7 +211,7 @@ def keys_of(graph: GraphKeys, channels: dict[str, tuple[Any, Layout]]) -> set[st
 
 
 def _orphaned_keys(
-    graph: GraphKeys, state: GraphState | None, channels: dict[str, tuple[Any, Layout]]
+    graph: GraphKeys, state: GraphState | None, channels: StoredChannels
 ) -> list[str]:
     """Return the keys that are no longer referenced."""
     if state is None:
