@@ -1,4 +1,5 @@
 # Three nodes on one machine: docker compose -f deploy/compose.yaml up --build
+# The first time: docker compose -f deploy/compose.yaml exec n1 statehousectl cluster init
 # `certs` creates certificates in a volume, and renews them on every `up`. To add an agent,
 # give its service that volume and STATEHOUSE_CREDENTIALS as below. Clients on the host use the
 # published ports. For that, and to restore a backup, see docs/operations.md#containers.

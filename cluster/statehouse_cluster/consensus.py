@@ -12,6 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from typing import TypeVar
@@ -32,7 +33,7 @@ from statehouse_cluster.interfaces import (
 )
 from statehouse_cluster.lag import LagTimer
 from statehouse_cluster.membership import learner, relocation
-from statehouse_cluster.membership.bootstrap import BootstrapStoppedError
+from statehouse_cluster.membership.bootstrap import BootstrapStoppedError, InitRequests
 from statehouse_cluster.raft.configuration import Change
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.settings import ClusterSettings
@@ -84,6 +85,7 @@ class Consensus:
         self._readers: deque[Waiter] = deque()
         self._wake: Callable[[], None] = lambda: None
         self._stop = threading.Event()
+        self._init_requests = InitRequests()
         self._components: Components | None = None
         self._status = Status(settings.name)
         self._published_at = 0.0
@@ -161,6 +163,15 @@ class Consensus:
         accepted the request.
         """
         self.call(lambda raft: raft.erase_log(index))
+
+    def initialize(self) -> None:
+        """Form a new cluster of the initial members. Blocks until this node has agreed to it.
+
+        Raises:
+            BootstrapPendingError: Not all initial members are ready.
+            MembershipRejectedError: This node belongs to a cluster, or waits to be added to one.
+        """
+        self._init_requests.submit()
 
     def add_member(self, peer_address: str, progress: Callable[[AddProgress], None]) -> Member:
         """Add the node waiting at `peer_address`. Blocks until it has caught up and is a voter.
@@ -247,9 +258,14 @@ class Consensus:
 
     def _run(self) -> None:
         try:
-            self._components = start_components(
-                self._settings, self._machine, stop=self._stop, report=self._report
-            )
+            with closing(self._init_requests) as requests:
+                self._components = start_components(
+                    self._settings,
+                    self._machine,
+                    requests=requests,
+                    stop=self._stop,
+                    report=self._report,
+                )
             self._wake = self._components.wakeup.set
             raft = self._components.raft
             self._components.gate.before_wait = partial(self._before_wait, self._components)

@@ -23,7 +23,7 @@ from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.disk.record import LOST_JOURNAL_ADVICE
 from statehouse_cluster.interfaces import Certificates, StateMachine, Waiter
 from statehouse_cluster.membership.admission import Admission
-from statehouse_cluster.membership.bootstrap import bootstrap_cluster
+from statehouse_cluster.membership.bootstrap import InitRequests, bootstrap_cluster
 from statehouse_cluster.network.handshake import Hello, Purpose, outdated
 from statehouse_cluster.network.incoming import open_listener
 from statehouse_cluster.network.links import PeerLinks
@@ -126,6 +126,7 @@ def start_components(
     settings: ClusterSettings,
     machine: StateMachine,
     *,
+    requests: InitRequests,
     stop: threading.Event,
     report: Callable[[str], None],
 ) -> Components:
@@ -144,7 +145,7 @@ def start_components(
     identity = identify(settings)
     listener = _listen(settings)
     try:
-        identity = _bootstrap_if_new(settings, identity, listener, stop, report)
+        identity = _bootstrap_if_new(settings, identity, listener, requests, stop, report)
         return _assemble(settings, machine, identity, listener, report)
     except BaseException:
         if listener is not None:
@@ -230,6 +231,7 @@ def _bootstrap_if_new(
     settings: ClusterSettings,
     identity: Identity,
     listener: socket.socket | None,
+    requests: InitRequests,
     stop: threading.Event,
     report: Callable[[str], None],
 ) -> Identity:
@@ -249,6 +251,7 @@ def _bootstrap_if_new(
         client_address=settings.client_address,
         stop=stop,
         report=report,
+        requests=requests,
         certificates=settings.certificates,
     )
 

@@ -169,7 +169,9 @@ class NodeConfig:
         _peers,
         "NAME=HOST:PORT,...",
         "Initial members and their peer addresses, including this node: "
-        "n1=host:port,n2=host:port,... (a table in the file). Leave empty for a single node.",
+        "n1=host:port,n2=host:port,... (a table in the file). Leave empty for a single node. "
+        "With an empty disk, the node waits for `statehousectl cluster init`, or to be added if "
+        "one of them belongs to a cluster.",
     )
     join: bool = _setting(
         False,

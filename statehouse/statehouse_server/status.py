@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 from statehouse_cluster.interfaces import Status
+from statehouse_cluster.membership.bootstrap_rules import UNINITIALIZED
 
 from statehouse_server.core.model import Origin
 
@@ -15,7 +16,7 @@ class Phase(Enum):
     STARTING = "starting"
     """Opening its files; no contact with the cluster yet."""
     FORMING = "forming"
-    """Waiting for the other initial members to bootstrap the cluster."""
+    """Has no data, and waits until the cluster is initialized or restored."""
     JOINING = "joining"
     """Waiting to be added to a cluster, or catching up as a learner."""
     SERVING = "serving"
@@ -46,6 +47,8 @@ def next_phase(phase: Phase, target: Phase) -> Phase:
 
 def why_not_ready(phase: Phase, *, leader_known: bool, problem: str) -> str:
     """Return why health checks must fail, or "" if the node serves clients and makes progress."""
+    if phase is Phase.FORMING:
+        return f"forming, {UNINITIALIZED}"
     if not leader_known:
         return f"{phase.value}, no leader is known"
     return problem if phase is Phase.SERVING else phase.value

@@ -23,6 +23,7 @@ from statehouse.testing.processes import (
 )
 
 from statehouse import Statehouse, StatehouseError
+from tests.helpers import members
 from tests.helpers.waiting import eventually
 
 MACHINES = 16
@@ -136,6 +137,8 @@ class Deployment:
         for node in self.members.values():
             node.arguments = ("--peers", peers)
             node.start()
+        with Statehouse(self.endpoints) as client:
+            members.initialize(client)
         self.settle()
 
     def leader(self) -> Node:

@@ -21,6 +21,7 @@ from statehouse.testing.processes import is_listening
 from statehouse import Statehouse, StatehouseError
 from tests.chaos.network import CLIENT_PORT, PEER_PORT, Network, address, namespace_command
 from tests.chaos.sandbox import command
+from tests.helpers import members
 from tests.helpers.haproxy import HAProxy
 
 STATUS_TIMEOUT_S = 2.0
@@ -169,6 +170,11 @@ class Cluster:
                 env=_environment(node, self._mutant),
                 start_new_session=True,
             )
+
+    def initialize(self) -> None:
+        """Form the cluster, after starting its initial members."""
+        with Statehouse(self.endpoints) as client:
+            members.initialize(client)
 
     def kill(self, *nodes: Node) -> None:
         """Send SIGKILL to all the nodes at once and wait for them to exit."""

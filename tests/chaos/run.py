@@ -78,6 +78,7 @@ def run(arguments: argparse.Namespace) -> verdict.Verdict:
     try:
         for node in cluster.members:
             cluster.start(node)
+        cluster.initialize()
         nemesis.wait_recovered()
         if arguments.balancer:
             cluster.network.add_outside()

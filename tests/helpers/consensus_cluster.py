@@ -18,6 +18,7 @@ from statehouse_cluster.interfaces import (
     Position,
     entry_digest,
 )
+from statehouse_cluster.membership.bootstrap import BootstrapPendingError
 from statehouse_cluster.settings import Bounds, ClusterSettings, Timing
 
 from tests.helpers.waiting import eventually
@@ -143,6 +144,18 @@ class Node:
         )
         self.consensus.start()
 
+    def initialize(self) -> None:
+        """Initialize the cluster, once all initial members respond."""
+
+        def attempt() -> bool:
+            try:
+                self.consensus.initialize()
+            except BootstrapPendingError as error:
+                raise AssertionError(str(error)) from None
+            return True
+
+        eventually(attempt, description="an initialized cluster")
+
     def commit(self, word: str) -> int:
         waiter: SimpleQueue[Outcome] = SimpleQueue()
         self.consensus.propose_all([(word.encode(), waiter)])
@@ -192,6 +205,8 @@ class Cluster:
         self.nodes: dict[str, Node] = {}
         for name in names:
             self.start(name)
+        if size > 1:
+            self.nodes["n1"].initialize()
 
     def start(self, name: str, level: int = LEVEL_MIN) -> Node:
         self.nodes[name] = Node(self.directory, name, self.peers, level=level, **self.bounds)

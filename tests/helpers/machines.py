@@ -24,7 +24,7 @@ statehoused() {
   local log=$(mktemp)
   command statehoused "$@" >"$log" 2>&1 &
   echo $! >>pids
-  until grep -qE "now=(serving|joining)" "$log"; do
+  until grep -qE "now=(serving|joining|forming)" "$log"; do
     kill -0 $! || { cat "$log"; return 1; }
     sleep 0.05
   done

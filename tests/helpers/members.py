@@ -4,12 +4,27 @@ An election or a slow disk can interrupt a change. The operations guide says to 
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 
-from statehouse import Statehouse, StatehouseError
+from statehouse import MembershipError, Statehouse, StatehouseError, UnavailableError
 from tests.helpers.waiting import eventually
 
 TIMEOUT_S = 120.0
 """Longer than the client's timeout for a single call."""
+
+
+def initialize(client: Statehouse) -> None:
+    """Initialize a cluster whose nodes were just started, and wait until it has a leader."""
+
+    def is_initialized() -> bool:
+        with suppress(MembershipError, UnavailableError):
+            client.cluster.initialize()
+        try:
+            return client.health() == "ok"
+        except StatehouseError as error:
+            raise AssertionError(str(error)) from None
+
+    eventually(is_initialized, timeout_s=TIMEOUT_S, description="an initialized cluster")
 
 
 def add(client: Statehouse, peer_address: str) -> None:

@@ -35,6 +35,8 @@ class SecureCluster:
         for node in self.nodes:
             self.start(node)
         with self.client() as admin:
+            if len(self.nodes) > 1:
+                members.initialize(admin)
             eventually(lambda: _is_ready(admin, self._clients))
         return self
 

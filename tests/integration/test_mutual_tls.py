@@ -35,9 +35,11 @@ def secure(tmp_path_factory):
 def test_permissions_are_enforced_once_the_first_user_exists(secure):
     with secure.client() as admin, secure.client("ada") as ada, secure.client("bob") as bob:
         ada.put("scout", "k", {"n": 1})
-        # Otherwise ada would lock herself out.
-        with pytest.raises(InvalidRequestError, match="user set ada --role admin"):
-            ada.auth.set_user("bob", ["admin"])
+        with pytest.raises(PermissionDeniedError, match="only the user admin may"):
+            ada.auth.set_user("ada", ["admin"])
+        # Otherwise admin would lock itself out.
+        with pytest.raises(InvalidRequestError, match="user set admin --role admin"):
+            admin.auth.set_user("bob", ["admin"])
         admin.auth.set_user("admin", ["admin"])
         with pytest.raises(PermissionDeniedError, match="ada is not a user of the cluster"):
             ada.get("scout", "k")

@@ -41,11 +41,9 @@ def machines(tmp_path_factory):
     # The guide exports this variable, but each snippet runs in a new shell.
     hosts.environment["STATEHOUSE_CREDENTIALS"] = "certs/admin.toml"
     hosts.run("statehousectl cert user ada")
-    # Start them concurrently, because each waits for the others.
     starts = [f"statehoused {hosts.node(number)} &" for number in (1, 2, 3)]
-    hosts.run(
-        "\n".join([*starts, "wait", "until statehousectl cluster status; do sleep 0.1; done"])
-    )
+    hosts.run("\n".join([*starts, "wait", "statehousectl cluster init"]))
+    hosts.run("until statehousectl cluster status; do sleep 0.1; done")
     yield hosts
     hosts.kill(*hosts.pids())
 

@@ -12,6 +12,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 from functools import partial
 from random import Random
 from typing import Final
@@ -19,10 +20,12 @@ from typing import Final
 import msgspec
 
 from statehouse_cluster.disk.identity import DataDirectory, Identity
-from statehouse_cluster.interfaces import Certificates, Member
+from statehouse_cluster.interfaces import Certificates, Member, MembershipRejectedError
 from statehouse_cluster.membership.bootstrap_rules import (
+    UNINITIALIZED,
     BootstrapError,
     Commit,
+    Join,
     Prepare,
     Wait,
     cluster_id_of,
@@ -43,6 +46,50 @@ class BootstrapStoppedError(Exception):
     """The node was stopped, or timed out, before bootstrap completed."""
 
 
+class BootstrapPendingError(Exception):
+    """The cluster cannot be initialized yet. Nothing was changed, and a retry may succeed."""
+
+
+class InitRequests:
+    """Passes requests to initialize the cluster to the bootstrapping thread. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._pending: list[Future[None]] = []
+        self._is_closed = False
+
+    def submit(self) -> None:
+        """Block until this node has agreed to the initial configuration.
+
+        Raises:
+            BootstrapPendingError: Not all initial members are ready.
+            MembershipRejectedError: This node is not bootstrapping.
+        """
+        request: Future[None] = Future()
+        with self._lock:
+            self._pending.append(request)
+        if self._is_closed:
+            self.close()
+        request.result()
+
+    def take(self) -> list[Future[None]]:
+        """Return the waiting requests, which the caller must complete."""
+        with self._lock:
+            requests, self._pending = self._pending, []
+        return requests
+
+    def close(self) -> None:
+        """Reject the waiting requests and all later ones."""
+        self._is_closed = True
+        for request in self.take():
+            request.set_exception(
+                MembershipRejectedError(
+                    "this node already belongs to a cluster, or waits to be added to one; nothing "
+                    "was changed: see `statehousectl cluster status`"
+                )
+            )
+
+
 def bootstrap_cluster(
     directory: DataDirectory,
     identity: Identity,
@@ -52,10 +99,13 @@ def bootstrap_cluster(
     client_address: str,
     stop: threading.Event,
     report: Callable[[str], None],
+    requests: InitRequests | None = None,
     certificates: Certificates | None = None,
     timeout_s: float | None = None,
 ) -> Identity:
-    """Bootstrap a cluster with the listed nodes, blocking until this node is a member.
+    """Bootstrap a cluster with the listed nodes, blocking until this node is a member or must join.
+
+    A single node does so at once. Several nodes wait until one of them receives a request.
 
     Args:
         directory: This node's data directory.
@@ -65,11 +115,13 @@ def bootstrap_cluster(
         client_address: This node's address for clients.
         stop: Aborts the bootstrap when set.
         report: Receives log lines.
+        requests: The operator's requests to initialize the cluster.
         certificates: Credentials for mutual TLS, if enabled.
         timeout_s: Abort after this many seconds; None waits indefinitely.
 
     Returns:
         The new identity. Its `initial_members` are the initial configuration, equal on all nodes.
+        It is unchanged if a listed node belongs to a cluster that this node has to be added to.
 
     Raises:
         BootstrapError: The nodes cannot form a cluster.
@@ -85,7 +137,7 @@ def bootstrap_cluster(
     me = Member(identity.name, identity.uuid, peers[identity.name], client_address)
     node = _BootstrapNode(directory, identity, me, peers)
     if len(peers) == 1:
-        node.advance()
+        node.advance(is_requested=True)
         if listener is not None:
             report(
                 f"{identity.name} bootstrapped single-node cluster {node.identity.cluster_id}; "
@@ -95,8 +147,14 @@ def bootstrap_cluster(
         return node.identity
     if listener is None:
         raise ValueError("bootstrapping a multi-node cluster requires a listener")
-    _exchange_probes(node, listener, stop, report, certificates, timeout_s)
-    report(f"{identity.name} is an initial member of cluster {node.identity.cluster_id}")
+    if not identity.initial_members:
+        report(f"{identity.name} {UNINITIALIZED}")
+    requests = requests or InitRequests()
+    _exchange_probes(node, listener, requests, stop, report, certificates, timeout_s)
+    report(
+        node.join_reason
+        or f"{identity.name} is an initial member of cluster {node.identity.cluster_id}"
+    )
     return node.identity
 
 
@@ -112,13 +170,17 @@ class _BootstrapNode:
         self.identity = identity
         self.replies: dict[str, HelloReply] = {}
         """The latest reply of each reachable peer."""
+        self.join_reason = ""
+        """Why this node must be added to an existing cluster instead, if it must."""
         self.hello = Hello("probe", me.name, me.uuid, "", me.peer_address, me.client_address)
 
-    def advance(self) -> str:
+    def advance(self, *, is_requested: bool) -> str:
         """Take every possible step durably. Return the reason to wait, or "" when done."""
-        while not self.identity.cluster_id:
-            decision = decide(self._me, self.identity.initial_members, self.peers, self.replies)
-            match decision:
+        while not (self.identity.cluster_id or self.join_reason):
+            prepared = self.identity.initial_members
+            match decide(self._me, prepared, self.peers, self.replies, is_requested=is_requested):
+                case Join(reason):
+                    self.join_reason = reason
                 case Wait(reason):
                     return reason
                 case Prepare(members):
@@ -178,12 +240,13 @@ class _Prober:
 def _exchange_probes(
     node: _BootstrapNode,
     listener: socket.socket,
+    requests: InitRequests,
     stop: threading.Event,
     report: Callable[[str], None],
     certificates: Certificates | None,
     timeout_s: float | None,
 ) -> None:
-    """Send and respond to probes until the node is a member."""
+    """Send and respond to probes until the node is a member, or must join."""
     activity = f"bootstrapping a cluster of {', '.join(sorted(node.peers))}"
     poller = Poller()
     links = PeerLinks(node.hello, poller, time.monotonic, Random(), node, report, certificates)
@@ -192,7 +255,7 @@ def _exchange_probes(
     report_at = time.monotonic() + REPORT_INTERVAL_S
     try:
         links.serve(listener)
-        while waiting_for := _process_replies(node, prober):
+        while waiting_for := _process_replies(node, prober, requests):
             now = time.monotonic()
             if stop.is_set() or (deadline is not None and now >= deadline):
                 raise BootstrapStoppedError(f"stopped {activity}: {waiting_for}")
@@ -218,7 +281,7 @@ def _keep_responding(poller: Poller, links: PeerLinks, stop: threading.Event) ->
         links.tick()
 
 
-def _process_replies(node: _BootstrapNode, prober: _Prober) -> str:
+def _process_replies(node: _BootstrapNode, prober: _Prober, requests: InitRequests) -> str:
     """Process the replies received so far. Return the reason to wait, or "" when done."""
     failures: dict[str, str] = {}
     while prober.results:
@@ -229,7 +292,22 @@ def _process_replies(node: _BootstrapNode, prober: _Prober) -> str:
             # The node is unreachable and may return with another data directory.
             node.replies.pop(name, None)
             failures[name] = result
-    waiting_for = node.advance()
+    waiting_for = _advance(node, requests.take())
     if waiting_for and failures:
         return f"{waiting_for} ({'; '.join(failures.values())})"
     return waiting_for
+
+
+def _advance(node: _BootstrapNode, requests: list[Future[None]]) -> str:
+    """Advance the node and complete the requests, so that none takes effect later."""
+    reason = "this node is stopping"
+    try:
+        reason = node.advance(is_requested=bool(requests))
+        return reason
+    finally:
+        for request in requests:
+            if node.identity.initial_members:
+                request.set_result(None)
+            else:
+                message = f"the cluster was not initialized: {node.join_reason or reason}"
+                request.set_exception(BootstrapPendingError(message))

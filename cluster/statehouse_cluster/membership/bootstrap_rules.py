@@ -1,11 +1,14 @@
 """The bootstrap protocol: how the initial members form exactly one cluster. No I/O.
 
 Every node of a new cluster starts with the same list of names. Each has a UUID, which it persists
-before it responds to any probe. Bootstrap is a two-phase commit:
+before it responds to any probe. Empty disks may also mean that a cluster has lost its data, so
+nothing happens until an operator asks one node to initialize the cluster. The request applies only
+to the UUIDs that exist at that moment. Bootstrap is then a two-phase commit:
 
-1. *Prepare.* Once a node has heard from all listed nodes, it agrees to the initial configuration:
-   the sorted names, UUIDs and addresses, whose SHA-256 is the cluster ID. This choice is persisted
-   before any reply contains it, and never changes.
+1. *Prepare.* Once a node has heard from all listed nodes, and it was asked to or one of them has
+   prepared, it agrees to the initial configuration: the sorted names, UUIDs and addresses, whose
+   SHA-256 is the cluster ID. This choice is persisted before any reply contains it, and never
+   changes.
 2. *Commit.* The node becomes a member once every listed node has replied that it has prepared the
    same configuration, or one of them that it is already a member of that cluster. This is persisted
    before the node sends any Raft message, and only members send Raft messages.
@@ -13,12 +16,12 @@ before it responds to any probe. Bootstrap is a two-phase commit:
 Why a crash cannot cause a split brain: a configuration is committed only if every UUID in it has
 prepared it, and a UUID prepares only once, so two committed configurations share no UUID. A node
 that commits has seen every listed node, so a second cluster would need new data directories for all
-names at once; and a node that meets a member of a cluster that it has not prepared fails. A node
-that crashes before a step repeats it with the same UUID and can only reach the same configuration;
-one that crashes after a step resumes from there. Old replies stay valid because a prepared
-configuration never changes. If a data directory is lost between the steps, the others keep a
-configuration with a UUID that no longer exists: no cluster is formed, and the error explains how to
-start over.
+names at once; and a node that meets a member of a cluster that it has not prepared stops
+bootstrapping. A node that crashes before a step repeats it with the same UUID and can only reach
+the same configuration; one that crashes after a step resumes from there. Old replies stay valid
+because a prepared configuration never changes. If a data directory is lost between the steps, the
+others keep a configuration with a UUID that no longer exists: no cluster is formed, and the error
+explains how to start over.
 
 bootstrap.py drives this protocol.
 """
@@ -34,11 +37,12 @@ from statehouse_cluster.network.handshake import HelloReply
 
 _CLUSTER_ID_LENGTH = 32
 
-_WRONG_DATA_DIRECTORY_ERROR = (
-    "a cluster with this member already exists, but it knows a different data directory. If that "
-    "volume is not mounted, mount it; if it is lost, remove the member, then start this node with "
-    "--join and add it"
+UNINITIALIZED = (
+    "has no data: initialize or restore. For a new cluster, run `statehousectl cluster init`. If "
+    "it had data, mount its disk, start the other members, or run `statehoused restore`"
 )
+"""Describes a node that waits to bootstrap. Follows the node's name."""
+
 _START_OVER_ADVICE = (
     "no cluster was bootstrapped and no data is stored yet: stop all listed nodes, empty their "
     "data directories and start them again"
@@ -67,7 +71,13 @@ class Commit(NamedTuple):
     cluster_id: str
 
 
-Decision = Wait | Prepare | Commit
+class Join(NamedTuple):
+    """A cluster already exists, so wait to be added to it."""
+
+    reason: str
+
+
+Decision = Wait | Prepare | Commit | Join
 
 
 def cluster_id_of(members: Collection[Member]) -> str:
@@ -86,6 +96,8 @@ def decide(
     prepared: tuple[Member, ...],
     listed: Collection[str],
     replies: Mapping[str, HelloReply],
+    *,
+    is_requested: bool,
 ) -> Decision:
     """Return the next step for a node that is not a member yet.
 
@@ -94,6 +106,7 @@ def decide(
         prepared: The configuration that it has prepared; empty before that.
         listed: The names of all initial members, including this node.
         replies: The latest reply of each other node.
+        is_requested: Whether this node is being asked to initialize the cluster.
 
     Raises:
         BootstrapError: Bootstrap cannot succeed.
@@ -107,8 +120,7 @@ def decide(
     for name, reply in replies.items():
         # Check this first: if a cluster already exists, advice to empty directories is unsafe.
         if reply.ok and reply.name == name and reply.state == "member":
-            _check_member(me, prepared, reply)
-            return Commit(cluster_id_of(prepared))
+            return _meet_member(me, prepared, reply)
     conflicts = [_conflict(me, prepared, listed, name, reply) for name, reply in replies.items()]
     conflict = next(filter(None, conflicts), "")
     missing = set(listed) - {me.name} - set(replies)
@@ -116,9 +128,15 @@ def decide(
         return Wait(
             f"no response yet from {_names(missing)}" + (f", and {conflict}" if conflict else "")
         )
+    for name, reply in replies.items():
+        if reply.state != "forming":
+            # It may know of a cluster that this node has not reached yet.
+            return Wait(f"{name} is not bootstrapping (its state is {reply.state})")
     if conflict:
         raise BootstrapError(f"{conflict}; {_START_OVER_ADVICE}")
     if not prepared:
+        if not (is_requested or any(reply.cluster_id for reply in replies.values())):
+            return Wait("all nodes respond, and none has data")
         return Prepare(_initial_configuration(me, replies))
     unprepared = [name for name, reply in replies.items() if not reply.cluster_id]
     if unprepared:
@@ -145,10 +163,7 @@ def _conflict(
             f"the node at the address of {name} is {reply.name}; correct the list of peers"
         )
     if reply.state != "forming":
-        raise BootstrapError(
-            f"{name} is not bootstrapping (its state is {reply.state}); start all listed nodes "
-            "with the same list, with empty data directories and without --join"
-        )
+        return ""
     if {member.name for member in reply.members} != set(listed):
         raise BootstrapError(
             f"{me.name} lists the initial members {_names(listed)}, but {name} lists "
@@ -161,15 +176,24 @@ def _conflict(
     return ""
 
 
-def _check_member(me: Member, prepared: tuple[Member, ...], reply: HelloReply) -> None:
+def _meet_member(me: Member, prepared: tuple[Member, ...], reply: HelloReply) -> Commit | Join:
     if prepared and cluster_id_of(prepared) == reply.cluster_id:
-        return
-    if all(member.name != me.name for member in reply.members):
+        return Commit(reply.cluster_id)
+    if prepared:
         raise BootstrapError(
-            f"{reply.name} is a member of cluster {reply.cluster_id}, which does not include "
-            f"{me.name}; start this node with --join and add it"
+            f"{reply.name} is a member of cluster {reply.cluster_id}, but {me.name} has agreed to "
+            "form another one; move its data directory away, start it again and add it"
         )
-    raise BootstrapError(_WRONG_DATA_DIRECTORY_ERROR)
+    if all(member.name != me.name for member in reply.members):
+        return Join(
+            f"{reply.name} is a member of cluster {reply.cluster_id}, which does not include "
+            f"{me.name}; run `statehousectl cluster add {me.peer_address}`"
+        )
+    return Join(
+        "a cluster with this member already exists, but it knows a different data directory. If "
+        "that volume is not mounted, mount it and restart this node; if it is lost, run "
+        f"`statehousectl cluster remove {me.name}`, then `cluster add {me.peer_address}`"
+    )
 
 
 def _prepared_conflict(me: Member, prepared: tuple[Member, ...], reply: HelloReply) -> str:

@@ -28,6 +28,7 @@ from statehouse_cluster.snapshots.transfer import SnapshotTransfer
 _T = TypeVar("_T")
 
 _PROBE_TIMEOUT_S = 2.0
+_DISCOVERY_S = 5.0
 _POLL_S = 0.05
 _PROMOTION_LAG_MAX = 64
 
@@ -122,7 +123,7 @@ def _probe_candidate(
 ) -> HelloReply:
     """Probe the node at an address. Raises MembershipRejectedError unless it can be added."""
     try:
-        reply = probe_node(components, peer_address)
+        reply = _probe_after_bootstrap(components, peer_address)
     except ProbeError as error:
         raise MembershipRejectedError(
             f"cannot reach a node at {error}; start it with --join, and specify its peer address, "
@@ -139,6 +140,18 @@ def _probe_candidate(
             f"{f' in cluster {reply.cluster_id}' if reply.cluster_id else ''}; only a node started "
             "with --join and an empty data directory can be added"
         )
+    return reply
+
+
+def _probe_after_bootstrap(components: Components, peer_address: str) -> HelloReply:
+    """Probe a node. One that is bootstrapping gets time to find this cluster among its peers."""
+    reply = probe_node(components, peer_address)
+    deadline = time.monotonic() + _DISCOVERY_S
+    while reply.state == "forming" and time.monotonic() < deadline:
+        time.sleep(_POLL_S)
+        # It drops its connections when it stops bootstrapping.
+        with suppress(ProbeError):
+            reply = probe_node(components, peer_address)
     return reply
 
 

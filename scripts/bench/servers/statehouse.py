@@ -48,6 +48,8 @@ class StatehouseCluster(RaftCluster):
             with Statehouse(
                 self.url, timeout=STATUS_TIMEOUT_S, credentials=self._credentials
             ) as client:
+                if client.cluster.status(self._addresses[0]).lifecycle == "forming":
+                    client.cluster.initialize()
                 leaders = {client.cluster.status(node).leader_name for node in self._addresses}
                 client.get("none", "none")
         except StatehouseError:

@@ -36,6 +36,19 @@ class AsyncCluster:
         """
         return await self._session.run(cluster.status, address)
 
+    async def initialize(self) -> None:
+        """Form a new cluster from nodes with empty disks, and wait until it has a leader.
+
+        Call this once, after starting all the nodes in `peers`. A single node does not need it.
+
+        Raises:
+            MembershipError: The node already belongs to a cluster, or waits to be added to one.
+            UnavailableError: Not all nodes responded within the client's timeout, or the call was
+                interrupted. It is safe to repeat.
+            PermissionDeniedError: The nodes use TLS, and the caller is not the user `admin`.
+        """
+        await self._session.run(cluster.initialize)
+
     def add_member(self, peer_address: str) -> AsyncIterator[AddProgress]:
         """Add a node to the cluster. It catches up as a learner, and then becomes a voter.
 

@@ -92,6 +92,13 @@ async def _node_status(session: Session, address: str, timeout_s: float) -> Node
     return decode.status_of(response, address)
 
 
+async def initialize(session: Session) -> None:
+    """Ask any node to form the cluster, and wait until it has a leader."""
+    await session.unary("Initialize", cluster.InitializeRequest(), stale=True)
+    # Only a leader responds to this.
+    await session.epoch()
+
+
 async def add_member(session: Session, peer_address: str) -> AsyncGenerator[Iterable[Any], None]:
     """Add the node at this peer address, yielding progress until it is a voter."""
     request = cluster.AddMemberRequest(peer_address=peer_address)

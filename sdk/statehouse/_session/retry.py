@@ -60,6 +60,8 @@ RULES: Final[dict[str, Rule]] = {
     "CommitNoOp": Rule.READ,
     # It carries other calls, and each follows its own rule.
     "Exchange": Rule.NEVER,
+    # A retry would report a successful initialization as a rejection.
+    "Initialize": Rule.NEVER,
     # Progress of a second attempt would be mistaken for the first's.
     "AddMember": Rule.NEVER,
     # A delayed attempt could undo a later update.

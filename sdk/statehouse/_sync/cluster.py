@@ -37,6 +37,19 @@ class Cluster:
         """
         return self._session.run(cluster.status, address)
 
+    def initialize(self) -> None:
+        """Form a new cluster from nodes with empty disks, and wait until it has a leader.
+
+        Call this once, after starting all the nodes in `peers`. A single node does not need it.
+
+        Raises:
+            MembershipError: The node already belongs to a cluster, or waits to be added to one.
+            UnavailableError: Not all nodes responded within the client's timeout, or the call was
+                interrupted. It is safe to repeat.
+            PermissionDeniedError: The nodes use TLS, and the caller is not the user `admin`.
+        """
+        self._session.run(cluster.initialize)
+
     def add_member(self, peer_address: str) -> Iterator[AddProgress]:
         """Add a node to the cluster. It catches up as a learner, and then becomes a voter.
 

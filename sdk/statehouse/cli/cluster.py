@@ -26,7 +26,10 @@ if TYPE_CHECKING:
 
 
 _LIFECYCLE_HINTS = {
-    "forming": "is waiting for the other initial members: start them all",
+    "forming": (
+        "has no data: initialize or restore. Run `statehousectl cluster init` only for a new "
+        "cluster"
+    ),
     "joining": "is waiting to be added: run `statehousectl cluster add` with its peer address",
     "removed": "was removed from its cluster: connect to a member instead",
 }
@@ -41,6 +44,22 @@ _CATCH_UP_POLL_S = 0.05
 @click.group()
 def cluster() -> None:
     """Show cluster status and manage members."""
+
+
+@command(group=cluster, namespaced=False)
+def init(settings: Settings) -> None:
+    """Form a new cluster from nodes with empty disks.
+
+    Run it once, after starting all initial members. Never automate it: after a loss of all disks,
+    it would replace your data with an empty cluster.
+    """
+    settings.client.cluster.initialize()
+    node = settings.client.cluster.status()
+    names = [member.name for member in node.members]
+    settings.show(
+        {"cluster_id": node.cluster_id, "members": names},
+        f"initialized cluster {node.cluster_id} with the members {', '.join(names)}",
+    )
 
 
 @command(group=cluster, namespaced=False)

@@ -108,7 +108,7 @@ class LazyGroup(click.Group):
     "--address",
     "--url",
     "url",
-    envvar=["STATEHOUSE_URL", "STATEHOUSE_ADDR"],
+    envvar="STATEHOUSE_URL",
     show_envvar=True,
     metavar="HOST:PORT[,...]|DIR",
     help="Cluster endpoints, or a data directory such as ./agent-data. Defaults to the endpoints "

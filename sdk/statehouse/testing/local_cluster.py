@@ -12,6 +12,7 @@ import signal
 import tempfile
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Final, Self
@@ -148,11 +149,20 @@ class LocalCluster:
             for node in stopped:
                 self.spawn(node.number)
                 started.append(node)
-            self.wait(lambda reports: all(report.is_up for report in reports), timeout=timeout)
+            self.wait(self._initialize_and_check, timeout=timeout)
         except BaseException:
             for node in started:
                 node.signal(signal.SIGKILL)
             raise
+
+    def _initialize_and_check(self, reports: list[NodeReport]) -> bool:
+        """Initialize the cluster if no member has data. Return whether all nodes are up."""
+        statuses = [report.status for report in reports[: self.size]]
+        if all(status and status.lifecycle == "forming" for status in statuses):
+            # The next poll tries again after a failure.
+            with self.client(timeout=PROBE_TIMEOUT_S) as client, suppress(StatehouseError):
+                client.cluster.initialize()
+        return all(report.is_up for report in reports)
 
     def spawn(self, number: int) -> int:
         """Start one node's process without waiting for it to serve.

@@ -12,6 +12,9 @@ from statehouse_cluster.interfaces import (
     Role,
     Status,
 )
+from statehouse_cluster.membership.bootstrap import BootstrapPendingError
+from statehouse_cluster.membership.bootstrap_rules import UNINITIALIZED
+from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server.core.errors import LeaderHint, Reason, RequestError
 from statehouse_server.core.model import Committed, Rejected
@@ -36,11 +39,12 @@ _REASONS: Mapping[type[Exception], tuple[Reason, str]] = {
         "another membership change is in progress; try again later",
     ),
     MembershipRejectedError: (Reason.MEMBERSHIP_REFUSED, "the membership change was rejected"),
+    BootstrapPendingError: (Reason.NOT_READY, "the cluster cannot be initialized yet"),
 }
 
 _PHASE_ERRORS = {
     Phase.STARTING: (Reason.NOT_READY, "is starting; try again, or ask another node"),
-    Phase.FORMING: (Reason.NOT_READY, "is waiting for the other initial members; start them all"),
+    Phase.FORMING: (Reason.NOT_READY, UNINITIALIZED),
     Phase.JOINING: (Reason.NOT_READY, "is waiting to be added to a cluster, or is catching up"),
     Phase.DRAINING: (Reason.SHUTTING_DOWN, "is shutting down; ask another node"),
     Phase.REMOVED: (Reason.REMOVED, "was removed from its cluster; ask another node"),
@@ -56,13 +60,21 @@ def failure_of(error: Exception) -> RequestError | None:
     return None
 
 
-def phase_of(status: Status, *, joins: bool) -> Phase:
-    """Map a status to a lifecycle phase. `joins` is true if the node was started with --join."""
+def first_phase(settings: ClusterSettings) -> Phase:
+    """The phase of a node until consensus reports a status."""
+    if settings.join:
+        return Phase.JOINING
+    if len(settings.peers) <= 1:
+        return Phase.STARTING
+    identity = settings.directory.load()
+    return Phase.STARTING if identity is not None and identity.cluster_id else Phase.FORMING
+
+
+def phase_of(status: Status) -> Phase:
+    """Map a status to a lifecycle phase."""
     if status.role is Role.REMOVED:
         return Phase.REMOVED
-    if not status.cluster_id:
-        return Phase.JOINING if joins else Phase.FORMING
-    return Phase.JOINING if status.role is Role.JOINER else Phase.SERVING
+    return Phase.JOINING if status.role is Role.JOINER or not status.cluster_id else Phase.SERVING
 
 
 def hint_of(leader: Member | None, term: int) -> LeaderHint | None:

@@ -23,6 +23,7 @@ from statehouse_cluster.disk.identity import (
     DataDirectory,
     DirectoryInUseError,
     Identity,
+    IdentityError,
 )
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.interfaces import Certificates, Entry, Member, Position
@@ -211,6 +212,7 @@ def create_data_directory(
         unfinished = directory.journal / _UNFINISHED_MARKER
         try:
             unfinished.touch()
+            _remove(target / IDENTITY_FILE)
             for path in [path for part in LAYOUT for path in (target / part).iterdir()]:
                 if path != unfinished:
                     _remove(path)
@@ -366,23 +368,36 @@ def _check_target(source: Path, target: Path) -> None:
 
 
 def _check_empty(target: Path) -> None:
-    """Raise RecoveryError unless `target` is empty, apart from an interrupted run's leftovers."""
-    if (target / IDENTITY_FILE).exists():
+    """Raise RecoveryError unless `target` is empty, apart from an interrupted run's leftovers.
+
+    The files of a node that has only waited for a cluster count as empty.
+    """
+    has_identity = (target / IDENTITY_FILE).exists()
+    if has_identity and not _has_only_waited(target):
         raise RecoveryError(
             f"{target} is not empty. If an earlier run of this command created it, start the node; "
             "otherwise choose an empty --data directory"
         )
-    was_killed = (target / "journal" / _UNFINISHED_MARKER).exists()
+    is_disposable = has_identity or (target / "journal" / _UNFINISHED_MARKER).exists()
     for path in target.iterdir():
         # lost+found is at the root of every ext4 volume.
         if path.name == "lost+found" or is_file_manager_file(path.name):
             continue
-        if path.name not in _LEFTOVERS or (
-            path.is_dir() and RealFiles().list_directory(path) and not was_killed
+        if path.name not in (IDENTITY_FILE, *_LEFTOVERS) or (
+            path.is_dir() and RealFiles().list_directory(path) and not is_disposable
         ):
             raise RecoveryError(
                 f"{target} is not empty: it contains {path.name}. Choose an empty --data directory"
             )
+
+
+def _has_only_waited(target: Path) -> bool:
+    """Whether the directory's node never agreed to form a cluster, nor received one's data."""
+    try:
+        identity = DataDirectory(target, -1, RealFiles()).load()
+    except IdentityError:
+        return False
+    return identity is not None and not (identity.cluster_id or identity.initial_members)
 
 
 def _remove(path: Path) -> None:

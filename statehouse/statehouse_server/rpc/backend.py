@@ -136,6 +136,9 @@ class Backend(Protocol):
     async def update_member(self, peer_address: str) -> MemberStatus:
         """Record the new addresses of the member at this address."""
 
+    async def initialize(self) -> None:
+        """Form a new cluster of the initial members, which must all be waiting for that."""
+
     async def commit_no_op(self) -> int:
         """Commit an empty log entry, and return its index."""
 

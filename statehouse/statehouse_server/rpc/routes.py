@@ -99,6 +99,9 @@ def cluster_handlers(factory: Handlers, cluster: ClusterService) -> MethodHandle
     outcome_unknown = Reason.OUTCOME_UNKNOWN
     return {
         "Status": factory.unary(method["Status"], cluster.status),
+        "Initialize": factory.unary(
+            method["Initialize"], cluster.initialize, timeout_reason=outcome_unknown
+        ),
         "AddMember": factory.stream(
             method["AddMember"], cluster.add_member, timeout_reason=outcome_unknown
         ),

@@ -185,9 +185,16 @@ class RpcServer:
         """
         api = self._api = Api(backend, self._response_budget, version, git_sha, now_us)
         route, controller = LeaderRoute(backend, api.state, self._channels), None
+        first_admin_digest: Callable[[], str] = str
+        if certs_dir is not None and self._client_auth == TOKENS:
+            bootstrap = BootstrapAdmin(backend, certs_dir / FILE, lambda: os.urandom(16))
+            first_admin_digest = bootstrap.read_digest
+            self._start_job("bootstrap admin", bootstrap.run)
         if self._credentials is not None:
             options = now_us, route.last_commit_ts, max_stale_read_time_s, self._owner_of
-            controller = self._controller = AccessController(backend, self._client_auth, *options)
+            controller = self._controller = AccessController(
+                backend, self._client_auth, *options, first_admin_digest
+            )
             self._channels.token = controller.node_token
             self._start_job(
                 "revocations", partial(_enforce_revocations, controller, set_revocations)
@@ -223,9 +230,6 @@ class RpcServer:
         self._start_job("sweep", partial(every, SWEEP_INTERVAL_S, gateway.sweep))
         sweep_requests = partial(every, request_budget.SWEEP_INTERVAL_S, self._request_budget.sweep)
         self._start_job("request budget", sweep_requests)
-        if certs_dir is not None and self._client_auth == TOKENS:
-            bootstrap = BootstrapAdmin(backend, certs_dir / FILE, lambda: os.urandom(16))
-            self._start_job("bootstrap admin", bootstrap.run)
         if consistency_check_interval_s:
             divergence = DivergenceCheck(backend, self._channels, consistency_check_interval_s)
             self._start_job("divergence", divergence.run)

@@ -217,7 +217,8 @@ def test_options_take_precedence_over_the_environment(ctl, monkeypatch):
     monkeypatch.delenv("STATEHOUSE_URL")
     monkeypatch.delenv("STATEHOUSE_NAMESPACE")
     ctl("health")
-    monkeypatch.setenv("STATEHOUSE_ADDR", "old:1")
+    # A node's listen address, which containers set for statehousectl too.
+    monkeypatch.setenv("STATEHOUSE_ADDR", "0.0.0.0:1")
     ctl("health")
     monkeypatch.setenv("STATEHOUSE_URL", "new:1,new:2")
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", "theirs")
@@ -227,7 +228,7 @@ def test_options_take_precedence_over_the_environment(ctl, monkeypatch):
     ctl("--url", "given:2", "keys", "a", "--namespace", "after")
     assert clients == [
         (None, "default", 30.0),
-        ("old:1", "default", 30.0),
+        (None, "default", 30.0),
         ("new:1,new:2", "theirs", 5.0),
         ("given:1", "mine", 0.5),
         ("given:2", "after", 5.0),

@@ -197,6 +197,7 @@ def test_replace_a_volume_back_up_and_restore(tmp_path, create_certs, kubernetes
         del pod["STATEHOUSE_PEERS"]
     try:
         start(kubernetes, "first")
+        ctl("cluster init")
         ctl("put scout goal 42")
         lost_pids = (pid for pid in machines.pids() if pod_name(pid) == "statehouse-2")
         machines.kill(*lost_pids)

@@ -9,6 +9,7 @@ import math
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from statehouse_cluster.membership.bootstrap_rules import UNINITIALIZED
 from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
 
@@ -29,6 +30,7 @@ from statehouse_server.rpc.auth.identity import (
 from statehouse_server.rpc.auth.permissions import NODE, AccessRules, digest_of
 from statehouse_server.rpc.auth.requirements import REQUIREMENTS
 from statehouse_server.rpc.backend import Backend
+from statehouse_server.status import Phase
 
 CERTIFICATES: Final = "certificates"
 TOKENS: Final = "tokens"
@@ -48,6 +50,7 @@ LEADER_ONLY: Final = _COMMIT_METHODS | {
     )
 }
 """Methods that only the leader serves, in addition to linearizable reads."""
+_INITIALIZE: Final = methods(CLUSTER_SERVICE)["Initialize"].path
 _STALE: Final = common_pb2.CONSISTENCY_STALE
 _CATCH_UP_S: Final = 0.5
 """The timeout for catching up with the leader. Shorter than a client's timeout for one node."""
@@ -64,6 +67,7 @@ class AccessController:
         last_commit_ts: Callable[[], Awaitable[int]],
         max_stale_read_time_s: float = 0,
         owner_of: OwnerOf | None = None,
+        first_admin_digest: Callable[[], str] = lambda: "",
     ) -> None:
         """Create the access controller.
 
@@ -72,7 +76,9 @@ class AccessController:
             last_commit_ts: Returns a commit_ts no older than the leader's latest at the call.
             max_stale_read_time_s: How long to serve stale reads without a leader. 0: no limit.
             owner_of: Maps certificate names to an owner, if they are not the default names.
+            first_admin_digest: Returns the hash of the first admin's token in hex, or "".
         """
+        self._first_admin_digest = first_admin_digest
         self._max_stale_read_time_s = max_stale_read_time_s
         self.owners = Owners(owner_of)
         self.backend = backend
@@ -108,6 +114,8 @@ class AccessController:
             self.require_recent_rules()
         try:
             caller.require(REQUIREMENTS[path](request))
+            if path == _INITIALIZE:
+                caller.require_first_admin("initialize the cluster")
             if path not in _COMMIT_METHODS:
                 caller.charge_read()
         except RequestError:
@@ -126,6 +134,14 @@ class AccessController:
                 f"this node has had no contact with a leader {since}, and may have missed revoked "
                 "permissions; use another node, or reconnect this one to the cluster",
             )
+
+    def is_first_admin_token(self, digest: bytes) -> bool:
+        """Whether this token may initialize the cluster, which cannot store any token before."""
+        return (
+            not self.rules().exist
+            and self.backend.phase is Phase.FORMING
+            and digest.hex() == self._first_admin_digest()
+        )
 
     def is_authenticated(self, header: str, certificate: bytes) -> bool:
         """Whether the token or the verified certificate is currently valid."""
@@ -172,7 +188,12 @@ class AccessController:
                 await self._catch_up()
             return caller
         caller = KnownCaller(self, context, header=header_of(context, HEADER))
+        if self.is_first_admin_token(caller.digest):
+            caller.permissions()
+            return caller
         if not self.rules().has_token(caller.digest):
+            if self.backend.phase is Phase.FORMING:
+                raise RequestError(Reason.NOT_READY, f"this node {UNINITIALIZED}")
             await self._catch_up()
         if not self.rules().exist:
             raise RequestError(

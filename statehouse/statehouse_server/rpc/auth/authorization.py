@@ -98,6 +98,9 @@ class Caller:
     def require(self, requirements: Iterable[Requirement]) -> None:
         """Raise RequestError unless the caller has these permissions."""
 
+    def require_first_admin(self, action: str) -> None:
+        """Raise RequestError if no users exist yet, and the caller is not the user `admin`."""
+
     def require_read(self, namespace: str, agent_id: str) -> None:
         """Raise RequestError unless the caller may read the agent (all agents if it is empty)."""
 
@@ -157,6 +160,8 @@ class Controller(Protocol):
 
     def require_recent_rules(self) -> None: ...
 
+    def is_first_admin_token(self, digest: bytes) -> bool: ...
+
 
 class KnownCaller(Caller):
     """A caller authenticated by a certificate or a token."""
@@ -206,6 +211,9 @@ class KnownCaller(Caller):
         return self._permissions
 
     def _authenticate(self, rules: AccessRules) -> Permissions | None:
+        if self.digest and self._controller.is_first_admin_token(self.digest):
+            self.user = access.ADMIN
+            return None
         if self.digest:
             permissions, self._expires_at_us = rules.of_token(self.digest)
             if permissions is None or 0 < self._expires_at_us <= self._controller.now_us():
@@ -259,6 +267,15 @@ class KnownCaller(Caller):
             self.require(self._requirements)
             if self._is_watching:
                 self._check_watchers()
+
+    def require_first_admin(self, action: str) -> None:
+        if self.permissions() is None and self.user != access.ADMIN:
+            raise RequestError(
+                Reason.NOT_PERMITTED,
+                f"{self.user} may not {action}: until a cluster has users, only the user "
+                f"{access.ADMIN} may; use the credentials in {access.ADMIN}.toml",
+                denied=Denied(self.user, access.ADMIN, "*"),
+            )
 
     def require_recent_rules(self) -> None:
         self._controller.require_recent_rules()
@@ -467,9 +484,12 @@ class KnownCaller(Caller):
             ]
 
     def _check_first_rule(self, transaction: Transaction) -> None:
-        """Require the first RBAC change to make the caller an admin, so that there is one."""
+        """Require the first RBAC change to be the user `admin` making itself an admin."""
         for operation in transaction.operations:
-            if operation.agent_id == access.AGENT and operation.key != access.USERS + self.user:
+            if operation.agent_id != access.AGENT:
+                continue
+            self.require_first_admin("change users and roles")
+            if operation.key != access.USERS + self.user:
                 raise invalid_argument(
                     f"the first rule must make you the first admin: "
                     f"statehousectl user set {self.user} --role {access.ADMIN}"

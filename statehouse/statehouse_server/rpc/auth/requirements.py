@@ -134,6 +134,7 @@ _REQUIREMENTS_BY_SERVICE: Final[Mapping[str, Mapping[str, RequirementsOf]]] = {
     },
     CLUSTER_SERVICE: {
         "Status": _nothing,
+        "Initialize": _fixed(Requirement(ADMIN)),
         "AddMember": _fixed(Requirement(OPERATE)),
         "UpdateMember": _fixed(Requirement(OPERATE)),
         "RemoveMember": _fixed(Requirement(OPERATE)),

@@ -29,6 +29,12 @@ class ClusterService:
         response.problem = self._backend.health_problem()
         return response
 
+    async def initialize(
+        self, request: cluster_pb2.InitializeRequest
+    ) -> cluster_pb2.InitializeResponse:
+        await self._backend.initialize()
+        return cluster_pb2.InitializeResponse()
+
     async def add_member(
         self, request: cluster_pb2.AddMemberRequest
     ) -> AsyncGenerator[cluster_pb2.AddMemberResponse, None]:

@@ -1,13 +1,17 @@
 import socket
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from random import Random
 
 import pytest
 from statehouse_cluster.disk.identity import DataDirectory, Identity
 from statehouse_cluster.interfaces import Member
-from statehouse_cluster.membership.bootstrap import BootstrapStoppedError, bootstrap_cluster
+from statehouse_cluster.membership.bootstrap import (
+    BootstrapStoppedError,
+    InitRequests,
+    bootstrap_cluster,
+)
 from statehouse_cluster.membership.bootstrap_rules import BootstrapError, cluster_id_of
 from statehouse_cluster.network.handshake import Hello, HelloReply, check_hello
 from statehouse_cluster.network.incoming import open_listener
@@ -59,6 +63,13 @@ class ServingNode:
         self._thread.join()
 
 
+class RepeatedRequests(InitRequests):
+    """An operator who keeps asking the node to initialize the cluster."""
+
+    def take(self):
+        return [Future()]
+
+
 class InitialMembers:
     """Nodes with a data directory and a listener each, which bootstrap on threads."""
 
@@ -92,6 +103,7 @@ class InitialMembers:
                 client_address=client,
                 stop=self.stop,
                 report=self.reports.append,
+                requests=RepeatedRequests() if name == "n1" else None,
                 timeout_s=timeout_s,
             )
         finally:
@@ -265,7 +277,7 @@ def test_address_change_after_binding_keeps_initial_configuration(make_nodes):
     assert {identity.initial_members[2].client_address for identity in identities} == {"first"}
 
 
-def test_wiped_node_is_rejected_by_its_former_cluster(make_nodes):
+def test_wiped_node_waits_to_be_added_to_its_former_cluster(make_nodes):
     nodes = make_nodes()
     for future in [nodes.start(name) for name in nodes.listed]:
         result(future)
@@ -273,8 +285,9 @@ def test_wiped_node_is_rejected_by_its_former_cluster(make_nodes):
         next(index for index, node in enumerate(nodes.serving) if node._identity.name == "n3")
     ).close()
     nodes.wipe("n3")
-    with pytest.raises(BootstrapError, match="it knows a different data directory"):
-        result(nodes.start("n3"))
+    identity = result(nodes.start("n3"))
+    assert (identity.cluster_id, identity.initial_members) == ("", ())
+    assert "it knows a different data directory" in nodes.reports[-1]
 
 
 def test_data_directory_lost_during_bootstrap_fails_with_advice(make_nodes):

@@ -1,21 +1,25 @@
 """Bootstrap decisions. A node prepares an initial configuration, and then commits it."""
 
 import itertools
+from functools import partial
 from random import Random
 
 import pytest
 from statehouse_cluster.interfaces import Member
+from statehouse_cluster.membership import bootstrap_rules
 from statehouse_cluster.membership.bootstrap_rules import (
     BootstrapError,
     Commit,
+    Join,
     Prepare,
     Wait,
     cluster_id_of,
-    decide,
 )
 from statehouse_cluster.network.handshake import HelloReply
 
 NAMES = ("a", "b", "c")
+
+decide = partial(bootstrap_rules.decide, is_requested=True)
 
 
 def member(name, disk=1):
@@ -83,17 +87,29 @@ def test_prepared_node_commits_on_reply_from_any_member():
     assert decide(A, members(), NAMES, {"b": response}) == Commit(cluster_id_of(members()))
 
 
-def test_unknown_data_directory_is_rejected():
-    response = reply(member("b"), state="member", prepared=members())
-    for me, prepared in ((member("a", 2), ()), (member("a", 2), members(member("a", 2)))):
-        with pytest.raises(BootstrapError, match=r"a different data directory\. If that volume"):
-            decide(me, prepared, NAMES, {"b": response})
+def test_prepares_only_on_request_or_after_a_node_that_was_requested():
+    assert isinstance(decide(A, (), NAMES, others(), is_requested=False), Wait)
+    b_prepared = others(b=reply(member("b"), prepared=members()))
+    assert decide(A, (), NAMES, b_prepared, is_requested=False) == Prepare(members())
 
 
-def test_cluster_without_this_node_is_rejected():
-    response = reply(member("b"), state="member", prepared=(member("b"), member("c")))
-    with pytest.raises(BootstrapError, match="does not include a; start this node with --join"):
-        decide(A, (), NAMES, {"b": response})
+def test_empty_node_waits_to_be_added_to_an_existing_cluster():
+    for cluster, advice in (
+        (members(member("a", 2)), "cluster remove a`, then `cluster add a:1"),
+        ((member("b"),), "does not include a; run `statehousectl cluster add a:1"),
+    ):
+        replies = {"b": reply(member("b"), state="member", prepared=cluster)}
+        decision = decide(A, (), NAMES, replies)
+        assert isinstance(decision, Join)
+        assert advice in decision.reason
+        with pytest.raises(BootstrapError, match="a has agreed to form another one"):
+            decide(A, members(), NAMES, replies)
+
+
+@pytest.mark.parametrize("state", ["joining", "removed"])
+def test_waits_while_a_node_is_not_bootstrapping(state):
+    decision = decide(A, (), NAMES, others(b=reply(member("b"), state=state)))
+    assert decision == Wait(f"b is not bootstrapping (its state is {state})")
 
 
 @pytest.mark.parametrize(
@@ -103,8 +119,6 @@ def test_cluster_without_this_node_is_rejected():
         ((), {"b": reply(member("b"), ok=False)}, "of b rejected the probe: this is another node"),
         ((), {"b": reply(member("b"), listed="ab")}, "members a, b, c, but b lists a, b;"),
         ((), {"b": reply(member("b"), listed="abcd")}, "b lists a, b, c, d; start all"),
-        ((), {"b": reply(member("b"), state="joining")}, "b is not bootstrapping .*joining"),
-        ((), {"b": reply(member("b"), state="removed")}, "b is not bootstrapping .*removed"),
         ((), others(b=reply(Member("b", "c1", "", ""))), "the same UUID"),
         (
             (),
@@ -167,7 +181,9 @@ class Node:
         if self.cluster_id:
             return
         try:
-            decision = decide(self.me, self.prepared, NAMES, self.replies)
+            decision = decide(
+                self.me, self.prepared, NAMES, self.replies, is_requested=self.name == "a"
+            )
         except BootstrapError:
             self.failed = True
             return

@@ -178,6 +178,7 @@ def test_bootstrap_succeeds_despite_forged_hellos(tmp_path: Path) -> None:
         reply = send_after_hello(peers["n1"], hello, VOTE)
         assert reply is None or not reply.ok or hello.purpose == "probe", hello
     second = Node(tmp_path, "n2", peers)
+    first.initialize()
     eventually(lambda: first.leads or second.leads, description="a leader")
     for node in (first, second):
         node.stop()

@@ -22,6 +22,7 @@ from statehouse_server.rpc.auth import quotas
 from statehouse_server.rpc.auth.authentication import AccessController
 from statehouse_server.rpc.auth.authorization import Denials
 from statehouse_server.rpc.auth.permissions import digest_of
+from statehouse_server.status import Phase
 
 from tests.oracle.writing import add, system_operation, transaction, write
 
@@ -50,6 +51,7 @@ class Node:
     def __init__(self, rules=RULES, is_leader=True):
         self.rules, self.has_leadership = rules, is_leader
         self.silent_s = 0.0
+        self.phase = Phase.SERVING
         self.rejections = []
         self.counts = SimpleNamespace(count_quota_rejection=self.rejections.append)
 
@@ -115,6 +117,22 @@ def reason(call, *arguments):
     with pytest.raises(RequestError) as error:
         call(*arguments)
     return error.value.reason
+
+
+def test_first_admin_token_works_without_rules_only_until_the_cluster_forms():
+    node = Node(Access())
+    node.phase = Phase.FORMING
+    controller = AccessController(
+        node, "tokens", int, Leader(), first_admin_digest=digest_of("first").hex
+    )
+    assert reason(authenticate, controller, "other") is Reason.NOT_READY
+    admin = authenticate(controller, "first")
+    admin.require_first_admin("initialize")
+    node.phase = Phase.SERVING
+    assert reason(authenticate, controller, "first") is Reason.NOT_READY
+    # The node joined a cluster in which that token was revoked.
+    node.rules = RULES
+    assert reason(admin.permissions) is Reason.NOT_AUTHENTICATED
 
 
 def test_leader_that_is_not_ready_authorizes_nothing():
