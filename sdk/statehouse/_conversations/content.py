@@ -142,7 +142,14 @@ def _block_text(block: Any) -> str:
         return as_text(block)
     if kind in _REASONING_BLOCKS or kind in _TOOL_BLOCKS:
         return ""
+    if kind == "compaction":
+        return summary_of(block.get("content"))
     return as_text(block.get("text", block.get("refusal", f"[{kind}]")))
+
+
+def summary_of(text: Any) -> str:
+    """Return the summary that replaced earlier messages. Some providers encrypt it."""
+    return as_text(text) or Placeholder.of("encrypted", "summary of earlier messages")
 
 
 def reasoning_of(content: Any) -> str:

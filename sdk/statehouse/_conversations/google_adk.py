@@ -28,7 +28,8 @@ from statehouse.models.conversation import (
 )
 
 _AGENT_PREFIX: Final = "google-adk/"
-_MEDIA_FIELDS: Final = ("inline_data", "file_data", "executable_code", "code_execution_result")
+_COMPACTION: Final = "compaction"
+_TRANSCRIPTIONS: Final = ("input_transcription", "output_transcription")
 
 
 class GoogleAdkDecoder(SessionDecoder):
@@ -68,13 +69,22 @@ class GoogleAdkDecoder(SessionDecoder):
         error = ": ".join(
             filter(None, map(as_text, map(item.get, ("error_code", "error_message"))))
         )
+        actions = as_dict(item.get("actions"))
+        name = "input" if author == "user" else author
+        # ADK names the user as the author of a summary.
+        if compaction := as_dict(actions.get(_COMPACTION)):
+            name = _COMPACTION
+            summary = _parts_text(_parts_of(compaction.get("compacted_content")))
+            messages.append(Message("system", summary, id=as_text(item.get("id"))))
+        time = as_time(item.get("timestamp")) or base_step.ended_at
         return replace(
             base_step,
-            name="input" if author == "user" else author,
+            name=name,
             status="failed" if error else "interrupted" if calls else "completed",
-            started_at=as_time(item.get("timestamp")) or base_step.started_at,
+            started_at=time,
+            ended_at=time,
             messages=tuple(messages),
-            updates=as_dict(as_dict(item.get("actions")).get("state_delta")),
+            updates=as_dict(actions.get("state_delta")),
             error=error,
             interrupts=tuple(Interrupt(call.id, call.to_dict()) for call in calls),
             run_id=as_text(item.get("invocation_id")),
@@ -119,20 +129,22 @@ def _is_session(agent_id: str) -> bool:
 
 def _messages_of(event: dict[str, Any]) -> list[Message]:
     """Return an event's tool results, then its other content as one message."""
-    parts = [as_dict(part) for part in as_list(as_dict(event.get("content")).get("parts"))]
+    parts = _parts_of(event.get("content"))
     messages = [
         Message(
             "tool",
             as_text(result.get("response")),
             name=as_text(result.get("name")),
             tool_call_id=as_text(result.get("id")),
-            is_error="error" in as_dict(result.get("response")),
+            is_error=bool(as_dict(result.get("response")).get("error")),
         )
         for part in parts
         if (result := as_dict(part.get("function_response")))
     ]
     calls = [as_dict(part["function_call"]) for part in parts if "function_call" in part]
-    text = "\n".join(filter(None, (_text_of(part) for part in parts if not part.get("thought"))))
+    # A live session stores speech as transcriptions, and a workflow's node its result as `output`.
+    parts += [as_dict(event.get(name)) for name in _TRANSCRIPTIONS]
+    text = _parts_text(parts) or as_text(event.get("output"))
     reasoning = "\n".join(_text_of(part) for part in parts if part.get("thought"))
     if not (text or reasoning or calls):
         return messages
@@ -155,7 +167,25 @@ def _messages_of(event: dict[str, Any]) -> list[Message]:
     return [*messages, message]
 
 
+def _parts_of(content: Any) -> list[dict[str, Any]]:
+    return [as_dict(part) for part in as_list(as_dict(content).get("parts"))]
+
+
+def _parts_text(parts: list[dict[str, Any]]) -> str:
+    return "\n".join(filter(None, (_text_of(part) for part in parts if not part.get("thought"))))
+
+
 def _text_of(part: dict[str, Any]) -> str:
-    return as_text(part.get("text")) or " ".join(
-        f"[{name}]" for name in _MEDIA_FIELDS if name in part
+    """Return a part's text or code. Any other content, except tool use, is named in brackets."""
+    match part:
+        case (
+            {"text": text}
+            | {"executable_code": {"code": text}}
+            | {"code_execution_result": {"output": text}}
+        ) if text:
+            return as_text(text)
+    return " ".join(
+        f"[{name}]"
+        for name, value in part.items()
+        if isinstance(value, dict) and not name.startswith("function_") and "metadata" not in name
     )

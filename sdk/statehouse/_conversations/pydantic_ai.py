@@ -11,6 +11,8 @@ from statehouse._conversations.content import (
     as_list,
     as_text,
     as_time,
+    role_of,
+    summary_of,
     text_of,
     tool_call,
     usage_of,
@@ -31,6 +33,7 @@ from statehouse.models.conversation import (
 from statehouse.models.state import StateResult
 
 _ENTRY_KEY: Final = re.compile(r"line/[^/]+/\d{12}")
+_HOSTED_TOOL_RESULT: Final = "builtin-tool-return"
 _STORE_KEY: Final = re.compile(
     rf"{_ENTRY_KEY.pattern}|entry/[0-9a-f-]{{36}}|part/[0-9a-f]{{64}}/\d{{5}}|record/[^/]+"
 )
@@ -77,10 +80,14 @@ class PydanticAIDecoder(SessionDecoder):
         body = as_dict(item.get("message"))
         parts = [as_dict(part) for part in as_list(body.get("parts"))]
         if body.get("kind") == "response":
-            messages = [_response(body, parts)]
+            results = [part for part in parts if part.get("part_kind") == _HOSTED_TOOL_RESULT]
+            others = [part for part in parts if part not in results]
+            messages = [_response(body, others), *map(_request_part, results)]
         else:
             messages = [_request_part(part) for part in parts]
-        time = as_time(body.get("timestamp")) or base_step.ended_at
+        # Requests of earlier releases have times only in their parts.
+        times = (as_time(fields.get("timestamp")) for fields in (body, *reversed(parts)))
+        time = next(filter(None, times), base_step.ended_at)
         has_failed = body.get("finish_reason") == "error"
         return replace(
             base_step,
@@ -167,7 +174,7 @@ def _response(body: dict[str, Any], parts: list[dict[str, Any]]) -> Message:
         elif kind == "thinking":
             thoughts.append(as_text(part.get("content")))
         else:
-            texts.append(as_text(part.get("content")) if kind == "text" else f"[{kind}]")
+            texts.append(_text_of(part))
     usage = as_dict(body.get("usage"))
     names = ("input_tokens", "output_tokens", "cache_read_tokens", "cache_write_tokens")
     return Message(
@@ -180,16 +187,28 @@ def _response(body: dict[str, Any], parts: list[dict[str, Any]]) -> Message:
     )
 
 
+def _text_of(part: dict[str, Any]) -> str:
+    """Return a part's text, or else its kind in brackets."""
+    match part:
+        case {"part_kind": "compaction"}:
+            return summary_of(part.get("content"))
+        case {"transcript": str(text)} | {"content": str(text)}:
+            return text
+    return f"[{as_text(part.get('part_kind'))}]"
+
+
 def _request_part(part: dict[str, Any]) -> Message:
     kind, content = as_text(part.get("part_kind")), part.get("content")
     if kind in ("user-prompt", "system-prompt"):
         return Message("user" if kind == "user-prompt" else "system", text_of(content))
-    if kind not in ("tool-return", "retry-prompt"):
-        return Message("unknown", f"[{kind}]")
+    if kind == "speech":
+        return Message(role_of(part.get("speaker")), _text_of(part))
+    if kind not in ("tool-return", _HOSTED_TOOL_RESULT, "retry-prompt", "retry-feedback"):
+        return Message("unknown", _text_of(part))
     return Message(
         "tool" if part.get("tool_name") else "system",
         as_text(content),
         name=as_text(part.get("tool_name")),
         tool_call_id=as_text(part.get("tool_call_id")),
-        is_error=kind == "retry-prompt" or part.get("outcome") in ("failed", "denied"),
+        is_error=kind.startswith("retry-") or part.get("outcome") in ("failed", "denied"),
     )

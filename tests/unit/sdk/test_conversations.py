@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import msgspec
 import pytest
-from statehouse._conversations.langgraph.serialization import loads, split_items
+from statehouse._conversations.langgraph.serialization import loads, message_of, split_items
 from statehouse._conversations.source import Source
 from statehouse.testing import Server
 
@@ -239,6 +239,104 @@ def test_claude_follows_the_last_branch_and_nests_subagents(client):
         conversation = client.conversation("claude/p/s", limit=limit)
         assert texts(conversation) == ["q", "a", "again"]
     assert texts(conversation.steps[1].subgraphs[0]) == ["inner"]
+
+
+def append_items(client, agent, prefix, *items):
+    for item in items:
+        client.append(agent, prefix, item)
+    return client.conversation(agent)
+
+
+def test_claude_shows_prompts_that_arrived_during_a_run(client):
+    client.put("claude/p/s", "summary", {})
+    attachments = [
+        {"type": "queued_command", "prompt": "and a refund", "commandMode": "prompt"},
+        {"type": "queued_command", "prompt": "task ended", "commandMode": "task-notification"},
+        {"type": "todo_reminder"},
+    ]
+    items = [{"type": "attachment", "attachment": attachment} for attachment in attachments]
+    conversation = append_items(client, "claude/p/s", "entry//", *items)
+    assert str(conversation) == "user: and a refund\nsystem: task ended"
+
+
+def test_openai_items_without_plain_text_are_not_empty(client):
+    encrypted, hidden, reasoning, search, patch, other = append_items(
+        client,
+        "openai-agents/s",
+        "item/",
+        {"__enc__": 1, "v": 1, "kid": "hkdf-v1", "payload": "gAAAA"},
+        {"type": "reasoning", "summary": [], "encrypted_content": "gAAAA"},
+        {"type": "reasoning", "summary": "in short", "content": "at length"},
+        {"type": "file_search_call", "queries": ["limit"], "results": [{"text": "80"}]},
+        {"type": "apply_patch_call", "operation": {"path": "a"}},
+        {"note": "custom"},
+    ).messages
+    assert (encrypted.text.reason, hidden.reasoning.reason) == ("encrypted", "encrypted")
+    assert reasoning.reasoning == "in short\nat length"
+    assert (search.text, other.text) == ('[{"text": "80"}]', '{"note": "custom"}')
+    assert patch.tool_calls[0].arguments == {"path": "a"}
+
+
+def test_adk_events_keep_their_content_and_times(client):
+    def content(*parts):
+        return {"parts": list(parts)}
+
+    summary = {"compacted_content": content({"text": "Ada wants a refund"})}
+    code = {"executable_code": {"code": "1 + 1"}}, {"code_execution_result": {"output": "2"}}
+    result = {"function_response": {"name": "pay", "response": {"error": None}}}
+    events = [
+        {"author": "user", "input_transcription": {"text": "hello"}},
+        {"author": "desk", "content": content(*code, {"inline_data": {}})},
+        {"author": "desk", "content": content(result)},
+        {"author": "desk", "output": {"amount": 80}},
+        {"author": "user", "actions": {"compaction": summary}},
+    ]
+    client.put("google-adk/a/u/s", "session", {})
+    items = [event | {"timestamp": 1000 + number} for number, event in enumerate(events)]
+    conversation = append_items(client, "google-adk/a/u/s", "event/", *items)
+    assert list(map(str, conversation.messages)) == [
+        "user: hello",
+        "assistant desk: 1 + 1\n2\n[inline_data]",
+        'tool pay: {"error": null}',
+        'assistant desk: {"amount": 80}',
+        "system: Ada wants a refund",
+    ]
+    assert conversation.steps[-1].name == "compaction"
+    assert [run.duration.total_seconds() for run in conversation.runs] == [4]
+
+
+def test_pydantic_parts_keep_their_content_and_times(client):
+    load_recording(client, "pydantic-ai")
+    request, response, *_ = client.scan_prefix("pydantic-ai", "line/")
+    request_parts = [
+        {"part_kind": "speech", "speaker": "user", "transcript": "hello"},
+        {"part_kind": "retry-feedback", "content": "again", "timestamp": "2020-01-01T00:00:00Z"},
+    ]
+    response_parts = [
+        {"part_kind": "compaction", "content": "Ada wants a refund"},
+        {"part_kind": "builtin-tool-return", "tool_name": "search", "content": "found"},
+    ]
+    for row, kind, parts in (
+        (request, "request", request_parts),
+        (response, "response", response_parts),
+    ):
+        client.put("pydantic-ai", row.key, row.value | {"message": {"kind": kind, "parts": parts}})
+    conversation = client.conversation("pydantic-ai")
+    assert list(map(str, conversation.messages[:4])) == [
+        "user: hello",
+        "system (error): again",
+        "assistant: Ada wants a refund",
+        "tool search: found",
+    ]
+    assert conversation.steps[0].started_at.year == 2020
+
+
+def test_langchain_messages_keep_what_providers_store_beside_the_text():
+    extras = {"refusal": "no", "reasoning_content": "hmm"}
+    refusal = message_of({"type": "ai", "content": "", "additional_kwargs": extras})
+    assert (refusal.text, refusal.reasoning) == ("no", "hmm")
+    assert message_of({"content": [{"type": "compaction", "content": "so far"}]}).text == "so far"
+    assert message_of(["question", "answer"]).text == '["question", "answer"]'
 
 
 def test_parent_cycles_terminate(client):

@@ -173,7 +173,7 @@ def message_of(value: Any) -> Message:
             return unreadable(value)
         case str():
             return Message("user", value)
-        case [str(role), content]:
+        case [str(role), content] if role_of(role) != "unknown":
             return Message(role_of(role), text_of(content))
         case {"content": content}:
             return _message_of_fields(value, content)
@@ -188,15 +188,16 @@ def _message_of_fields(fields: dict[str, Any], content: Any) -> Message:
         as_dict(fields.get("usage_metadata")),
     )
     cache = as_dict(usage.get("input_token_details"))
+    extras = as_dict(fields.get("additional_kwargs"))
     return Message(
         role=role_of(kind.removesuffix("MessageChunk").lower()),
-        text=text_of(content),
+        text=text_of(content) or as_text(extras.get("refusal")),
         id=as_text(fields.get("id")),
         name=as_text(fields.get("name")),
         tool_calls=tuple(_tool_call(call) for call in map(as_dict, calls)),
         tool_call_id=as_text(fields.get("tool_call_id")),
         is_error=fields.get("status") == "error",
-        reasoning=reasoning_of(content),
+        reasoning=reasoning_of(content) or as_text(extras.get("reasoning_content")),
         model=as_text(response.get("model_name") or response.get("model")),
         usage=usage_of(
             usage.get("input_tokens"),
