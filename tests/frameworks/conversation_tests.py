@@ -2,14 +2,21 @@
 
 import sqlite3
 from contextlib import closing, suppress
+from datetime import UTC, datetime
+from typing import TypedDict
 
 import pytest
+from agents.extensions.memory import EncryptedSession
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.types import Command, Overwrite
 from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.openai_agents import StatehouseSession
 
+from statehouse import AsyncStatehouse
 from tests.frameworks import conversation_data as data
 from tests.frameworks.conversation_data import CHANNELS, config
 from tests.frameworks.importing_tests import FIXTURES, run
@@ -94,6 +101,47 @@ def test_threads_of_earlier_langgraph_releases_decode(statehouse, tmp_path, rele
             "note": "paid in full",
         }
         assert conversation.messages[0].role == "user"
+        assert all(step.name for step in conversation.steps)
+        updated = {name for step in conversation.steps for name in step.updates}
+        assert updated == conversation.state.keys()
+
+
+def test_state_that_is_named_like_its_node_is_shown(statehouse):
+    builder = StateGraph(TypedDict("State", {"question": str, "answer": str}))
+    builder.add_node("answer", lambda _: {"answer": "north"}).add_edge(START, "answer")
+    graph = builder.compile(checkpointer=StatehouseSaver(statehouse))
+    expected = graph.invoke({"question": "where?"}, config("t"))
+    conversation = statehouse.conversation("t")
+    assert (conversation.state, conversation.steps[-1].updates) == (expected, {"answer": "north"})
+
+
+@pytest.mark.parametrize("channel", CHANNELS)
+def test_a_run_that_commits_on_exit_is_one_step(statehouse, channel):
+    data.chat(StatehouseSaver(statehouse), "t", 2, channel, durability="exit")
+    assert outline(statehouse.conversation("t")) == EXPECTED["exit"]
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_imported_runs_keep_their_times(statehouse, tmp_path, is_encrypted):
+    serde = EncryptedSerializer(data.ReversingCipher()) if is_encrypted else None
+    started_at = datetime.now(UTC)
+    with closing(sqlite3.connect(tmp_path / "old.db", check_same_thread=False)) as database:
+        data.refund(SqliteSaver(database, serde=serde), "t")
+    ended_at = datetime.now(UTC)
+    run(tmp_path / "old.db")
+    steps = statehouse.conversation("t").steps
+    times = [time for step in steps for time in (step.started_at, step.ended_at) if time]
+    assert started_at < min(times) < max(times) < ended_at
+    assert [step.status for step in steps if step.name == "tools"][-2:] == (
+        [] if is_encrypted else ["failed", "completed"]
+    )
+
+
+async def test_the_items_of_an_encrypted_session_are_placeholders(statehouse, url):
+    async with AsyncStatehouse(url, namespace=statehouse.namespace) as client:
+        session = EncryptedSession("s", StatehouseSession("s", client), "key")
+        await session.add_items([{"role": "user", "content": "secret"}])
+    assert decoded(statehouse, "openai-agents/s") == ["<encrypted>"]
 
 
 def test_a_stateful_subgraph_nests_only_the_steps_of_each_call(statehouse):

@@ -23,6 +23,9 @@ from statehouse.limits import NAME_BYTES_MAX
 
 STORE_WRITES: Final = "store_writes"
 """In a step's `extra` metadata: the commit_ts of its store writes, separated by spaces."""
+BACKGROUND_TASKS: Final = "after_tasks"
+"""In the `extra` metadata of a store write that outlived its task: the ids of that task and of
+those that ran its subgraph, separated by spaces."""
 THREAD_KEYS: Final = "langgraph/"
 CHECKPOINTS: Final = "langgraph/checkpoint/"
 CHANNELS: Final = "langgraph/channel/"
@@ -37,6 +40,12 @@ RESUME: Final = "__resume__"
 
 BRANCH: Final = "branch:to:"
 """The prefix of the channels that trigger a node."""
+
+START: Final = "__start__"
+"""The node that applies a run's input, and the channel that triggers it."""
+
+IMPORTED_NODE: Final = "imported"
+"""In the header of an imported write: its task's node, or "" if that is unknown."""
 
 SENDS: Final = "__pregel_tasks"
 """The channel of pending `Send`s."""
@@ -256,6 +265,21 @@ def _unpack_writes(packed: Packed, number: str) -> Iterator[tuple[int, str, str,
     for idx, channel, kind, size_bytes in json.loads(index):
         yield idx, channel, kind, data[offset : offset + size_bytes]
         offset += size_bytes
+
+
+class Join(NamedTuple):
+    """An edge that starts a node after all of several others."""
+
+    sources: list[str]
+    node: str
+
+
+def join_of(channel: str) -> Join | None:
+    """Return the edge of a channel such as `join:a+b:c`, or None for any other channel."""
+    match channel.split(":"):
+        case ["join", sources, node]:
+            return Join(sources.split("+"), node)
+    return None
 
 
 def node_of_path(task_path: str) -> str:

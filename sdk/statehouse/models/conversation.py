@@ -242,7 +242,7 @@ class Step(_Part):
         name: The node or agent, `input` for the caller's input, or empty if that is not stored.
         status: `completed`, `failed`, `interrupted`, or `pending` if it has no result yet.
         started_at: The earliest time at which it can have started.
-        ended_at: When its result was recorded.
+        ended_at: The earliest time by which it is known to have ended, if any.
         messages: The messages that it added or edited.
         removed: The messages that it removed, and the old form of those that it edited.
         updates: What it wrote to other state, by name.
@@ -375,7 +375,8 @@ class Conversation(_Part):
         steps: The steps of the current branch, oldest first.
         messages: The messages that these steps added and did not remove again, in order. Without a
             `limit`, that is what the framework would load.
-        state: The other state after the last step, as JSON-compatible data.
+        state: The other state after the last step, as JSON-compatible data. For LangGraph, it is
+            that of the last checkpoint, without the `updates` of steps that finished since.
         interrupts: The interrupts that wait for a response.
         earlier: The value for `before` that reads the previous page, or None on the first page.
     """

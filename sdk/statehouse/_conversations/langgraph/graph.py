@@ -1,24 +1,30 @@
 """Reads the checkpoints, channel values and task results of one graph in a thread."""
 
 import base64
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from itertools import groupby
 from typing import Any, Final
 from urllib.parse import unquote
 
 import msgspec
 
-from statehouse._conversations.content import MALFORMED_ERRORS, as_dict, as_time
+from statehouse._conversations.content import MALFORMED_ERRORS, as_dict, as_text, as_time
 from statehouse._conversations.langgraph.serialization import loads, opaque, written_items
 from statehouse._conversations.source import Rows, Source
 from statehouse._layouts.chunks import chunk_keys
 from statehouse._layouts.langgraph import (
+    BRANCH,
+    IMPORTED_NODE,
+    LARGE_METADATA,
     SENDS,
+    START,
     WHOLE_CHECKPOINT,
     GraphKeys,
     delta_channels,
+    join_of,
     stored_writes,
     unpack_records,
 )
@@ -31,12 +37,27 @@ _CHUNKS_MAX: Final = 50_000
 
 _ANCESTOR_BATCH_SIZE: Final = 200
 
+_RESERVED_CHANNELS: Final = frozenset(
+    {
+        *(START, "__input__", "__previous__", "__no_writes__", "__snapshot_bumps__"),
+        *("__interrupt__", "__resume__", "__scheduled__", "__error__", "__error_source_node__"),
+        *(WHOLE_CHECKPOINT, LARGE_METADATA),
+    }
+)
+
+_BRANCH_CHANNELS_FORMAT: Final = 3
+"""The first checkpoint format without a channel for each node and for each conditional edge."""
+
+_UUID6: Final = re.compile(r"([0-9a-f]{8})-([0-9a-f]{4})-6([0-9a-f]{3})-")
+_UUID_EPOCH: Final = datetime(1582, 10, 15, tzinfo=UTC)
+
 
 class _CheckpointRecord(msgspec.Struct):
     """The fields of a checkpoint's record that decoding relies on."""
 
     values: dict[str, tuple[str, str, list[tuple[str, int]]]]
     parent: str | None = None
+    v: Any = None
     ts: Any = None
     metadata: Any = None
     channel_versions: Any = None
@@ -60,11 +81,38 @@ class Checkpoint:
     """Why the checkpoint cannot be read: it is erased, trimmed or malformed."""
     whole: dict[str, Any] | Placeholder | None = None
     """The values of an imported checkpoint that is stored as one value, once they are read."""
+    format: Any = None
+    """LangGraph's version of the checkpoint format."""
+    next_nodes: list[str] = field(default_factory=list)
+    """The nodes that its edges start, once `GraphReader.load_next_nodes` has read them."""
+
+    @property
+    def stored_channels(self) -> list[str]:
+        """The channels that have a stored value, which may be None."""
+        return [*self.descriptors, *as_dict(self.whole)]
+
+    @property
+    def has_node_channels(self) -> bool:
+        """Whether each node has a channel of its name. LangGraph then forbade such state keys."""
+        return isinstance(self.format, int) and self.format < _BRANCH_CHANNELS_FORMAT
+
+    def is_state(self, channel: str) -> bool:
+        """Return whether a channel holds the application's state, not LangGraph's bookkeeping."""
+        if channel in _RESERVED_CHANNELS or channel.startswith(("__pregel_", BRANCH)):
+            return False
+        is_old_trigger = channel in self.versions_seen or channel.startswith(("branch:", "start:"))
+        return not (join_of(channel) or (self.has_node_channels and is_old_trigger))
 
     @property
     def source(self) -> Any:
         """What created it: `input`, `loop`, `update` or `fork`."""
         return self.metadata.get("source")
+
+    @property
+    def step(self) -> int:
+        """The number of its superstep."""
+        step = self.metadata.get("step")
+        return step if isinstance(step, int) else 0
 
     @property
     def deltas(self) -> set[str]:
@@ -79,9 +127,12 @@ class Task:
     id: str
     path: str
     commit_ts: int
-    committed_at: datetime | None
+    ended_at: datetime | None
+    """None if it was imported: LangGraph stores no time with a result."""
     writes: list[tuple[str, Any]]
     """Channels and decoded values, including errors and interrupts."""
+    node: str = ""
+    """Its node, if the importer identified it."""
 
     def values(self, channel: str) -> list[Any]:
         """Return what it wrote to a channel."""
@@ -137,6 +188,7 @@ class GraphReader:
             if WHOLE_CHECKPOINT in checkpoint.descriptors and checkpoint.whole is None:
                 (whole,) = await self.values([(checkpoint, WHOLE_CHECKPOINT)])
                 fields = as_dict(whole)
+                checkpoint.format = fields.get("v")
                 checkpoint.versions = as_dict(fields.get("channel_versions"))
                 checkpoint.versions_seen = as_dict(fields.get("versions_seen"))
                 checkpoint.created_at = as_time(fields.get("ts")) or checkpoint.created_at
@@ -172,6 +224,34 @@ class GraphReader:
             (head,) = await self.checkpoints([(head.parent_id, self.source.commit_ts)])
             chain[head.id] = head
         return list(reversed(chain.values()))
+
+    async def load_next_nodes(self, checkpoints: Sequence[Checkpoint]) -> None:
+        """Fill in `next_nodes`."""
+        triggers = [
+            (checkpoint, name, node)
+            for checkpoint in checkpoints
+            for name in checkpoint.stored_channels
+            if (node := _unseen_trigger_of(checkpoint, name))
+        ]
+        # Only joins and deferred nodes have a value that decides whether they start.
+        with_values = [
+            (checkpoint, name)
+            for checkpoint, name, _ in triggers
+            if name != START and checkpoint.descriptors.get(name, ("",))[0] != "null"
+        ]
+        waiting = {
+            (checkpoint.id, name)
+            for (checkpoint, name), value in zip(
+                with_values, await self.values(with_values), strict=True
+            )
+            if _is_waiting(name, value)
+        }
+        nodes: dict[str, dict[str, None]] = {checkpoint.id: {} for checkpoint in checkpoints}
+        for checkpoint, name, node in triggers:
+            if (checkpoint.id, name) not in waiting:
+                nodes[checkpoint.id][node] = None
+        for checkpoint in checkpoints:
+            checkpoint.next_nodes = list(nodes[checkpoint.id])
 
     def _cache_checkpoints(self, rows: Rows) -> None:
         for row in rows:
@@ -255,17 +335,45 @@ class GraphReader:
         return [_task_of(task_id, list(group), parts) for _, group in by_commit]
 
 
+def _unseen_trigger_of(checkpoint: Checkpoint, channel: str) -> str:
+    """Return the node that a channel triggers, unless that node has seen its current version."""
+    if join := join_of(channel):
+        node = join.node
+    elif channel == START or channel.startswith(BRANCH):
+        node = channel.removeprefix(BRANCH)
+    else:
+        return ""
+    seen = as_dict(checkpoint.versions_seen.get(node)).get(channel)
+    return node if seen is None or seen != checkpoint.versions.get(channel) else ""
+
+
+def _is_waiting(channel: str, value: Any) -> bool:
+    """Return whether a trigger waits for more nodes, or, if deferred, for the end of the run."""
+    match value:
+        case [_, False]:
+            return True
+        case [inner, True]:
+            value = inner
+    join = join_of(channel)
+    return join is not None and not (
+        isinstance(value, list) and all(source in value for source in join.sources)
+    )
+
+
 def _task_of(task_id: str, records: list[Any], parts: Rows) -> Task:
-    path, values = "", list[tuple[str, Any]]()
+    path, values, imported_node = "", list[tuple[str, Any]](), None
     try:
-        for write in stored_writes(unpack_records("", [*records, *parts])[0]):
+        packed = unpack_records("", [*records, *parts])[0]
+        imported_node = packed[0].header.get(IMPORTED_NODE)
+        for write in stored_writes(packed):
             path = str(write.path)
             values.append((str(write.channel), loads(*write.value)))
     except LostValueError:
         values = [("writes", Placeholder.of("erased"))]
     except MALFORMED_ERRORS:
         values = [("writes", Placeholder.of("malformed"))]
-    return Task(task_id, path, records[0].commit_ts, records[0].committed_at, values)
+    ended_at = records[0].committed_at if imported_node is None else None
+    return Task(task_id, path, records[0].commit_ts, ended_at, values, as_text(imported_node))
 
 
 def _checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkpoint:
@@ -279,15 +387,24 @@ def _checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkp
         return Checkpoint(
             id=checkpoint_id,
             commit_ts=row.commit_ts,
-            created_at=as_time(record.ts) or row.committed_at,
+            created_at=as_time(record.ts) or _time_of_id(checkpoint_id),
             parent_id=record.parent,
             descriptors=record.values,
             versions=as_dict(record.channel_versions),
             versions_seen=as_dict(record.versions_seen),
             metadata=_metadata_of(record.metadata),
+            format=record.v,
         )
     except MALFORMED_ERRORS:
         return Checkpoint(checkpoint_id, row.commit_ts, loss=Placeholder.of("malformed"))
+
+
+def _time_of_id(checkpoint_id: str) -> datetime | None:
+    """Return the time in a version 6 UUID (RFC 9562). Encryption hides `ts`, but not the id."""
+    match = _UUID6.match(checkpoint_id)
+    if match is None:
+        return None
+    return _UUID_EPOCH + timedelta(microseconds=int("".join(match.groups()), 16) // 10)
 
 
 def _check_descriptors(record: _CheckpointRecord) -> None:

@@ -3,15 +3,16 @@
 import json
 import re
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from typing import Any, Final
 
 from statehouse._conversations.content import as_dict, as_list, as_text, unreadable
 from statehouse._conversations.langgraph.changes import Change, Edge, MessageChannel
 from statehouse._conversations.langgraph.graph import Checkpoint, GraphReader, Task
 from statehouse._conversations.langgraph.serialization import message_of
-from statehouse._layouts.langgraph import BRANCH, ERROR, INTERRUPT, RESUME, SENDS, node_of_path
+from statehouse._layouts.langgraph import ERROR, INTERRUPT, RESUME, SENDS, START, node_of_path
 from statehouse.models.conversation import (
     EARLIER,
     INPUT,
@@ -23,20 +24,10 @@ from statehouse.models.conversation import (
     Step,
 )
 
-_START_NODE: Final = "__start__"
 _NULL_TASK_ID: Final = "00000000-0000-0000-0000-000000000000"
 _SEND_PATH: Final = re.compile(r"~__pregel_push, (\d{10})")
 _CALL_PATH_PREFIX: Final = "~__pregel_push, ~"
 _STEP_NAMES_BY_SOURCE: Final = {"input": INPUT, "update": "update_state", "fork": "fork"}
-
-
-def is_state(channel: str, checkpoint: Checkpoint) -> bool:
-    """Return whether a channel holds the application's state, and not LangGraph's bookkeeping."""
-    if channel in ("__root__", "__return__", "__end__"):
-        return True
-    # Early releases of LangGraph had a channel for each node.
-    is_internal = channel.startswith(("__", "branch:", "start:", "join:"))
-    return not is_internal and channel not in checkpoint.versions_seen
 
 
 @dataclass(slots=True)
@@ -50,9 +41,27 @@ class Transition:
     """The parent's `Send`s, each of which starts a task."""
     change: Change = field(default_factory=Change)
     updates: dict[str, Any] = field(default_factory=dict)
-    """The changed state, if no task accounts for it."""
+    """The changed state, unless the tasks account for all of it."""
     pending: dict[str, Change] = field(default_factory=dict)
     """Without a child, the change that each step will make, by its id."""
+
+    @property
+    def send_nodes(self) -> list[str]:
+        """The node of each `Send`."""
+        return [as_text(as_dict(send).get("node")) for send in self.sends]
+
+    @property
+    def has_stopped_task(self) -> bool:
+        """Whether the last stored attempt of any task failed or was interrupted."""
+        completed = {task.id for task in self.tasks if _status(task) == "completed"}
+        return any(task.id not in completed for task in self.tasks)
+
+    @property
+    def has_all_results(self) -> bool:
+        """Whether the tasks made the whole change. `durability="exit"` stores few of them."""
+        parent, child = self.parent, self.child
+        spans_steps = parent is not None and child is not None and child.step > parent.step + 1
+        return bool(self.tasks) and not (spans_steps or self.has_stopped_task)
 
 
 async def read_transitions(
@@ -62,6 +71,7 @@ async def read_transitions(
     parents = [parent for parent, _ in edges if parent]
     await reader.tasks(parents)
     await reader.values([(parent, SENDS) for parent in parents if SENDS in parent.descriptors])
+    await reader.load_next_nodes([*parents, *(child for _, child in edges)])
     transitions = []
     for (parent, child), change in zip(edges, await channel.changes(edges), strict=True):
         transition = await _read_tasks(reader, parent) if parent else Transition(None, None, [], [])
@@ -70,8 +80,8 @@ async def read_transitions(
             # Results that this child did not use belong to another branch.
             stopped_tasks = [task for task in transition.tasks if _status(task) != "completed"]
             transition.tasks = [] if child.source == "fork" else stopped_tasks
-        if not any(_status(task) == "completed" for task in transition.tasks):
-            transition.updates = await _changed_state(reader, parent, child, channel.name)
+        if not transition.has_all_results:
+            transition.updates = await _changed_state(reader, transition, child, channel.name)
         transitions.append(transition)
     return transitions
 
@@ -80,6 +90,7 @@ async def read_pending(
     reader: GraphReader, channel: MessageChannel, checkpoint: Checkpoint
 ) -> Transition:
     """Read the results of the tasks that a checkpoint started, before another applies them."""
+    await reader.load_next_nodes([checkpoint])
     transition = await _read_tasks(reader, checkpoint)
     for task in transition.tasks:
         transition.pending[_step_id(task)] = await channel.pending_change(checkpoint, task)
@@ -90,20 +101,54 @@ async def _read_tasks(reader: GraphReader, checkpoint: Checkpoint) -> Transition
     (tasks,) = await reader.tasks([checkpoint])
     (sends,) = await reader.values([(checkpoint, SENDS)])
     tasks = [task for task in tasks if any(name != RESUME for name, _ in task.writes)]
+    tasks = [task for task in tasks if not _is_exit_record(task, checkpoint)]
     return Transition(checkpoint, None, tasks, as_list(sends))
 
 
+def _is_exit_record(task: Task, checkpoint: Checkpoint) -> bool:
+    """Return whether a task only carries the delta writes of a run with `durability="exit"`.
+
+    LangGraph stores those with the checkpoint before the run, under ids that sort by superstep.
+    """
+    first_steps = (f"{checkpoint.step + offset:08d}-" for offset in (1, 2))
+    return task.id != _NULL_TASK_ID and task.id.startswith(("ffffffff-", *first_steps))
+
+
 async def _changed_state(
-    reader: GraphReader, parent: Checkpoint | None, child: Checkpoint, messages_channel: str
+    reader: GraphReader, transition: Transition, child: Checkpoint, messages_channel: str
 ) -> dict[str, Any]:
+    parent = transition.parent
     before = parent.versions if parent else {}
     names = [
         name
         for name, version in child.versions.items()
-        if version != before.get(name) and name != messages_channel and is_state(name, child)
+        if version != before.get(name) and name != messages_channel
     ]
-    values = await reader.values([(child, name) for name in names])
-    return {name: value for name, value in zip(names, values, strict=True) if value is not None}
+    state = await read_state(reader, child, names)
+    (tasks,) = await reader.tasks([parent]) if parent else [[]]
+    others = [task for task in tasks if task not in transition.tasks]
+    for name in child.deltas.intersection(state):
+        # A delta channel has no stored value, so show what was written to it.
+        if writes := [value for task in others for value in task.values(name)]:
+            state[name] = writes[0] if len(writes) == 1 else writes
+        elif transition.tasks:
+            del state[name]
+    return state
+
+
+async def read_state(
+    reader: GraphReader, checkpoint: Checkpoint, channels: Iterable[str]
+) -> dict[str, Any]:
+    """Return the values of those of these channels that hold state."""
+    deltas = checkpoint.deltas
+    with_values = deltas.union(checkpoint.stored_channels)
+    names = [name for name in channels if name in with_values and checkpoint.is_state(name)]
+    values = await reader.values([(checkpoint, name) for name in names])
+    placeholder = Placeholder.of("unsupported", "rebuilt by the application's reducer")
+    return {
+        name: placeholder if name in deltas else value
+        for name, value in zip(names, values, strict=True)
+    }
 
 
 class StepBuilder:
@@ -161,7 +206,7 @@ class StepBuilder:
                 # The time of the resuming call is not stored, and waiting is not part of a run.
                 starts_run, started_at, attempted = True, None, set()
             attempted.add(task.id)
-            started_at = started_at or task.committed_at
+            started_at = started_at or task.ended_at or _ended_at(task, child)
             step = self._task_step(transition, parent, task)
             steps.append(replace(step, started_at=started_at, starts_run=starts_run))
             starts_run = False
@@ -173,7 +218,9 @@ class StepBuilder:
         updates = {
             name: value
             for name, value in task.writes
-            if name != self._channel and is_state(name, child or parent)
+            if name != self._channel
+            and (child or parent).is_state(name)
+            and not _is_node_write(parent, name, value)
         }
         if status == "completed" and child is not None:
             resume = self._resume_point(child.commit_ts, child, reruns=True)
@@ -184,7 +231,7 @@ class StepBuilder:
             commit_ts=task.commit_ts,
             name=_name_of(task, transition),
             status=status,
-            ended_at=task.committed_at,
+            ended_at=_ended_at(task, child),
             updates=updates,
             error="".join(as_text(error) or "unknown error" for error in task.values(ERROR)),
             interrupts=tuple(
@@ -200,11 +247,13 @@ class StepBuilder:
         parent, source = transition.parent, as_text(child.source)
         if child.loss:
             return Step(child.id, child.commit_ts, path=self._path)
-        nodes = [] if transition.tasks else _nodes_run(parent, child)
+        nodes = [] if transition.has_all_results else _nodes_run(parent, child)
+        if source == "loop" and not transition.has_all_results:
+            nodes = list(dict.fromkeys([*transition.send_nodes, *nodes]))
         # With LangGraph's `durability="exit"`, a run stores only one checkpoint.
-        is_whole_run = parent is None or _START_NODE in nodes
-        name = ", ".join(node for node in nodes if node != _START_NODE) or (INPUT if nodes else "")
-        starts_run = is_whole_run or source in _STEP_NAMES_BY_SOURCE
+        is_whole_run = parent is None or START in nodes
+        name = ", ".join(node for node in nodes if node != START) or (INPUT if nodes else "")
+        starts_run = is_whole_run or transition.has_stopped_task or source in _STEP_NAMES_BY_SOURCE
         return Step(
             id=child.id,
             commit_ts=child.commit_ts,
@@ -280,9 +329,8 @@ class StepBuilder:
         parent = transition.parent
         if parent is None:
             return []
-        names = next_nodes(parent) + [
-            as_text(as_dict(send).get("node")) for send in transition.sends
-        ]
+        names = [INPUT if node == START else node for node in parent.next_nodes]
+        names += transition.send_nodes
         for name in {task.id: _name_of(task, transition) for task in transition.tasks}.values():
             if name in names:
                 names.remove(name)
@@ -316,7 +364,7 @@ class StepBuilder:
         """
         _, sends_header, _ = checkpoint.descriptors.get(SENDS, ("", "", ()))
         # The header is in hex, and 0x90 is an empty array in msgpack.
-        has_work = self._path or next_nodes(checkpoint) or sends_header not in ("", "90")
+        has_work = self._path or checkpoint.next_nodes or sends_header not in ("", "90")
         if status == "interrupted":
             argument = "Command(resume=...)"
         else:
@@ -348,23 +396,14 @@ class _Authors:
         return candidates.popleft() if candidates else None
 
 
-def next_nodes(checkpoint: Checkpoint) -> list[str]:
-    """Return the nodes that a checkpoint's edges lead to."""
-    names = [
-        name.removeprefix(BRANCH) for name in checkpoint.descriptors if name.startswith(BRANCH)
-    ]
-    return (
-        [INPUT] if checkpoint.source == "input" and _START_NODE in checkpoint.descriptors else names
-    )
-
-
 def _is_unreadable(message: Message) -> bool:
     return isinstance(message.text, Placeholder)
 
 
 def _fingerprint(message: Message, message_id: str | None = None) -> str:
     message_id = message.id if message_id is None else message_id
-    return repr((message_id, message.role, message.text, message.tool_calls, message.is_error))
+    content = message.text, message.reasoning, message.tool_calls, message.tool_call_id
+    return repr((message_id, message.role, message.name, message.is_error, content))
 
 
 def _step_id(task: Task) -> str:
@@ -377,19 +416,42 @@ def _status(task: Task) -> Status:
     return "interrupted" if task.values(INTERRUPT) else "completed"
 
 
+def _ended_at(task: Task, child: Checkpoint | None) -> datetime | None:
+    """Return the earliest time by which a task is known to have ended."""
+    is_applied = child is not None and child.source == "loop" and _status(task) == "completed"
+    times = task.ended_at, child.created_at if child and is_applied else None
+    return min(filter(None, times), default=None)
+
+
+def _is_node_write(checkpoint: Checkpoint, channel: str, value: Any) -> bool:
+    """Return whether a write is a node's name, which old formats stored in the node's channel."""
+    return checkpoint.has_node_channels and value == channel
+
+
 def _name_of(task: Task, transition: Transition) -> str:
-    name = node_of_path(task.path)
+    name = node_of_path(task.path) or task.node
     if (match := _SEND_PATH.match(task.path)) and int(match[1]) < len(transition.sends):
         name = as_text(as_dict(transition.sends[int(match[1])]).get("node"))
     elif task.path.startswith(_CALL_PATH_PREFIX):
         name = "task"
     elif task.id == _NULL_TASK_ID:
         name = INPUT
-    elif not task.path and transition.child is not None:
-        # Earlier releases of LangGraph did not store paths.
-        nodes = _nodes_run(transition.parent, transition.child)
-        name = nodes[0] if len(nodes) == 1 else ""
-    return INPUT if name == _START_NODE else name
+    elif not task.path and not name:
+        name = _infer_node(task, transition)
+    return INPUT if name == START else name
+
+
+def _infer_node(task: Task, transition: Transition) -> str:
+    """Return the node of a task that was stored without a path, or "" if several are possible."""
+    parent, child = transition.parent, transition.child
+    if parent is None:
+        return ""
+    names = [name for name, value in task.writes if _is_node_write(parent, name, value)]
+    if not names:
+        has_run = child is not None and child.source == "loop"
+        names = _nodes_run(parent, child) if child and has_run else parent.next_nodes
+        names = names + transition.send_nodes
+    return names[0] if len(set(names)) == 1 else ""
 
 
 def _nodes_run(parent: Checkpoint | None, child: Checkpoint) -> list[str]:

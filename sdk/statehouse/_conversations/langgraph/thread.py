@@ -11,8 +11,8 @@ from statehouse._conversations.langgraph.graph import Checkpoint, GraphReader
 from statehouse._conversations.langgraph.serialization import is_message_list
 from statehouse._conversations.langgraph.steps import (
     StepBuilder,
-    is_state,
     read_pending,
+    read_state,
     read_transitions,
 )
 from statehouse._conversations.source import Source
@@ -208,16 +208,9 @@ def _page(chain: list[Checkpoint], limit: int | None, since: int) -> tuple[list[
 
 async def _state(reader: GraphReader, checkpoint: Checkpoint) -> tuple[str, dict[str, Any]]:
     """Return the name of the message channel, and the values of the other channels."""
-    channels = dict.fromkeys([*checkpoint.versions, *checkpoint.descriptors])
-    names = [name for name in channels if name != _MESSAGES_CHANNEL and is_state(name, checkpoint)]
-    values = await reader.values([(checkpoint, name) for name in names])
-    state = {
-        name: value
-        for name, value in zip(names, values, strict=True)
-        if name in checkpoint.descriptors or value is not None
-    }
-    placeholder = Placeholder.of("unsupported", "rebuilt by the application's reducer")
-    state |= dict.fromkeys(checkpoint.deltas.intersection(names), placeholder)
+    channels = dict.fromkeys([*checkpoint.versions, *checkpoint.stored_channels])
+    names = [name for name in channels if name != _MESSAGES_CHANNEL]
+    state = await read_state(reader, checkpoint, names)
     if _MESSAGES_CHANNEL in channels:
         return _MESSAGES_CHANNEL, state
     name = next(

@@ -1,6 +1,7 @@
 """Copies the threads of LangGraph's official savers, and compares each copy with its source."""
 
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from itertools import groupby
 from typing import Any, Final
@@ -8,6 +9,9 @@ from typing import Any, Final
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError
 from statehouse._layouts.langgraph import (
     CHECKPOINTS,
+    ERROR,
+    IMPORTED_NODE,
+    INTERRUPT,
     GraphKeys,
     StoredWrite,
     quoted,
@@ -18,6 +22,7 @@ from statehouse._layouts.names import fit_name
 from statehouse.errors import LostValueError
 from statehouse.integrations.importers.counts import Counts
 from statehouse.integrations.importers.langgraph_tables import SaverTables
+from statehouse.integrations.importers.langgraph_tasks import nodes_by_task
 from statehouse.integrations.langgraph import writer
 from statehouse.integrations.langgraph.reader import read_channels
 from statehouse.integrations.langgraph.records import RawCodec
@@ -91,7 +96,9 @@ class _ThreadCopier:
         if checkpoint is not None and is_missing:
             await self._put(graph, checkpoint)
         if existing_writes != writes:
-            await self._put_writes(graph, checkpoint_id, writes)
+            lacks_paths = checkpoint is not None and not all(write.path for write in writes)
+            nodes = nodes_by_task(graph.ns, checkpoint) if checkpoint and lacks_paths else {}
+            await self._put_writes(graph, checkpoint_id, writes, nodes)
         if checkpoint is not None:
             counts.new += is_missing or existing_writes != writes
             counts.present += not is_missing and existing_writes == writes
@@ -129,12 +136,15 @@ class _ThreadCopier:
             raise ValueError("it was deleted during the import")
 
     async def _put_writes(
-        self, graph: GraphKeys, checkpoint_id: str, writes: list[StoredWrite]
+        self, graph: GraphKeys, checkpoint_id: str, writes: list[StoredWrite], nodes: dict[str, str]
     ) -> None:
-        for (path, task), group in groupby(writes, key=lambda write: (write.path, write.task)):
+        for (path, task, _), group in groupby(sorted(writes, key=_attempt_of), key=_attempt_of):
             prefix = f"{graph.writes(checkpoint_id)}{quoted(task)}/"
             numbered = [(write.idx, write.channel, write.value) for write in group]
-            packed = writer.pack_writes(_CODEC, prefix, numbered, path)
+            packed = [
+                replace(record, header=record.header | {IMPORTED_NODE: nodes.get(task, "")})
+                for record in writer.pack_writes(_CODEC, prefix, numbered, path)
+            ]
             await writer.put_writes(self._begin, graph.thread, packed)
         if (await _stored_writes(self._client, graph, checkpoint_id)) != writes:
             raise ValueError("Statehouse has different pending writes for it")
@@ -148,6 +158,11 @@ async def _stored_writes(
 ) -> list[StoredWrite]:
     rows = await client.scan_prefix(graph.thread, graph.writes(checkpoint_id))
     return sorted(stored_writes(unpack_records(graph.thread, rows)[0]))
+
+
+def _attempt_of(write: StoredWrite) -> tuple[str, str, bool]:
+    """Order a task's errors and interrupts before its result, which a later attempt wrote."""
+    return write.path, write.task, write.channel not in (ERROR, INTERRUPT)
 
 
 def _positions(writes: list[StoredWrite]) -> set[tuple[str, int]]:
