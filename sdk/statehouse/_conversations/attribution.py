@@ -10,6 +10,7 @@ from statehouse_proto.v2 import history_pb2 as wire
 
 from statehouse._calls import history
 from statehouse._conversations.decoders import decode_commits, is_framework_key
+from statehouse._layouts.langgraph import BACKGROUND_TASKS
 from statehouse._session.session import Session
 from statehouse._wire import decode, requests
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
@@ -96,11 +97,34 @@ async def written_by(
     write = explanation.root
     if write is None:
         return None
-    # A step is committed after its writes, and earlier commits belong to earlier attempts.
-    later_commits = [explanation.commits.get(ts) for ts in write.linked if ts > write.commit_ts]
-    commits = [write, *(commit for commit in later_commits if commit is not None and commit.txn_id)]
-    candidates = await _with_steps(session, [_agent_commit(item, key) for item in commits], stale)
-    return next((commit for commit in candidates if commit.steps), candidates[0])
+    linked = [explanation.commits.get(ts) for ts in write.linked]
+    commits = [write, *(commit for commit in linked if commit is not None and commit.txn_id)]
+    own, *causes = await _with_steps(session, [_agent_commit(item, key) for item in commits], stale)
+    return own if own.steps else _calling_step(own, causes) or own
+
+
+def _calling_step(write: AgentCommit, causes: Sequence[AgentCommit]) -> AgentCommit | None:
+    """Choose among the attempts of the task that made a write, and of the tasks that enclose it.
+
+    An attempt commits after its writes, except for those of work that it left in the background.
+    """
+    extra = write.metadata.extra
+    task_ids = extra.get(BACKGROUND_TASKS, "").split()
+    candidates = []
+    for commit in causes:
+        # One commit can hold the results of several parallel tasks.
+        if task_ids:
+            steps = [step for step in commit.steps if step.id.partition("@")[0] in task_ids]
+        else:
+            named = [step for step in commit.steps if step.name == extra.get("node")]
+            steps = named or list(commit.steps)
+        candidates += [replace(commit, steps=tuple(steps))] if steps else []
+
+    def rank(commit: AgentCommit) -> tuple[int, bool, int]:
+        distance = commit.commit_ts - write.commit_ts
+        return -len(commit.steps[0].path), distance < 0, abs(distance)
+
+    return min(candidates, key=rank, default=None)
 
 
 # -- Versions that share a value

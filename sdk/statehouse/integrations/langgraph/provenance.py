@@ -8,8 +8,8 @@ from langchain_core.runnables.config import var_child_runnable_config
 
 from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
 from statehouse._bridge import location_of
-from statehouse._layouts.langgraph import GraphKeys
-from statehouse.integrations.langgraph.step_inputs import StepInputs, Task
+from statehouse._layouts.langgraph import BACKGROUND_TASKS, GraphKeys
+from statehouse.integrations.langgraph.step_inputs import Inputs, StepInputs, Task
 
 _NAME_CHARS_MAX: Final = 256
 
@@ -51,6 +51,9 @@ class CallingStep:
             "node": metadata.get("langgraph_node"),
             "step": metadata.get("langgraph_step"),
         }
+        if self.recorder is not None and (task := self.recorder[1]).has_returned:
+            innermost_first = sorted(task.checkpoints, key=len, reverse=True)
+            names[BACKGROUND_TASKS] = " ".join(map(task.id_in, innermost_first))
         return {
             name: str(value)[:_NAME_CHARS_MAX].encode(errors="replace").decode()
             for name, value in names.items()
@@ -70,6 +73,11 @@ class CallingStep:
                 tx.link(
                     graph.thread, graph.task_writes(checkpoint_id, task_id), namespace=namespace
                 )
+            if task.has_returned:
+                tx.link(graph.thread, graph.checkpoint(checkpoint_id), namespace=namespace)
+        if task.has_returned:
+            # No commit of the thread will record what the background work read.
+            Inputs(inputs.reads_of(task)).add_to(tx, task.graph.thread)
 
 
 def calling_step(client: AsyncStatehouse) -> CallingStep:
@@ -101,4 +109,6 @@ def _task_of(settings: Mapping[str, Any]) -> Task | None:
         path=settings.get("checkpoint_ns", ""),
         checkpoints=checkpoints,
         is_deferred=settings.get("__pregel_durability") == "exit",
+        # `__pregel_send` is the `extend` of the task's writes, which are empty until it returns.
+        has_returned=bool(getattr(settings.get("__pregel_send"), "__self__", None)),
     )

@@ -19,7 +19,7 @@ from statehouse._layouts.langgraph import STORE_WRITES, GraphKeys
 from statehouse.limits import PROVENANCE_ENTRIES_MAX
 
 SIZE_MAX: Final = 100_000
-"""The maximum total of buffered tasks and reads. Only abandoned runs leave any behind."""
+"""The maximum total of buffered tasks and reads. Abandoned runs and background work leave some."""
 
 TRACKED_CHECKPOINTS_MAX: Final = 10_000
 
@@ -42,6 +42,8 @@ class Task:
         path: The nodes that lead to it, as `node:task_id|node:task_id`.
         checkpoints: The checkpoint that its graph and each enclosing graph are at, by `ns`.
         is_deferred: Whether the run commits only when it exits.
+        has_returned: Whether its node has returned, so that the caller is work that it left running
+            in the background, or a conditional edge.
     """
 
     graph: GraphKeys
@@ -49,6 +51,7 @@ class Task:
     path: str
     checkpoints: dict[str, str]
     is_deferred: bool
+    has_returned: bool = False
 
     def id_in(self, ns: str) -> str:
         """Return the id of this task or its enclosing task in graph `ns`, or "" if unknown."""
@@ -139,6 +142,12 @@ class StepInputs:
             if pending := self._threads.get(task.graph.thread, {}).get(task.id):
                 pending.writes = [*pending.writes, commit_ts][-WRITES_MAX:]
 
+    def reads_of(self, task: Task) -> Reads:
+        """Return the reads of a task that no commit of its thread has recorded."""
+        with self._lock:
+            pending = self._threads.get(task.graph.thread, {}).get(task.id)
+            return dict(pending.reads) if pending else {}
+
     def resume(self, thread: str, checkpoint_id: str) -> None:
         """Record that tasks of a checkpoint have already run, perhaps in another process."""
         with self._lock:
@@ -214,6 +223,8 @@ class StepInputs:
         thread = next(iter(self._threads))
         tasks = self._threads.pop(thread)
         self._size -= sum(1 + len(pending.reads) for pending in tasks.values())
+        if all(pending.task.has_returned for pending in tasks.values()):
+            return  # Background work records its reads with its own writes.
         _logger.warning(
             "dropped the uncommitted store reads of thread %r, because more than %d are held; its"
             " unfinished steps will be stored without them",
