@@ -14,6 +14,7 @@ import pytest
 
 from statehouse import (
     ConflictError,
+    InvalidRequestError,
     LeaseLostError,
     NoLeaderError,
     NotFoundError,
@@ -64,17 +65,18 @@ def test_unfinished_task_is_released_and_dead_lettered_after_the_last_attempt(cl
         with queue.claim() as task:
             assert (task.value, task.attempt) == ("impossible", attempt)
     assert queue.claim() is None
-    assert client.get(agent_id, f"failed/{key}") == {"task": "impossible", "attempts": 2}
+    [letter] = queue.list_dead_letters()
+    assert (letter.key, letter.value, letter.attempts) == (key, "impossible", 2)
 
 
 def test_task_is_released_immediately_if_claiming_fails(client, agent_id, monkeypatch):
     queue = Queue(client, agent_id, ttl=60)
     queue.put("late")
 
-    def fail():
+    def fail(function):
         raise NoLeaderError("an election")
 
-    monkeypatch.setattr(client, "begin_transaction", fail)
+    monkeypatch.setattr(client, "transact", fail)
     with pytest.raises(NoLeaderError):
         queue.claim()
     monkeypatch.undo()
@@ -199,3 +201,79 @@ def test_typed_queue_skips_a_task_that_does_not_match(client, agent_id):
     [dead_letter] = queue.list_dead_letters()
     assert dead_letter.value == "soon"
     assert "not a valid timedelta" in dead_letter.error
+
+
+SECRET = "ada@example.com"
+
+
+def assert_is_erased(client, queue, advance):
+    advance(3600)
+    assert queue.claim() is None
+    assert queue.list_dead_letters() == []
+    values = [op.value for event in client.replay(queue.agent_id) for op in event.operations]
+    assert SECRET not in repr(values)
+
+
+@pytest.mark.parametrize("state", ["ready", "delayed", "retrying", "dead"])
+def test_erased_task_is_gone_with_its_error(client, agent_id, advance, state):
+    queue = Queue(client, agent_id, attempts=1 if state == "dead" else 5)
+    key = queue.put(SECRET, delay=60 if state == "delayed" else 0)
+    if state in ("retrying", "dead"):
+        with suppress(RuntimeError), queue.claim() as task:
+            raise RuntimeError(f"cannot mail {task.value}")
+    client.erase(agent_id, key=key)
+    assert_is_erased(client, queue, advance)
+    with pytest.raises(NotFoundError):
+        queue.requeue(key)
+    assert client.list_keys(agent_id) == []
+
+
+def test_task_that_is_erased_while_claimed_is_neither_completed_nor_retried(
+    client, agent_id, advance
+):
+    queue = Queue(client, agent_id)
+    key = queue.put(SECRET)
+    task, tx = queue.claim(), client.begin_transaction()
+    tx.put(agent_id, "sent", task.value)
+    task.done(tx)
+    client.erase(agent_id, key=key)
+    with pytest.raises(ConflictError), task:
+        tx.commit()
+    assert_is_erased(client, queue, advance)
+
+
+@pytest.mark.parametrize("reads_before", [0, 1], ids=["claiming", "failing"])
+def test_worker_does_not_revive_a_task_that_is_erased_after_its_read(
+    client, agent_id, advance, monkeypatch, reads_before
+):
+    queue = Queue(client, agent_id)
+    key, read_task, reads = queue.put(SECRET), queue._read_task, []
+
+    def read_and_erase(tx, marker_key):
+        reads.append(read_task(tx, marker_key))
+        if len(reads) == reads_before + 1:
+            client.erase(agent_id, key=key)
+        return reads[-1]
+
+    monkeypatch.setattr(queue, "_read_task", read_and_erase)
+    if reads_before:
+        fail_next(queue)
+    assert_is_erased(client, queue, advance)
+
+
+def test_erased_dead_letters_do_not_shorten_a_page(client, agent_id):
+    queue = Queue(client, agent_id, attempts=1)
+    keys = [queue.put(number) for number in range(4)]
+    for _ in keys:
+        fail_next(queue)
+    client.erase(agent_id, key=keys[0])
+    assert [letter.key for letter in queue.list_dead_letters(limit=2)] == keys[1:3]
+    assert [letter.key for letter in queue.list_dead_letters(after=keys[2])] == keys[3:]
+
+
+@pytest.mark.parametrize("prefix", ["tasks/", "delayed/0000000000000001/tasks/", "failed/tasks/"])
+def test_queue_of_an_earlier_format_is_rejected(client, agent_id, prefix):
+    key = client.append(agent_id, prefix, {"task": "job", "attempts": 0})
+    with pytest.raises(InvalidRequestError, match="earlier format"):
+        Queue(client, agent_id).claim()
+    assert client.list_keys(agent_id) == [key]

@@ -1,10 +1,11 @@
 """A task queue, built only on the public API: appends, leases and transactions.
 
-A task's key never changes, and the task is stored in exactly one of three places:
+A task's content and its last error are stored under one key, `tasks/<id>`, so erasing that key
+erases the task. Only a marker moves. It counts the attempts, and is in exactly one of three places:
 
-    tasks/<id>                     ready or leased, in FIFO order
-    delayed/<due time>/tasks/<id>  waiting, in order of due time, so `claim` never scans them
-    failed/tasks/<id>              a dead letter
+    ready/<id>               ready or leased, in FIFO order
+    delayed/<due time>/<id>  waiting, in order of due time, so `claim` never scans them
+    failed/<id>              a dead letter
 
 Clocks decide only when a delayed task becomes ready. Leases and transactions decide who owns it.
 """
@@ -16,6 +17,7 @@ import logging
 import time
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from random import SystemRandom
 from traceback import format_exception_only
 from typing import Any, Final, Generic, Self, overload
@@ -25,12 +27,20 @@ from statehouse._async.leases import AsyncLease
 from statehouse._async.transaction import AsyncTransaction
 from statehouse._wire.requests import checked_wait_s
 from statehouse.converter import Value, from_json, validator_for
-from statehouse.errors import LeaseHeldError, NotFoundError, StatehouseError, TypeMismatchError
+from statehouse.errors import (
+    InvalidRequestError,
+    LeaseHeldError,
+    NotFoundError,
+    StatehouseError,
+    TypeMismatchError,
+)
 from statehouse.models.queue import DeadLetter
+from statehouse.models.state import Get, Scan
 
 _LOG: Final = logging.getLogger("statehouse")
 
-_READY_PREFIX: Final = "tasks/"
+_TASK_PREFIX: Final = "tasks/"
+_READY_PREFIX: Final = "ready/"
 _DELAYED_PREFIX: Final = "delayed/"
 _FAILED_PREFIX: Final = "failed/"
 
@@ -117,6 +127,7 @@ class AsyncQueue(Generic[Value]):
         self._attempts = attempts
         self._backoff_s = checked_wait_s(backoff, "backoff")
         self._backoff_max_s = checked_wait_s(backoff_max, "backoff_max")
+        self._is_layout_checked = False
 
     async def put(self, task: Value, *, delay: float | timedelta = 0.0) -> str:
         """Add a task to the end of the queue.
@@ -126,7 +137,7 @@ class AsyncQueue(Generic[Value]):
             delay: Do not hand it out for this long, in seconds or as a timedelta.
 
         Returns:
-            The key of the task.
+            The key of the task. Erasing it erases the task, whatever its state.
 
         Raises:
             InvalidRequestError: The value or the delay is invalid, or the value is too large.
@@ -134,9 +145,10 @@ class AsyncQueue(Generic[Value]):
             TransactionError: The commit failed for another reason. Nothing was written.
         """
         prefix = _prefix_after(checked_wait_s(delay, "delay"))
-        record = {"task": task, "attempts": 0}
-        key = await self.client.append(self.agent_id, prefix + _READY_PREFIX, record)
-        return key.removeprefix(prefix)
+        async with self.client.begin_transaction() as tx:
+            tx.append(self.agent_id, _TASK_PREFIX, {"task": task})
+            tx.append(self.agent_id, prefix, {"attempts": 0})
+        return str(tx.results[0])
 
     async def claim(self, timeout: float | timedelta = 0.0) -> AsyncTask[Value] | None:
         """Lease the oldest available task.
@@ -152,6 +164,7 @@ class AsyncQueue(Generic[Value]):
             TransactionError: The attempt could not be recorded. The task stays in the queue.
         """
         wait_s = checked_wait_s(timeout)
+        await self._check_layout()
         deadline_s = time.monotonic() + wait_s
         while (task := await self._next()) is None and time.monotonic() < deadline_s:
             await asyncio.sleep(min(_POLL_INTERVAL_S, wait_s))
@@ -172,22 +185,25 @@ class AsyncQueue(Generic[Value]):
         Raises:
             UnavailableError: The cluster did not respond within the client's timeout.
         """
-        records = await self.client.scan_prefix(
+        await self._check_layout()
+        letters: list[DeadLetter] = []
+        after = after and _marker_key(_FAILED_PREFIX, after)
+        # Erased tasks leave their markers, so a page may need several scans.
+        while markers := await self.client.scan_prefix(
             self.agent_id,
-            _FAILED_PREFIX + _READY_PREFIX,
-            limit=limit,
-            after=after and _FAILED_PREFIX + after,
-        )
-        return [
-            DeadLetter(
-                key=record.key.removeprefix(_FAILED_PREFIX),
-                value=record.value["task"],
-                attempts=record.value["attempts"],
-                error=record.value.get("error", ""),
-                failed_at=record.committed_at,
-            )
-            for record in records
-        ]
+            _FAILED_PREFIX,
+            limit=_PAGE_SIZE if limit is None else min(limit - len(letters), _PAGE_SIZE),
+            after=after,
+        ):
+            keys = [_task_key(marker.key) for marker in markers]
+            records = await self.client.get_many(self.agent_id, keys)
+            letters += [
+                _dead_letter(marker, records[key])
+                for marker, key in zip(markers, keys, strict=True)
+                if records[key].exists
+            ]
+            after = markers[-1].key
+        return letters
 
     async def requeue(self, key: str) -> None:
         """Return a dead letter to its place in the queue, with a full set of attempts.
@@ -200,36 +216,77 @@ class AsyncQueue(Generic[Value]):
             OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
             TransactionError: The commit failed for another reason. Nothing was written.
         """
-        if not await self._move(_FAILED_PREFIX + key, key, "requeue a dead letter", attempts=0):
-            raise NotFoundError(f"queue {self.agent_id!r} has no dead letter {key!r}")
-
-    async def _move(
-        self, source: str, target: str, reason: str, *leases: AsyncLease, **changes: Any
-    ) -> bool:
-        """Move and update a task's record, and return whether there was one."""
+        marker_key = _marker_key(_FAILED_PREFIX, key)
 
         async def move(tx: AsyncTransaction) -> bool:
-            record = await tx.get(self.agent_id, source)
-            if record is None:
-                tx.abort()
+            if await self._read_task(tx, marker_key) is None:
                 return False
-            for lease in leases:
-                tx.require(lease)
-            if source != target:
-                tx.delete(self.agent_id, source)
-            tx.put(self.agent_id, target, record | changes)
+            self._move_marker(tx, marker_key, _READY_PREFIX, 0)
             return True
 
-        return await self.client.transact(move, reason=reason)
+        is_task_key = _task_key(marker_key) == key
+        if not (is_task_key and await self.client.transact(move, reason="requeue a dead letter")):
+            raise NotFoundError(f"queue {self.agent_id!r} has no dead letter {key!r}")
+
+    async def _read_task(self, tx: AsyncTransaction, marker_key: str) -> tuple[int, Any] | None:
+        """Return a marker's attempts and its task's record, or None if either is gone.
+
+        The transaction then conflicts with an erasure, so it cannot undo one. It deletes the marker
+        of a task that was already erased.
+        """
+        marker, record = await tx.read(
+            Get(self.agent_id, marker_key), Get(self.agent_id, _task_key(marker_key))
+        )
+        if not marker.exists:
+            tx.abort()
+            return None
+        if not record.exists:
+            tx.delete(self.agent_id, marker_key)
+            return None
+        return marker.value["attempts"], record.value
+
+    def _move_marker(
+        self, tx: AsyncTransaction, marker_key: str, prefix: str, attempts: int
+    ) -> None:
+        target = _marker_key(prefix, _task_key(marker_key))
+        if target != marker_key:
+            tx.delete(self.agent_id, marker_key)
+        tx.put(self.agent_id, target, {"attempts": attempts})
+
+    async def _check_layout(self) -> None:
+        """Reject a queue whose tasks have no markers, rather than report that it is empty."""
+        if self._is_layout_checked:
+            return
+        prefixes = _TASK_PREFIX, _DELAYED_PREFIX, _FAILED_PREFIX
+        for rows in await self.client.read(*(Scan(self.agent_id, p, limit=1) for p in prefixes)):
+            if (
+                rows
+                and isinstance(rows[0].value, dict)
+                and rows[0].value.keys() >= {"task", "attempts"}
+            ):
+                raise InvalidRequestError(
+                    f"queue {self.agent_id!r} has tasks in an earlier format; nothing was changed:"
+                    " finish them with the client that added them, or use another agent"
+                )
+        self._is_layout_checked = True
 
     async def _promote_due_tasks(self) -> None:
         now = _prefix_at(time.time_ns() // 1000)
-        for key in await self.client.list_keys(
+        for marker_key in await self.client.list_keys(
             self.agent_id, prefix=_DELAYED_PREFIX, limit=_PAGE_SIZE
         ):
-            if key > now:
+            if marker_key > now:
                 break
-            await self._move(key, key[len(now) :], "a delayed task is due")
+            await self.client.transact(
+                partial(self._promote, marker_key), reason="a delayed task is due"
+            )
+
+    async def _promote(self, marker_key: str, tx: AsyncTransaction) -> None:
+        marker = await tx.get(self.agent_id, marker_key)
+        if marker is None:
+            tx.abort()
+            return
+        self._move_marker(tx, marker_key, _READY_PREFIX, marker["attempts"])
 
     async def _record_failure(
         self, key: str, attempt: int, lease: AsyncLease, error: Exception
@@ -243,8 +300,18 @@ class AsyncQueue(Generic[Value]):
         prefix = _FAILED_PREFIX if attempt >= self._attempts else _prefix_after(wait_s)
         text = "".join(format_exception_only(error)).strip()[:_ERROR_CHARACTERS_MAX]
         text = text.encode(errors="backslashreplace").decode()
+        marker_key = _marker_key(_READY_PREFIX, key)
+
+        async def move(tx: AsyncTransaction) -> None:
+            tx.require(lease)
+            if stored := await self._read_task(tx, marker_key):
+                attempts, record = stored
+                # The error may quote the task, so it must be erased with it.
+                tx.put(self.agent_id, key, record | {"error": text})
+                self._move_marker(tx, marker_key, prefix, attempts)
+
         try:
-            await self._move(key, prefix + key, f"attempt {attempt} failed", lease, error=text)
+            await self.client.transact(move, reason=f"attempt {attempt} failed")
         except StatehouseError as failure:
             # Raising would replace the task's own exception. The task is retried without a wait.
             _LOG.warning("could not record the error of task %r: %s", key, failure)
@@ -256,7 +323,7 @@ class AsyncQueue(Generic[Value]):
         while page := await self.client.list_keys(
             self.agent_id, prefix=_READY_PREFIX, limit=_PAGE_SIZE, after=after
         ):
-            for key in page:
+            for key in map(_task_key, page):
                 if key not in leased_keys and (task := await self._try_claim(key)) is not None:
                     return task
             after = page[-1]
@@ -279,26 +346,29 @@ class AsyncQueue(Generic[Value]):
         return task
 
     async def _start_attempt(self, key: str, lease: AsyncLease) -> AsyncTask[Value] | None:
-        """Count the attempt. Return None if the task is done, out of attempts or invalid."""
-        record = await self.client.get(self.agent_id, key)
-        if record is None:
-            return None
-        attempts = record["attempts"] + 1
-        async with self.client.begin_transaction() as tx:
+        """Count the attempt. Return None if the task is gone, out of attempts or invalid."""
+        marker_key = _marker_key(_READY_PREFIX, key)
+
+        async def count(tx: AsyncTransaction) -> tuple[int, Any, AsyncTransaction] | None:
             tx.require(lease)
-            if attempts > self._attempts:
-                tx.delete(self.agent_id, key)
-                tx.put(self.agent_id, _FAILED_PREFIX + key, record)
-            else:
-                tx.put(self.agent_id, key, record | {"attempts": attempts})
-        if attempts > self._attempts:
+            if (stored := await self._read_task(tx, marker_key)) is None:
+                return None
+            attempts, record = stored
+            if attempts >= self._attempts:
+                self._move_marker(tx, marker_key, _FAILED_PREFIX, attempts)
+                return None
+            self._move_marker(tx, marker_key, _READY_PREFIX, attempts + 1)
+            return attempts + 1, record, tx
+
+        if (started := await self.client.transact(count)) is None:
             return None
+        attempts, record, tx = started
         try:
             value = from_json(record["task"], self._type, "the task")
         except TypeMismatchError as error:
             await self._record_failure(key, attempts, lease, error)
             return None
-        return AsyncTask(self, key, value, attempts, lease, tx.versions[0], record.get("error", ""))
+        return AsyncTask(self, key, value, attempts, lease, tx.commit_ts, record.get("error", ""))
 
 
 class AsyncTask(Generic[Value]):
@@ -315,7 +385,7 @@ class AsyncTask(Generic[Value]):
         value: Value,
         attempt: int,
         lease: AsyncLease,
-        version: int,
+        claimed_at: int,
         last_error: str,
     ) -> None:
         self.key = key
@@ -326,7 +396,7 @@ class AsyncTask(Generic[Value]):
         """The number of this attempt, starting at 1."""
         self.last_error = last_error
         """The last exception that an earlier attempt raised, or empty."""
-        self._version = version
+        self._claimed_at = claimed_at
         self._queue = queue
         self.lease = lease
         """Require this lease in any transaction that writes before the task is done."""
@@ -335,14 +405,16 @@ class AsyncTask(Generic[Value]):
         """Remove the task from the queue, atomically with the transaction's other writes.
 
         Args:
-            tx: The transaction. It commits only while the task's lease is held.
+            tx: The transaction. It commits only while the task's lease is held, and raises
+                ConflictError if the task was erased.
 
         Raises:
             LeaseLostError: The lease is known to be lost.
         """
         tx.require(self.lease)
         # A commit that timed out must not succeed after the task was moved for a retry.
-        tx.delete(self._queue.agent_id, self.key, if_version=self._version)
+        tx.delete(self._queue.agent_id, self.key, if_unchanged_since=self._claimed_at)
+        tx.delete(self._queue.agent_id, _marker_key(_READY_PREFIX, self.key))
 
     async def __aenter__(self) -> Self:
         return self
@@ -357,9 +429,28 @@ class AsyncTask(Generic[Value]):
                 await self.lease.release()
 
 
+def _marker_key(prefix: str, task_key: str) -> str:
+    """Return a marker's key. `put` appends both keys, which differ in the operation's position."""
+    return f"{prefix}{task_key.removeprefix(_TASK_PREFIX).partition('-')[0]}-0001"
+
+
+def _task_key(marker_key: str) -> str:
+    return f"{_TASK_PREFIX}{marker_key.rpartition('/')[2].partition('-')[0]}-0000"
+
+
+def _dead_letter(marker: Any, record: Any) -> DeadLetter:
+    return DeadLetter(
+        key=record.key,
+        value=record.value["task"],
+        attempts=marker.value["attempts"],
+        error=record.value.get("error", ""),
+        failed_at=marker.committed_at,
+    )
+
+
 def _prefix_after(delay_s: float) -> str:
-    """Return the key prefix for a task that is due after this delay."""
-    return _prefix_at(time.time_ns() // 1000 + round(delay_s * 1e6)) if delay_s else ""
+    """Return the marker's prefix for a task that is due after this delay."""
+    return _prefix_at(time.time_ns() // 1000 + round(delay_s * 1e6)) if delay_s else _READY_PREFIX
 
 
 def _prefix_at(due_us: int) -> str:
