@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -27,6 +28,10 @@ DEFAULT_SEARCH_CACHE_BYTES = 512 * 1024 * 1024
 DEFAULT_TIMEOUT_S: Final = 30.0
 WAIT_S_MAX: Final = 1e9
 """About 30 years. gRPC treats much longer timeouts as already expired or as infinite."""
+
+_SQL_DATABASE: Final = re.compile(
+    r"(postgres(ql)?|mysql|sqlite)(\+\w+)?://.*|:memory:|[^:]*\.(db|sqlite3?)|.*\b(host|dbname)=.*"
+)
 
 Url: TypeAlias = str | PathLike[str] | Sequence[str]
 """One or more `host:port` endpoints, or the path of a data directory."""
@@ -244,6 +249,12 @@ def _endpoints(url: Url) -> tuple[str, ...]:
 
 def _endpoint(text: str) -> str:
     """Normalize to `host:port`. The port is optional, and an IPv6 host is in brackets."""
+    if _SQL_DATABASE.fullmatch(text):
+        # The text may contain a password.
+        raise InvalidRequestError(
+            "url names a SQL database; use host:port, or a directory that starts with ./ or /."
+            " To copy that database's data there, see `statehouse-import --help`"
+        )
     if "/" in text:
         raise InvalidRequestError(
             f"url {text!r} has a scheme or a path; use plain host:port, or a directory that starts"

@@ -228,8 +228,7 @@ def test_a_deleted_thread_leaves_the_memory_of_a_user_with_the_same_name(url):
 
 
 def test_many_items_and_large_ones_take_several_commits(url):
-    ttl_config = {"refresh_on_read": True}
-    with StatehouseStore(url, namespace="many", ttl_config=ttl_config) as store:
+    with StatehouseStore(url, namespace="many", ttl={"refresh_on_read": True}) as store:
         store.batch([PutOp((f"user {number}",), "k", {}, ttl=60) for number in range(1100)])
         assert len(store.search((), limit=2000)) == 1100
         store.batch([PutOp(("large",), str(number), {"t": "x" * 900_000}) for number in range(4)])

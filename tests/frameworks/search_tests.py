@@ -324,7 +324,7 @@ async def test_adk_warns_of_memories_of_another_model(client, caplog):
 async def test_adk_searches_by_meaning_after_a_backfill(client):
     async with StatehouseMemoryService(client) as plain:
         await plain.add_events_to_memory(**USER, events=[event("pet", "dog")])
-    async with StatehouseMemoryService(client, embedder=EMBEDDER, limit=1) as service:
+    async with StatehouseMemoryService(client, embedder=EMBEDDER, max_results=1) as service:
         entry = MemoryEntry(id="allergy", content=Content(parts=[Part(text="peanuts")]))
         await service.add_memory(**USER, memories=[entry])
 

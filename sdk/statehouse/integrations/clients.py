@@ -18,6 +18,7 @@ from typing import Any, Final, Self, TypeAlias, TypeVar, TypeVarTuple, cast
 
 from statehouse import AsyncStatehouse, Head, InvalidRequestError, Statehouse
 from statehouse._bridge import inline_view, new_async_client, new_blocking_client, run_inline
+from statehouse.integrations.awaitables import OptionalCoroutine
 
 Result = TypeVar("Result")
 Client = TypeVar("Client")
@@ -39,6 +40,10 @@ class Clients:
     ) -> None:
         self._head_file = head_file
         self._caller_client = None if isinstance(client, str | PathLike | Sequence) else client
+        if self._caller_client is not None and not hasattr(client, "begin_transaction"):
+            raise InvalidRequestError(
+                f"expected a Statehouse client, a URL or a directory, got a {type(client).__name__}"
+            )
         if self._caller_client is not None and options:
             raise InvalidRequestError(
                 f"cannot combine an existing client with {', '.join(options)};"
@@ -116,9 +121,13 @@ class ClientOwner:
     def _client(self) -> AsyncStatehouse:
         return self._clients.aio
 
-    def close(self) -> None:
-        """Close the connections of synchronous calls. A client that you passed in stays open."""
+    def close(self) -> OptionalCoroutine[None]:
+        """Close the connections of synchronous calls. Awaiting the result is the same as `aclose`.
+
+        A client that you passed in stays open.
+        """
         self._clients.close()
+        return OptionalCoroutine(self.aclose)
 
     async def aclose(self) -> None:
         """Like `close`, and also close the connections of asyncio calls."""
@@ -128,7 +137,7 @@ class ClientOwner:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.close()
+        self._clients.close()
 
     async def __aenter__(self) -> Self:
         return self

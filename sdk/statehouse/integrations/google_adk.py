@@ -34,6 +34,7 @@ from statehouse.integrations.batching import encoded
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import delete_agent
 from statehouse.integrations.large_values import ValueWriter, load_items, load_rows, transact
+from statehouse.integrations.locations import one_location, url_of_service
 
 with requires_extra("google-adk"):
     from google.adk.errors import StaleSessionError
@@ -60,17 +61,36 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         client: A client or a URL. A client that you pass in is never closed.
         erase_on_delete: Whether `delete_session` also erases the session from history, and erases
             and removes its forks. `user:` and `app:` state is kept.
+        db_url: Another name for `client`, as in `DatabaseSessionService`.
+        db_path: Another name for `client`, as in `SqliteSessionService`.
+        uri: A URL after any scheme, as in `statehouse://./agent-data`. ADK passes it to a class
+            that `services.yaml` names.
+        agents_dir: Ignored. ADK passes it with `uri`.
         **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
     """
 
     def __init__(
-        self, client: ClientOrUrl = None, *, erase_on_delete: bool = False, **options: Any
+        self,
+        client: ClientOrUrl = None,
+        *,
+        erase_on_delete: bool = False,
+        db_url: ClientOrUrl = None,
+        db_path: ClientOrUrl = None,
+        uri: str | None = None,
+        agents_dir: str | None = None,
+        **options: Any,
     ) -> None:
+        client = one_location(
+            client=client, db_url=db_url, db_path=db_path, uri=url_of_service(uri)
+        )
         self._clients = Clients(client, **options)
         self._erase_on_delete = erase_on_delete
         self._locks: WeakValueDictionary[tuple[object, str], asyncio.Lock] = WeakValueDictionary()
         self._shared_reads: dict[int, list[tuple[str, StateResult]]] = {}
         """By `id(session)`: the app and user state rows it read. Its next event records them."""
+
+    async def prepare_tables(self) -> None:
+        """Do nothing, not even connect: there are no tables to create."""
 
     async def create_session(
         self,

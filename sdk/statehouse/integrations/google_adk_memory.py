@@ -26,6 +26,7 @@ from statehouse._layouts.names import agent_path, fit_name
 from statehouse.integrations.batching import batches
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import erase_values
+from statehouse.integrations.locations import one_location, url_of_service
 from statehouse.models.state import At
 
 with requires_extra("google-adk"):
@@ -49,9 +50,12 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
     Args:
         client: A client or a URL. A client that you pass in is never closed.
         embedder: Makes the search hybrid. Without it, it is a keyword search.
-        limit: The maximum number of memories that a search returns.
+        max_results: The maximum number of memories that a search returns.
         erase_on_delete: Whether `delete_memory` also erases memories from history. The sessions
             that they came from are not affected.
+        db_path: Another name for `client`, as in `SqliteMemoryService`.
+        uri: As in `StatehouseSessionService`.
+        agents_dir: As in `StatehouseSessionService`.
         **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
     """
 
@@ -60,13 +64,17 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
         client: ClientOrUrl = None,
         *,
         embedder: Embedder | None = None,
-        limit: int = 10,
+        max_results: int = 10,
         erase_on_delete: bool = False,
+        db_path: ClientOrUrl = None,
+        uri: str | None = None,
+        agents_dir: str | None = None,
         **options: Any,
     ) -> None:
+        client = one_location(client=client, db_path=db_path, uri=url_of_service(uri))
         self._clients = Clients(client, **options)
         self._embedder = embedder and embedder.with_text(_text_of)
-        self._limit = limit
+        self._max_results = max_results
         self._erase_on_delete = erase_on_delete
 
     async def add_session_to_memory(self, session: Session) -> None:
@@ -123,7 +131,7 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
             query,
             prefix=_MEMORY_PREFIX,
             at=at,
-            limit=self._limit,
+            limit=self._max_results,
             embedder=self._embedder,
             text=_text_of_row,
         )

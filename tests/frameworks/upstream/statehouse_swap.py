@@ -44,33 +44,22 @@ class AwaitableNoOp:
         yield from ()
 
 
-class DatabaseSetupMixin:
-    """Adds the database setup and maintenance methods that the upstream tests call."""
+class NamespacePerDatabase:
+    """Replaces the database that a test names with a namespace on the shared node."""
 
     def __init__(self, conn=None, pipe=None, **options):
         is_shared = isinstance(conn, str) and conn != ":memory:"
         test = os.environ["PYTEST_CURRENT_TEST"].rpartition(" ")[0]
         namespace = uuid5(NAMESPACE_URL, f"{PACKAGE} {test} {conn}") if is_shared else uuid4()
-        if "ttl" in options:
-            options["ttl_config"] = options.pop("ttl")
         super().__init__(os.environ["UPSTREAM_URL"], namespace=str(namespace), **options)
         opened.append(self)
 
-    @classmethod
-    def from_conn_string(cls, conn_string, **options):
-        return cls(conn_string, **options)
 
-    def setup(self, *_, **__):
-        return AwaitableNoOp()
-
-    start_ttl_sweeper = stop_ttl_sweeper = sweep_ttl = setup
-
-
-class Saver(DatabaseSetupMixin, StatehouseSaver):
+class Saver(NamespacePerDatabase, StatehouseSaver):
     pass
 
 
-class Store(DatabaseSetupMixin, StatehouseStore):
+class Store(NamespacePerDatabase, StatehouseStore):
     MIGRATIONS = ()
 
     def _cursor(self):

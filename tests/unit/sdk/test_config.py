@@ -80,6 +80,24 @@ def test_endpoint_formats(url, endpoint):
     assert resolve(url, None, None, {}).endpoints == (endpoint,)
 
 
+@pytest.mark.parametrize(
+    "url",
+    [
+        "postgresql://me:secret@host/agents",
+        "host=db dbname=agents password=secret",
+        "sqlite+aiosqlite:///sessions.db",
+        "checkpoints.sqlite",
+        "data/sessions.db",
+        ":memory:",
+    ],
+)
+def test_the_location_of_a_sql_database_is_rejected_without_its_password(url):
+    with pytest.raises(InvalidRequestError, match="statehouse-import") as caught:
+        resolve(url, None, None, {})
+    assert "secret" not in str(caught.value)
+    assert resolve("statehouse.db:1", None, None, {}).endpoints == ("statehouse.db:1",)
+
+
 def test_endpoint_list_is_deduplicated():
     assert resolve(["a:1", "b:1", "a:1"], None, None, {}).endpoints == ("a:1", "b:1")
 

@@ -37,7 +37,7 @@ from statehouse._layouts.chunks import chunk_prefixes
 from statehouse._layouts.langgraph import CHECKPOINTS, GraphKeys, Packed, delta_channels
 from statehouse._layouts.names import fit_name
 from statehouse.errors import LostValueError
-from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients, HeadFile
+from statehouse.integrations.clients import ClientOrUrl, Clients, HeadFile
 from statehouse.integrations.langgraph import (
     checkpoint_ids,
     deletion,
@@ -57,6 +57,7 @@ from statehouse.integrations.langgraph.reader import (
     read_channels,
 )
 from statehouse.integrations.langgraph.records import Codec, pack_records
+from statehouse.integrations.langgraph.sql_setup import SqlReplacement
 from statehouse.integrations.langgraph.step_inputs import StepInputs
 from statehouse.integrations.langgraph.thread_ids import check_thread_id
 from statehouse.integrations.langgraph.writer import GraphState
@@ -67,7 +68,7 @@ Config = dict[str, Any]
 CACHED_GRAPHS_MAX: Final = 10_000
 
 
-class StatehouseSaver(ClientOwner, BaseCheckpointSaver[str]):
+class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
     """A checkpointer for both `invoke` and `ainvoke`. Create one and share it.
 
     Besides the errors that it lists, every method can raise the client's.

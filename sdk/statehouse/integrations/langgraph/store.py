@@ -24,10 +24,12 @@ from langgraph.store.base import (
 )
 
 from statehouse import AsyncStatehouse, Backfill, InvalidRequestError
+from statehouse.integrations.awaitables import AwaitableInt, FinishedFuture
 from statehouse.integrations.batching import ConcurrentCalls
-from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
+from statehouse.integrations.clients import ClientOrUrl, Clients
 from statehouse.integrations.langgraph import store_reader, store_search, store_writer
 from statehouse.integrations.langgraph.provenance import calling_step
+from statehouse.integrations.langgraph.sql_setup import SqlReplacement
 from statehouse.integrations.langgraph.store_index import StoreIndex
 from statehouse.integrations.langgraph.store_items import StoredItem, copy_result
 from statehouse.integrations.large_values import PART_BYTES_MAX
@@ -46,7 +48,7 @@ class _OpResult(NamedTuple):
     """The items in the result."""
 
 
-class StatehouseStore(ClientOwner, BaseStore):
+class StatehouseStore(SqlReplacement, BaseStore):
     """A LangGraph `BaseStore`. Supports sync and async calls.
 
     Filters work as in the SQLite store. `query` is a keyword search, or a semantic search if
@@ -57,7 +59,7 @@ class StatehouseStore(ClientOwner, BaseStore):
         index: LangGraph's `IndexConfig`: "embed", "dims" and "fields". Scores are then cosine
             similarities. Optionally also "mode": "hybrid", which adds keyword search, and "model":
             the name to store with each vector. Requires the `search` extra.
-        ttl_config: LangGraph's `TTLConfig`. Its durations are in minutes, as in all its stores.
+        ttl: LangGraph's `TTLConfig`. Its durations are in minutes, as in all its stores.
         erase_on_delete: Whether `delete` also erases all past values of the item from history.
         **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
     """
@@ -67,12 +69,12 @@ class StatehouseStore(ClientOwner, BaseStore):
         client: ClientOrUrl = None,
         *,
         index: Any = None,
-        ttl_config: Any = None,
+        ttl: Any = None,
         erase_on_delete: bool = False,
         **options: Any,
     ) -> None:
         self._erase_on_delete = erase_on_delete
-        self.ttl_config = ttl_config
+        self.ttl_config = ttl
         self.index_config = None if index is None else dict(index)
         self._index = None if index is None else StoreIndex(index)
         self.embeddings = self._index and self._index.embeddings
@@ -84,6 +86,35 @@ class StatehouseStore(ClientOwner, BaseStore):
     def supports_ttl(self) -> bool:
         """Always True: items can have a TTL."""
         return True
+
+    def sweep_ttl(self) -> AwaitableInt:
+        """Return 0, the number of items that this call deleted. It may be awaited.
+
+        The cluster deletes expired items by itself, within about a second.
+        """
+        return AwaitableInt(0)
+
+    def start_ttl_sweeper(self, sweep_interval_minutes: int | None = None) -> FinishedFuture:
+        """Start nothing, because items expire without a sweeper.
+
+        Args:
+            sweep_interval_minutes: Ignored.
+
+        Returns:
+            A future that is done. Awaiting it returns a task that is done.
+        """
+        return FinishedFuture()
+
+    def stop_ttl_sweeper(self, timeout: float | None = None) -> AwaitableInt:
+        """Stop nothing: items keep expiring.
+
+        Args:
+            timeout: Ignored.
+
+        Returns:
+            A true value, because no sweeper is running. It may be awaited.
+        """
+        return AwaitableInt(True)
 
     def batch(self, ops: Iterable[Any]) -> list[Any]:
         """Run operations. Their reads do not see the writes of the same batch.
