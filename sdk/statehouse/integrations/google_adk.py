@@ -1,22 +1,9 @@
 """Session service for Google's Agent Development Kit (ADK), with one agent per session.
 
-A session's agent is named `google-adk/<app>/<user>/<session>`. User-scoped state is stored in
-`google-adk/<app>/<user>`, and app-scoped state in `google-adk/<app>`. The keys:
-
-    session            the time of the last event; null before the first
-    state/<key>        a state value, in the agent of its scope
-    event/<order>      an event
-    part/<name>/<n>    parts of a large event that an earlier release wrote
-    stored/<hash>      deduplicates events, by a hash of their id and time. The value has a hash of
-                       the event, and the revision that it was appended to.
-
-A session's revision is the commit_ts of its `session` key, which every event rewrites. A `Session`
-object carries the revision that it was read at, in the attribute that ADK's database service uses.
+See `google_adk_records` for what is stored.
 """
 
 import asyncio
-import hashlib
-import json
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
@@ -26,28 +13,21 @@ from weakref import WeakValueDictionary, finalize
 
 from statehouse import AsyncTransaction, Get, Scan, StateResult
 from statehouse._extras import requires_extra
-from statehouse._layouts.items import decoded
-from statehouse._layouts.names import agent_path
-from statehouse._layouts.sessions import adk_state_entry, adk_state_of
-from statehouse.integrations.agent_names import list_names, store_names
-from statehouse.integrations.batching import encoded
+from statehouse.integrations import google_adk_records as records
+from statehouse.integrations.agent_names import list_names
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import delete_agent
-from statehouse.integrations.large_values import ValueWriter, load_items, load_rows, transact
+from statehouse.integrations.google_adk_records import agent_of
+from statehouse.integrations.large_values import ValueWriter, load_items, transact
 from statehouse.integrations.locations import one_location, url_of_service
 
 with requires_extra("google-adk"):
     from google.adk.errors import StaleSessionError
-    from google.adk.errors.already_exists_error import AlreadyExistsError
     from google.adk.errors.session_not_found_error import SessionNotFoundError
     from google.adk.events.event import Event
     from google.adk.sessions import BaseSessionService, Session, State
-    from google.adk.sessions._session_util import make_json_safe_state
     from google.adk.sessions.base_session_service import GetSessionConfig, ListSessionsResponse
 
-_ACTOR: Final = "google-adk"
-_ROOT: Final = "google-adk"
-_AGENT_PATH_DEPTH: Final = 3
 _LIST_BATCH_SIZE: Final = 300
 """Each session uses up to three of the 1,024 queries that one read allows."""
 
@@ -116,8 +96,8 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         """
         session_id = (session_id or "").strip() or str(uuid4())
         session = Session(app_name=app_name, user_id=user_id, id=session_id, state=state or {})
-        create = partial(_create, session=session)
-        await transact(self._client, create, actor=_ACTOR, reason="session created")
+        create = partial(records.create, session=session)
+        await transact(self._client, create, actor=records.ACTOR, reason="session created")
         names = {"app_name": app_name, "user_id": user_id, "session_id": session_id}
         return await self.get_session(**names) or session
 
@@ -144,15 +124,15 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
             LostValueError: Part of a large event was erased.
         """
         session_id, config = session_id.strip(), config or GetSessionConfig()
-        agent_id, count = _agent_id(app_name, user_id, session_id), config.num_recent_events
+        agent_id, count = agent_of(app_name, user_id, session_id), config.num_recent_events
         # The count applies after the timestamp filter.
         limit = None if config.after_timestamp is not None else count
         events = Scan(agent_id, "event/", limit=limit, reverse=True)
         session_record, session_rows, user_rows, app_rows, *rows = await self._client.read(
             Get(agent_id, "session"),
             Scan(agent_id, "state/"),
-            Scan(_agent_id(app_name, user_id), "state/"),
-            Scan(_agent_id(app_name), "state/"),
+            Scan(agent_of(app_name, user_id), "state/"),
+            Scan(agent_of(app_name), "state/"),
             *([] if count == 0 else [events]),
         )
         if not session_record.exists:
@@ -167,7 +147,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         session = _session((app_name, user_id, session_id), session_record, state | shared_state)
         session.events = [event for event in newest_first if event.timestamp >= since][:count][::-1]
         self._track_reads(
-            session, {_agent_id(app_name): app_rows, _agent_id(app_name, user_id): user_rows}
+            session, {agent_of(app_name): app_rows, agent_of(app_name, user_id): user_rows}
         )
         return session
 
@@ -196,7 +176,9 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         parent = [app_name] if user_id is None else [app_name, user_id]
         names = [
             name[1:]
-            for name in (await list_names(self._client, _ROOT, parent, _AGENT_PATH_DEPTH)).values()
+            for name in (
+                await list_names(self._client, records.ROOT, parent, records.AGENT_PATH_DEPTH)
+            ).values()
         ]
         sessions: list[Session] = []
         for start in range(0, len(names), _LIST_BATCH_SIZE):
@@ -208,12 +190,12 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         """Read sessions by (user id, session id), without their events."""
         users = sorted({user_id for user_id, _ in names})
         shared_agent_ids = [
-            _agent_id(app_name),
-            *[_agent_id(app_name, user_id) for user_id in users],
+            agent_of(app_name),
+            *[agent_of(app_name, user_id) for user_id in users],
         ]
         queries: list[Get | Scan] = [Scan(agent_id, "state/") for agent_id in shared_agent_ids]
         for name in names:
-            agent_id = _agent_id(app_name, *name)
+            agent_id = agent_of(app_name, *name)
             queries += [Get(agent_id, "session"), Scan(agent_id, "state/")]
         app_rows, *rows = await self._client.read(*queries)
         app_state = await self._state(app_rows, app_name)
@@ -232,11 +214,8 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
     async def _state(self, rows: list[StateResult], *names: str) -> dict[str, Any]:
         """Decode the state rows of an app, a user or a session, with the prefix of that scope."""
         scope = (State.APP_PREFIX, State.USER_PREFIX, "")[len(names) - 1]
-        return {
-            scope + name: value
-            for row in await load_rows(self._client, _agent_id(*names), rows)
-            for name, value in adk_state_of(row.key, decoded(row.value)).items()
-        }
+        state = await records.load_state(self._client, agent_of(*names), rows)
+        return {scope + name: value for name, value in state.items()}
 
     async def delete_session(self, *, app_name: str, user_id: str, session_id: str) -> None:
         """Delete a session, if it exists. Shared state is kept.
@@ -246,8 +225,8 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
             user_id: The user.
             session_id: The session.
         """
-        agent_id = _agent_id(app_name, user_id, session_id.strip())
-        metadata = {"actor": _ACTOR, "reason": "session deleted"}
+        agent_id = agent_of(app_name, user_id, session_id.strip())
+        metadata = {"actor": records.ACTOR, "reason": "session deleted"}
         await delete_agent(self._client, agent_id, erase=self._erase_on_delete, **metadata)
 
     async def get_user_state(self, *, app_name: str, user_id: str) -> dict[str, Any]:
@@ -260,7 +239,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         Returns:
             The values by key, without the `user:` prefix.
         """
-        rows = await self._client.scan_prefix(_agent_id(app_name, user_id), "state/")
+        rows = await self._client.scan_prefix(agent_of(app_name, user_id), "state/")
         state = await self._state(rows, app_name, user_id)
         return {name.removeprefix(State.USER_PREFIX): value for name, value in state.items()}
 
@@ -283,13 +262,13 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         """
         if event.partial:
             return event
-        agent_id = _agent_id(session.app_name, session.user_id, session.id)
-        delta = _json_safe_state(event.actions.state_delta)
-        append = partial(self._append, session=session, event=_as_json(event), delta=delta)
+        agent_id = agent_of(session.app_name, session.user_id, session.id)
+        delta = records.json_safe_state(event.actions.state_delta)
+        append = partial(self._append, session=session, event=records.as_json(event), delta=delta)
         # Tasks that share one `Session` object must not make each other stale.
         async with self._locks.setdefault((asyncio.get_running_loop(), agent_id), asyncio.Lock()):
             tx, dedup_record = await transact(
-                self._client, append, actor=_ACTOR, run_id=event.invocation_id
+                self._client, append, actor=records.ACTOR, run_id=event.invocation_id
             )
             if dedup_record is None:
                 session._storage_update_marker = str(tx.commit_ts)
@@ -307,14 +286,13 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         self, writer: ValueWriter, session: Session, event: dict[str, Any], delta: dict[str, Any]
     ) -> tuple[AsyncTransaction, Any]:
         """Store the event. Return the transaction and, for a duplicate, its `stored/` record."""
-        tx, agent_id = writer.tx, _agent_id(session.app_name, session.user_id, session.id)
-        dedup_key, digest = f"stored/{_digest([event['id'], event['timestamp']])}", _digest(event)
+        tx, agent_id = writer.tx, agent_of(session.app_name, session.user_id, session.id)
         session_record, dedup_record = await tx.read(
-            Get(agent_id, "session"), Get(agent_id, dedup_key)
+            Get(agent_id, "session"), Get(agent_id, records.dedup_key(event))
         )
         if not session_record.exists:
             raise SessionNotFoundError(f"Session {session.id} not found.")
-        if dedup_record.exists and dedup_record.value["digest"] == digest:
+        if dedup_record.exists and dedup_record.value["digest"] == records.digest(event):
             tx.abort()
             return tx, dedup_record
         if await self._is_stale(tx, agent_id, session, session_record):
@@ -322,12 +300,10 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
                 f"Session {session.id} was modified in storage after it was loaded, so the event"
                 " was not appended. Reload the session before appending more events."
             )
-        await writer.append(agent_id, "event/", [encoded(event)[0]])
-        tx.write(agent_id, dedup_key, {"digest": digest, "revision": str(session_record.commit_ts)})
-        tx.write(agent_id, "session", event["timestamp"])
+        await records.write_event(writer, agent_id, event, session_record.commit_ts)
         for shared_id, row in self._shared_reads.get(id(session), ()):
             tx.observe(shared_id, row)
-        await _write_state(writer, session, delta)
+        await records.write_state(writer, session, delta)
         return tx, None
 
     async def _is_stale(
@@ -344,67 +320,6 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         return bool(last) and session_record.value != session.last_update_time
 
 
-async def _create(writer: ValueWriter, session: Session) -> None:
-    names = session.app_name, session.user_id, session.id
-    agent_id = _agent_id(*names)
-    session_record, *leftovers = await writer.tx.read(
-        Get(agent_id, "session"),
-        Scan(agent_id, "event/", limit=1),
-        Scan(agent_id, "state/", limit=1),
-    )
-    if session_record.exists:
-        raise AlreadyExistsError(f"Session with id {session.id} already exists.")
-    # A new session must not adopt what a partial erasure left of an earlier one.
-    if any(leftovers):
-        raise AlreadyExistsError(
-            f"Session with id {session.id} was partly erased. Delete it to reuse its id."
-        )
-    writer.tx.write(agent_id, "session", None)
-    store_names(writer.tx, agent_id, names)
-    await _write_state(writer, session, _json_safe_state(session.state))
-
-
-def _json_safe_state(state: dict[str, Any]) -> dict[str, Any]:
-    """Convert state to JSON as ADK's own services do, without its `temp:` keys."""
-    items = {key: value for key, value in state.items() if not key.startswith(State.TEMP_PREFIX)}
-    storable: dict[str, Any] = make_json_safe_state(items)
-    return storable
-
-
-def _digest(value: Any) -> str:
-    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()
-
-
-def _as_json(event: Event) -> dict[str, Any]:
-    """Serialize an event for storage, without its `temp:` state."""
-    fields: dict[str, Any] = event.model_dump(mode="json", exclude_none=True)
-    delta = fields.get("actions", {}).get("state_delta", {})
-    for key in [key for key in delta if key.startswith(State.TEMP_PREFIX)]:
-        del delta[key]
-    return fields
-
-
-async def _write_state(writer: ValueWriter, session: Session, state: dict[str, Any]) -> None:
-    """Write each value to the agent of its scope."""
-    app_agent, user_agent = (
-        _agent_id(session.app_name),
-        _agent_id(session.app_name, session.user_id),
-    )
-    session_agent = _agent_id(session.app_name, session.user_id, session.id)
-    written_keys = []
-    for key, value in state.items():
-        if key.startswith(State.APP_PREFIX):
-            agent_id, name = app_agent, key.removeprefix(State.APP_PREFIX)
-        elif key.startswith(State.USER_PREFIX):
-            agent_id, name = user_agent, key.removeprefix(State.USER_PREFIX)
-        else:
-            agent_id, name = session_agent, key
-        stored_key, stored = adk_state_entry(name, value)
-        writer.put(agent_id, stored_key, encoded(stored)[0])
-        written_keys.append((agent_id, stored_key))
-    await writer.release_keys(written_keys)
-
-
 def _session(names: tuple[str, ...], session_record: Any, state: dict[str, Any]) -> Session:
     """Build a session without events from its `session` row."""
     app_name, user_id, session_id = names
@@ -417,7 +332,3 @@ def _session(names: tuple[str, ...], session_record: Any, state: dict[str, Any])
     )
     session._storage_update_marker = str(session_record.commit_ts)
     return session
-
-
-def _agent_id(*names: str) -> str:
-    return agent_path(_ROOT, names, _AGENT_PATH_DEPTH)

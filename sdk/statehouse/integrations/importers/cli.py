@@ -1,6 +1,7 @@
 """The `statehouse-import` command."""
 
 import asyncio
+import re
 import sqlite3
 import sys
 from collections.abc import Iterable, Iterator
@@ -12,21 +13,27 @@ import click
 
 from statehouse import AsyncStatehouse, StatehouseError
 from statehouse._extras import MissingDependencyError
+from statehouse.errors import LostValueError
 from statehouse.integrations.clients import Clients
 from statehouse.integrations.importers.counts import Counts
 from statehouse.integrations.importers.database import Database, open_postgres, open_sqlite
 
 POSTGRES_URL_PREFIXES = ("postgresql://", "postgres://")
 
+_SQLALCHEMY_DRIVER: Final = re.compile(r"^(\w+)\+\w+(?=://)")
 _SAVER_TABLES: Final = {"checkpoints", "checkpoint_blobs", "checkpoint_writes", "writes"}
 _CHECKPOINT_COLUMNS: Final = {"thread_id", "checkpoint_ns", "checkpoint"}
 _STORE_COLUMNS: Final = {"prefix", "key", "value"}
 _SESSION_COLUMNS: Final = {"id", "session_id", "message_data"}
+_ADK_TABLES: Final = {"sessions", "events", "app_states", "user_states"}
+_ADK_EVENT_COLUMNS: Final = {"app_name", "user_id", "session_id", "invocation_id"}
+_KNOWN_COLUMNS: Final = (_CHECKPOINT_COLUMNS, _STORE_COLUMNS, _SESSION_COLUMNS, _ADK_EVENT_COLUMNS)
 _UNSUPPORTED_TABLES: Final = {
-    "store_vectors": "embeddings of store items",
-    "turn_usage": "usage records of sessions",
+    "store_vectors": "embeddings of store items; call store.backfill_embeddings() to compute them",
+    "turn_usage": "usage records of sessions, which Statehouse does not store",
 }
 _BOOKKEEPING_TABLES: Final = {
+    "adk_internal_metadata",
     "agent_sessions",
     "branch_reservations",
     "checkpoint_migrations",
@@ -43,9 +50,9 @@ def main(source: str) -> None:
     """Copy an agent framework's data into Statehouse.
 
     SOURCE is a SQLite file or a postgresql:// URL that contains LangGraph threads, a LangGraph
-    store, or OpenAI Agents SDK sessions. It is opened read-only. Values are copied in serialized
-    form, and each copy is compared with its source. Run the command again to resume an interrupted
-    import. The exit code is 1 if anything was skipped.
+    store, OpenAI Agents SDK sessions or Google ADK sessions. It is opened read-only. Values are
+    copied in serialized form, and each copy is compared with its source. Run the command again to
+    resume an interrupted import. The exit code is 1 if anything was skipped.
 
     Set STATEHOUSE_URL to the cluster's address, or to a data directory such as ~/agent-data.
     """
@@ -75,6 +82,8 @@ def _postgres_errors() -> tuple[type[Exception], ...]:
 
 
 def _open(source: str) -> Any:
+    # Applications that use SQLAlchemy have URLs such as sqlite+aiosqlite:///sessions.db.
+    source = _SQLALCHEMY_DRIVER.sub(r"\1", source).removeprefix("sqlite:///")
     if source.startswith(POSTGRES_URL_PREFIXES):
         return open_postgres(source)
     if not Path(source).is_file():
@@ -92,6 +101,13 @@ def _import(database: Database) -> bool:
     if tables.get("store", set()) >= _STORE_COLUMNS:
         results.append(_report("store items", _copy_store(database)))
         unread_tables.remove("store")
+    if tables.keys() >= _ADK_TABLES and tables["events"] >= _ADK_EVENT_COLUMNS | {"event_data"}:
+        shared_state, sessions = asyncio.run(_copy_adk_sessions(database))
+        results += [
+            _report("app and user state values", shared_state),
+            _report("sessions", sessions),
+        ]
+        unread_tables -= _ADK_TABLES
     # The OpenAI Agents SDK lets applications name this table.
     for table in sorted(unread_tables):
         if tables[table] >= _SESSION_COLUMNS and table.isidentifier():
@@ -100,7 +116,8 @@ def _import(database: Database) -> bool:
     skipped = list(_skipped_tables(database, unread_tables))
     if not results and not skipped:
         raise click.ClickException(
-            "the source contains no LangGraph threads, LangGraph store or OpenAI sessions"
+            "the source contains no LangGraph threads, LangGraph store, OpenAI sessions or ADK"
+            " sessions"
         )
     for line in skipped:
         click.echo(line, err=True)
@@ -113,12 +130,19 @@ def _skipped_tables(database: Database, unread_tables: set[str]) -> Iterator[str
     """Describe the framework tables that were not copied."""
     for table, content in _UNSUPPORTED_TABLES.items():
         if count := database.count(table):
-            yield f"table {table}: not copied: {count} {content}, which Statehouse does not store"
+            yield f"table {table}: not copied: {count} {content}"
     for table in sorted(unread_tables):
         columns = database.tables[table]
         if {"thread_ts", "checkpoint"} <= columns:
             yield f"table {table}: not copied: LangGraph 0.2 and later cannot read its schema"
-        elif any(map(columns.issuperset, (_CHECKPOINT_COLUMNS, _STORE_COLUMNS, _SESSION_COLUMNS))):
+        elif _ADK_EVENT_COLUMNS | {"actions"} <= columns:
+            yield (
+                f"table {table}: not copied: it has ADK's old schema, whose events are pickled."
+                " Unpickling can run code, so only if you trust this database, convert it with"
+                " `adk migrate session --source_db_url URL --dest_db_url sqlite:///new.db`, and"
+                " import new.db"
+            )
+        elif any(map(columns.issuperset, _KNOWN_COLUMNS)):
             yield (
                 f"table {table}: not copied: it has an unexpected name, or is in a PostgreSQL"
                 " schema outside the search_path (add ?options=-csearch_path%3DSCHEMA)"
@@ -173,12 +197,31 @@ async def _copy_sessions(database: Database, table: str) -> Counts:
     return counts
 
 
+async def _copy_adk_sessions(database: Database) -> tuple[Counts, Counts]:
+    """Return the counts of shared state values and of sessions."""
+    from statehouse.integrations.importers import google_adk, google_adk_tables
+
+    values, sessions = Counts(), Counts()
+    async with AsyncStatehouse() as client:
+        with _with_progress(google_adk_tables.shared_states(database)) as states:
+            for names, text in states:
+                with _skip_invalid(f"state of {'/'.join(names)}", values):
+                    state = google_adk_tables.json_object(text)
+                    await google_adk.copy_state(client, names, state, values)
+        with _with_progress(google_adk_tables.session_names(database)) as all_names:
+            for names in all_names:
+                with _skip_invalid(f"session {'/'.join(names)}", sessions):
+                    session = google_adk_tables.read_session(database, names)
+                    await google_adk.copy_session(client, session, sessions)
+    return values, sessions
+
+
 @contextmanager
 def _skip_invalid(name: str, counts: Counts) -> Iterator[None]:
-    """Record a corrupt or invalid item as skipped, and let the import continue."""
+    """Record a corrupt, invalid or partly erased item as skipped, and let the import continue."""
     try:
         yield
-    except ValueError as error:
+    except (ValueError, LostValueError) as error:
         counts.skipped.append(f"{name}: only partially copied: {error}")
 
 

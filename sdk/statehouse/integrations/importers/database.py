@@ -5,6 +5,7 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -84,6 +85,12 @@ def open_postgres(url: str) -> Iterator[Database]:
     with closing(psycopg.connect(url)) as connection:
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         yield _load_schema(connection, _POSTGRES_COLUMNS_QUERY)
+
+
+def utc(time: datetime | str) -> datetime:
+    """Read a timestamp column. SQLite stores them as text in UTC, mostly without an offset."""
+    parsed = datetime.fromisoformat(time) if isinstance(time, str) else time
+    return parsed.astimezone(UTC) if parsed.tzinfo else parsed.replace(tzinfo=UTC)
 
 
 def _load_schema(connection: Any, columns_query: str) -> Database:

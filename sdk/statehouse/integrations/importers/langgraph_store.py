@@ -2,13 +2,12 @@
 
 import json
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from typing import Any
 
 from statehouse import AsyncStatehouse, ConflictError
 from statehouse._layouts.store import item_address
 from statehouse.integrations.importers.counts import Counts
-from statehouse.integrations.importers.database import Database
+from statehouse.integrations.importers.database import Database, utc
 from statehouse.integrations.langgraph.store_items import StoredItem, put_record, server_ttl
 from statehouse.integrations.large_values import ValueWriter, transact
 
@@ -34,7 +33,7 @@ async def copy_item(client: AsyncStatehouse, row: Any, counts: Counts) -> None:
         ValueError: The row is corrupt, exceeds a limit, or differs from the item in Statehouse.
     """
     prefix, name, value, created_at, updated_at, expires_at, ttl_minutes, now = row
-    remaining_ttl = None if expires_at is None else _utc(expires_at) - _utc(now)
+    remaining_ttl = None if expires_at is None else utc(expires_at) - utc(now)
     if remaining_ttl is not None and remaining_ttl.total_seconds() <= 0:
         counts.expired += 1
         return
@@ -44,7 +43,7 @@ async def copy_item(client: AsyncStatehouse, row: Any, counts: Counts) -> None:
     # A later `put` by the application drops the "imported" flag, so imports never overwrite it.
     record = {"value": value, "imported": True}
     times = {"created_at": created_at, "updated_at": updated_at}
-    record |= {field: _utc(time).isoformat() for field, time in times.items() if time}
+    record |= {field: utc(time).isoformat() for field, time in times.items() if time}
     if ttl_minutes is not None:
         record["ttl_minutes"] = ttl_minutes
     namespace = tuple(prefix.split("."))
@@ -77,9 +76,3 @@ async def copy_item(client: AsyncStatehouse, row: Any, counts: Counts) -> None:
 def _is_same(first: Any, second: Any) -> bool:
     """Compare as JSON, where true is not 1."""
     return json.dumps(first, sort_keys=True) == json.dumps(second, sort_keys=True)
-
-
-def _utc(time: datetime | str) -> datetime:
-    """SQLite stores timestamps as text in UTC, mostly without an offset."""
-    parsed = datetime.fromisoformat(time) if isinstance(time, str) else time
-    return parsed.astimezone(UTC) if parsed.tzinfo else parsed.replace(tzinfo=UTC)
