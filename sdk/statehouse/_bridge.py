@@ -1,5 +1,6 @@
 """Converts between the blocking and the asyncio client, for integrations that serve both kinds."""
 
+from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
 from statehouse._async.client import AsyncStatehouse
@@ -11,14 +12,17 @@ from statehouse._session.drivers import (
     run_inline,
 )
 from statehouse._sync.client import Statehouse
+from statehouse._threads import in_thread
 from statehouse.config import ClientConfig
 
 __all__ = [
     "Location",
+    "config_of",
     "inline_view",
     "location_of",
     "new_async_client",
     "new_blocking_client",
+    "run_blocking",
     "run_inline",
 ]
 
@@ -42,18 +46,27 @@ def inline_view(client: Statehouse) -> AsyncStatehouse:
     return _on_session(AsyncStatehouse, client._config, InlineSession(client._session))
 
 
-def new_blocking_client(template: AsyncStatehouse) -> Statehouse:
-    """Create a blocking client with the same settings and its own connections."""
-    return _on_session(
-        Statehouse, template._config, open_session(BlockingSession, template._config)
-    )
+def config_of(client: Statehouse | AsyncStatehouse) -> ClientConfig:
+    """Return a client's resolved settings."""
+    return client._config
 
 
-def new_async_client(template: Statehouse) -> AsyncStatehouse:
-    """Create an asyncio client with the same settings and its own connections."""
-    return _on_session(
-        AsyncStatehouse, template._config, open_session(AsyncSession, template._config)
-    )
+def new_blocking_client(config: ClientConfig) -> Statehouse:
+    """Create a blocking client with its own connections."""
+    return _on_session(Statehouse, config, open_session(BlockingSession, config))
+
+
+def new_async_client(config: ClientConfig) -> AsyncStatehouse:
+    """Create an asyncio client with its own connections."""
+    return _on_session(AsyncStatehouse, config, open_session(AsyncSession, config))
+
+
+async def run_blocking(client: AsyncStatehouse, function: Callable[[], object]) -> None:
+    """Call a blocking function: directly for an `inline_view`, and otherwise in a thread."""
+    if isinstance(client._session, InlineSession):
+        function()
+    else:
+        await in_thread(function)
 
 
 def _on_session(kind: type[Client], config: ClientConfig, session: object) -> Client:

@@ -19,6 +19,7 @@ from os import PathLike
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from statehouse._threads import read_setting
 from statehouse.errors import InvalidRequestError
 
 DEFAULT_URL: Final = "localhost:50051"
@@ -103,6 +104,8 @@ def resolve(
 ) -> ClientConfig:
     """Combine the arguments of `Statehouse` with the environment and the defaults.
 
+    Relative paths become absolute, so a later change of the working directory has no effect.
+
     Raises:
         InvalidRequestError: A setting, named in the message, is invalid.
     """
@@ -135,7 +138,7 @@ def resolve(
         if tracing is None
         else tracing,
         directory=directory,
-        node_python=environment.get("STATEHOUSE_PYTHON") or None,
+        node_python=_command(environment.get("STATEHOUSE_PYTHON", "")),
         search_cache_bytes=search_cache_bytes,
     )
 
@@ -151,9 +154,16 @@ def _directory(url: Url | None) -> Path | None:
     elif not isinstance(url, PathLike):
         return None
     try:
-        return Path(url).expanduser().resolve()
+        return read_setting(lambda: Path(url).expanduser().resolve())
     except (OSError, RuntimeError, TypeError, ValueError) as error:
         raise InvalidRequestError(f"url {url!r:.80} is not a usable path: {error}") from None
+
+
+def _command(setting: str) -> str | None:
+    """Make the path of a program absolute. A bare name is left for the PATH search."""
+    if os.path.dirname(setting):
+        return str(read_setting(Path(setting).absolute))
+    return setting or None
 
 
 def _credentials(
@@ -161,7 +171,7 @@ def _credentials(
 ) -> tuple[str, Credentials | None]:
     """Return the default URL and the credentials."""
     file = environment.get("STATEHOUSE_CREDENTIALS") if credentials is None else credentials
-    default_url, resolved_credentials = _read(file) if file else (DEFAULT_URL, None)
+    default_url, resolved_credentials = read_setting(_read, file) if file else (DEFAULT_URL, None)
     if credentials is None and environment.get("STATEHOUSE_TOKEN"):
         resolved_credentials = _with_token(resolved_credentials, environment)
     return default_url, resolved_credentials
@@ -223,8 +233,7 @@ def _with_token(from_file: Credentials | None, environment: Mapping[str, str]) -
     ca = environment.get("STATEHOUSE_CA", "")
     if ca and not ca.lstrip().startswith("-----BEGIN"):
         try:
-            with open(ca, encoding="ascii") as ca_file:
-                ca = ca_file.read()
+            ca = read_setting(Path(ca).read_text, "ascii")
         except (OSError, UnicodeError) as error:
             reason = getattr(error, "strerror", "it is not a text file")
             raise InvalidRequestError(f"STATEHOUSE_CA: {ca!r:.80}: {reason}") from None

@@ -14,6 +14,16 @@ from uuid import uuid4
 import pytest
 from statehouse.testing import LocalCluster
 
+from tests.frameworks import blocking_calls
+
+
+@pytest.fixture(autouse=True)
+def blocking_stacks():
+    """Fail any test in which Statehouse makes a blocking call on an event loop."""
+    with blocking_calls.recorded() as stacks:
+        yield stacks
+    assert not stacks, f"{len(stacks)} blocking calls on an event loop; the first is {stacks[0]}"
+
 
 @pytest.fixture
 def url(statehouse_server):

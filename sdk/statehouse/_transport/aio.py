@@ -12,10 +12,12 @@ from typing import Any, Final
 import grpc
 from statehouse_proto.services import Method
 
+from statehouse._threads import in_thread
 from statehouse._transport import forked_process, status_codes
 from statehouse._transport.aio_exchange import AsyncExchange
 from statehouse._transport.channel import ChannelPool, NodeChannel, open_channel
 from statehouse._transport.failure import Certainty, FailedAttempt
+from statehouse.config import Credentials
 
 _END_OF_STREAM: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # the stubs lack it
 """Returned by a stream after its last message."""
@@ -63,6 +65,15 @@ class AsyncTransport(ChannelPool[AsyncNodeChannel]):
 
     client = "AsyncStatehouse"
     """The name of the client class, for error messages."""
+    _renewal: asyncio.Future[Credentials] | None = None
+
+    async def renewed(self, credentials: Credentials) -> Credentials:
+        """Read the file in a thread, once for a burst of calls."""
+        if credentials.file is None:
+            return credentials
+        if self._renewal is None or self._renewal.done():
+            self._renewal = in_thread(credentials.renewed)
+        return await asyncio.shield(self._renewal)
 
     def open(self, address: str, credentials: grpc.ChannelCredentials | None) -> AsyncNodeChannel:
         return AsyncNodeChannel(self, address, credentials)

@@ -75,7 +75,7 @@ class Proxy(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stubs
                 yield message
         except grpc.aio.AioRpcError as error:
             # The call may have taken effect, and only the client knows if a retry is safe.
-            self._transport.failure(channel, error)
+            await self._transport.failure(channel, error)
             trailing: Any = error.trailing_metadata()
             await context.abort(error.code(), error.details(), tuple(trailing))
 

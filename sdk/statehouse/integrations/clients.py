@@ -17,7 +17,14 @@ from secrets import token_hex
 from typing import Any, Final, Self, TypeAlias, TypeVar, TypeVarTuple, cast
 
 from statehouse import AsyncStatehouse, Head, InvalidRequestError, Statehouse
-from statehouse._bridge import inline_view, new_async_client, new_blocking_client, run_inline
+from statehouse._bridge import (
+    config_of,
+    inline_view,
+    new_async_client,
+    new_blocking_client,
+    run_inline,
+)
+from statehouse._threads import in_thread, read_setting
 from statehouse.integrations.awaitables import OptionalCoroutine
 
 Result = TypeVar("Result")
@@ -32,7 +39,7 @@ class Clients:
     """One blocking client for all threads, and one asyncio client for all event loops.
 
     A client that the caller passed in is used for the matching calls (sync or async) and is never
-    closed. Any other is created on first use, with the same settings.
+    closed. Any other is created on first use, with the settings that the constructor resolved.
     """
 
     def __init__(
@@ -49,8 +56,7 @@ class Clients:
                 f"cannot combine an existing client with {', '.join(options)};"
                 " configure the client instead, or pass a URL"
             )
-        self._arguments: tuple[Any, ...] = () if client is None else (client,)
-        self._options = options
+        self._config = config_of(self._caller_client or Statehouse(cast("Any", client), **options))
         self._blocking: Statehouse | None = None
         self._inline: AsyncStatehouse | None = None
         self._aio: AsyncStatehouse | None = None
@@ -63,11 +69,7 @@ class Clients:
             return verifying(self._caller_client, self._head_file)
         with self._lock:
             if self._blocking is None:
-                if self._caller_client is None:
-                    client = Statehouse(*self._arguments, **self._options)
-                else:
-                    client = new_blocking_client(self._caller_client)
-                self._blocking = verifying(client, self._head_file)
+                self._blocking = verifying(new_blocking_client(self._config), self._head_file)
             return self._blocking
 
     @property
@@ -77,11 +79,7 @@ class Clients:
             return verifying(self._caller_client, self._head_file)
         with self._lock:
             if self._aio is None:
-                if self._caller_client is None:
-                    client = AsyncStatehouse(*self._arguments, **self._options)
-                else:
-                    client = new_async_client(self._caller_client)
-                self._aio = verifying(client, self._head_file)
+                self._aio = verifying(new_async_client(self._config), self._head_file)
             return self._aio
 
     def run(
@@ -109,7 +107,8 @@ class Clients:
             client, self._aio = self._aio, None
         if client is not None:
             await client.close()
-        self.close()
+        if self._blocking is not None:
+            await in_thread(self.close)  # It may wait for an embedded node to exit.
 
 
 class ClientOwner:
@@ -188,9 +187,9 @@ class HeadFile:
     """An application's latest commit, saved outside the cluster in order to detect a rollback."""
 
     def __init__(self, path: str | PathLike[str]) -> None:
-        self._path = Path(path)
+        self._path = read_setting(Path(path).absolute)
         self._lock = threading.Lock()
-        self.head = self._read()
+        self.head = read_setting(self._read)
         """None until a commit has been saved."""
 
     def _read(self) -> Head | None:

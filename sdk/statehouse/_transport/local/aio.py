@@ -2,18 +2,14 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from statehouse_proto import frames
 
+from statehouse._threads import in_thread
 from statehouse._transport import after_fork
 from statehouse._transport.local.transport import Connection, LocalTransport
-
-Result = TypeVar("Result")
 
 
 class _SharedConnection:
@@ -174,10 +170,10 @@ class AsyncLocalTransport(LocalTransport):
         if (shared := self._shared.get(id(asyncio.get_running_loop()))) is not None:
             shared.close()
         if self._has_connected or self._connect_tasks:
-            await _in_thread(self._leave)
+            await in_thread(self._leave)
 
     async def _open(self, loop_id: int) -> None:
-        connection = self._newest_connection = await _in_thread(self._connect)
+        connection = self._newest_connection = await in_thread(self._connect)
         self._shared[loop_id] = _SharedConnection(connection)
 
 
@@ -185,11 +181,3 @@ def _retrieve_error(task: asyncio.Task[None]) -> None:
     """Keep asyncio from logging the error of a task whose waiters were all cancelled."""
     with suppress(asyncio.CancelledError):
         task.exception()
-
-
-def _in_thread(function: Callable[[], Result]) -> asyncio.Future[Result]:
-    """Run `function` in a new thread: the default executor may be full of calls to this client."""
-    executor = ThreadPoolExecutor(1, "statehouse-connect")
-    future = asyncio.wrap_future(executor.submit(function))
-    executor.shutdown(wait=False)
-    return future

@@ -32,7 +32,7 @@ from statehouse import (
     InvalidRequestError,
     Scan,
 )
-from statehouse._bridge import location_of
+from statehouse._bridge import location_of, run_blocking
 from statehouse._layouts.chunks import chunk_prefixes
 from statehouse._layouts.langgraph import CHECKPOINTS, GraphKeys, Packed, delta_channels
 from statehouse._layouts.names import fit_name
@@ -254,7 +254,8 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
 
     async def _save_head(self, client: AsyncStatehouse, tx: AsyncTransaction) -> None:
         if self._head_file is not None:
-            self._head_file.advance(await client.head(tx.commit_ts))
+            head = await client.head(tx.commit_ts)
+            await run_blocking(client, partial(self._head_file.advance, head))
 
     def _cache_state(self, graph: GraphKeys, state: GraphState) -> None:
         if len(self._states) >= CACHED_GRAPHS_MAX:

@@ -1,0 +1,38 @@
+"""Keeps file system and process calls out of an event loop's thread."""
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from queue import SimpleQueue
+from typing import TypeVar, TypeVarTuple
+
+Result = TypeVar("Result")
+Arguments = TypeVarTuple("Arguments")
+
+
+def in_thread(
+    function: Callable[[*Arguments], Result], *arguments: *Arguments
+) -> asyncio.Future[Result]:
+    """Run `function` in a new thread: the default executor may be full of calls to this client."""
+    return asyncio.wrap_future(_start(function, *arguments))
+
+
+def read_setting(read: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
+    """Return `read(*arguments)` for a constructor, which may be running on an event loop.
+
+    A constructor cannot await, and cannot defer the read, because the working directory may change.
+    So it waits, but another thread makes the calls: hosts such as `langgraph dev` raise an error
+    for any file system call in the loop's thread, even `os.getcwd`.
+    """
+    if asyncio._get_running_loop() is None:
+        return read(*arguments)
+    completed: SimpleQueue[Future[Result]] = SimpleQueue()
+    _start(read, *arguments).add_done_callback(completed.put)
+    return completed.get().result()
+
+
+def _start(function: Callable[[*Arguments], Result], *arguments: *Arguments) -> Future[Result]:
+    executor = ThreadPoolExecutor(1, "statehouse-worker")
+    future = executor.submit(function, *arguments)
+    executor.shutdown(wait=False)
+    return future

@@ -1,0 +1,62 @@
+"""Finds the blocking calls that Statehouse makes on an event loop, with blockbuster."""
+
+import inspect
+import traceback
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+from blockbuster import BlockBuster
+
+import statehouse
+
+SDK = str(Path(statehouse.__file__).parent)
+OWN_PROGRAMS = (f"{SDK}/console", f"{SDK}/testing")
+"""These never run on the event loop of an application."""
+TESTS = str(Path(__file__).parent.parent)
+ASYNC_FLAGS = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+
+
+@contextmanager
+def recorded():
+    """Yield a list that receives the stack of each blocking call.
+
+    The calls are recorded instead of rejected, because a retry could swallow the error.
+    """
+    stacks = []
+
+    def record(is_harmless, function, *arguments, **options):
+        if not is_harmless(*arguments, **options) and _is_forbidden(function):
+            stacks.append(f"{function.full_name}\n{''.join(traceback.format_stack(limit=20))}")
+        return True
+
+    blockbuster = BlockBuster()
+    for function in blockbuster.functions.values():
+        function.can_block_predicate = partial(record, function.can_block_predicate, function)
+    blockbuster.activate()
+    try:
+        yield stacks
+    finally:
+        blockbuster.deactivate()
+
+
+def _is_forbidden(function):
+    """Return whether the test entered Statehouse through a coroutine or a constructor.
+
+    Tests may block, and may call the blocking API.
+    """
+    entry = None
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        code = frame.f_code
+        if code.co_filename == __file__:
+            continue
+        if code.co_filename.startswith(TESTS):
+            break
+        for file, names in function.can_block_functions:
+            if code.co_filename.endswith(file) and code.co_name in names:
+                return False
+        if code.co_filename.startswith(SDK):
+            entry = code
+    if entry is None or entry.co_filename.startswith(OWN_PROGRAMS):
+        return False
+    return bool(entry.co_flags & ASYNC_FLAGS) or entry.co_name == "__init__"
