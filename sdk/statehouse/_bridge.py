@@ -1,5 +1,6 @@
 """Converts between the blocking and the asyncio client, for integrations that serve both kinds."""
 
+import copy
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
@@ -24,6 +25,7 @@ __all__ = [
     "new_blocking_client",
     "run_blocking",
     "run_inline",
+    "without_root_spans",
 ]
 
 Client = TypeVar("Client", Statehouse, AsyncStatehouse)
@@ -67,6 +69,19 @@ async def run_blocking(client: AsyncStatehouse, function: Callable[[], object]) 
         function()
     else:
         await in_thread(function)
+
+
+def without_root_spans(client: Client) -> Client:
+    """Return a view of a client that adds spans to the current trace, but never starts a trace.
+
+    A framework makes many calls per run, and its tracer may not make the run's span current. Each
+    call would then be a trace of its own, and commits would link to those.
+    """
+    if not client._config.tracing:
+        return client
+    view = copy.copy(client)
+    vars(view)["_session"] = client._session.without_root_spans()
+    return view
 
 
 def _on_session(kind: type[Client], config: ClientConfig, session: object) -> Client:

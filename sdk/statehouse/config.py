@@ -2,7 +2,7 @@
 
 The environment variables are STATEHOUSE_URL (comma-separated host:port, or a directory),
 STATEHOUSE_CREDENTIALS (a file) or else STATEHOUSE_TOKEN with STATEHOUSE_CA (a file or PEM text),
-STATEHOUSE_NAMESPACE, STATEHOUSE_TIMEOUT (seconds), STATEHOUSE_TRACING (1 or 0) and
+STATEHOUSE_NAMESPACE, STATEHOUSE_TIMEOUT (seconds), STATEHOUSE_TRACING (1, links or 0) and
 STATEHOUSE_PYTHON (the interpreter for an embedded node).
 """
 
@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from os import PathLike
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 from statehouse._threads import read_setting
 from statehouse.errors import InvalidRequestError
@@ -36,6 +36,8 @@ _SQL_DATABASE: Final = re.compile(
 
 Url: TypeAlias = str | PathLike[str] | Sequence[str]
 """One or more `host:port` endpoints, or the path of a data directory."""
+
+Tracing: TypeAlias = bool | Literal["links"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +79,8 @@ class ClientConfig:
         namespace: The default namespace.
         timeout_s: Seconds per call, including all retries.
         credentials: None for plaintext connections.
-        tracing: Whether calls are recorded as OpenTelemetry spans.
+        tracing: Whether calls are recorded as OpenTelemetry spans. With "links", commits only
+            store the current span.
         directory: The absolute path of the data directory in embedded mode, otherwise None.
         node_python: The interpreter that runs an embedded node. None for this program's.
         search_cache_bytes: The memory that search indexes may keep between calls.
@@ -87,7 +90,7 @@ class ClientConfig:
     namespace: str = DEFAULT_NAMESPACE
     timeout_s: float = DEFAULT_TIMEOUT_S
     credentials: Credentials | None = None
-    tracing: bool = False
+    tracing: Tracing = False
     directory: Path | None = None
     node_python: str | None = None
     search_cache_bytes: int = DEFAULT_SEARCH_CACHE_BYTES
@@ -99,7 +102,7 @@ def resolve(
     timeout: float | timedelta | None,
     environment: Mapping[str, str],
     credentials: str | PathLike[str] | None = None,
-    tracing: bool | None = None,
+    tracing: Tracing | None = None,
     search_cache_bytes: int = DEFAULT_SEARCH_CACHE_BYTES,
 ) -> ClientConfig:
     """Combine the arguments of `Statehouse` with the environment and the defaults.
@@ -134,9 +137,7 @@ def resolve(
         namespace=namespace or environment.get("STATEHOUSE_NAMESPACE") or DEFAULT_NAMESPACE,
         timeout_s=_timeout_s(timeout, environment.get("STATEHOUSE_TIMEOUT")),
         credentials=resolved_credentials,
-        tracing=_parse_tracing(environment.get("STATEHOUSE_TRACING"))
-        if tracing is None
-        else tracing,
+        tracing=_tracing(tracing, environment.get("STATEHOUSE_TRACING")),
         directory=directory,
         node_python=_command(environment.get("STATEHOUSE_PYTHON", "")),
         search_cache_bytes=search_cache_bytes,
@@ -177,10 +178,14 @@ def _credentials(
     return default_url, resolved_credentials
 
 
-def _parse_tracing(setting: str | None) -> bool:
-    if setting not in (None, "", "0", "1"):
-        raise InvalidRequestError(f"STATEHOUSE_TRACING is {setting!r}; use 1 or 0")
-    return setting == "1"
+def _tracing(argument: Tracing | None, setting: str | None) -> Tracing:
+    if argument is not None:
+        if argument not in (True, False, "links"):
+            raise InvalidRequestError(f'tracing is {argument!r}; use True, "links" or False')
+        return argument
+    if setting not in (None, "", "0", "1", "links"):
+        raise InvalidRequestError(f"STATEHOUSE_TRACING is {setting!r}; use 1, links or 0")
+    return "links" if setting == "links" else setting == "1"
 
 
 def _read(file: str | PathLike[str]) -> tuple[str, Credentials]:

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, Self
 
 from statehouse_proto import members
 from statehouse_proto.services import (
@@ -152,6 +152,10 @@ class Session:
         # SystemRandom, so that the clients of a forked pool do not back off in lockstep.
         self._random: random.Random = random.SystemRandom()
         after_fork.register(self)
+
+    def without_root_spans(self) -> Self:
+        """Return a view of this session that traces a call only if there is a current span."""
+        return self
 
     def after_fork(self) -> None:
         """Use new op ids in a forked child, or its commits would look like the parent's retries."""

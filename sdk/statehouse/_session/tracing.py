@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncGenerator, Collection, Iterable, Iterator, Sequence
-from contextlib import aclosing, contextmanager
-from typing import Any, Final, TypeVar, cast
+from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
+from typing import Any, Final, Self, TypeVar, cast
 
 from opentelemetry import trace
 from opentelemetry.trace import Span
@@ -20,6 +20,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse._session.retry import RetryState
 from statehouse._session.session import METHODS, Attempt, Session, StreamPosition
 from statehouse._transport.failure import FailedAttempt
+from statehouse.config import ClientConfig
 from statehouse.limits import METADATA_BYTES_MAX
 
 Attributes = dict[str, str | int]
@@ -60,12 +61,30 @@ def traced(kind: type[S]) -> type[S]:
 
 
 class _TracedSession(Session):
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
+    # A slot, so that it is the one attribute that a view does not share.
+    __slots__ = ("_viewed",)
+
+    def __init__(self, config: ClientConfig, *arguments: Any) -> None:
+        super().__init__(config, *arguments)
+        self._viewed: Session | None = None
+        """In a view from `without_root_spans`, the session that it keeps alive."""
+        self._only_links = config.tracing == "links"
         self._traceparents: dict[str, str] = {}
         """The traceparent of each transaction that is in flight or has an unknown outcome, by
         txn_id. A retried commit must be byte-identical.
         """
+
+    def without_root_spans(self) -> Self:
+        view = object.__new__(type(self))
+        view.__dict__, view._viewed = self.__dict__, self
+        return view
+
+    def _span(self, name: str, attributes: Attributes) -> AbstractContextManager[Span]:
+        """Open the span of a call, or a stand-in for the current span that records nothing."""
+        current = trace.get_current_span().get_span_context()
+        if self._only_links or (self._viewed is not None and not current.is_valid):
+            return nullcontext(trace.NonRecordingSpan(current))
+        return _client_span(name, attributes)
 
     async def unary(
         self,
@@ -86,7 +105,7 @@ class _TracedSession(Session):
             with _attempt(span, address):
                 return await call(address, *arguments)
 
-        with _span(name, attributes) as span:
+        with self._span(name, attributes) as span:
             if name == "Commit":
                 retry = retry or self.retry_state(name)
                 with self._traceparent_suffix(span, message, retry) as parent:
@@ -142,7 +161,7 @@ class _TracedSession(Session):
                     async for message in messages:
                         yield message
 
-        with _span(name, attributes) as span:
+        with self._span(name, attributes) as span:
             batches = self._resume_stream(name, position, traced_attempt, stale=stale)
             async with aclosing(batches):
                 async for items in batches:
@@ -150,7 +169,7 @@ class _TracedSession(Session):
 
 
 @contextmanager
-def _span(name: str, attributes: Attributes) -> Iterator[Span]:
+def _client_span(name: str, attributes: Attributes) -> Iterator[Span]:
     """Open the span that covers all attempts of one call."""
     span = _tracer.start_span(
         str(attributes.get(OPERATION, name)), kind=trace.SpanKind.CLIENT, attributes=attributes

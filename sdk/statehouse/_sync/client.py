@@ -156,7 +156,7 @@ class Statehouse:
         timeout: float | timedelta | None = None,
         *,
         credentials: str | PathLike[str] | None = None,
-        tracing: bool | None = None,
+        tracing: config.Tracing | None = None,
         search_cache_bytes: int = config.DEFAULT_SEARCH_CACHE_BYTES,
     ) -> None:
         """Configure the client, without connecting.
@@ -172,7 +172,8 @@ class Statehouse:
                 Defaults to STATEHOUSE_TIMEOUT, then to 30 seconds.
             credentials: The path of a credentials file from `statehousectl`, which enables TLS.
                 Defaults to STATEHOUSE_CREDENTIALS; "" means none.
-            tracing: Emit OpenTelemetry spans. Defaults to STATEHOUSE_TRACING, then to False.
+            tracing: Emit OpenTelemetry spans. With "links", emit none, and only store the current
+                span in each commit. Defaults to STATEHOUSE_TRACING, then to False.
             search_cache_bytes: The memory that the indexes of `search` may keep between calls.
                 Defaults to 512 MiB; 0 keeps none.
 

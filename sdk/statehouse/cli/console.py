@@ -40,7 +40,11 @@ def _login_name() -> str:
 @click.option("--read-only", is_flag=True, help="Disable all writes.")
 @click.option("--actor", help="Actor to record for writes. Defaults to your login name.")
 @click.option("--public-url", default="", help="External URL, if behind a reverse proxy.")
-@click.option("--trace-url", default="", help="URL template of your trace viewer, with {trace_id}.")
+@click.option(
+    "--trace-url",
+    default="",
+    help="URL template of your trace viewer, with {trace_id}, {agent_id} or {run_id}.",
+)
 def console(
     settings: Settings,
     listen: tuple[str, int],

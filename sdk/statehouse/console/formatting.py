@@ -5,10 +5,11 @@ import re
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Any, Final
+from urllib.parse import quote
 
 from markupsafe import Markup, escape
 
-from statehouse import ABSENT, FieldChange, Placeholder, Preview, ReplayEvent, json_diff
+from statehouse import ABSENT, FieldChange, Metadata, Placeholder, Preview, ReplayEvent, json_diff
 
 LINE_WIDTH: Final = 160
 TEXT_LENGTH_MAX: Final = 20_000
@@ -137,6 +138,20 @@ def fields(before: Any, after: Any, count: int = 12) -> tuple[tuple[FieldChange,
     """Return the first `count` changed fields, and the number of remaining ones."""
     changes = json_diff(before, after)
     return changes[:count], max(0, len(changes) - count)
+
+
+def trace_link(template: str, metadata: Metadata, agent_id: str) -> str:
+    """Fill in `--trace-url` for a commit, or return "" if the commit lacks a value that it uses."""
+    values = {
+        "{trace_id}": trace_id(metadata.extra.get("traceparent", "")),
+        "{agent_id}": agent_id,
+        "{run_id}": metadata.run_id,
+    }
+    for placeholder, value in values.items():
+        if placeholder in template and not value:
+            return ""
+        template = template.replace(placeholder, quote(value or "", safe=""))
+    return template
 
 
 def trace_id(traceparent: str) -> str:

@@ -60,7 +60,7 @@ def _templates() -> Environment:
         formatting.notable_size,
         formatting.span,
         formatting.text,
-        formatting.trace_id,
+        formatting.trace_link,
         formatting.full_value,
         memory.memory_name,
         timeline.bars_path,

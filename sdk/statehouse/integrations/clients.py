@@ -23,12 +23,14 @@ from statehouse._bridge import (
     new_async_client,
     new_blocking_client,
     run_inline,
+    without_root_spans,
 )
 from statehouse._threads import in_thread, read_setting
 from statehouse.integrations.awaitables import OptionalCoroutine
 
 Result = TypeVar("Result")
 Client = TypeVar("Client")
+AnyClient = TypeVar("AnyClient", Statehouse, AsyncStatehouse)
 Arguments = TypeVarTuple("Arguments")
 
 ClientOrUrl: TypeAlias = Statehouse | AsyncStatehouse | str | PathLike[str] | Sequence[str] | None
@@ -66,21 +68,24 @@ class Clients:
     def blocking(self) -> Statehouse:
         """The client for synchronous callers."""
         if isinstance(self._caller_client, Statehouse):
-            return verifying(self._caller_client, self._head_file)
+            return self._wrapped(self._caller_client)
         with self._lock:
             if self._blocking is None:
-                self._blocking = verifying(new_blocking_client(self._config), self._head_file)
+                self._blocking = self._wrapped(new_blocking_client(self._config))
             return self._blocking
 
     @property
     def aio(self) -> AsyncStatehouse:
         """The client for asyncio callers."""
         if self._caller_client is not None and not isinstance(self._caller_client, Statehouse):
-            return verifying(self._caller_client, self._head_file)
+            return self._wrapped(self._caller_client)
         with self._lock:
             if self._aio is None:
-                self._aio = verifying(new_async_client(self._config), self._head_file)
+                self._aio = self._wrapped(new_async_client(self._config))
             return self._aio
+
+    def _wrapped(self, client: AnyClient) -> AnyClient:
+        return verifying(without_root_spans(client), self._head_file)
 
     def run(
         self,

@@ -22,6 +22,7 @@ from statehouse import (
     Statehouse,
     Transaction,
 )
+from statehouse._bridge import without_root_spans
 from statehouse.recorder.calls import CLOCK, DONE, FORMAT, MODEL, RANDOM, TOOL, Call
 from statehouse.recorder.connection import connect
 from statehouse.recorder.digests import new_salt
@@ -323,10 +324,10 @@ def _start_with_client(
 ) -> Recorder:
     """Start a recorder. A client that is created here is closed when the run ends."""
     if isinstance(client, Statehouse):
-        return start(client)
+        return start(without_root_spans(client))
     own_client = connect(client)
     try:
-        recorder = start(own_client)
+        recorder = start(without_root_spans(own_client))
     except BaseException:
         own_client.close()
         raise

@@ -66,6 +66,17 @@ def test_headline_falls_back_to_the_operations():
     )
 
 
+def test_a_trace_link_needs_each_value_that_its_template_uses():
+    trace_id = "0af7651916cd43dd8448eb211c80319c"
+    traced = Metadata(run_id="r", extra={"traceparent": f"00-{trace_id}-b7ad6b7169203331-01"})
+    template = "https://t.example/{agent_id}/{run_id}/{trace_id}"
+    link = formatting.trace_link(template, traced, "a/{run_id}")
+    assert link == f"https://t.example/a%2F%7Brun_id%7D/r/{trace_id}"
+    assert formatting.trace_link(template, Metadata(run_id="r"), "a") == ""
+    assert formatting.trace_link("/{agent_id}", Metadata(), "a") == "/a"
+    assert formatting.trace_link("", traced, "a") == ""
+
+
 def test_trace_id_is_validated():
     trace_id = "0af7651916cd43dd8448eb211c80319c"
     assert formatting.trace_id(f"00-{trace_id}-b7ad6b7169203331-01") == trace_id

@@ -41,7 +41,7 @@ def test_tracing_is_opt_in():
     assert resolve(None, None, None, {"STATEHOUSE_TRACING": "1"}).tracing
     assert not resolve(None, None, None, {"STATEHOUSE_TRACING": "1"}, tracing=False).tracing
     assert not resolve(None, None, None, {"STATEHOUSE_TRACING": "0"}).tracing
-    with pytest.raises(InvalidRequestError, match="STATEHOUSE_TRACING is 'yes'; use 1 or 0"):
+    with pytest.raises(InvalidRequestError, match="STATEHOUSE_TRACING is 'yes'; use 1, links or 0"):
         resolve(None, None, None, {"STATEHOUSE_TRACING": "yes"})
 
 

@@ -13,9 +13,11 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from statehouse._async.client import AsyncStatehouse
 from statehouse._session import tracing
 from statehouse.errors import ConflictError, OutcomeUnknownError
+from statehouse.integrations.clients import Clients
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 
+from statehouse import Statehouse
 from tests.fakes.fake_cluster import BreakAfter, DropResponse, Reject
 
 SECRET = "what-nobody-may-see"
@@ -147,6 +149,36 @@ def test_event_links_to_the_span_of_its_commit(traced, spans):
     _, explicit, oversized = traced.replay("scout")
     assert explicit.metadata.extra["traceparent"] == traceparent
     assert set(oversized.metadata.extra) == {"long"}
+
+
+def test_links_store_the_current_span_and_create_none(connect, fake, spans):
+    with connect(fake.url, tracing="links") as client:
+        client.put("scout", "goal", 1)
+        with trace.get_tracer("agent").start_as_current_span("step") as step:
+            client.put("scout", "goal", 2)
+            outside, inside = client.replay("scout")
+    assert [span.name for span in spans()] == ["step"]
+    assert not outside.metadata.extra
+    assert f"{step.get_span_context().span_id:016x}" in inside.metadata.extra["traceparent"]
+
+
+def test_an_integration_starts_no_trace_but_its_client_still_does(fake, spans):
+    async def write(client):
+        await client.put("scout", "goal", 1)
+
+    with Statehouse(fake.url, tracing=True) as client:
+        clients = Clients(client)
+        clients.run(write)
+        assert spans() == []
+        with trace.get_tracer("agent").start_as_current_span("step"):
+            clients.run(write)
+        client.put("scout", "goal", 2)
+        assert [span.parent is None for span in spans()] == [False, True, True]
+        assert [bool(event.metadata.extra) for event in client.replay("scout")] == [
+            False,
+            True,
+            True,
+        ]
 
 
 def test_retried_commit_is_identical(connect, fake, spans, no_retries):
