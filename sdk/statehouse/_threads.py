@@ -1,6 +1,7 @@
-"""Keeps file system and process calls out of an event loop's thread."""
+"""Keeps blocking calls out of an event loop's thread."""
 
 import asyncio
+import contextvars
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from queue import SimpleQueue
@@ -14,7 +15,14 @@ def in_thread(
     function: Callable[[*Arguments], Result], *arguments: *Arguments
 ) -> asyncio.Future[Result]:
     """Run `function` in a new thread: the default executor may be full of calls to this client."""
-    return asyncio.wrap_future(_start(function, *arguments))
+
+    def run() -> Result:
+        try:
+            return function(*arguments)
+        except StopIteration as error:  # An asyncio future rejects it, and would never complete.
+            raise RuntimeError("a callback raised StopIteration") from error
+
+    return asyncio.wrap_future(_start(contextvars.copy_context().run, run))
 
 
 def read_setting(read: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:

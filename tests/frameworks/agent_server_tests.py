@@ -80,7 +80,7 @@ def test_an_interrupted_run_resumes_and_its_memory_is_traced(server, project):
     assert [question["value"] for question in paused["__interrupt__"]] == ["Refund?"]
     state = server.runs.wait(thread, "agent", command={"resume": "Yes"})
     assert texts(state) == ["Refund me", "Yes up to 800"]
-    (item,) = server.store.search_items(["ada"])["items"]
+    (item,) = server.store.search_items(["ada"], query="yes")["items"]
     assert item["value"] == {"text": "Yes up to 800"}
 
     with Statehouse(project / "agent-data") as client:

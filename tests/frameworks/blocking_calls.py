@@ -1,6 +1,8 @@
 """Finds the blocking calls that Statehouse makes on an event loop, with blockbuster."""
 
 import inspect
+import logging
+import threading
 import traceback
 from contextlib import contextmanager
 from functools import partial
@@ -52,6 +54,8 @@ def _is_forbidden(function):
             continue
         if code.co_filename.startswith(TESTS):
             break
+        if _is_unavoidable(frame):
+            return False
         for file, names in function.can_block_functions:
             if code.co_filename.endswith(file) and code.co_name in names:
                 return False
@@ -60,3 +64,10 @@ def _is_forbidden(function):
     if entry is None or entry.co_filename.startswith(OWN_PROGRAMS):
         return False
     return bool(entry.co_flags & ASYNC_FLAGS) or entry.co_name == "__init__"
+
+
+def _is_unavoidable(frame):
+    """Logging writes to its handlers, and gRPC joins its poller when its last object is freed."""
+    if frame.f_code is threading.Thread.join.__code__:
+        return "_poll_wrapper" in frame.f_locals["self"].name
+    return frame.f_code is logging.Handler.handle.__code__

@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import islice
-from typing import Any, Final, get_args
+from typing import Any, Final, TypeVar, TypeVarTuple, get_args
 
 from statehouse_proto.v2 import history_pb2
 from statehouse_proto.v2 import state_pb2 as state
@@ -20,6 +20,7 @@ from statehouse._calls import history, reads
 from statehouse._search.index import Index, Schema
 from statehouse._search.text import key_and_value
 from statehouse._session.session import Session
+from statehouse._threads import in_thread
 from statehouse._wire import decode, requests
 from statehouse.embedder import Embedder
 from statehouse.errors import InvalidRequestError, StatehouseError, TrimmedError
@@ -27,6 +28,9 @@ from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.models.history import Head
 from statehouse.models.search import SearchHit, SearchMode
 from statehouse.models.state import At, StateResult
+
+Result = TypeVar("Result")
+Arguments = TypeVarTuple("Arguments")
 
 _PAGE_RECORDS: Final = 2000
 _CATCH_UP_EVENTS_MAX: Final = 2000
@@ -146,23 +150,39 @@ async def _rank(
     """Rank the records as of the given commit, or by default as of `head` or later."""
     cache, key = session.search_cache, query.cache_key
     generation = cache.generation
-    cached: _CachedIndex | None = cache.get(key)
-    if cached is not None and await _catch_up(session, query, cached, head):
+
+    def use(cached: _CachedIndex) -> tuple[list[SearchHit] | None, int]:
+        """Cache the index. Return the hits, or None if it does not cover the commit."""
         with cached.lock:
             cache.put(key, cached, cached.index.size_bytes, generation)
-            if commit_ts is None:
-                commit_ts = cached.through
-            if cached.since <= commit_ts <= cached.through:
-                return _top_hits(cached.index, query, vector), commit_ts
-        # A point-in-time search does not replace the cached index of the current state.
-        return _top_hits(await _build(session, query, commit_ts), query, vector), commit_ts
+            at = cached.through if commit_ts is None else commit_ts
+            is_covered = cached.since <= at <= cached.through
+            return _top_hits(cached.index, query, vector) if is_covered else None, at
+
+    cached: _CachedIndex | None = cache.get(key)
+    if cached is not None and await _catch_up(session, query, cached, head):
+        hits, commit_ts = await _compute(session, use, cached)
+        if hits is None:
+            # A point-in-time search does not replace the cached index of the current state.
+            index = await _build(session, query, commit_ts)
+            hits = await _compute(session, _top_hits, index, query, vector)
+        return hits, commit_ts
     cache.discard(key)
     if commit_ts is None:
         commit_ts = head.commit_ts
     index = await _build(session, query, commit_ts)
-    hits = _top_hits(index, query, vector)
-    cache.put(key, _CachedIndex(index, commit_ts, commit_ts, head), index.size_bytes, generation)
+    hits, size_bytes = await _compute(
+        session, lambda: (_top_hits(index, query, vector), index.size_bytes)
+    )
+    cache.put(key, _CachedIndex(index, commit_ts, commit_ts, head), size_bytes, generation)
     return hits, commit_ts
+
+
+async def _compute(
+    session: Session, work: Callable[[*Arguments], Result], *arguments: *Arguments
+) -> Result:
+    """Work on an index, outside the event loop if there is one: it takes locks and calls SQLite."""
+    return work(*arguments) if session.is_blocking else await in_thread(work, *arguments)
 
 
 def _top_hits(index: Index, query: Search, vector: bytes) -> list[SearchHit]:
@@ -196,13 +216,17 @@ async def _catch_up(session: Session, query: Search, cached: _CachedIndex, head:
     operations = (operation for event in events for operation in event.operations)
     if len(events) == _CATCH_UP_EVENTS_MAX or any(map(_needs_rebuild, operations)):
         return False
+    await _compute(session, _advance, cached, events, head)
+    return True
+
+
+def _advance(cached: _CachedIndex, events: list[state.Event], head: Head) -> None:
     with cached.lock:
         for event in events:
             if event.commit_ts > cached.through:
                 _apply(cached, event)
         cached.through = max(cached.through, head.commit_ts)
         cached.head = max(cached.head, head, key=lambda head: head.commit_ts)
-    return True
 
 
 async def _events(session: Session, query: Search, start: int, end: int) -> list[state.Event]:
@@ -238,12 +262,12 @@ def _apply(cached: _CachedIndex, event: state.Event) -> None:
             committed_at_us=event.committed_at_us,
             exists=operation.HasField("value"),
         )
-        _update(cached.index, record)
+        _update(cached.index, [record])
     cached.through = event.commit_ts
 
 
 async def _build(session: Session, query: Search, commit_ts: int) -> Index:
-    index, after = Index(query.schema), ""
+    index, after = await _compute(session, Index, query.schema), ""
     while True:
         page = requests.page(query.prefix, _PAGE_RECORDS, after, False)
         request = query.request(
@@ -251,18 +275,18 @@ async def _build(session: Session, query: Search, commit_ts: int) -> Index:
         )
         responses = await session.collect(request)
         records = [record for response in responses for record in response.records]
-        for record in records:
-            _update(index, record)
+        await _compute(session, _update, index, records)
         if len(records) < _PAGE_RECORDS:
             return index
         after = records[-1].key
 
 
-def _update(index: Index, record: state.Record) -> None:
-    result, text = decode.result_of(record, 0), record.value.json
-    if result.embedding is not None:
-        text = text.partition(embedding.MARKER)[0]
-    index.update(result, values.Encoded(text or record.value.raw, bool(text)))
+def _update(index: Index, records: list[state.Record]) -> None:
+    for record in records:
+        result, text = decode.result_of(record, 0), record.value.json
+        if result.embedding is not None:
+            text = text.partition(embedding.MARKER)[0]
+        index.update(result, values.Encoded(text or record.value.raw, bool(text)))
 
 
 async def _read_hits(
