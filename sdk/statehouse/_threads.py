@@ -25,17 +25,16 @@ def in_thread(
     return asyncio.wrap_future(_start(contextvars.copy_context().run, run))
 
 
-def read_setting(read: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
-    """Return `read(*arguments)` for a constructor, which may be running on an event loop.
+def wait_for_thread(function: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
+    """Call `function` for code that may be on an event loop but cannot await, such as `__init__`.
 
-    A constructor cannot await, and cannot defer the read, because the working directory may change.
-    So it waits, but another thread makes the calls: hosts such as `langgraph dev` raise an error
-    for any file system call in the loop's thread, even `os.getcwd`.
+    The caller still waits, but another thread makes the calls: hosts such as `langgraph dev` raise
+    an error for a file system call in the loop's thread, even for `os.getcwd`.
     """
     if asyncio._get_running_loop() is None:
-        return read(*arguments)
+        return function(*arguments)
     completed: SimpleQueue[Future[Result]] = SimpleQueue()
-    _start(read, *arguments).add_done_callback(completed.put)
+    _start(function, *arguments).add_done_callback(completed.put)
     return completed.get().result()
 
 

@@ -19,7 +19,7 @@ from os import PathLike
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
-from statehouse._threads import read_setting
+from statehouse._threads import wait_for_thread
 from statehouse.errors import InvalidRequestError
 
 DEFAULT_URL: Final = "localhost:50051"
@@ -155,7 +155,7 @@ def _directory(url: Url | None) -> Path | None:
     elif not isinstance(url, PathLike):
         return None
     try:
-        return read_setting(lambda: Path(url).expanduser().resolve())
+        return wait_for_thread(lambda: Path(url).expanduser().resolve())
     except (OSError, RuntimeError, TypeError, ValueError) as error:
         raise InvalidRequestError(f"url {url!r:.80} is not a usable path: {error}") from None
 
@@ -163,7 +163,7 @@ def _directory(url: Url | None) -> Path | None:
 def _command(setting: str) -> str | None:
     """Make the path of a program absolute. A bare name is left for the PATH search."""
     if os.path.dirname(setting):
-        return str(read_setting(Path(setting).absolute))
+        return str(wait_for_thread(Path(setting).absolute))
     return setting or None
 
 
@@ -172,7 +172,9 @@ def _credentials(
 ) -> tuple[str, Credentials | None]:
     """Return the default URL and the credentials."""
     file = environment.get("STATEHOUSE_CREDENTIALS") if credentials is None else credentials
-    default_url, resolved_credentials = read_setting(_read, file) if file else (DEFAULT_URL, None)
+    default_url, resolved_credentials = (
+        wait_for_thread(_read, file) if file else (DEFAULT_URL, None)
+    )
     if credentials is None and environment.get("STATEHOUSE_TOKEN"):
         resolved_credentials = _with_token(resolved_credentials, environment)
     return default_url, resolved_credentials
@@ -238,7 +240,7 @@ def _with_token(from_file: Credentials | None, environment: Mapping[str, str]) -
     ca = environment.get("STATEHOUSE_CA", "")
     if ca and not ca.lstrip().startswith("-----BEGIN"):
         try:
-            ca = read_setting(Path(ca).read_text, "ascii")
+            ca = wait_for_thread(Path(ca).read_text, "ascii")
         except (OSError, UnicodeError) as error:
             reason = getattr(error, "strerror", "it is not a text file")
             raise InvalidRequestError(f"STATEHOUSE_CA: {ca!r:.80}: {reason}") from None

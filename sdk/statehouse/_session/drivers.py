@@ -12,7 +12,7 @@ from typing import Any, TypeVar, TypeVarTuple
 from statehouse._extras import requires_extra
 from statehouse._session.session import Session
 from statehouse._session.watchdog import Renew, Watchdog
-from statehouse._threads import read_setting
+from statehouse._threads import wait_for_thread
 from statehouse._transport import forked_process
 from statehouse._transport.aio import AsyncTransport
 from statehouse._transport.blocking import Transport
@@ -35,7 +35,7 @@ def open_session(session_type: type[SessionType], config: ClientConfig) -> Sessi
     """Create a client's session. OpenTelemetry is imported only if tracing is enabled."""
     if config.tracing:
         with requires_extra("tracing"):
-            tracing = read_setting(import_module, "statehouse._session.tracing")
+            tracing = wait_for_thread(import_module, "statehouse._session.tracing")
         session_type = tracing.traced(session_type)
     return session_type(config)
 

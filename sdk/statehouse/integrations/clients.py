@@ -25,7 +25,7 @@ from statehouse._bridge import (
     run_inline,
     without_root_spans,
 )
-from statehouse._threads import in_thread, read_setting
+from statehouse._threads import in_thread, wait_for_thread
 from statehouse.integrations.awaitables import OptionalCoroutine
 
 Result = TypeVar("Result")
@@ -104,7 +104,7 @@ class Clients:
         with self._lock:
             client, self._blocking, self._inline = self._blocking, None, None
         if client is not None:
-            client.close()
+            wait_for_thread(client.close)
 
     async def aclose(self) -> None:
         """Close both clients, unless the caller passed them in."""
@@ -192,9 +192,9 @@ class HeadFile:
     """An application's latest commit, saved outside the cluster in order to detect a rollback."""
 
     def __init__(self, path: str | PathLike[str]) -> None:
-        self._path = read_setting(Path(path).absolute)
+        self._path = wait_for_thread(Path(path).absolute)
         self._lock = threading.Lock()
-        self.head = read_setting(self._read)
+        self.head = wait_for_thread(self._read)
         """None until a commit has been saved."""
 
     def _read(self) -> Head | None:
