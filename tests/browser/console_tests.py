@@ -66,7 +66,7 @@ def test_every_link_works_without_javascript(open_console, walker):
         assert response.ok, path
         if "text/html" in response.headers["content-type"]:
             pending += links(response.text())
-    assert {path for path, _ in seen} >= {"/", "/agent", "/key", "/similar", "/run", "/change"}
+    assert {path for path, _ in seen} >= {"/", "/agent", "/key", "/run", "/change"}
 
 
 def test_stepping_and_dragging_show_the_state_at_the_selected_commit(open_console, client, walker):
@@ -145,22 +145,6 @@ def test_timeline_zooms_in_and_out(open_console, walker):
     expect(page.locator(".zoom-reset")).to_have_count(0)
 
 
-def test_board_shows_pinned_keys_live(open_console, client, walker):
-    page = open_console(f"/key?id={walker}&key=step/1")
-    page.get_by_role("link", name="Pin to the board").click()
-    expect(page.locator(".card")).to_have_count(1)
-    page.goto(f"/key?id={walker}&key=tally")
-    page.get_by_role("link", name="Pin to the board").click()
-    expect(page.locator(".card")).to_have_count(2)
-    client.put(walker, "tally", {"steps": 31}, reason="one more")
-    expect(page.locator(".card").last).to_contain_text("one more")
-    page.goto("/")
-    page.get_by_role("link", name="Board").click()
-    expect(page.locator(".card")).to_have_count(2)
-    page.get_by_role("link", name="Unpin").first.click()
-    expect(page.locator(".card")).to_have_count(1)
-
-
 def test_many_tabs_are_live_at_once(open_console, client, agent_id):
     client.put(agent_id, "count", 0, reason="the first")
     first = open_console(f"/agent?id={agent_id}")
@@ -220,9 +204,7 @@ def test_stored_data_is_escaped(open_console, client, name):
     page.locator(".state a").first.click()
     expect(page.locator(".blame")).to_contain_text("onerror")
     for path in (
-        f"/similar?id={quoted}",
         f"/run?run={key}",
-        f"/board?agent={quoted}&key={key}",
         "/",
     ):
         page.goto(path)
@@ -301,7 +283,6 @@ def test_pages_stay_small_with_large_values_and_many_keys(open_console, client, 
         "/agent?open=item/&",
         "/key?key=page&",
         "/key?key=photo&",
-        "/similar?",
         large_commit_path,
     )
     for path in addresses:
@@ -323,12 +304,10 @@ def paths(agent):
         "agents": "/",
         "agent": f"/agent?id={agent}",
         "key": f"/key?id={agent}&key=tally",
-        "similar": f"/similar?id={agent}",
         "compare": f"/compare?id={agent}&a=1",
         "impact": f"/impact?id={agent}&key=tally&version=1",
         "runs": "/runs",
         "run": "/run?run=day-1",
-        "board": f"/board?agent={agent}&key=tally",
         "cluster": "/cluster",
         "change": f"/change?do=erase&id={agent}&key=tally",
     }

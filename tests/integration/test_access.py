@@ -601,10 +601,6 @@ def test_console_shows_only_what_the_user_may_read(secure):
             browser.get(f"/find?q={query}").headers["location"] for query in (visible_ts, hidden_ts)
         ]
         assert locations == [f"/agent?id=bill-9&at={visible_ts}", f"/?prefix={hidden_ts}"]
-        board = browser.wait_for_text(
-            "summed up", "/board?agent=bob&key=secret&agent=bill-9&key=total"
-        )
-        assert "may not read default/bob" in board
         denied = browser.get("/agent?id=bob")
         assert (denied.status, "may not read default/bob" in denied.text) == (403, True)
 

@@ -128,11 +128,9 @@ def test_content_security_policy_blocks_external_resources(browser):
     ("path", "expected"),
     [
         ("/key?id={}&key=policy", "of policy.csv"),
-        ("/similar?id={}", "note over time"),
         ("/compare?id={}&a=1", "3 keys differ"),
         ("/runs", "Runs"),
         ("/run?run={}", "decided by hand"),
-        ("/board?agent={}&key=policy", "limit"),
         ("/cluster", "n1"),
         pytest.param("/cluster", "n3", marks=pytest.mark.network),
         ("/change?do=erase&id={}&key=policy", "cannot be undone"),

@@ -23,7 +23,6 @@ from statehouse.console.live import ChangeFeed, changes_since
 from statehouse.console.pages import (
     agent,
     agents,
-    board,
     call,
     changes,
     cluster,
@@ -36,7 +35,6 @@ from statehouse.console.pages import (
     run_list,
     runs,
     search,
-    similar_decisions,
 )
 from statehouse.console.request_context import TEMPLATES, Console, RequestContext
 
@@ -44,9 +42,7 @@ PAGES = {
     "/": agents.show,
     "/agent": agent.show,
     "/search": search.show,
-    "/similar": similar_decisions.show,
     "/removed": removed.show,
-    "/board": board.show,
     "/call": call.show,
     "/cluster": cluster.show,
     "/compare": compare.show,

@@ -250,19 +250,6 @@ document.addEventListener("click", (event) => {
 });
 addEventListener("pageshow", () => document.querySelectorAll("[aria-busy]").forEach((link) => { link.ariaBusy = null; }));
 
-// -- The board is defined by its URL; the last one is kept in local storage.
-const board = "board" in (main?.dataset ?? {});
-if (board && location.search) localStorage.setItem("board", location.search);
-if (board && !location.search) localStorage.removeItem("board");
-const pins = localStorage.getItem("board") ?? "";
-for (const link of document.querySelectorAll('.top a[href^="/board"]')) if (pins && !board) link.search = pins;
-document.querySelector("[data-pin]")?.addEventListener("click", (event) => {
-  const link = event.currentTarget, all = new URLSearchParams(pins), pin = new URLSearchParams(link.search);
-  const keys = all.getAll("key"), isPinned = all.getAll("agent").some((name, index) => name === pin.get("agent") && keys[index] === pin.get("key"));
-  if (!isPinned) for (const [name, value] of pin) all.append(name, value);
-  link.search = all;
-});
-
 // -- Live updates. All tabs share one stream, because browsers allow only six connections per host.
 // The tab that holds the lock relays the messages; another takes over when it closes.
 const namespace = document.body.dataset.ns, channel = new BroadcastChannel(`live ${namespace}`);
