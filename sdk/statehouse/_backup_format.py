@@ -23,7 +23,7 @@ from statehouse_platform.files import disk_free_bytes, is_seekable, sync
 
 from statehouse._object_store import ObjectPath
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 STORE_FORMAT: Final = 4
 FEATURE_LEVEL: Final = 7
 """The highest store format and feature level that this release can restore."""
@@ -76,6 +76,8 @@ class Manifest:
     node_uuid: str
     commit_ts: int
     committed_at_us: int
+    taken_at_us: int
+    """When the backup began, by the clock of the host that took it."""
     chain_head: str
     store_format: int
     since_commit_ts: int = 0
@@ -85,6 +87,11 @@ class Manifest:
     stale: bool = False
     """Whether it was taken without confirming that it has all acknowledged commits."""
     files: tuple[StoredFile, ...] = field(repr=False)
+
+    @property
+    def complete_until_us(self) -> int:
+        """The latest time for which the backup is known to have every commit."""
+        return self.committed_at_us if self.stale else max(self.committed_at_us, self.taken_at_us)
 
 
 class Writer:
@@ -159,9 +166,6 @@ class Writer:
             self._extents.keys() - {file.entry for file in manifest.files if not file.backup}
         )
         document = {"kind": _MANIFEST_KIND, "format": FORMAT} | asdict(manifest)
-        if not manifest.stale:
-            # Earlier releases reject unknown fields, so they can read all but stale backups.
-            del document["stale"]
         text = json.dumps(document, indent=1).encode()
         self._write_entry(MANIFEST_ENTRY, text)
         self._checksums[MANIFEST_ENTRY] = sha256(text).hexdigest()
@@ -254,7 +258,7 @@ class Reader:
         if name in self._archives:
             return self._archives[name]
         path = self.path.with_name(Path(name).name)
-        if not path.exists():
+        if path.exists() is False:
             raise BackupError(
                 f"{self.path} is an incremental backup that requires {name}, but {path} is "
                 "missing; copy it to that path"
@@ -326,7 +330,7 @@ def _manifest_of(path: str, document: dict[str, Any]) -> Manifest:
     if kind != _MANIFEST_KIND or version != FORMAT:
         raise BackupError(
             f"{path} has format {version}, but this release reads {FORMAT}: use the release that "
-            "wrote it, or a later one"
+            "wrote it"
         )
     try:
         files = tuple(StoredFile(**file) for file in document.pop("files"))

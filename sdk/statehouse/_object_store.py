@@ -9,7 +9,7 @@ from __future__ import annotations
 import io
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import IO, Any, Final, cast
 
 from statehouse._extras import requires_extra
@@ -28,6 +28,8 @@ _CLIENT_OPTIONS: Final[Any] = {
     # Takes effect only if the operator configures an http:// endpoint.
     "allow_http": True,
 }
+_READ: Final = "s3:GetObject; without s3:ListBucket, a missing object is reported like this too"
+_WRITE: Final = "s3:PutObject"
 _NON_SECRET_DETAILS: Final = re.compile(
     r"status code: (\d{3}[A-Za-z ]*)|<Code>([A-Za-z]+)</Code>|(error sending request|timed out)"
 )
@@ -35,6 +37,10 @@ _NON_SECRET_DETAILS: Final = re.compile(
 
 class ObjectStoreError(OSError):
     """A request to an object store failed. The message contains no credentials."""
+
+
+class AccessDeniedError(ObjectStoreError):
+    """The store rejected the credentials, or they lack a permission."""
 
 
 class ObjectPath:
@@ -68,18 +74,23 @@ class ObjectPath:
         """Return the object with this name under the same prefix."""
         return ObjectPath(self._bucket, self._prefix + name, self._store)
 
-    def exists(self) -> bool:
-        """Return whether the object exists. An incomplete upload does not."""
-        with _redact_errors(f"cannot look up {self}"):
+    def exists(self) -> bool | None:
+        """Return whether the object exists, or None if the credentials may not find out.
+
+        S3 denies the request without s3:GetObject, and for a missing object also without
+        s3:ListBucket. An incomplete upload does not exist.
+        """
+        with suppress(AccessDeniedError), _redact_errors(f"cannot look up {self}", _READ):
             try:
                 self._store.head(self._key)
             except FileNotFoundError:
                 return False
-        return True
+            return True
+        return None
 
     def open(self, _mode: str = "rb") -> IO[bytes]:
         """Open the object for reading. Each read is at most one request."""
-        with _redact_errors(f"cannot read {self}"):
+        with _redact_errors(f"cannot read {self}", _READ):
             size_bytes = self._store.head(self._key)["size"]
         return cast("IO[bytes]", _Download(self._store, self._key, size_bytes, str(self)))
 
@@ -88,21 +99,40 @@ class ObjectPath:
         """Yield a file to write to. The object appears only if the block succeeds."""
         from obstore import open_writer
 
-        with _redact_errors(f"cannot upload {self}"):
+        with _redact_errors(f"cannot upload {self}", _WRITE):
             writer = open_writer(
                 self._store, self._key, buffer_size=_PART_BYTES, max_concurrency=_CONCURRENT_PARTS
             )
         upload = _Upload(writer, str(self))
         # Not `with writer`, which completes the upload after an exception too.
         yield cast("IO[bytes]", upload)
-        if self.exists():
+        exists = self.exists()
+        if exists:
             raise ObjectStoreError(f"another process has written {self}; verify it")
-        with _redact_errors(f"cannot complete the upload of {self}"):
+        if exists is None:
+            self._reserve()
+        with _redact_errors(f"cannot complete the upload of {self}", _WRITE):
             writer.close()
-        with self.open() as file:
+        # With write-only credentials, the store's acknowledgement is all there is.
+        with suppress(AccessDeniedError), self.open() as file:
             file.seek(upload.size_bytes - len(upload.tail))
             if file.read(len(upload.tail) + 1) != upload.tail:
                 raise ObjectStoreError(f"another process has replaced {self}; verify it")
+
+    def _reserve(self) -> None:
+        """Create an empty object unless one exists, which needs no permission to read.
+
+        obstore cannot make the completion of a multipart upload conditional.
+        """
+        from obstore.exceptions import AlreadyExistsError
+
+        with _redact_errors(f"cannot upload {self}", _WRITE), suppress(AlreadyExistsError):
+            self._store.put(self._key, b"", mode="create")
+            return
+        raise ObjectStoreError(
+            f"{self} exists and was not replaced, because later backups may need it: choose "
+            "another name, or delete it"
+        )
 
 
 class _Download(io.RawIOBase):
@@ -130,7 +160,7 @@ class _Download(io.RawIOBase):
         return data
 
     def _fetch(self, start: int, end: int) -> None:
-        with _redact_errors(f"cannot read {self._url}"):
+        with _redact_errors(f"cannot read {self._url}", _READ):
             self._buffer = bytes(self._store.get_range(self._key, start=start, end=end))
         self._buffer_offset = start
 
@@ -141,7 +171,7 @@ class _Upload(io.RawIOBase):
         self.size_bytes, self.tail = 0, b""
 
     def write(self, data: Any) -> int:
-        with _redact_errors(f"cannot upload {self._url}"):
+        with _redact_errors(f"cannot upload {self._url}", _WRITE):
             self._writer.write(bytes(data))
         self.size_bytes += len(data)
         self.tail = (self.tail + bytes(data[-_TAIL_BYTES:]))[-_TAIL_BYTES:]
@@ -149,14 +179,17 @@ class _Upload(io.RawIOBase):
 
 
 @contextmanager
-def _redact_errors(action: str) -> Iterator[None]:
+def _redact_errors(action: str, permission: str = "") -> Iterator[None]:
     try:
         yield
     except FileNotFoundError:
         raise ObjectStoreError(f"{action}: the object or its bucket does not exist") from None
     except Exception as error:
         details = dict.fromkeys("".join(parts) for parts in _NON_SECRET_DETAILS.findall(str(error)))
-        raise ObjectStoreError(
+        message = (
             f"{action}: {', '.join(details) or type(error).__name__}; check the bucket, and the "
             "endpoint, region and credentials in the environment"
-        ) from None
+        )
+        if permission and any(detail.startswith("403") for detail in details):
+            raise AccessDeniedError(f"{message}. On S3, this needs {permission}") from None
+        raise ObjectStoreError(message) from None

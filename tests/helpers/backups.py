@@ -35,6 +35,7 @@ def back_up(store, directory, file, **changes):
             "node_uuid": "u1",
             "commit_ts": checkpoint.commit_ts,
             "committed_at_us": checkpoint.committed_at_us,
+            "taken_at_us": checkpoint.committed_at_us,
             "chain_head": checkpoint.chain_head.hex(),
             "store_format": STORE_FORMAT,
         }

@@ -15,6 +15,12 @@ from tests.helpers.prerequisites import skip_if
 from tests.helpers.waiting import eventually
 
 BUCKET = "backups"
+LIMITED_KEYS = {
+    "write-only": ["Write"],
+    "read-write": ["Read", "Write"],
+    "read-only": ["Read", "List"],
+}
+"""More values for AWS_ACCESS_KEY_ID, which share the secret, and what each may do in the bucket."""
 
 
 def _bound_hosts(pid):
@@ -28,7 +34,15 @@ def seaweedfs(directory):
     key, secret = f"KEY{secrets.token_hex(8)}", secrets.token_hex(16)
     credentials = [{"accessKey": key, "secretKey": secret}]
     identity = {"name": "test", "credentials": credentials, "actions": ["Admin", "Read", "Write"]}
-    (directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
+    limited = [
+        {
+            "name": name,
+            "credentials": [{"accessKey": name, "secretKey": secret}],
+            "actions": [f"{action}:{BUCKET}" for action in actions],
+        }
+        for name, actions in LIMITED_KEYS.items()
+    ]
+    (directory / "s3.json").write_text(json.dumps({"identities": [identity, *limited]}))
     services = ("s3", "master", "volume", "filer")
     flags = [f"-{service}.port{kind}" for service in services for kind in ("", ".grpc")]
     base = free_base_port(len(flags))

@@ -13,6 +13,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -55,6 +56,9 @@ _RETRY_DELAY_S: Final = 0.5
 _CATCH_UP_S: Final = 2.0
 """How long to wait for the preferred node to apply the last commit before using another."""
 _POLL_S: Final = 0.05
+_REMAINDER_OF_NEW_TABLES: Final = 0.25
+_REMAINDER_OF_ALL_TABLES: Final = 0.01
+"""What is still needed of an earlier backup is copied if it is below either of these shares."""
 
 
 class _BackupGroup(click.Group):
@@ -263,6 +267,7 @@ def _show(settings: Settings, file: Location, manifest: Manifest, verdict: str) 
         "node_name": manifest.node_name,
         "commit_ts": manifest.commit_ts,
         "committed_at": _committed_at(manifest),
+        "taken_at": _format_time(manifest.taken_at_us),
         "since_commit_ts": manifest.since_commit_ts,
         "needs": _dependencies(manifest),
         "stale": manifest.stale,
@@ -283,7 +288,8 @@ def _describe(manifest: Manifest) -> str:
     commits = f"commits 1 to {manifest.commit_ts} of cluster {manifest.cluster_id}"
     dependencies = _dependencies(manifest)
     requires = f"; requires {', '.join(dependencies)} in the same directory" if dependencies else ""
-    return f"{commits}, last commit at {_committed_at(manifest)}{requires}"
+    taken_at = _format_time(manifest.taken_at_us)
+    return f"{commits}, last commit at {_committed_at(manifest)}, taken at {taken_at}{requires}"
 
 
 def _dependencies(manifest: Manifest) -> list[str]:
@@ -291,10 +297,11 @@ def _dependencies(manifest: Manifest) -> list[str]:
 
 
 def _committed_at(manifest: Manifest) -> str | None:
-    if not manifest.commit_ts:
-        return None
-    timestamp = datetime.fromtimestamp(manifest.committed_at_us / 1e6, UTC)
-    return timestamp.isoformat(timespec="milliseconds")
+    return _format_time(manifest.committed_at_us) if manifest.commit_ts else None
+
+
+def _format_time(time_us: int) -> str:
+    return datetime.fromtimestamp(time_us / 1e6, UTC).isoformat(timespec="milliseconds")
 
 
 class BackupJob:
@@ -320,6 +327,8 @@ class BackupJob:
         self._stale = stale
         self._required_ts = 0
         """The last commit that was acknowledged before the backup began."""
+        self._taken_at_us = time.time_ns() // 1000
+        """Read before the last commit, so that the backup has all commits up to this time."""
         self._client = client
         self._timeout_s = timeout_s
         self._node = node
@@ -371,12 +380,16 @@ class BackupJob:
 
     def _attempt(self, writer: Writer) -> Manifest:
         node = self._choose_node()
-        parts = iter(self._client.cluster.stream_backup(node.address, tuple(self._tables)))
-        copy = next(parts, None)
-        if not isinstance(copy, StateCopy):
-            raise ProtocolError(f"{node.name} sent no backup header")
-        if copy.commit_ts < self._required_ts:
-            raise self._lag_error(copy.node_name, copy.commit_ts)
+        copy, parts = self._open_copy(node)
+        while remainders := self._small_remainders(copy):
+            # The node skips the tables that the request named, so ask again without them.
+            del parts
+            self._tables = {
+                fingerprint: table
+                for fingerprint, table in self._tables.items()
+                if table.backup not in remainders
+            }
+            copy, parts = self._open_copy(node)
         since, self._node_uuid = self._base_commit_ts(copy), copy.node_uuid
         missing = [file for file in copy.files if file.fingerprint not in self._tables]
         writer.check_free_space(sum(file.size_bytes for file in missing))
@@ -390,6 +403,7 @@ class BackupJob:
             node_uuid=copy.node_uuid,
             commit_ts=copy.commit_ts,
             committed_at_us=copy.committed_at_us,
+            taken_at_us=self._taken_at_us,
             chain_head=copy.chain_head.hex(),
             store_format=copy.store_format,
             level=copy.level,
@@ -400,6 +414,28 @@ class BackupJob:
                 for stored, file in zip(files, copy.files, strict=True)
             ),
         )
+
+    def _open_copy(self, node: NodeStatus) -> tuple[StateCopy, Iterator[object]]:
+        parts = iter(self._client.cluster.stream_backup(node.address, tuple(self._tables)))
+        copy = next(parts, None)
+        if not isinstance(copy, StateCopy):
+            raise ProtocolError(f"{node.name} sent no backup header")
+        if copy.commit_ts < self._required_ts:
+            raise self._lag_error(copy.node_name, copy.commit_ts)
+        return copy, parts
+
+    def _small_remainders(self, copy: StateCopy) -> set[str]:
+        """Return the earlier backups of which so little is needed that it is better copied."""
+        bytes_by_backup: Counter[str] = Counter()
+        for file in copy.files:
+            if file.fingerprint:
+                stored = self._tables.get(file.fingerprint)
+                bytes_by_backup[stored.backup if stored else ""] += file.size_bytes
+        limit_bytes = max(
+            _REMAINDER_OF_NEW_TABLES * bytes_by_backup[""],
+            _REMAINDER_OF_ALL_TABLES * bytes_by_backup.total(),
+        )
+        return {name for name, size in bytes_by_backup.items() if name and size < limit_bytes}
 
     def _base_commit_ts(self, copy: StateCopy) -> int:
         """Return the last commit of the base backup, or 0 if there is none."""

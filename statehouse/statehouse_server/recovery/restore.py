@@ -6,7 +6,7 @@ import json
 import uuid
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -40,6 +40,8 @@ from statehouse_server.storage.state_store import StateStore
 
 Progress = Callable[[str, int | None], AbstractContextManager[Callable[[int], None]]]
 """Takes a label and the total bytes, if known, and yields a function that adds completed bytes."""
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class PastParts(Struct, frozen=True):
@@ -173,6 +175,8 @@ def restore(
         check_supported(str(backup), manifest)
         if manifest.store_format < STORE_FORMAT:
             raise BackupError(f"{backup} cannot be restored: {TOO_OLD}")
+        if isinstance(at, datetime):
+            _check_time(backup, manifest, at)
         if manifest.stale:
             warn(f"{backup} is {STALE}")
 
@@ -217,6 +221,15 @@ def restore(
             extract = partial(_extract, reader)
             size_bytes = sum(file.size_bytes for file in reader.manifest.files)
         return create_data_directory(target, member, size_bytes or 0, fill)
+
+
+def _check_time(backup: Location, manifest: Manifest, at: datetime) -> None:
+    end = _EPOCH + timedelta(microseconds=manifest.complete_until_us)
+    if at > end:
+        raise BackupError(
+            f"{backup} ends at {end.isoformat()}, before {at.isoformat()}, so it may lack commits. "
+            "Nothing was restored. Use a later backup, or omit --at to restore all of this one"
+        )
 
 
 def _extract(reader: Reader, directory: Path, advance: Callable[[int], None]) -> Manifest:

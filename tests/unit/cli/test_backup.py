@@ -5,6 +5,7 @@ import fcntl
 import itertools
 import json
 import os
+import time
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 
@@ -127,7 +128,9 @@ def test_a_second_run_resumes_a_failed_one(ctl, ts, faults, tmp_path, monkeypatc
 def disable_retries(monkeypatch):
     """Let the backup's retry timeout expire without shortening the timeout of requests."""
     clock = itertools.count(step=1000)
-    stub = SimpleNamespace(monotonic=lambda: next(clock), sleep=lambda _: None)
+    stub = SimpleNamespace(
+        monotonic=lambda: next(clock), sleep=lambda _: None, time_ns=time.time_ns
+    )
     monkeypatch.setattr(backup, "time", stub)
 
 
@@ -269,3 +272,20 @@ def test_credentials_in_a_url_are_rejected_without_being_shown(ctl, url):
         result = ctl("backup", *arguments)
         assert (result.code, "Pass credentials in the environment" in result.err) == (1, True)
         assert "hunter2" not in result.out + result.err
+
+
+def test_backup_records_when_it_was_taken(ctl, tmp_path):
+    before_us = time.time_ns() // 1000
+    assert ", taken at " in ctl("backup", tmp_path / "a").out
+    assert before_us <= verified_manifest(tmp_path / "a").taken_at_us <= time.time_ns() // 1000
+
+
+def test_small_remainder_of_the_base_is_copied(ctl, client, tmp_path):
+    monday, tuesday = tmp_path / "monday", tmp_path / "tuesday"
+    assert ctl("backup", monday).code == 0
+    base = {file.fingerprint for file in verified_manifest(monday).files if file.fingerprint}
+    client.put("a", "large", os.urandom(monday.stat().st_size * 2).hex())
+    result = ctl("backup", "--since", monday, tuesday, "-o", "json")
+    assert json.loads(result.out)["needs"] == []
+    monday.unlink()
+    assert base & {file.fingerprint for file in verified_manifest(tuesday).files}

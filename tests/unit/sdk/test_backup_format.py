@@ -13,6 +13,7 @@ from statehouse._backup_format import BackupError, Manifest, Reader, Writer, res
 from statehouse import _backup_format as backup_file
 
 MANIFEST_FIELDS = {
+    "taken_at_us": 9,
     "cluster_id": "c",
     "node_name": "n1",
     "node_uuid": "u1",
@@ -107,7 +108,7 @@ def test_other_files_and_modified_format_number_are_rejected(tmp_path):
     with path.open("wb") as file:
         writer = Writer(file)
         writer.finish(Manifest(**MANIFEST_FIELDS, files=()))
-    path.write_bytes(path.read_bytes().replace(b'"format": 1', b'"format": 2'))
+    path.write_bytes(path.read_bytes().replace(b'"format": 2', b'"format": 3'))
     assert "corrupt" in error_message(path)
 
 
