@@ -1,4 +1,5 @@
-# Nightly backups to object storage. docs/operations.md#kubernetes creates the two secrets.
+# Nightly backups to object storage, and the erasure log beside them.
+# docs/operations.md#kubernetes creates the two secrets.
 apiVersion: batch/v1
 kind: CronJob
 metadata: {name: statehouse-backup}
@@ -30,7 +31,8 @@ spec:
                 - |
                   url=$BACKUP_PREFIX/$(date -u +%Y-%m-%dT%H%M%SZ).backup
                   statehousectl backup "$url"
-                  statehousectl backup verify "$url"
+                  statehousectl erasures "$BACKUP_PREFIX/erasures"
+                  [ "${BACKUP_VERIFY:-}" = no ] || statehousectl backup verify "$url"
               env: [{name: STATEHOUSE_CREDENTIALS, value: /etc/statehouse/backup.toml}]
               envFrom: [{secretRef: {name: statehouse-bucket}}]
               resources: {requests: {cpu: 250m, memory: 512Mi}}
@@ -38,3 +40,34 @@ spec:
               volumeMounts: [{name: credentials, mountPath: /etc/statehouse, readOnly: true}]
           volumes:
             - {name: credentials, secret: {secretName: statehouse-backup, defaultMode: 0440}}
+---
+# Keeps the erasure log current between backups.
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: statehouse-erasures}
+spec:
+  replicas: 1
+  selector: {matchLabels: {app: statehouse-erasures}}
+  template:
+    metadata: {labels: {app: statehouse-erasures}}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      # It has nothing to finish: the next pod exports everything again.
+      terminationGracePeriodSeconds: 1
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: erasures
+          image: statehouse
+          command: [statehousectl, erasures, --follow, "$(BACKUP_PREFIX)/erasures"]
+          env: [{name: STATEHOUSE_CREDENTIALS, value: /etc/statehouse/backup.toml}]
+          envFrom: [{secretRef: {name: statehouse-bucket}}]
+          resources: {requests: {cpu: 10m, memory: 128Mi}}
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          volumeMounts: [{name: credentials, mountPath: /etc/statehouse, readOnly: true}]
+      volumes:
+        - {name: credentials, secret: {secretName: statehouse-backup, defaultMode: 0440}}

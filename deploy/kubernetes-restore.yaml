@@ -25,8 +25,9 @@ spec:
       containers:
         - name: restore
           image: statehouse
-          # Set the backup's name. Then add --no-erasures, or --erased with a mounted list.
-          command: [statehoused, restore, "$(BACKUP_PREFIX)/NAME.backup"]
+          # Set the backup's name. The secret's keys must be allowed to read and list.
+          command:
+            [statehoused, restore, "$(BACKUP_PREFIX)/NAME.backup", --erased, "$(BACKUP_PREFIX)/erasures"]
           envFrom: [{secretRef: {name: statehouse-bucket}}]
           env:
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}

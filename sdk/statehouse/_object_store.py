@@ -57,7 +57,7 @@ class ObjectPath:
         match = _URL.fullmatch(url)
         if match is None:
             raise ObjectStoreError(
-                "a backup URL must be s3://BUCKET/NAME, gs://BUCKET/NAME or az://CONTAINER/NAME, "
+                "a URL must be s3://BUCKET/NAME, gs://BUCKET/NAME or az://CONTAINER/NAME, "
                 "without @, ? or #. Pass credentials in the environment, and use a pipe for other "
                 "kinds of storage"
             )
@@ -73,6 +73,21 @@ class ObjectPath:
     def with_name(self, name: str) -> ObjectPath:
         """Return the object with this name under the same prefix."""
         return ObjectPath(self._bucket, self._prefix + name, self._store)
+
+    def child(self, name: str) -> ObjectPath:
+        """Return the object with this name, taking this path as a directory."""
+        return ObjectPath(self._bucket, f"{self._key}/{name}", self._store)
+
+    def list_names(self) -> list[str]:
+        """Return the names of the objects under this path."""
+        with _redact_errors(f"cannot list {self}", "s3:ListBucket"):
+            paths = [entry["path"] for page in self._store.list(self._key) for entry in page]
+        return [path.removeprefix(f"{self._key}/") for path in paths]
+
+    def write_bytes(self, data: bytes) -> None:
+        """Create or replace the object, atomically."""
+        with _redact_errors(f"cannot upload {self}", _WRITE):
+            self._store.put(self._key, data)
 
     def exists(self) -> bool | None:
         """Return whether the object exists, or None if the credentials may not find out.

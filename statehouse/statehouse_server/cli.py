@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 from statehouse._backup_format import BackupError
@@ -28,9 +28,10 @@ from statehouse_server import config, process
 from statehouse_server.core.codec import Head
 from statehouse_server.logs import Log
 from statehouse_server.recovery import force_new_cluster
-from statehouse_server.recovery.restore import read_list
-from statehouse_server.recovery.restore import restore as restore_backup
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
+
+if TYPE_CHECKING:
+    from statehouse_server.recovery.restore import Restored
 
 _log = Log("certificates")
 
@@ -300,14 +301,13 @@ def _parse_point(text: str) -> int | datetime:
     type=_parse_point,
     metavar="POINT",
     help="Point-in-time recovery: the last commit_ts to restore, or an ISO 8601 timestamp. "
-    "Defaults to the whole backup.",
+    "Fails if the backup ends before it. Defaults to the whole backup.",
 )
 @click.option(
     "--erased",
     "erasures",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    metavar="LIST",
-    help="Output of every `statehousectl -o json erase` since the backup, to be erased again.",
+    metavar="LOG",
+    help="The file or URL that `statehousectl erasures` wrote. Its erasures are repeated.",
 )
 @click.option(
     "--no-erasures", is_flag=True, help="Confirm that nothing was erased since the backup."
@@ -317,7 +317,7 @@ def _parse_point(text: str) -> int | datetime:
 def restore(
     backup: str,
     at: int | datetime | None,
-    erasures: Path | None,
+    erasures: str | None,
     no_erasures: bool,
     after_epoch: int,
     file: Path | None,
@@ -332,31 +332,53 @@ def restore(
     --peer-listen is required to add members later. The new cluster has its own cluster ID, so it
     never communicates with the original one.
     """
+    # These import the client's models, which would slow down every start of a node.
+    from statehouse import _erasure_log
+    from statehouse_server.recovery.restore import restore as restore_backup
+
     if no_erasures == (erasures is not None):
         raise click.UsageError(
             "restoring would bring back data erased since the backup: pass --erased with the "
-            "list of erasures, or --no-erasures if there were none"
+            "log that `statehousectl erasures` writes, or --no-erasures if there were none"
         )
+    if backup == erasures == "-":
+        raise click.UsageError("only one of FILE and --erased can be standard input")
     process.prepare()
     settings = load(file, flags).config
     try:
-        past_erasures = read_list(erasures) if erasures else []
-        cluster = restore_backup(
+        erasure_log = [] if erasures is None else _erasure_log.read(locate(erasures), _warn)
+        restored = restore_backup(
             locate(backup),
             settings.data_dir,
             at=at,
-            erasures=past_erasures,
+            erasure_log=erasure_log,
             after_epoch=after_epoch,
-            warn=lambda line: click.echo(f"Warning: {line}", err=True),
+            warn=_warn,
             progress=progress,
             **_sole_member(settings),
         )
     except _EXPECTED_ERRORS as error:
         raise click.ClickException(str(error)) from None
     click.echo(
-        f"{_describe_cluster(settings, cluster)}\n"
+        f"{_describe_sources(restored)}\n{_describe_cluster(settings, restored.cluster)}\n"
         "If nodes of the old cluster still run, stop them first: clients would write to both."
     )
+
+
+def _describe_sources(restored: "Restored") -> str:
+    text = f"The backup was taken at {_format_time(restored.manifest.taken_at_us)}."
+    if (export := restored.last_export) is None:
+        return text
+    exported_at = _format_time(int(export.exported_at.timestamp() * 1e6))
+    return (
+        f"{text}\nRepeated {restored.repeated_erasures} erasure(s). The erasure log ends at commit "
+        f"{export.through} of cluster {export.cluster_id}, at {exported_at}: repeat any later "
+        "erasures yourself."
+    )
+
+
+def _warn(line: str) -> None:
+    click.echo(f"Warning: {line}", err=True)
 
 
 def _now_us() -> int:
@@ -364,9 +386,11 @@ def _now_us() -> int:
 
 
 def _format_head(head: Head) -> str:
-    if not head.commit_ts:
-        return "none"
-    timestamp = datetime.fromtimestamp(head.committed_at_us / 1e6, UTC)
-    age_s = max(0, _now_us() - head.committed_at_us) // 1_000_000
+    return f"{head.commit_ts} of {_format_time(head.committed_at_us)}" if head.commit_ts else "none"
+
+
+def _format_time(time_us: int) -> str:
+    timestamp = datetime.fromtimestamp(time_us / 1e6, UTC)
+    age_s = max(0, _now_us() - time_us) // 1_000_000
     hours, minutes = age_s // 3600, age_s % 3600 // 60
-    return f"{head.commit_ts} of {timestamp:%Y-%m-%d %H:%M:%SZ}, {hours} h {minutes} min ago"
+    return f"{timestamp:%Y-%m-%d %H:%M:%SZ}, {hours} h {minutes} min ago"

@@ -61,6 +61,10 @@ class Machines:
             "STATEHOUSE_URL": self.nodes[0].client_address,
         }
         self.replacements = {" &\n": "\n", "/etc/statehouse.toml": "statehouse.toml"}
+        self.replacements |= {
+            "sudo -E -u statehouse /opt/statehouse/bin/": "",
+            "systemctl start statehoused": "statehoused --config statehouse.toml",
+        }
         for number, node in enumerate(self.nodes, 1):
             self.replacements[f"127.0.0.1:5005{number}"] = node.client_address
             self.replacements[f"127.0.0.1:5105{number}"] = node.peer_address

@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("backup guide")]
 @pytest.fixture(scope="module")
 def machines(tmp_path_factory):
     hosts = Machines(tmp_path_factory.mktemp("machines"))
+    hosts.replacements |= {"s3://backups/prod/erasures": "erasures.jsonl", "s3://backups/prod/": ""}
     yield hosts
     hosts.kill(*hosts.pids())
 
@@ -47,7 +48,8 @@ def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
         old_status = eventually(old_client.cluster.status)
         machines.kill(*machines.pids())
         machines.write_config(1, "restored")
-        machines.run_section("Disaster recovery")
+        # Up to the start of the first node; test_disaster_recovery.py runs the whole guide.
+        machines.run_section("Disaster recovery", slice(3))
 
         def read_error():
             with pytest.raises(HistoryReplacedError) as raised:

@@ -134,3 +134,26 @@ def test_upload_does_not_replace_one_that_finished_meanwhile(s3):
         upload(path, 2, lambda: upload(path, 1))
     with Reader(path) as reader:
         assert sum(reader.check()) == MIB
+
+
+@pytest.mark.parametrize(("key", "size_mib"), [("write-only", 40), ("read-write", 1)])
+def test_keys_that_may_not_list_or_read_upload_but_do_not_replace(s3, monkeypatch, key, size_mib):
+    url = f"s3://backups/limited/{key}"
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", key)
+    upload(ObjectPath.from_url(url), size_mib)
+    with pytest.raises(ObjectStoreError, match=r"was not replaced|another process has written"):
+        upload(ObjectPath.from_url(url), 2)
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "read-only")
+    with Reader(ObjectPath.from_url(url)) as reader:
+        assert sum(reader.check()) == size_mib * MIB
+
+
+def test_errors_name_the_missing_permission(s3, monkeypatch):
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "write-only")
+    with pytest.raises(ObjectStoreError, match="s3:GetObject"):
+        Reader(ObjectPath.from_url("s3://backups/ready"))
+    with pytest.raises(ObjectStoreError, match="s3:ListBucket"):
+        ObjectPath.from_url("s3://backups/limited").list_names()
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "read-only")
+    with pytest.raises(ObjectStoreError, match="s3:PutObject"):
+        upload(ObjectPath.from_url("s3://backups/limited/denied"), 1)

@@ -10,7 +10,6 @@ At the end its files are searched for erased values. A seed always gives the sam
 import argparse
 import contextlib
 import io
-import json
 import shutil
 import signal
 import sys
@@ -29,7 +28,7 @@ from statehouse._ca import CertificateAuthority
 from statehouse.cli.main import run as statehousectl
 from statehouse_server.core import system_records
 
-from statehouse import Grant, Statehouse
+from statehouse import Grant, Statehouse, _erasure_log
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 from tests.oracle.combined_checks import (
@@ -98,7 +97,6 @@ class Scenario:
         for _ in range(STEPS_PER_DAY * 3 // 4):
             steps.step()
         earlier_model = deepcopy(steps.model)
-        steps.erasures = []
         if recovery == "restore an earlier backup":
             self.back_up()
         # A restore cannot go back to before an erasure.
@@ -127,6 +125,9 @@ class Scenario:
             self.start()
         if recovery not in ("restart", "restore an earlier backup"):
             self.back_up()
+        if recovery == "restore an earlier backup":
+            export = steps.admin.cluster.export_erasures()
+            _erasure_log.append(self.node.directory / "erasures", export, warn=print)
         self.stop()
         if recovery == "restart":
             self.start()
@@ -134,8 +135,7 @@ class Scenario:
             self.restore("--no-erasures")
             self.start(is_restored=True)
         elif recovery == "restore an earlier backup":
-            (self.node.directory / "erasures").write_text(json.dumps(steps.erasures))
-            self.restore(*(["--erased", "erasures"] if steps.erasures else ["--no-erasures"]))
+            self.restore("--erased", "erasures")
             self.roll_back_model(earlier_model)
             self.start(is_restored=True, repeats_erasures=True)
             check_still_erased(earlier_model, latest_model)

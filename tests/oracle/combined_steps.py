@@ -66,7 +66,6 @@ class Steps:
         self.trace = []
         self.counts = Counter()
         self.may_erase = True
-        self.erasures = []
         self.leases = {}  # (agent, name, the commit_ts that acquired it) -> the SDK's lease
         self.last_token = None
 
@@ -490,7 +489,6 @@ class Steps:
             [f.agent for f in plan.forks],
             [f.agent for f in result.forks],
         )
-        self.erasures.append(result.to_dict())
         self.counts["erasure"] += 1
 
     def _adopt_erasure(self, agent, erasure, result, options):

@@ -6,19 +6,23 @@ from contextlib import aclosing, suppress
 from typing import Any, Final
 
 from statehouse_proto.v2 import cluster_pb2 as cluster
+from statehouse_proto.v2 import history_pb2 as history
 
 from statehouse._calls import reads
 from statehouse._session.retry import ATTEMPT_TIMEOUT_S
 from statehouse._session.session import Session
 from statehouse._transport.failure import FailedAttempt
-from statehouse._wire import decode
+from statehouse._wire import decode, requests
 from statehouse.errors import ConnectionError, ServerError, StatehouseError, UnavailableError
 from statehouse.models.cluster import Leader, Member, NodeStatus, StateCopy
+from statehouse.models.retention import ErasureExport, ErasureRecord
 
 HEALTH_WAIT_S: Final = 5.0
 """How long `health` waits while nodes respond but none is serving."""
 
 HEALTH_PAUSE_S: Final = 0.1
+
+_ERASURES_PER_CALL: Final = 2000
 
 
 async def status(session: Session, address: str | None) -> NodeStatus:
@@ -147,6 +151,25 @@ async def transfer_leadership(session: Session, name: str | None) -> Leader:
 async def record_backup(session: Session) -> None:
     """Report a stored backup. Safe to repeat, because it only sets a metric."""
     await reads.read_one(session, cluster.RecordBackupRequest())
+
+
+async def export_erasures(session: Session, after: int) -> ErasureExport:
+    """Return the erasures after a commit, in pages so that each fits into the client's timeout."""
+    erasures: list[ErasureRecord] = []
+    while True:
+        start = erasures[-1].commit_ts if erasures else after
+        request = requests.build(history.ListErasuresRequest, after=start, limit=_ERASURES_PER_CALL)
+        responses = await session.collect(request)
+        page = [row for response in responses for row in response.erasures]
+        erasures += [decode.to_model(ErasureRecord, row, agent=row.agent_id) for row in page]
+        if len(page) < _ERASURES_PER_CALL:
+            return decode.to_model(
+                ErasureExport,
+                responses[-1],
+                after=after,
+                through=responses[-1].served_at,
+                erasures=tuple(erasures),
+            )
 
 
 async def commit_no_op(session: Session) -> int:

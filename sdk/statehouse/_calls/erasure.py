@@ -148,7 +148,7 @@ def _forks_to_erase(request: ErasureRequest, preview: _Preview) -> list[wire.Era
         for fork in reversed(preview.related)
         if fork.relation == "fork"
         and not (fork.reused or fork.denied)
-        and (fork.key_count or (request.remove and not fork.removed))
+        and (fork.key_count or fork.found or (request.remove and not fork.removed))
     ]
 
 
@@ -172,10 +172,9 @@ async def _erase_agent(
     # Erase the parts first. A concurrent write whose parts are erased then fails with a conflict,
     # instead of committing a reference to missing parts.
     for change, part_preview in parts:
-        if part_preview.key_count:
-            await _commit(session, request._replace(change=change, remove=False), part_preview)
+        # Parts with no remaining values are erased too, because a backup may still have them.
+        await _commit(session, request._replace(change=change, remove=False), part_preview)
     result = _result(request, agent_preview, await _commit(session, request, agent_preview))
-    # Parts with no remaining values are reported too, because a backup may still have them.
     return replace(result, parts=tuple(change for change, _ in parts))
 
 

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator
 from statehouse._calls import cluster
 from statehouse._session.drivers import BlockingSession
 from statehouse.models.cluster import AddProgress, Leader, Member, NodeStatus, StateCopy
+from statehouse.models.retention import ErasureExport
 
 
 class Cluster:
@@ -146,6 +147,24 @@ class Cluster:
             PermissionDeniedError: The caller may not take backups.
         """
         self._session.run(cluster.record_backup)
+
+    def export_erasures(self, *, after: int = 0) -> ErasureExport:
+        """Return the erasures of all namespaces, including all acknowledged before the call.
+
+        This is the call behind `statehousectl erasures`, which writes the log for a restore.
+
+        Args:
+            after: Return only erasures with a higher commit_ts.
+
+        Returns:
+            The erasures, and the range of commits that they cover.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+            PointOutOfRangeError: `after` is later than the last commit.
+            PermissionDeniedError: The caller may not read all namespaces.
+        """
+        return self._session.run(cluster.export_erasures, after)
 
     def transfer_leadership(self, name: str | None = None) -> Leader:
         """Transfer leadership to another member.

@@ -383,7 +383,7 @@ class BackupJob:
         copy, parts = self._open_copy(node)
         while remainders := self._small_remainders(copy):
             # The node skips the tables that the request named, so ask again without them.
-            del parts
+            del parts  # Ends the stream, and so releases the node's checkpoint.
             self._tables = {
                 fingerprint: table
                 for fingerprint, table in self._tables.items()

@@ -33,7 +33,7 @@ _SECTIONS = {
     "History": "replay:replay replay:tail replay:inspect watch:watch watch:cursor history:history "
     "history:blame history:explain impact:impact history:diff history:label",
     "Forks": "fork:fork fork:lineage fork:merge",
-    "Integrity and backup": "verify:verify dump:dump dump:load backup:backup",
+    "Integrity and backup": "verify:verify dump:dump dump:load backup:backup erasures:erasures",
     "Security": "cert:cert auth:user auth:role auth:token auth:access auth:audit proxy:proxy",
 }
 COMMANDS = {

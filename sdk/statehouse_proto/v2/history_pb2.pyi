@@ -1478,7 +1478,9 @@ class ErasureReach(_message.Message):
     reused: _builtins.bool
     """For "fork": its name also had a generation that does not descend from the agent."""
     found: _builtins.bool
-    """For "self": some generation of the agent wrote or inherited such a key."""
+    """For "self": some generation of the agent wrote or inherited such a key.
+    For "fork": retention has trimmed values of such keys, which a backup may still have.
+    """
     incomplete: _builtins.bool
     """For "self": agents that the caller may not read may hold values, or there are more than 10,000
     forks or merged agents.
@@ -1535,6 +1537,123 @@ class PreviewErasureResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PreviewErasureResponse: _TypeAlias = PreviewErasureResponse  # noqa: Y015
+
+@_typing.final
+class ListErasuresRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AFTER_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    AT_LEAST_FIELD_NUMBER: _builtins.int
+    after: _builtins.int
+    """Only erasures with a higher commit_ts."""
+    limit: _builtins.int
+    """0 means no limit."""
+    consistency: _common_pb2.Consistency.ValueType
+    at_least: _builtins.int
+    def __init__(
+        self,
+        *,
+        after: _builtins.int = ...,
+        limit: _builtins.int = ...,
+        consistency: _common_pb2.Consistency.ValueType = ...,
+        at_least: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "at_least", b"at_least", "consistency", b"consistency", "limit", b"limit"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListErasuresRequest: _TypeAlias = ListErasuresRequest  # noqa: Y015
+
+@_typing.final
+class ErasureRecord(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMMIT_TS_FIELD_NUMBER: _builtins.int
+    COMMITTED_AT_US_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    AGENT_ID_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    COVERS_EPOCH_FIELD_NUMBER: _builtins.int
+    COVERS_COMMIT_TS_FIELD_NUMBER: _builtins.int
+    commit_ts: _builtins.int
+    committed_at_us: _builtins.int
+    namespace: _builtins.str
+    agent_id: _builtins.str
+    key: _builtins.str
+    prefix: _builtins.str
+    removed: _builtins.bool
+    """All keys were erased, and the agent was removed in the same commit or earlier."""
+    reason: _builtins.str
+    covers_epoch: _builtins.int
+    """The last commit whose values are erased. A restore reuses commit numbers but raises the epoch,
+    so the pair identifies it in any cluster that shares this history.
+    """
+    covers_commit_ts: _builtins.int
+    def __init__(
+        self,
+        *,
+        commit_ts: _builtins.int = ...,
+        committed_at_us: _builtins.int = ...,
+        namespace: _builtins.str = ...,
+        agent_id: _builtins.str = ...,
+        key: _builtins.str = ...,
+        prefix: _builtins.str = ...,
+        removed: _builtins.bool = ...,
+        reason: _builtins.str = ...,
+        covers_epoch: _builtins.int = ...,
+        covers_commit_ts: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "covers_commit_ts", b"covers_commit_ts", "covers_epoch", b"covers_epoch", "key", b"key", "namespace", b"namespace", "prefix", b"prefix", "reason", b"reason", "removed", b"removed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ErasureRecord: _TypeAlias = ErasureRecord  # noqa: Y015
+
+@_typing.final
+class ListErasuresResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERASURES_FIELD_NUMBER: _builtins.int
+    SERVED_AT_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    FIRST_CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    EXPORTED_AT_US_FIELD_NUMBER: _builtins.int
+    served_at: _builtins.int
+    cluster_id: _builtins.str
+    first_cluster_id: _builtins.str
+    """The cluster in which this history began, before any restore."""
+    epoch: _builtins.int
+    exported_at_us: _builtins.int
+    """The node's time just before it read served_at."""
+    @_builtins.property
+    def erasures(self) -> _containers.RepeatedCompositeFieldContainer[Global___ErasureRecord]: ...
+    def __init__(
+        self,
+        *,
+        erasures: _abc.Iterable[Global___ErasureRecord] | None = ...,
+        served_at: _builtins.int = ...,
+        cluster_id: _builtins.str = ...,
+        first_cluster_id: _builtins.str = ...,
+        epoch: _builtins.int = ...,
+        exported_at_us: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "erasures", b"erasures", "exported_at_us", b"exported_at_us", "first_cluster_id", b"first_cluster_id", "served_at", b"served_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListErasuresResponse: _TypeAlias = ListErasuresResponse  # noqa: Y015
 
 @_typing.final
 class PreviewRuleRequest(_message.Message):

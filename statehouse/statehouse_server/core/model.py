@@ -172,6 +172,15 @@ class Submission(Struct, frozen=True, array_like=True, gc=False):
     """The leader filters it by feature level and by the user's permissions."""
 
 
+class Ancestor(Struct, frozen=True, array_like=True, gc=False):
+    """An earlier cluster that made some of the commits of this history."""
+
+    cluster_id: str
+    epoch: int
+    commit_ts: int
+    """The last of those commits."""
+
+
 class Origin(Struct, frozen=True, array_like=True, gc=False):
     """The cluster from which this history was restored or recovered."""
 
@@ -181,6 +190,8 @@ class Origin(Struct, frozen=True, array_like=True, gc=False):
     """The previous cluster."""
     commit_ts: int = 0
     """The last commit inherited from it."""
+    ancestors: tuple[Ancestor, ...] = ()
+    """The clusters that made the inherited commits, the oldest first."""
 
 
 class OperationResult(Struct, frozen=True, array_like=True, gc=False):

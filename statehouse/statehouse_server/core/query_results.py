@@ -3,6 +3,7 @@
 from msgspec import Struct
 
 from statehouse_server.core.model import Event, Metadata, ReadRow, Record
+from statehouse_server.core.system_records import Erasure
 
 
 class AgentRow(Struct, frozen=True, gc=False):
@@ -149,6 +150,19 @@ class DiffRow(Struct, frozen=True, gc=False):
     b: Record | None
 
 
+class CommittedErasure(Struct, frozen=True, gc=False):
+    """An erasure in the history."""
+
+    commit_ts: int
+    committed_at_us: int
+    namespace: str
+    agent_id: str
+    erasure: Erasure
+    removed: bool
+    """It erased all keys, and the agent was removed in the same commit or earlier."""
+    reason: str
+
+
 class ErasureRow(Struct, frozen=True, gc=False):
     """The values that one agent holds under the keys of an erasure."""
 
@@ -163,7 +177,7 @@ class ErasureRow(Struct, frozen=True, gc=False):
     reused: bool = False
     """For a fork: its name was also used by an agent that is unrelated to the erased one."""
     found: bool = False
-    """For "self": the agent ever wrote or inherited such a key."""
+    """For "self": the agent ever wrote or inherited such a key. For a fork: some are trimmed."""
     incomplete: bool = False
     """For "self": there may be copies that are not listed."""
 

@@ -33,13 +33,12 @@ from statehouse_cluster.network.probe import ProbeError, probe
 from statehouse_cluster.raft.configuration import quorum_size
 from statehouse_platform.files import lock as lock_file
 
-from statehouse_server.core import codec, feature_levels, limits, system_records
+from statehouse_server.core import ancestry, codec, feature_levels, limits, system_records
 from statehouse_server.core.codec import Head
 from statehouse_server.core.model import (
     CommitResult,
     Expiration,
     Metadata,
-    Origin,
     Submission,
     Transaction,
 )
@@ -259,7 +258,7 @@ def take_over(
     """
     recovery.make_sole_member(journal, store, member)
     epoch = max(store.origin.epoch + 1, after_epoch + 1, store.now_us() // 1000)
-    origin = Origin(epoch, cluster_id, store.head.commit_ts)
+    origin = ancestry.continued(store.origin, cluster_id, store.head.commit_ts, epoch)
     with store.view() as view:
         leases = [Expiration(key, lease.renewed_at) for key, lease in view.timers.leases()]
     for start in range(0, len(leases), limits.EXPIRATIONS_MAX):

@@ -79,6 +79,7 @@ def history_handlers(
         "PreviewErasure": factory.stream(
             method["PreviewErasure"], history.preview_erasure, pass_caller=True
         ),
+        "ListErasures": factory.stream(method["ListErasures"], history.list_erasures),
         "Verify": factory.stream(method["Verify"], history.verify),
     }
 

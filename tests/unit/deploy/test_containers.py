@@ -210,9 +210,10 @@ def test_replace_a_volume_back_up_and_restore(tmp_path, create_certs, kubernetes
         machines.kill(*machines.pids())
 
         (backup,) = tmp_path.glob("*.backup")
-        restore = " ".join(restore_job["command"]).replace("$(BACKUP_PREFIX)/NAME", backup.stem)
+        restore = " ".join(restore_job["command"]).replace("NAME", backup.stem)
+        restore = restore.replace("$(BACKUP_PREFIX)", str(tmp_path))
         pod = environment_of(restore_job, "statehouse-restore")
-        machines.run(f"{variables(pod, 'restored')} {restore} --no-erasures")
+        machines.run(f"{variables(pod, 'restored')} {restore}")
         start(joining, "restored")
         for number in (1, 2):
             ctl(f"cluster add statehouse-{number}.{DOMAIN}:51051")

@@ -35,19 +35,19 @@ def analyze():
 
 def test_the_units_are_valid(analyze, tmp_path):
     # systemd-analyze requires the executables to exist.
-    for executable in ("statehoused", "statehouse-backup"):
+    for executable in ("statehoused", "statehousectl", "statehouse-backup"):
         (tmp_path / executable).symlink_to("/bin/true")
     for unit in [*UNITS.glob("*.service"), *UNITS.glob("*.timer")]:
         text = unit.read_text().replace("/opt/statehouse/bin/", f"{tmp_path}/")
         (tmp_path / unit.name).write_text(text)
     units = [*tmp_path.glob("*.service"), *tmp_path.glob("*.timer")]
-    assert len(units) == 3
+    assert len(units) == 4
     result = analyze("verify", "--man=no", *units)
     errors = [line for line in result.stderr.splitlines() if str(tmp_path) in line]
     assert (result.returncode, errors) == (0, []), result.stderr
 
 
-@pytest.mark.parametrize("unit", ["statehoused.service", "statehouse-backup.service"])
+@pytest.mark.parametrize("unit", sorted(unit.name for unit in UNITS.glob("*.service")))
 def test_the_services_are_hardened(analyze, unit):
     threshold = f"--threshold={EXPOSURE_MAX}"
     result = analyze("security", "--offline=yes", "--no-pager", threshold, UNITS / unit)

@@ -1,6 +1,5 @@
 """A value in parts behaves as one value, and leaves no parts behind."""
 
-import json
 import subprocess
 from datetime import timedelta
 
@@ -181,11 +180,9 @@ def test_a_restore_repeats_the_erasure_of_the_parts(tmp_path):
         Shell(SharedDirectory(directory)).output("backup", str(backup))
         # Erase the parts first, as retention would, so that the next erasure finds none.
         client.erase("agent", prefix=f"{PARTS}key", timeout=0)
-        erasures = [
-            client.erase("agent", key="key", forks=True, timeout=0),
-            client.erase("agent", prefix="ol", before=before, timeout=0),
-        ]
-    erasures_file.write_text(json.dumps([erasure.to_dict() for erasure in erasures]))
+        client.erase("agent", key="key", forks=True, timeout=0)
+        client.erase("agent", prefix="ol", before=before, timeout=0)
+        Shell(SharedDirectory(directory)).output("erasures", str(erasures_file))
     restore = [*DAEMON, "restore", backup, "--erased", erasures_file, "--data", restored]
     subprocess.run(restore, check=True, capture_output=True)
     with Statehouse(restored) as client:

@@ -1,8 +1,7 @@
 """A restore creates a new cluster with the same history and no leases."""
 
-import json
 import shutil
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from statehouse._backup_format import BackupError
@@ -14,14 +13,14 @@ from statehouse_server.core.apply.retention.watermarks import is_trimmed, trimme
 from statehouse_server.core.codec import STORE_FORMAT, Origin
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
 from statehouse_server.core.keys import Table, latest_key, record_key
+from statehouse_server.core.model import Ancestor
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.recovery import restore as restore_module
 from statehouse_server.recovery.force_new_cluster import RecoveryError, make_cluster
-from statehouse_server.recovery.restore import PastErasure, read_list, restore
+from statehouse_server.recovery.restore import restore
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreOpenError
 
-from statehouse import ErasureStatus
 from statehouse import _backup_format as backup_file
 from tests.helpers.backups import back_up
 from tests.oracle.stores import OnRocksDB
@@ -55,14 +54,14 @@ def backup(tmp_path):
 
 
 def test_new_cluster_continues_from_the_backup(backup, tmp_path):
-    cluster = restore(backup, tmp_path / "new", **NODE_OPTIONS)
+    cluster = restore(backup, tmp_path / "new", **NODE_OPTIONS).cluster
     cluster_id, head = cluster.cluster_id, cluster.head
     assert cluster_id != "old"
     files = NodeFiles(tmp_path / "new", "n1", now_us=lambda: START_US)
     try:
         assert files.directory.identify("n1").cluster_id == cluster_id
-        assert files.store.origin == Origin(START_US // 1000, "old", 3)
-        assert files.store.head == head
+        assert files.store.origin == Origin(START_US // 1000, "old", 3, (Ancestor("old", 0, 3),))
+        assert (head.commit_ts, files.store.head.commit_ts) == (3, 4)
         with files.store.view() as view:
             events = list(view.links())
         assert len(events) == 4
@@ -77,20 +76,20 @@ def test_restore_from_a_pipe_into_a_new_volume(backup, tmp_path):
     with pytest.raises(BackupError, match="not a complete backup"):
         restore(Pipe(truncated), volume, **NODE_OPTIONS)
     assert [path.name for path in volume.iterdir()] == ["lost+found"]
-    assert restore(Pipe(backup), volume, **NODE_OPTIONS, at=2).head.commit_ts == 2
+    assert restore(Pipe(backup), volume, **NODE_OPTIONS, at=2).cluster.head.commit_ts == 2
 
 
 @pytest.mark.parametrize("at", [2, datetime.fromtimestamp(START_US / 1e6, UTC)])
 def test_point_in_time_restore(backup, tmp_path, at):
-    head = restore(backup, tmp_path / "new", **NODE_OPTIONS, at=at).head
-    assert head.commit_ts == (2 if at == 2 else 4)
+    head = restore(backup, tmp_path / "new", **NODE_OPTIONS, at=at).cluster.head
+    assert head.commit_ts == (2 if at == 2 else 3)
 
 
 def test_epoch_increases_when_one_backup_is_restored_repeatedly(backup, tmp_path):
     def epoch(name, now_us, **options):
         return restore(
             backup, tmp_path / name, **NODE_OPTIONS | {"now_us": lambda: now_us}, **options
-        ).epoch
+        ).cluster.epoch
 
     first = epoch("first", START_US)
     second = epoch("second", START_US + 1000, at=2)
@@ -99,7 +98,7 @@ def test_epoch_increases_when_one_backup_is_restored_repeatedly(backup, tmp_path
 
 
 def test_epoch_increases_along_a_chain_of_restores_whatever_the_clock(backup, tmp_path):
-    first = restore(backup, tmp_path / "first", **NODE_OPTIONS)
+    first = restore(backup, tmp_path / "first", **NODE_OPTIONS).cluster
     stopped_clock = NODE_OPTIONS | {"now_us": lambda: 0}
     recovered = make_cluster(tmp_path / "first", tmp_path / "second", **stopped_clock)
     assert recovered.epoch > first.epoch
@@ -160,8 +159,8 @@ def test_killed_restore_cannot_be_started_and_can_be_rerun(backup, tmp_path, mon
     assert not target.exists()
     with pytest.raises(IdentityError, match="run it again"):
         NodeFiles(killed, "n1", now_us=lambda: START_US).directory.identify("n1")
-    head = restore(backup, killed, **NODE_OPTIONS).head
-    assert head.commit_ts == 4
+    head = restore(backup, killed, **NODE_OPTIONS).cluster.head
+    assert head.commit_ts == 3
     with pytest.raises(RecoveryError, match="an earlier run of this command"):
         restore(backup, killed, **NODE_OPTIONS)
 
@@ -174,7 +173,7 @@ def test_leftovers_of_a_killed_restore_are_reused_but_other_files_are_not(backup
     with pytest.raises(RecoveryError, match="is not empty: it contains secure"):
         restore(backup, target, **NODE_OPTIONS)
     shutil.rmtree(target / "secure")
-    assert restore(backup, target, **NODE_OPTIONS).head.commit_ts == 4
+    assert restore(backup, target, **NODE_OPTIONS).cluster.head.commit_ts == 3
 
 
 def test_failed_restore_removes_only_the_files_it_created(backup, tmp_path, monkeypatch):
@@ -190,29 +189,20 @@ def test_failed_restore_removes_only_the_files_it_created(backup, tmp_path, monk
     assert [path.name for path in target.iterdir()] == ["mine"]
 
 
-def test_later_erasures_are_repeated(backup, tmp_path):
-    erasure_file = tmp_path / "erased"
-    # The concatenated output of several commands. An agent created later has nothing to erase.
-    erasure_file.write_text("""
-{
-  "namespace": "default", "agent": "a", "key": "k", "prefix": "", "before": 0,
-  "reason": "request 4711", "commit_ts": 5, "cleared": ["n1"], "waiting": []
-}
-{"namespace": "default", "agent": "later", "prefix": "k", "commit_ts": 7}
-""")
-    erasures = read_list(erasure_file)
-    head = restore(backup, tmp_path / "new", **NODE_OPTIONS, erasures=erasures).head
-    files = NodeFiles(tmp_path / "new", "n1", now_us=lambda: START_US)
-    try:
-        with files.store.view() as view:
-            assert view.get("default", "a", "k", 5).value == b""
-            assert view.get("default", "a", "k", 2).erased
-            erasure = view.event(5)
-        assert erasure.body.metadata.reason == "request 4711"
-        assert files.store.head == head
-        assert head.erased[0] == 5
-    finally:
-        files.close()
+@pytest.mark.parametrize("stale", [False, True])
+def test_time_after_the_backup_is_rejected(tmp_path, stale):
+    """A stale backup may lack commits from before it was taken, so it ends at its last commit."""
+    store = make_store(tmp_path, write("k"))
+    backup = back_up(
+        store, tmp_path / "n1", tmp_path / "backup", taken_at_us=START_US + DAY_US, stale=stale
+    )
+    store.close()
+    end = datetime.fromtimestamp(START_US / 1e6, UTC) + timedelta(days=0 if stale else 1)
+    for source in (backup, Pipe(backup)):
+        with pytest.raises(BackupError, match="so it may lack commits"):
+            restore(source, tmp_path / "new", **NODE_OPTIONS, at=end + timedelta(microseconds=1))
+        assert not (tmp_path / "new").exists()
+    assert restore(backup, tmp_path / "new", **NODE_OPTIONS, at=end).cluster.head.commit_ts == 1
 
 
 @pytest.mark.parametrize("at", [None, 4])
@@ -247,75 +237,6 @@ def test_data_lost_after_a_restore_is_not_mistaken_for_trimmed(tmp_path, at):
 def faults(store):
     with store.view() as view:
         return [row.fault for row in view.verify() if row and row.fault]
-
-
-@pytest.mark.parametrize(
-    ("text", "fault"),
-    [
-        ("support", "entry 1 is invalid"),
-        ('{"namespace": "default", "agent": "a", "commit_ts": 1} {}', "entry 2 is invalid"),
-        ('{"namespace": "default", "agent": "a", "commit_ts": "5"}', "entry 1.*commit_ts"),
-    ],
-)
-def test_invalid_erasure_list_is_rejected(tmp_path, text, fault):
-    (tmp_path / "erased").write_text(text)
-    with pytest.raises(RecoveryError, match=fault):
-        read_list(tmp_path / "erased")
-
-
-def test_sdk_erasure_result_is_reapplied_with_its_forks_and_removal(tmp_path):
-    commits = (
-        write("k"),
-        system_operation(system_records.Fork("a", 1), agent="f"),
-        write("own", agent="f"),
-    )
-    store = make_store(tmp_path, *commits)
-    backup = back_up(store, tmp_path / "n1", tmp_path / "backup")
-    store.close()
-    fork = ErasureStatus(4, (), (), "default", "f", removed=True)
-    erased = ErasureStatus(5, ("n1",), (), "default", "a", removed=True, forks=(fork,))
-    erasure_file = tmp_path / "erased"
-    erasure_file.write_text(json.dumps(erased.to_dict() | {"dry_run": True}))
-    with pytest.raises(RecoveryError, match="dry run"):
-        read_list(erasure_file)
-    erasure_file.write_text(json.dumps([erased.to_dict()]))
-    restore(backup, tmp_path / "new", **NODE_OPTIONS, erasures=read_list(erasure_file))
-    files = NodeFiles(tmp_path / "new", "n1", now_us=lambda: START_US)
-    try:
-        with files.store.view() as view:
-            assert not list(view.agents("default"))
-            assert all(view.get("default", "f", key, 3).erased for key in ("k", "own"))
-    finally:
-        files.close()
-
-
-def test_erasure_in_the_backup_is_skipped_and_one_from_another_history_is_rejected(tmp_path):
-    store = make_store(
-        tmp_path, write("k"), system_operation(system_records.Erasure("k")), write("k", agent="b")
-    )
-    backup = back_up(store, tmp_path / "n1", tmp_path / "backup")
-    store.close()
-    erasure_in_backup, foreign_erasure = (
-        PastErasure("default", agent, 2, "k") for agent in ("a", "b")
-    )
-    with pytest.raises(RecoveryError, match="not an erasure of 'b'"):
-        restore(
-            backup, tmp_path / "new", **NODE_OPTIONS, erasures=[erasure_in_backup, foreign_erasure]
-        )
-    assert not (tmp_path / "new").exists()
-    assert (
-        restore(
-            backup, tmp_path / "new", **NODE_OPTIONS, erasures=[erasure_in_backup]
-        ).head.commit_ts
-        == 3
-    )
-
-
-def test_invalid_erasure_is_rejected(backup, tmp_path):
-    invalid_erasure = PastErasure("default", "a\x00", 9)
-    with pytest.raises(RecoveryError, match="the erasure at commit_ts 9"):
-        restore(backup, tmp_path / "new", **NODE_OPTIONS, erasures=[invalid_erasure])
-    assert not (tmp_path / "new").exists()
 
 
 def test_backup_of_release_0_1_0_is_rejected(tmp_path):

@@ -4,7 +4,6 @@ GET shows the form. POST performs the change and redirects to the result, or sho
 with the error and the user's input.
 """
 
-import json
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -138,8 +137,7 @@ async def _erasure(context: RequestContext, **options: Any) -> ErasureStatus:
 
 async def _erase(context: RequestContext, _: Form, options: dict[str, Any]) -> Outcome:
     erasure = await _erasure(context, timeout=ERASE_WAIT_S, **options)
-    record = json.dumps(erasure.to_dict())
-    return erasure.commit_ts, context.page("erased.html", erased=erasure, record=record)
+    return erasure.commit_ts, context.page("erased.html", erased=erasure)
 
 
 @dataclass(frozen=True, slots=True)

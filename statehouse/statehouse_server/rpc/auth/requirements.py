@@ -130,6 +130,7 @@ _REQUIREMENTS_BY_SERVICE: Final[Mapping[str, Mapping[str, RequirementsOf]]] = {
         "ListRules": _namespace,
         "PreviewRule": _namespace,
         "PreviewErasure": _agent,
+        "ListErasures": _fixed(Requirement(READ)),
         "Verify": _agent_if_named,
     },
     CLUSTER_SERVICE: {

@@ -14,11 +14,13 @@ from itertools import chain
 from msgspec import structs
 from statehouse_proto.v2 import history_pb2, state_pb2
 
-from statehouse_server.core import limits, validation
+from statehouse_server.core import ancestry, limits, validation
 from statehouse_server.core.apply.retention.pins import MERGE_PREFIXES
 from statehouse_server.core.apply.retention.trimming import Trimmed
 from statehouse_server.core.errors import RequestError, invalid_argument, too_large
+from statehouse_server.core.model import Origin
 from statehouse_server.core.query_results import (
+    CommittedErasure,
     CursorRow,
     DiffRow,
     ErasureRow,
@@ -303,6 +305,28 @@ class HistoryService:
             async for message in self._reads.stream(rows, _erasure_bytes, build):
                 yield message
 
+    async def list_erasures(
+        self, request: history_pb2.ListErasuresRequest
+    ) -> AsyncGenerator[bytes, None]:
+        now_us = self._reads.now_us()
+        async with self._reads.view(request) as view:
+            point_resolution.check_reached(request.after, view)
+            status = self._reads.backend.status()
+
+            def build(rows: list[CommittedErasure]) -> history_pb2.ListErasuresResponse:
+                return history_pb2.ListErasuresResponse(
+                    erasures=[_erasure_to_wire(row, status.origin) for row in rows],
+                    served_at=view.commit_ts,
+                    cluster_id=status.cluster_id,
+                    first_cluster_id=ancestry.first_cluster_id(status.origin, status.cluster_id),
+                    epoch=status.origin.epoch,
+                    exported_at_us=now_us,
+                )
+
+            rows = limit_rows(view.erasures(request.after), request.limit)
+            async for message in self._reads.stream(rows, _committed_erasure_bytes, build):
+                yield message
+
     # -- Verification
 
     async def verify(self, request: history_pb2.VerifyRequest) -> AsyncGenerator[bytes, None]:
@@ -382,6 +406,28 @@ def _explained_limit(limit: int) -> int:
 
 def _erasure_bytes(row: ErasureRow) -> int:
     return len(row.agent_id) + sum(map(len, row.keys))
+
+
+def _committed_erasure_bytes(row: CommittedErasure) -> int:
+    names = row.namespace, row.agent_id, row.erasure.key, row.erasure.prefix
+    return sum(map(len, names)) + len(row.reason)
+
+
+def _erasure_to_wire(row: CommittedErasure, origin: Origin) -> history_pb2.ErasureRecord:
+    last = (row.erasure.before or row.commit_ts) - 1
+    return history_pb2.ErasureRecord(
+        commit_ts=row.commit_ts,
+        committed_at_us=row.committed_at_us,
+        namespace=row.namespace,
+        agent_id=row.agent_id,
+        key=row.erasure.key,
+        prefix=row.erasure.prefix,
+        removed=row.removed,
+        reason=row.reason,
+        # Without a cutoff, it covers all commits of earlier epochs.
+        covers_epoch=ancestry.epoch_of(origin, last if row.erasure.before else row.commit_ts),
+        covers_commit_ts=last,
+    )
 
 
 def _cursor_bytes(row: CursorRow) -> int:

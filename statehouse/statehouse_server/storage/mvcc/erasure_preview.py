@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from statehouse_server.core import codec, generations, system_records
 from statehouse_server.core.apply.retention.pins import MERGED, merged_agent
+from statehouse_server.core.apply.retention.watermarks import is_trimmed
 from statehouse_server.core.erasures import NO_MASK, Mask
 from statehouse_server.core.generations import AgentGeneration, next_removal
 from statehouse_server.core.keys import (
@@ -114,7 +115,9 @@ class ErasurePreview:
                 is_hidden = is_hidden or count.key_count > 0
             elif count.key_count or relation == "fork":
                 is_reused = len(forks.get(name, ())) < len(self._generations(name))
-                yield self._row(name, relation, count, reused=relation == "fork" and is_reused)
+                is_fork = relation == "fork"
+                found = is_fork and (yield from self._has_trimmed(segments))
+                yield self._row(name, relation, count, reused=is_fork and is_reused, found=found)
         own = [self._all_generations(agent_id)]
         if self._before <= self._last:
             newer = yield from self._count(own, self._before, self._last + 1, _COPY_KEYS_SHOWN)
@@ -278,6 +281,17 @@ class ErasurePreview:
                 and not mask.covers(name, commit_ts)
             )
             yield name, key[-SUFFIX_BYTES:], segment.agent, len(row), has_value
+
+    def _has_trimmed(self, segments: Sequence[LineageSegment]) -> Generator[None, None, bool]:
+        """Whether retention has trimmed a version of a selected key in these segments."""
+        for segment in segments if self._lineage.trims else ():
+            for key, row in self._selected_rows(Table.RECORDS, segment.agent):
+                commit_ts, _ = decode_record_suffix(key)
+                if is_trimmed(row) and segment.since < commit_ts <= segment.through:
+                    return True
+                if self._due(len(row)):
+                    yield
+        return False
 
     def _ever_had_key(
         self, own: LineageSegment, inherited: Sequence[LineageSegment]

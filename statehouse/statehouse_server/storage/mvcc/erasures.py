@@ -7,13 +7,15 @@ point. Erasures that cannot affect the reader are omitted: they would disclose t
 that it may not read.
 """
 
+import heapq
 from collections.abc import Generator, Iterable, Iterator, Sequence
+from itertools import takewhile
 from typing import Final
 
 from msgspec import structs
 
 from statehouse_server.core import codec, system_records
-from statehouse_server.core.erasures import StoredErasure, done_key, erasures_of
+from statehouse_server.core.erasures import DONE, StoredErasure, decode_job, done_key, erasures_of
 from statehouse_server.core.generations import next_removal
 from statehouse_server.core.keys import (
     SUFFIX_BYTES,
@@ -72,14 +74,34 @@ class Erasures:
 
 def erased_prefixes(rows: Rows, after: int) -> set[bytes]:
     """Returns the record key prefixes that erasures after this commit_ts changed."""
-    prefixes, start = set(), done_key(after + 1)
-    for key, agent in rows.forward(Table.ERASURES, start, start[:1]):
-        row_key = record_key(agent + _ERASURE_KEY, number_of(key))
-        entry = rows.first(Table.RECORDS, row_key)
-        if entry is None or entry[0][:-8] != row_key[:-8]:
-            raise MissingRowError(f"the erasure of commit_ts {number_of(key)} has no record")
-        prefixes.add(agent + system_records.erasure_of(codec.record_value(entry[1])).stored_prefix)
-    return prefixes
+    return {
+        agent + erasure_at(rows, agent, number_of(key)).stored_prefix
+        for key, agent in rows.forward(Table.ERASURES, done_key(after + 1), DONE)
+    }
+
+
+def erasure_at(rows: Rows, agent: bytes, commit_ts: int) -> system_records.Erasure:
+    """Returns the erasure of an agent in this commit. Retention never trims it."""
+    row_key = record_key(agent + _ERASURE_KEY, commit_ts)
+    entry = rows.first(Table.RECORDS, row_key)
+    if entry is None or entry[0][:-8] != row_key[:-8]:
+        raise MissingRowError(f"the erasure of commit_ts {commit_ts} has no record")
+    return system_records.erasure_of(codec.record_value(entry[1]))
+
+
+def erasure_commits(rows: Rows, after: int, last: int) -> Iterator[tuple[int, bytes]]:
+    """Yields the commit_ts and agent of each erasure with after < commit_ts <= last, in order."""
+    # Unfinished ones are read first: one that finishes meanwhile is then seen twice, not missed.
+    jobs = takewhile(lambda row: row[0] < DONE, rows.forward(Table.ERASURES, b"", b""))
+    unfinished = sorted((decode_job(job).commit_ts, agent) for agent, job in jobs)
+    done = rows.forward(Table.ERASURES, done_key(after + 1), DONE)
+    finished = ((number_of(key), agent) for key, agent in done)
+    for commit_ts, agent in heapq.merge(unfinished, finished):
+        if commit_ts > last:
+            return
+        if commit_ts > after:
+            after = commit_ts
+            yield commit_ts, agent
 
 
 def later_erasures(

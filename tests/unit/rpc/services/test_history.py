@@ -30,6 +30,7 @@ CALLS = {
     "ListRules": {"namespace": "ns"},
     "PreviewRule": {"namespace": "ns", "rule": {"versions": 1}},
     "PreviewErasure": AGENT,
+    "ListErasures": {},
     "Verify": {},
 }
 """A request for every method that is valid on any history."""

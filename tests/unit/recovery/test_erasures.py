@@ -1,0 +1,286 @@
+"""A restore repeats each erasure of the log for exactly the commits that came before it."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+from statehouse._calls import cluster as cluster_calls
+from statehouse_cluster.interfaces import Entry, Position
+from statehouse_proto.v2.history_pb2 import ListErasuresResponse
+from statehouse_server.core import limits
+from statehouse_server.core.codec import encode_entry_body
+from statehouse_server.core.model import Rejected
+from statehouse_server.core.system_records import Erasure, Fork, Removal, Rule
+from statehouse_server.recovery.force_new_cluster import RecoveryError, append
+from statehouse_server.recovery.restore import restore
+from statehouse_server.rpc.services.history import HistoryService
+from statehouse_server.storage.state_store import StateStore
+
+from tests.helpers.backups import back_up
+from tests.oracle.writing import START_US, Writer, entry_body, system_operation, write
+
+DAY_US = 24 * 60 * 60 * 1_000_000
+
+
+class Cluster:
+    """A store, with the real service and client call for its export."""
+
+    def __init__(self, world, directory, cluster_id):
+        self.world, self.cluster_id = world, cluster_id
+        self.store = StateStore(directory / "state", now_us=world.now_us)
+        world.stores.append(self.store)
+
+    def apply(self, *submissions, **steps):
+        index, term = self.store.position()
+        position = Position(index + 1, term)
+        body = encode_entry_body(entry_body(*submissions, at_us=self.world.now_us(), **steps))
+        return self.store.apply([Entry(*position, body)], position, None)[0]
+
+    def commit(self, *operations, finish=True):
+        writer = Writer(client=next(self.world.numbers))
+        [result] = self.apply(writer.submit(*operations, born_at=self.store.head.commit_ts))
+        assert not isinstance(result, Rejected), result
+        while finish and self.store.head.erasures:
+            append(self.store)
+        return self.store.head.commit_ts
+
+    def erase(self, *selection, agent="a", **options):
+        return self.commit(system_operation(Erasure(*selection, **options), agent=agent))
+
+    def back_up(self):
+        paths = self.world.path(), self.world.path()
+        return back_up(self.store, *paths, cluster_id=self.cluster_id)
+
+    def export(self, after=0):
+        status = SimpleNamespace(cluster_id=self.cluster_id, origin=self.store.origin)
+
+        @asynccontextmanager
+        async def view(_request):
+            with self.store.view() as opened:
+                yield opened
+
+        async def stream(rows, _size_of, build):
+            yield build(list(rows)).SerializeToString()
+
+        backend = SimpleNamespace(status=lambda: status)
+        reads = SimpleNamespace(view=view, stream=stream, backend=backend, now_us=self.world.now_us)
+        service = HistoryService(reads)
+
+        async def collect(request):
+            messages = service.list_erasures(request)
+            return [ListErasuresResponse.FromString(message) async for message in messages]
+
+        return asyncio.run(cluster_calls.export_erasures(SimpleNamespace(collect=collect), after))
+
+    def is_erased(self, at, key="k", agent="a"):
+        with self.store.view() as view:
+            return view.get("default", agent, key, at).erased
+
+    def agents(self):
+        with self.store.view() as view:
+            return [row.agent_id for row in view.agents("default") if row]
+
+
+class World:
+    """Clusters that are restored from each other."""
+
+    def __init__(self, directory):
+        self.directory, self.numbers, self.stores, self.warnings = directory, count(1), [], []
+        self.offset_us = 0
+
+    def now_us(self):
+        return START_US + self.offset_us + 1000 * next(self.numbers)
+
+    def path(self):
+        return self.directory / str(next(self.numbers))
+
+    def new(self, cluster_id="first"):
+        directory = self.path()
+        directory.mkdir()
+        return Cluster(self, directory, cluster_id)
+
+    def restore(self, backup, *log, at=None):
+        self.target = self.path()
+        self.restored = restore(
+            backup,
+            self.target,
+            name="n1",
+            peer_address="p",
+            client_address="c",
+            now_us=self.now_us,
+            at=at,
+            erasure_log=log,
+            warn=self.warnings.append,
+        )
+        cluster = Cluster(self, self.target, self.restored.cluster.cluster_id)
+        with cluster.store.view() as view:
+            assert [row.fault for row in view.verify() if row and row.fault] == []
+        return cluster
+
+
+@pytest.fixture
+def world(tmp_path):
+    world = World(tmp_path)
+    yield world
+    for store in world.stores:
+        store.close()
+
+
+def test_later_erasures_are_repeated_and_earlier_ones_are_not(world, monkeypatch):
+    monkeypatch.setattr(cluster_calls, "_ERASURES_PER_CALL", 2)
+    first = world.new()
+    first.commit(write("kept"))
+    first.erase("kept")
+    old, new = first.commit(write("k"), write("kept")), first.commit(write("k"))
+    backup = first.back_up()
+    first.erase("k", before=new)
+    first.commit(write("k", agent="later"))
+    first.erase(agent="later")
+    export = first.export()
+    assert [erasure.commit_ts for erasure in export.erasures] == [2, 5, 7]
+
+    second = world.restore(backup, export, export)
+    assert [second.is_erased(at) for at in (old, new)] == [True, False]
+    assert not second.is_erased(old, "kept")
+    assert (world.restored.repeated_erasures, world.restored.cluster.head.commit_ts) == (1, new)
+
+
+def test_forks_removals_and_reused_names(world):
+    first = world.new()
+    first.commit(write("k"))
+    first.commit(system_operation(Fork("a", 1), agent="f"))
+    first.commit(write("own", agent="f"))
+    first.commit(write("k", agent="reused"))
+    first.commit(system_operation(Removal(), agent="reused"))
+    backup = first.back_up()
+    first.commit(system_operation(Erasure(), agent="f"), system_operation(Removal(), agent="f"))
+    first.commit(write("k", agent="reused"))
+    first.erase(agent="reused")
+
+    second = world.restore(backup, first.export())
+    # The log of the restored cluster is enough for the same backup.
+    for cluster in (second, world.restore(backup, second.export())):
+        assert cluster.agents() == ["a"]
+        assert [cluster.is_erased(3, key, "f") for key in ("k", "own")] == [True, True]
+        assert cluster.is_erased(4, agent="reused")
+        assert not cluster.is_erased(3)
+
+
+def test_unfinished_erasure_is_exported_and_does_not_block_the_restore(world, monkeypatch):
+    monkeypatch.setattr(limits, "ERASURE_ROWS_MAX", 1)
+    first = world.new()
+    first.commit(write("k"), write("p1"), write("p2"), write("p3"))
+    first.commit(system_operation(Erasure(prefix="p")), finish=False)
+    assert first.store.head.erasures
+    assert [erasure.prefix for erasure in first.export().erasures] == ["p"]
+    backup = first.back_up()
+    first.commit(write("k", agent="b"))
+    first.erase("k")
+    second = world.restore(backup, first.export())
+    assert all(second.is_erased(1, key) for key in ("k", "p3"))
+
+
+def test_retention_keeps_erasures_and_reports_the_forks_that_it_trimmed(world):
+    first = world.new()
+    first.commit(write("k"))
+    first.commit(system_operation(Fork("a", 1), agent="f"))
+    first.commit(write("own", agent="f"))
+    backup = first.back_up()
+    first.erase("k")
+    first.erase("k")
+    first.commit(system_operation(Removal(), agent="f"))
+    first.commit(system_operation(Rule(duration_us=1)))
+    for day in range(1, 5):
+        world.offset_us = day * DAY_US
+        first.commit(write("beat"))
+        first.apply(trims=True)
+    with first.store.view() as view:
+        rows = view.preview_erasure("default", "a", Erasure("own"), lambda _: True)
+        (fork,) = (row for row in rows if row and row.relation == "fork")
+    assert (fork.key_count, fork.found) == (0, True)
+    assert [erasure.commit_ts for erasure in first.export().erasures] == [4, 5]
+    assert world.restore(backup, first.export()).is_erased(1)
+
+
+@pytest.mark.parametrize("is_repeated", [True, False])
+def test_erasure_of_a_replaced_history_spares_what_reused_its_commit_numbers(world, is_repeated):
+    first = world.new()
+    first.commit(write("k"))
+    backup = first.back_up()
+    for _ in range(9):
+        first.commit(write("other"))
+    first.erase()
+    second = world.restore(backup, *[first.export()] * is_repeated)
+    written_at = second.commit(write("k"))
+
+    third = world.restore(second.back_up(), first.export(), second.export())
+    assert [third.is_erased(at) for at in (1, written_at)] == [True, False]
+    assert world.restored.repeated_erasures == (not is_repeated)
+    assert world.restored.last_export.cluster_id == second.cluster_id
+    # Two restores later, the first cluster's log is still recognized.
+    fourth = world.restore(third.back_up(), first.export(), third.export())
+    assert not fourth.is_erased(written_at)
+    assert world.warnings == []
+
+
+def test_undoing_a_restore_keeps_the_erasures_of_both_clusters(world):
+    first = world.new()
+    first.commit(write("k"), write("k", agent="b"))
+    early_backup = first.back_up()
+    first.erase()
+    written_at = first.commit(write("k"), write("k", agent="b"))
+    late_backup = first.back_up()
+    second = world.restore(early_backup, first.export())
+    second.erase(agent="b")
+
+    third = world.restore(late_backup, first.export(), second.export())
+    assert not third.is_erased(written_at)
+    assert third.is_erased(written_at, agent="b")
+    world.restore(late_backup, second.export())
+    assert ["is missing or ends before the backup" in line for line in world.warnings] == [True]
+
+
+def test_point_in_time_recovery_to_before_an_earlier_restore(world):
+    first = world.new()
+    first.commit(write("k"))
+    first.commit(write("k"))
+    second = world.restore(first.back_up())
+    second.commit(write("k"))
+    backup = second.back_up()
+    second.erase("k")
+    third = world.restore(backup, second.export(), at=1)
+    assert third.is_erased(1)
+    assert [(each.cluster_id, each.commit_ts) for each in third.store.origin.ancestors] == [
+        ("first", 1)
+    ]
+
+
+def test_log_that_does_not_continue_from_the_backup_is_rejected(world):
+    first, other = world.new(), world.new("other")
+    first.commit(write("k"))
+    early = first.export()
+    first.commit(write("k"))
+    backup = first.back_up()
+    first.erase("k")
+    first.commit(write("k"))
+    for operation in (write("k"), write("k"), write("k"), system_operation(Erasure())):
+        other.commit(operation)
+    whole = first.export()
+    invalid = replace(whole, erasures=(replace(whole.erasures[0], agent="a\x00"),))
+    for log, fault in (
+        ([other.export()], "is of cluster other, which shares no history"),
+        ([early], "ends before the backup"),
+        ([early, first.export(after=3)], "has a gap after commit 2"),
+        ([invalid], "the erasure at commit_ts 3 cannot be repeated"),
+    ):
+        with pytest.raises(RecoveryError, match=fault):
+            world.restore(backup, *log)
+        assert not world.target.exists()
+
+    # What precedes the backup may have expired, and other clusters do no harm.
+    world.restore(backup, first.export(after=2), other.export())
+    assert world.restored.repeated_erasures == 1
+    assert ["unrelated cluster other" in line for line in world.warnings] == [True]
